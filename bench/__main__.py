@@ -8,14 +8,14 @@ import re
 import sys
 from pathlib import Path
 
-# A module says in the first words of its docstring how it is started.
+# Each benchmark's module docstring starts with the command that runs it.
 INTRODUCTION = re.compile(
     r"`make (?P<kind>bench|soak) NAME=(?P<name>[a-z-]+)[^`]*`: (?P<summary>.*?\.)(\s|$)", re.DOTALL
 )
 
 
 def programs(kind: str) -> dict[str, tuple[str, str]]:
-    """The module and the summary of each program of this kind, by its name."""
+    """Return the module and summary of each program of this kind, keyed by name."""
     found = {}
     for path in Path(__file__).parent.glob("*.py"):
         words = INTRODUCTION.match(ast.get_docstring(ast.parse(path.read_text())) or "")

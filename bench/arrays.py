@@ -1,4 +1,4 @@
-"""`make bench NAME=arrays`: what an array costs, beside as many plain tasks in the same run."""
+"""`make bench NAME=arrays`: the cost of an array, compared with the same number of regular tasks."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ROUNDS = 3
 
 
 def rate(head: Daemon, count: int) -> float:
-    """Entries per second, from the submission until the end of the array is known to the client."""
+    """Return array tasks per second, from submission until the client sees the array finish."""
     asker = client.Client(head.socket)
     begun = time.perf_counter()
     answer = asker.post("/v1/tasks?wait=600", json.dumps({**NOOP, "array": {"numbers": f"1-{count}"}}).encode())
@@ -37,7 +37,7 @@ def rate(head: Daemon, count: int) -> float:
 
 
 def acceptance(directory: Path) -> Iterator[Figure]:
-    """A long array, while no worker is there."""
+    """Measure the submission of a maximum-size array to a cluster without workers."""
     with cluster(directory / "none", 0) as made:
         database = directory / "none"
         asker = client.Client(made.head.socket)
@@ -47,7 +47,7 @@ def acceptance(directory: Path) -> Iterator[Figure]:
         asker.post("/v1/tasks", json.dumps({**NOOP, "array": {"numbers": f"1-{LONGEST}"}}).encode())
         yield Figure(f"an array of {LONGEST:,} accepted", (time.perf_counter() - begun) * 1e3, "ms")
         asker.close()
-        time.sleep(5)  # Until the leader has written as far ahead as it does.
+        time.sleep(5)  # Let the leader finish materializing tasks ahead.
         yield Figure("  the database grows by", (size_bytes(database) - before) / 2**20, "MiB")
 
 
@@ -56,7 +56,7 @@ def size_bytes(directory: Path) -> int:
 
 
 def rates(directory: Path, count: int) -> Iterator[Figure]:
-    """Entries of handlers, and plain tasks, in turn."""
+    """Compare handler throughput for array tasks and regular tasks, in alternating runs."""
     with cluster(directory / "two", 2, env={**HANDLERS, "TASKD_WORKER_SLOTS": "1"}) as made:
         client.throughput(made.head, NOOP, WARM)
         pairs = [(rate(made.head, count), client.throughput(made.head, NOOP, count)) for _ in range(ROUNDS)]
@@ -67,7 +67,7 @@ def rates(directory: Path, count: int) -> Iterator[Figure]:
 
 
 def grid(directory: Path, entries: int) -> Iterator[Figure]:
-    """A grid of --each on simulated workers, from typing each command until it has ended."""
+    """Time the CLI commands for an --each grid on simulated workers."""
     (directory / "grid").mkdir()
     with many(directory / "grid", 4, 4, 0.0, result='{"loss":0.183021,"accuracy":0.95}') as made:
 

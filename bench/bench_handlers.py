@@ -1,4 +1,4 @@
-"""What the benchmark's workers run."""
+"""Handlers that the benchmark workers run."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from taskd import task
 
 @task("noop")
 def noop() -> None:
-    """Nothing: what is measured is everything around it."""
+    """Do nothing, so that only the overhead is measured."""
 
 
 @task("wait_one_second", concurrency=100)
 async def wait_one_second() -> None:
-    """Stands for a request to a slow service."""
+    """Simulate a request to a slow service."""
     await asyncio.sleep(1)

@@ -1,4 +1,4 @@
-"""`make bench NAME=celery`: a web application's tasks, on taskd and on Celery with a Redis that syncs each write."""
+"""`make bench NAME=celery`: web application tasks on taskd versus Celery with a Redis that fsyncs every write."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from tests.support.cluster import cluster, eventually, supervisor_pid
 from tests.support.stage import descendants
 
 SUBMITTERS = 8
-CALLS = 1000  # of each submitter
+CALLS = 1000  # per submitter
 SLOTS = 2
 CONCURRENCY = 100
 
 
 def memory_mib(*pids: int) -> float:
-    """The proportional set size of processes and their descendants, so that shared pages count once."""
+    """Return the PSS of the processes and their descendants, so that shared pages count once."""
     kibibytes = 0
     for process in set(pids).union(*map(descendants, pids)):
         lines = Path(f"/proc/{process}/smaps_rollup").read_text().splitlines()
@@ -37,7 +37,7 @@ def memory_mib(*pids: int) -> float:
 
 
 def submit_to_taskd(count: int) -> tuple[float, float]:
-    """Submits one by one. Returns the monotonic times of the last submission and of the last result."""
+    """Submit tasks one at a time. Return the monotonic times of the last submission and the last result."""
     handles = [bench_handlers.noop.submit() for _ in range(count)]
     submitted = time.monotonic()
     handles[-1].result()
@@ -67,7 +67,7 @@ def noop_rates(name: str, submit: Callable[[int], tuple[float, float]], scale: f
 
 
 def waiting_calls(directory: Path, scale: float) -> Iterator[Figure]:
-    """One worker with one slot."""
+    """Measure I/O-bound calls on one worker with one slot."""
     count = int(CALLS * scale)
     with cluster(directory, env={**HANDLERS, "TASKD_WORKER_SLOTS": "1"}) as made, Client(made.head.socket) as client:
         client.submit("wait_one_second").result()
@@ -98,7 +98,7 @@ def started(*command: str) -> Iterator[int]:
 
 @contextmanager
 def celery_worker(directory: Path, *options: str) -> Iterator[int]:
-    """Start Redis and a worker, and yield the worker's process id."""
+    """Start Redis and a worker, and yield the worker's PID."""
     socket = directory / "redis.sock"
     os.environ["BENCH_REDIS"] = str(socket)
     durable = ["--appendonly", "yes", "--appendfsync", "always", "--dir", str(directory)]
@@ -114,7 +114,7 @@ def celery_noops(directory: Path, scale: float) -> Iterator[Figure]:
 
 
 def celery_waiting_calls(directory: Path, scale: float) -> Iterator[Figure]:
-    """Celery has no pool for coroutines, so the calls that wait get its pool of threads."""
+    """Measure I/O-bound calls on Celery's thread pool, since it has no coroutine pool."""
     count = int(CALLS * scale)
     with celery_worker(directory, "--pool=threads", f"--concurrency={CONCURRENCY}") as pid:
         celery_tasks().wait_one_second.delay().get()

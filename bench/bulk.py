@@ -1,9 +1,9 @@
-"""`make bench NAME=bulk`: what one user's largest submissions do to everybody else.
+"""`make bench NAME=bulk`: how one user's maximum-size submissions affect other users.
 
-A leader and two standbys. One user submits 100,000 tasks in each request, on 64 connections at the same time, while
-another user submits one task after the other: first in peace, then while processes that have nothing to do with taskd
-keep all CPUs busy, and then beside the large submissions. The second figure is the ceiling: what a machine without a
-free CPU costs. Where the benchmark is not root, both users are the same.
+The cluster has a leader and two standbys. One user submits 100,000 tasks per request on 64 concurrent connections.
+Another user submits single tasks sequentially: first on an idle machine, then while unrelated processes saturate all
+CPUs, and then alongside the bulk submissions. The second measurement is the baseline: the cost of having no free CPU.
+Unless the benchmark runs as root, both users are the same.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _fork = multiprocessing.get_context("fork")
 
 
 def submit_lists(path: Path, seconds: float, answers: multiprocessing.SimpleQueue[Counter[str]]) -> None:
-    """Be another user, and submit lists on all connections until the time is up; how many got which answer."""
+    """Submit batches as another user on all connections for `seconds`, and report the count of each status."""
     if os.geteuid() == 0:
         os.setgroups([])
         os.setgid(NOBODY)
@@ -72,18 +72,17 @@ def submit_lists(path: Path, seconds: float, answers: multiprocessing.SimpleQueu
     for thread in threads:
         thread.start()
     time.sleep(max(0.0, end - time.monotonic()))
-    answers.put(done)  # Whoever still waits is not waited for.
+    answers.put(done)  # Do not wait for outstanding requests.
 
 
 def burn() -> None:
-    """Keep a CPU busy."""
     while True:
         pass
 
 
 @contextlib.contextmanager
 def busy_cpus() -> Iterator[None]:
-    """A process for each CPU that does nothing but use it."""
+    """Saturate all CPUs, with one spinning process each."""
     burners = [_fork.Process(target=burn, daemon=True) for _ in range(os.cpu_count() or 1)]
     for burner in burners:
         burner.start()
@@ -96,14 +95,14 @@ def busy_cpus() -> Iterator[None]:
 
 
 def submissions_s(made: Replicas, seconds: float) -> list[float]:
-    """Seconds of each submission of one client that submits single tasks for so long."""
+    """Submit single tasks for `seconds`, and return the latency of each submission."""
     with Load(made.history, made.schedulers[0], lambda: ONE, pause_s=PAUSE_S) as load:
         time.sleep(seconds)
     return [answered - asked for asked, answered in load.answers]
 
 
 def bulk(directory: Path, seconds: float) -> tuple[list[Figure], list[str]]:
-    """Figures, and what must not have happened."""
+    """Run the benchmark. Return its figures and a message for each failed check."""
     rows_per_s = sqlite_rows_per_s(directory)
     with replicas(directory, 3, 0, env=SETTINGS) as made:
         leader = made.schedulers[0]

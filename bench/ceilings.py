@@ -1,4 +1,4 @@
-"""What the machine itself can do: the figures that every result of a benchmark is held against, in the same run."""
+"""Raw machine performance, measured in the same run as the baseline for benchmark results."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from taskd.transport import tls
 
 
 def fdatasync_s(directory: Path, count: int = 300) -> list[float]:
-    """Seconds of each append of 4 KB with fdatasync."""
+    """Return the duration of each 4 KB append plus fdatasync."""
     path = directory / "fdatasync"
     block = os.urandom(4096)
     samples = []
@@ -36,7 +36,7 @@ def fdatasync_s(directory: Path, count: int = 300) -> list[float]:
 
 
 def sqlite_rows_per_s(directory: Path, commits: int = 100, rows: int = 512) -> float:
-    """Rows of 300 bytes per second into a plain table, so many in each synced commit (WAL, synchronous=FULL)."""
+    """Return the insert rate for 300-byte rows, with `rows` per durable commit (WAL, synchronous=FULL)."""
     path = directory / "rows.db"
     connection = apsw.Connection(str(path))
     connection.pragma("journal_mode", "wal")
@@ -53,7 +53,7 @@ def sqlite_rows_per_s(directory: Path, commits: int = 100, rows: int = 512) -> f
 
 
 def spawns_per_s(count: int = 2000, at_once: int = 4) -> float:
-    """Processes of `true` per second from one process: Popen, a pidfd each, `at_once` at a time, output discarded."""
+    """Return how many `true` processes one process spawns per second, using Popen and pidfds."""
     selector = selectors.DefaultSelector()
     begun = time.perf_counter()
     started = ended = 0
@@ -75,7 +75,7 @@ def spawns_per_s(count: int = 2000, at_once: int = 4) -> float:
 
 
 async def tls_echo_s(count: int = 1000) -> list[float]:
-    """Seconds of each round trip of one small message over TLS on loopback, one after the other, within one process."""
+    """Return the duration of each sequential round trip of a small message over in-process loopback TLS."""
     node = NodeInfo(1, "bench", ("scheduler",), bytes(16), 1, "bench")
     credentials = tls.Credentials(tls.SchedulerKey.generate(), node)
     assert credentials.server is not None
@@ -107,7 +107,6 @@ async def tls_echo_s(count: int = 1000) -> list[float]:
 
 
 def percentile(samples: list[float], percent: float) -> float:
-    """The value that `percent` of the samples do not exceed."""
     ordered = sorted(samples)
     return ordered[min(len(ordered) - 1, int(len(ordered) * percent / 100))]
 

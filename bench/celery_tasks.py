@@ -1,4 +1,4 @@
-"""What Celery's worker runs in `make bench NAME=celery`. The variable BENCH_REDIS is the socket of the Redis server."""
+"""Celery tasks for `make bench NAME=celery`. BENCH_REDIS is the path of the Redis socket."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ app = Celery(broker=_REDIS, backend=_REDIS)
 
 
 def _noop() -> None:
-    """Nothing: what is measured is everything around it."""
+    """Do nothing, so that only the overhead is measured."""
 
 
 def _wait_one_second() -> None:
-    """Stands for a request to a slow service."""
+    """Simulate a request to a slow service."""
     time.sleep(1)
 
 
-# Like taskd, Celery then keeps a task until it has run.
+# With acks_late, Celery retains a task until it has run, as taskd does.
 noop = app.task(_noop, acks_late=True)
 wait_one_second = app.task(_wait_one_second, acks_late=True)

@@ -1,8 +1,8 @@
-"""`make soak NAME=checkpoints`: what the copies of `--resume` cost a task on a worker whose cores are busy.
+"""`make soak NAME=checkpoints`: the cost of `--resume` snapshots for a task on a worker with busy cores.
 
-The task computes all the time. Its slowdown is that of its share of a processor while a copy is made, against the
-neighbouring seconds without one. A pause is a time in which the task was stopped. The scheduler and this program have
-the last processor, in place of another machine. The worker and its task have all others.
+The task is CPU-bound. Its slowdown compares its CPU share during snapshots with its share in the seconds without one. A
+pause is an interval in which the task was stopped. The scheduler and this benchmark are pinned to the last CPU, which
+stands in for another machine. The worker and its task get all other CPUs.
 """
 
 from __future__ import annotations
@@ -56,18 +56,18 @@ for minute in range(minutes):
         sum(range(10_000))
 """
 LOOK_S = 0.02
-BUSY_SHARE = 0.1  # With more CPU time than this in a second, taskd is making a copy.
+BUSY_SHARE = 0.1  # More CPU time than this per second means that taskd is taking a snapshot.
 
 
 class Observer:
-    """Watches one task, the processes of taskd, and the leader's store."""
+    """Monitors one task, taskd's processes, and the leader's file store."""
 
     def __init__(self, program: int, worker: list[int], scheduler: int, store: Path) -> None:
         self.pauses_s: list[float] = []
         self.sent: dict[str, int] = {}  # the size of each archive
         self.store_bytes_max = 0
         self.memory_bytes_max = 0
-        self.shares: list[tuple[float, float]] = []  # of a processor in each second: the program's and the worker's
+        self.shares: list[tuple[float, float]] = []  # CPU share of the program and of the worker, for each second
         self._program = program
         self._worker = worker
         self._scheduler = scheduler
@@ -142,7 +142,7 @@ def main() -> None:
         _pin(_with_descendants([os.getpid(), *worker]), of_worker)
         _pin({os.getpid(), *_with_descendants([scheduler])}, [of_scheduler])
         observer = Observer(program, worker, scheduler, cluster.head.home / "scheduler/files")
-        ages_s: dict[float | None, float] = {}  # the greatest age of each copy; for None, the time without any
+        ages_s: dict[float | None, float] = {}  # maximum age of each snapshot; None: the time before the first
         seconds_without_copy = 0
         while not (detail := task.info()).is_finished:
             ages_s[detail.snapshotted] = time.time() - (detail.snapshotted or detail.started or 0.0)

@@ -1,4 +1,4 @@
-"""Clients for benchmarks, as lean as can be, so that the daemons are what is measured."""
+"""Minimal clients for benchmarks, so that client overhead does not distort the results."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from typing import Any
 
 from tests.support.cluster import Daemon, UnixConnection
 
-BATCH = 1000  # Tasks of one request.
-CONNECTIONS = 3  # Of one client: while the answer to a request is on its way, the next one comes.
+BATCH = 1000  # Tasks per request.
+CONNECTIONS = 3  # Per client, so that the next request overlaps with the previous response.
 Task = dict[str, Any]
 
 
 class Client:
-    """One kept connection to a daemon's socket."""
+    """A persistent connection to a daemon's socket."""
 
     def __init__(self, path: Path) -> None:
         self._connection: http.client.HTTPConnection = UnixConnection(path, 600)
 
     def post(self, path: str, body: bytes) -> bytes:
-        """The answer's body."""
+        """POST a request and return the response body."""
         self._connection.request("POST", path, body)
         response = self._connection.getresponse()
         raw = response.read()
@@ -33,7 +33,7 @@ class Client:
         return raw
 
     def lines(self, path: str, body: bytes) -> int:
-        """The number of lines of a streamed answer, read to its end."""
+        """POST a request, consume the streamed response and return its number of lines."""
         self._connection.request("POST", path, body)
         response = self._connection.getresponse()
         assert response.status == 200, response.read()
@@ -47,13 +47,15 @@ class Client:
 
 
 def batch_of(task: Task, count: int) -> bytes:
-    """A request's body."""
+    """Return a request body that submits `task` `count` times."""
     return json.dumps([task] * count).encode()
 
 
 def throughput(head: Daemon, task: Task, count: int) -> float:
-    """Tasks per second, from the first submission until every result is known to the client: each of its connections
-    submits a batch and reads the results as they come."""
+    """Return tasks per second, from the first submission until the client has every result.
+
+    Each connection submits a batch and streams its results.
+    """
     batch = min(BATCH, count)
     body = batch_of(task, batch)
     left = count // batch
@@ -68,7 +70,7 @@ def throughput(head: Daemon, task: Task, count: int) -> float:
                 if not left:
                     break
                 left -= 1
-            known.append(client.lines("/v1/tasks?stream=1", body) - 1)  # The first line says what was accepted.
+            known.append(client.lines("/v1/tasks?stream=1", body) - 1)  # The first line lists the accepted tasks.
         client.close()
 
     threads = [threading.Thread(target=work) for _ in range(CONNECTIONS)]
@@ -83,7 +85,7 @@ def throughput(head: Daemon, task: Task, count: int) -> float:
 
 
 def submissions(head: Daemon, count: int) -> float:
-    """Durable submissions per second in bulk, of tasks that no worker runs yet; they are cancelled afterwards."""
+    """Return durable bulk submissions per second. The tasks are delayed, and cancelled afterwards."""
     body = batch_of({"type": "noop", "params": {}, "delay": 3600, "queue": "later"}, BATCH)
     rounds = count // BATCH // CONNECTIONS
 
@@ -107,14 +109,14 @@ def submissions(head: Daemon, count: int) -> float:
 
 
 def fill_paused_queue(head: Daemon, task: Task, count: int) -> None:
-    """Submit so many tasks that keep waiting."""
+    """Submit `count` tasks to a paused queue."""
     head.ok("PUT", "/v1/queues/later", {"paused": True})
     for _ in range(count // BATCH):
         head.submit(*[{**task, "queue": "later"}] * BATCH)
 
 
 def latencies_s(head: Daemon, task: Task, count: int) -> list[float]:
-    """Seconds from submission to result of single tasks, one after the other, on one connection."""
+    """Return the submit-to-result latency of each of `count` sequential tasks on one connection."""
     client = Client(head.socket)
     body = json.dumps(task).encode()
     samples = []
@@ -127,11 +129,11 @@ def latencies_s(head: Daemon, task: Task, count: int) -> list[float]:
     return samples
 
 
-# -- Many requests at a time, each of one task -------------------------------------------------------------------------
+# -- Concurrent single-task requests -----------------------------------------------------------------------------------
 
 
 class _Pipe:
-    """One connection for one request after the other, on an event loop."""
+    """An asyncio connection that sends the same request repeatedly."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, body: bytes) -> None:
         self._reader, self._writer = reader, writer
@@ -139,7 +141,7 @@ class _Pipe:
         self._request = head.encode() + body
 
     async def ask(self) -> None:
-        """Submit the task and have its result."""
+        """Submit the task and wait for its result."""
         self._writer.write(self._request)
         head = await self._reader.readuntil(b"\r\n\r\n")
         assert b" 200 " in head, head
@@ -162,7 +164,7 @@ async def _with_pipes(head: Daemon, task: Task, count: int, do: Callable[[list[_
 
 
 async def closed_loop_per_s(head: Daemon, task: Task, connections: int, seconds: float) -> float:
-    """Single tasks per second, when each connection submits the next one as soon as it has a result."""
+    """Return tasks per second when each connection submits its next task as soon as it has a result."""
 
     async def do(pipes: list[_Pipe]) -> float:
         end = time.perf_counter() + seconds
@@ -181,8 +183,10 @@ async def closed_loop_per_s(head: Daemon, task: Task, connections: int, seconds:
 
 
 async def open_loop_s(head: Daemon, task: Task, per_s: float, connections: int, count: int) -> list[float]:
-    """Seconds of each request from when it was due, at an even rate, whether or not earlier ones were answered: a
-    stall counts for everybody who came while it lasted."""
+    """Send requests at a constant rate, and return each latency measured from the scheduled send time.
+
+    Requests do not wait for earlier responses, so a stall counts against every request that was due during it.
+    """
 
     async def do(pipes: list[_Pipe]) -> list[float]:
         free: asyncio.LifoQueue[_Pipe] = asyncio.LifoQueue()

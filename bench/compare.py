@@ -1,7 +1,7 @@
-"""`make bench NAME=compare ARGS=...`: how long this working tree takes for the same jobs, compared with another commit.
+"""`make bench NAME=compare ARGS=...`: time the same jobs on this working tree and on another commit.
 
-Both versions are installed and run side by side. They take turns of about half a second, and only the ratios of
-neighbouring turns count, because a shared machine can change its speed by a factor of two within a minute.
+Both versions are installed and run side by side. They alternate about every half second, and only the ratios of
+adjacent rounds count, because the speed of a shared machine can change by a factor of two within a minute.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from pathlib import Path
 from bench import workloads
 
 ROOT = Path(__file__).parents[1]
-ENVIRONMENTS = ROOT / "build" / "compare"  # Kept, so that the libraries are installed only once.
+ENVIRONMENTS = ROOT / "build" / "compare"  # Persistent, so that dependencies are installed only once.
 TURN_S = 0.5
 
 
@@ -29,7 +29,7 @@ class Version:
         self._process = process
 
     def turn(self, job: str) -> float:
-        """Repeat the job for the length of a turn, and return its mean time in seconds."""
+        """Repeat the job for at least ROUND_S, and return its mean duration in seconds."""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         times: list[float] = []
@@ -44,7 +44,7 @@ class Version:
 
 @contextmanager
 def running(name: str, export: str) -> Iterator[Version]:
-    """Install the tar file that the shell line `export` prints, and start its cluster."""
+    """Install the tarball that the shell command `export` prints, and start a cluster of that version."""
     environment = ENVIRONMENTS / name
     python = environment / "bin" / "python"
     if not python.exists():
@@ -58,8 +58,8 @@ def running(name: str, export: str) -> Iterator[Version]:
 
 
 def compare(job: str, other: Version, ours: Version, rounds: int) -> str:
-    """Let both versions take turns at a job, and return a line of the table."""
-    other.turn(job)  # To warm up.
+    """Run a job alternately on both versions, and return a table row."""
+    other.turn(job)  # Warm-up.
     ours.turn(job)
     other_s: list[float] = []
     our_s: list[float] = []

@@ -1,4 +1,4 @@
-"""`make bench NAME=curves`: the time from a printed line to the browser, and the page of a task with 1 GB of output."""
+"""`make bench NAME=curves`: the latency from a printed line to the browser, and a task page with 1 GB of output."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.cluster import Daemon, cluster, eventually
 
 TASKS = 50
 SAMPLES = 200
-# It prints 2,000 steps at once, and then ten a second. `clock` is the time of printing.
+# Prints 2,000 steps immediately, then ten per second. `clock` is the time of printing.
 TRAINING = """
 import itertools, random, time
 for step in itertools.count():
@@ -24,7 +24,7 @@ for step in itertools.count():
     print(f"step={step} loss={loss:.4f} acc={random.random():.3f} clock={time.time() - %f:.2f}")
     time.sleep(0.1 * (step > 2000))
 """
-# Notes the oldest clock among the lines, whenever the page draws its charts.
+# Records the oldest clock across all chart lines on every redraw.
 WATCH_CHARTS = """async () => {
   const { prototype } = (await import("/sweep/charts.js")).Charts;
   const { view } = prototype;

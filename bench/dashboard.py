@@ -1,4 +1,4 @@
-"""`make bench NAME=dashboard`: the pages with millions of tasks, and a tab that stays open."""
+"""`make bench NAME=dashboard`: dashboard pages with millions of tasks, and long-lived tabs."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def browser() -> Iterator[Any]:
 
 
 def busy_percent(head: Daemon) -> float:
-    """How much of a core the leader uses while one task a second runs, so that pages have something new to show."""
+    """Return the leader's CPU usage while one task per second runs, so that pages have updates to show."""
     before = cpu_s(head)
     for _ in range(int(WATCHED_S)):
         head.submit(NOOP)
@@ -42,7 +42,7 @@ def busy_percent(head: Daemon) -> float:
 
 
 def millions(directory: Path, scale: float) -> Iterator[Figure]:
-    """A million tasks wait, a million have ended, and 1,000 have failed."""
+    """Measure pages with a million queued, a million finished and 1,000 failed tasks."""
     with cluster(directory, 2, env=HANDLERS) as made, browser() as chromium, dashboard(made.head) as address:
         head, context = made.head, chromium.new_context()
         visitor = Visitor(context.new_page(), address)
@@ -66,7 +66,7 @@ def millions(directory: Path, scale: float) -> Iterator[Figure]:
             with ExitStack() as stack:
                 for _ in range(PAGES):
                     other = stack.enter_context(chromium.new_context(storage_state=context.storage_state()))
-                    # It asks as usual but draws nothing: one machine cannot draw so many pages.
+                    # The page polls as usual but does not render: one machine cannot render this many pages.
                     opened = Visitor(other.new_page(), f"{visitor.address}#{place}").page
                     opened.evaluate("requestAnimationFrame = () => 1; document.body.style.display = 'none'")
                 yield Figure(f"CPU of the leader, {PAGES} pages {place}", busy_percent(head), "%", alone, "no page")
@@ -74,7 +74,7 @@ def millions(directory: Path, scale: float) -> Iterator[Figure]:
 
 
 def heap_mib(page: Any) -> float:
-    """The memory of a page's scripts and elements, without garbage."""
+    """Return a page's JavaScript and DOM heap size after garbage collection."""
     tools = page.context.new_cdp_session(page)
     tools.send("HeapProfiler.collectGarbage")
     used = tools.send("Runtime.getHeapUsage")
@@ -83,7 +83,7 @@ def heap_mib(page: Any) -> float:
 
 
 def tabs(directory: Path, scale: float) -> Iterator[Figure]:
-    """Ten minutes with 1,000 tasks a second, while one task writes 1 GiB."""
+    """Measure open tabs over ten minutes at 1,000 tasks per second, while one task writes 1 GiB."""
     length_s, warm_s = int(600 * scale), 45
     line = "a line of output that is as long as such lines usually are"
     script = f"for n in $(seq {length_s}); do yes {line} $n | head -c {2**30 // 601}; sleep 1; done; echo; echo done."

@@ -1,7 +1,7 @@
-"""`make bench NAME=data`: data sets with `--data`, in turns with `rsync -a` over ssh and `sync`. Needs root and sshd.
+"""`make bench NAME=data`: data sets with `--data` versus `rsync -a` over ssh plus `sync`. Needs root and sshd.
 
-A time is from the command to the first line of the task. The client is on the scheduler's machine, so the bytes are
-encrypted once, as with rsync. All sides share the processors and the disk of this machine.
+Times run from the command to the task's first line of output. The client is on the scheduler's machine, so the bytes
+are encrypted once, as with rsync. All sides share this machine's CPUs and disk.
 """
 
 from __future__ import annotations
@@ -69,19 +69,19 @@ def _beside_rsync(directory: Path, count: int, size: int) -> Iterator[Figure]:
 
 
 def first_and_unchanged(directory: Path, count: int, size: int) -> tuple[tuple[float, float], tuple[float, float]]:
-    """The seconds of taskd and of rsync for a new data set, and then for the same set again."""
+    """Return the (taskd, rsync) seconds for a new data set, and for the same set unchanged."""
     _make_set(directory / "set", count, size)
     with _sshd(directory) as ssh, _warm_cluster(directory) as made:
         return _time_both(made, ssh, directory), _time_both(made, ssh, directory)
 
 
 def million(directory: Path, scale: float) -> Iterator[Figure]:
-    """A million files of 100 bytes arrive complete."""
+    """Transfer and verify a million files of 100 bytes."""
     return _arrives(directory, round(10**6 * scale), 100)
 
 
 def ten_gigabytes(directory: Path, scale: float) -> Iterator[Figure]:
-    """Ten files of 1 GB arrive complete. The disk needs room for them four times."""
+    """Transfer and verify ten files of 1 GB. Needs four times that much disk space."""
     return _arrives(directory, 10, round(10**9 * scale))
 
 
@@ -115,16 +115,16 @@ def _make_set(top: Path, count: int, size: int) -> None:
         if number % FILES_IN_DIRECTORY == 0:
             path.parent.mkdir(parents=True)
         with path.open("wb") as file:
-            # In parts, because a child process starts with the peak memory of its parent.
+            # Write in chunks, because a child process inherits its parent's peak memory.
             for start in range(0, size, WRITE_BYTES):
                 file.write(os.urandom(min(WRITE_BYTES, size - start)))
     os.sync()
-    time.sleep(RACY_NS / 10**9)  # A real data set is older than that.
+    time.sleep(RACY_NS / 10**9)  # Real data sets are older than the racy mtime window.
 
 
 @contextmanager
 def _warm_cluster(home: Path) -> Iterator[Cluster]:
-    """A scheduler and a worker whose file processes have started."""
+    """Yield a cluster of a scheduler and a worker whose file servers are already running."""
     with cluster(home, 1, env=WORKER) as made:
         (home / "tiny").touch()
         _run(made, "echo", data="tiny")
@@ -132,14 +132,14 @@ def _warm_cluster(home: Path) -> Iterator[Cluster]:
 
 
 def _time_both(made: Cluster, ssh: list[str], home: Path) -> tuple[float, float]:
-    """The seconds that taskd takes for the set, and those that rsync takes."""
+    """Return the seconds that taskd and rsync each take to transfer the data set."""
     ours_s = _run(made, "echo")[0]
     os.sync()
     return ours_s, seconds(_rsync, ssh, home)
 
 
 def _run(made: Cluster, shell: str, data: str = "set") -> tuple[float, float, bytes]:
-    """The seconds until the first line of a task, the peak memory of its client in MiB, and the other lines."""
+    """Run a task. Return the seconds to its first line, the client's peak MiB, and the remaining output."""
     command = [TASKD, "run", "-n", "--socket", str(made.head.socket), "--data", data, "--shell", shell]
     variables = {**os.environ, "XDG_CACHE_HOME": str(made.directory / "cache")}
     begun = time.perf_counter()
@@ -162,7 +162,7 @@ def _rsync(ssh: list[str], home: Path) -> None:
 
 
 def _held_bytes(path: Path) -> int:
-    """A file with several hard links counts once."""
+    """Return the disk usage of `path`, counting hard-linked files once."""
     return int(subprocess.check_output(["du", "--summarize", "--block-size=1", path]).split()[0])
 
 
@@ -174,7 +174,7 @@ def _sshd(directory: Path) -> Iterator[list[str]]:
     os.makedirs("/run/sshd", exist_ok=True)
     port = str(free_port())
     settings = ["ListenAddress=127.0.0.1", f"AuthorizedKeysFile={key}.pub", "StrictModes=no", "PidFile=none"]
-    settings.append(f"SetEnv=HOME={directory}")  # The start-up files of the user's shell would count for rsync.
+    settings.append(f"SetEnv=HOME={directory}")  # Otherwise shell startup files would count against rsync.
     server = ["/usr/sbin/sshd", "-D", "-f", os.devnull, "-h", str(key), "-p", port, *(f"-o{it}" for it in settings)]
     ssh = ["ssh", "-q", "-F", os.devnull, "-p", port, "-i", str(key)]
     ssh += ["-oStrictHostKeyChecking=no", f"-oUserKnownHostsFile={os.devnull}"]

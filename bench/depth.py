@@ -1,10 +1,11 @@
-"""`make bench NAME=depth`: what a long queue costs: memory, the rate of tasks, and the time of a restart.
+"""`make bench NAME=depth`: the cost of a long queue in memory, throughput and restart time.
 
-One scheduler with its defaults, fsync and TLS on. For each depth so many no-op tasks are queued while no worker is
-there; then the scheduler's memory is read, it is killed and started again, and two workers come and work while a
-client keeps the queue as long as it was: in turn with a scheduler beside it that has the shortest queue, as what the
-machine can do changes by the second.
-Prints a table beside what the machine can do, writes the figures as JSON, and a plot of rate and memory.
+One scheduler runs with its defaults, fsync and TLS on. For each depth, that many no-op tasks are queued while no worker
+is connected. The scheduler's memory is read, and it is killed and restarted. Then two workers process tasks while a
+client keeps the depth constant. Runs alternate with a second scheduler that has the shortest queue, because the
+machine's speed varies from second to second.
+
+Prints a table, writes the figures as JSON, and plots throughput and memory.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ BATCH = 2000
 WARM_S = 1.0
 WORKED_S = 3.0
 POLL_S = 0.005
-TURNS = 7  # The median counts.
+TURNS = 7  # The median is reported.
 DEPTHS = (10_000, 100_000, 1_000_000, 5_000_000)
 TIMEOUT_S = 600.0
 console = Console(file=sys.stdout)
@@ -42,7 +43,7 @@ Figures = dict[str, float]
 
 
 def rss_bytes(daemon: Daemon) -> int:
-    """Resident memory of a daemon's own process, without that of its children."""
+    """Return a daemon's resident memory, excluding its children."""
     assert daemon.process is not None
     status = Path(f"/proc/{daemon.process.pid}/status").read_text()
     (line,) = (line for line in status.splitlines() if line.startswith("VmRSS:"))
@@ -63,7 +64,7 @@ def leads(head: Daemon) -> bool:
 
 
 def fill(head: Daemon, count: int) -> float:
-    """Queue so many tasks; returns how many a second."""
+    """Queue `count` tasks, and return the submission rate per second."""
     client = Client(head.socket)
     body = batch_of(NOOP, BATCH)
     begun = time.perf_counter()
@@ -74,7 +75,7 @@ def fill(head: Daemon, count: int) -> float:
 
 
 def worked_off_per_s(head: Daemon, depth: int, seconds: float) -> float:
-    """Tasks per second that end while others keep coming, so that the queue stays as long."""
+    """Return completed tasks per second while refilling the queue to a constant depth."""
     client = Client(head.socket)
     body = batch_of(NOOP, BATCH)
     coming = 0
@@ -93,7 +94,7 @@ def worked_off_per_s(head: Daemon, depth: int, seconds: float) -> float:
 
 
 class Queue:
-    """A scheduler with so many tasks queued, and two workers, which work when they are told to."""
+    """A scheduler with `depth` queued tasks, and two workers that are drained except during measurements."""
 
     def __init__(self, directory: Path, depth: int) -> None:
         directory.mkdir(parents=True)
@@ -138,7 +139,7 @@ class Queue:
                 self.head.ok("POST", f"/v1/nodes/{node['node_id']}/{what}")
 
     def worked_off_per_s(self) -> float:
-        """How many tasks a second end while the workers may work."""
+        """Resume the workers, measure completed tasks per second, and drain them again."""
         self._tell_workers("resume")
         worked_off_per_s(self.head, self.depth, WARM_S)
         rate = worked_off_per_s(self.head, self.depth, WORKED_S)
@@ -150,7 +151,7 @@ class Queue:
 
 
 def compare(queue: Queue, shortest: Queue, turns: int) -> Figures:
-    """All figures of one queue; of the shortest itself too."""
+    """Return the figures of `queue`, with its throughput relative to `shortest` (which may be the same queue)."""
     rates: list[tuple[float, float]] = []
     for _ in range(turns):
         beside = shortest.worked_off_per_s()
@@ -164,7 +165,7 @@ def compare(queue: Queue, shortest: Queue, turns: int) -> Figures:
 
 
 def plot(figures: dict[int, Figures], path: Path) -> None:
-    """Rate and memory over depth."""
+    """Plot throughput and memory against queue depth."""
     import matplotlib.pyplot as plt  # noqa: PLC0415 - nothing else needs it
 
     path.parent.mkdir(parents=True, exist_ok=True)

@@ -28,7 +28,7 @@ from tests.support.cluster import Daemon
 from tests.support.core_world import World, offer
 from tests.support.replicas import replicas
 
-TASKS = 50_000  # Half of what one request may bring: whatever takes them all in one turn takes far too long.
+TASKS = 50_000  # Half the request limit: handling them all in one loop iteration would take far too long.
 TURN_MS_MAX = 50.0
 TASK = {"type": "resize", "params": {"width": 640}, "labels": {"run": "17"}, "constraints": ["gpu=a100"], "cpus": 2}
 
@@ -59,7 +59,7 @@ FromLeader = Callable[[msg.Term, Keys], msg.Message]
 
 
 def unknown(task: int) -> msg.AttemptKey:
-    """An attempt of a leader that nobody knows; each in another term, which takes longest to check."""
+    """Return an attempt key from an unknown leader. Each has a different term, which is the slowest to check."""
     return msg.AttemptKey(task.to_bytes(16), 1, msg.Term(1, 9, task), 5, bytes(16))
 
 
@@ -84,7 +84,7 @@ FROM_LEADER: dict[str, FromLeader] = {
 
 
 def longest(make: FromWorker, keys: list[msg.AttemptKey]) -> msg.Message:
-    """The longest message of a kind that the protocol allows, of so many keys at most."""
+    """Return the longest message built from a prefix of `keys` that the protocol accepts."""
 
     def is_refused(count: int) -> bool:
         try:
@@ -97,10 +97,10 @@ def longest(make: FromWorker, keys: list[msg.AttemptKey]) -> msg.Message:
 
 
 def turn_ms(world: World, node_id: int, sender: int, message: msg.Message) -> float:
-    """CPU time that a node needs for a message, from its bytes to what is to be done, counted as in slow_turns."""
+    """Return the CPU time to decode and handle a message and collect its effects, normalized as in slow_iterations."""
     node, frame = world.hosts[node_id].node, encode(message)
     gc.collect()
-    gc.disable()  # A daemon has next to nothing to look through.
+    gc.disable()  # In a real daemon, the collector has almost nothing to scan.
     try:
         begun = time.thread_time()
         node.handle(ev.Received(sender, FrameReader().feed(frame)), world.now)
@@ -113,7 +113,7 @@ def turn_ms(world: World, node_id: int, sender: int, message: msg.Message) -> fl
 
 @pytest.fixture
 def busy() -> World:
-    """A leader (1), and a worker (11) that has as many attempts as it is ever given."""
+    """A leader (1), and a worker (11) with the maximum number of attempts."""
     world = World().cluster(offer=offer(10_000))
     world.submit(10_000)
     return world
@@ -134,13 +134,13 @@ def test_no_message_of_a_leader_holds_up_its_worker(busy: World, make: FromLeade
     assert turn_ms(busy, 11, 1, make(busy.scheduler.leader.term, keys)) < TURN_MS_MAX
 
 
-# -- One user who takes all that is allowed ----------------------------------------------------------------------------
+# -- One user at every limit -------------------------------------------------------------------------------------------
 
-RARE = {"tasks": {"argv": ["true"]}, "cron": "* * */28 2 6#5"}  # Its next time is years away, and slow to find.
+RARE = {"tasks": {"argv": ["true"]}, "cron": "* * */28 2 6#5"}  # Its next run is years away and slow to compute.
 
 
 def test_many_schedules_and_shapes_hold_up_no_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As many schedules as a user may have, and as many shapes as all may have. The test asks as an administrator."""
+    """Use the per-user schedule quota and the cluster-wide shape limit. The test runs as an administrator."""
     monkeypatch.setattr(Daemon, "module", "bench.slow_turns")
     monkeypatch.setattr(Daemon, "is_forked", False)
     with replicas(tmp_path, 2, 1) as made:
@@ -151,7 +151,7 @@ def test_many_schedules_and_shapes_hold_up_no_event_loop(tmp_path: Path, monkeyp
         assert len(leader.ok("GET", "/v1/schedules")["schedules"]) == count
         unmet = [{"argv": ["true"], "constraints": [f"rack={number}"]} for number in range(30_000)]
         assert leader.ask("POST", "/v1/tasks", unmet)[0] == 429
-        leader.submit(*unmet[: CLASSES_MAX - 1])  # One is left for the next tasks.
+        leader.submit(*unmet[: CLASSES_MAX - 1])  # Leave one for the following tasks.
         for _ in range(20):
             leader.wait(leader.submit({"argv": ["true"]}))
         assert leader.ok("GET", "/v1/cluster")["term"] == 1

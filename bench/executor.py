@@ -1,4 +1,4 @@
-"""`make bench NAME=executor`: `taskd.Executor`, and the pools of Python, joblib and Dask in the same run."""
+"""`make bench NAME=executor`: `taskd.Executor` versus the pools of Python, joblib and Dask."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ ENV = {**HANDLERS, "TASKD_WORKER_SLOTS": str(SLOTS)}
 
 
 def spin(_: object) -> None:
-    """Work for a millisecond."""
+    """Busy-loop for a millisecond."""
     end = time.perf_counter() + 0.001
     while time.perf_counter() < end:
         pass
@@ -44,7 +44,7 @@ def median_ms(work: Callable[[], object]) -> float:
 
 
 def costs(name: str, pool: futures.Executor, count: int) -> Iterator[Figure]:
-    """What a pool with its default options takes for so many calls."""
+    """Measure `count` calls on a pool with its default options."""
     list(pool.map(spin, range(1000)))
     yield Figure(f"{name}: map(abs), {count:,} items", count / seconds(lambda: [*pool.map(abs, range(count))]), "/s")
     rate = count / seconds(lambda: [*pool.map(spin, range(count))])
@@ -55,7 +55,7 @@ def costs(name: str, pool: futures.Executor, count: int) -> Iterator[Figure]:
 
 
 def ours(directory: Path, scale: float) -> Iterator[Figure]:
-    """The Executor, and handlers for comparison."""
+    """Measure taskd's Executor, and handlers for comparison."""
     count = int(100_000 * scale)
     with cluster(directory, env=ENV) as made, Client(made.head.socket) as client:
         with Executor(socket=made.head.socket, python=sys.executable, ship=False) as pool:
@@ -80,7 +80,7 @@ def ours(directory: Path, scale: float) -> Iterator[Figure]:
 
 
 def others(_: Path, scale: float) -> Iterator[Figure]:
-    """Pools of one machine, which write nothing to disk. They get fewer calls, to save time."""
+    """Measure single-machine pools, which write nothing to disk. They get fewer calls to save time."""
     count = int(20_000 * scale)
     with futures.ProcessPoolExecutor(SLOTS) as pool:
         yield from costs("ProcessPoolExecutor", pool, count)
@@ -101,7 +101,7 @@ def received_bytes(network: Lan, host: int) -> int:
 
 
 def array(directory: Path, scale: float) -> Iterator[Figure]:
-    """A function with a module of its own and an array of 500 MB runs on three other machines."""
+    """Run a function that needs a shipped module and a 500 MB array on three other machines."""
     if reason := why_not():
         print(f"skipped: {reason}", file=sys.stderr)
         return
@@ -119,7 +119,7 @@ def array(directory: Path, scale: float) -> Iterator[Figure]:
             yield Figure("a worker receives", received_bytes(network, host) / 1e6, "MB", table.nbytes / 1e6, "array")
 
 
-# Each call needs a global array, an argument and a result that are all files.
+# The global array, the argument and the result of each call are all transferred as files.
 FAILOVER_PROGRAM = """
 import sys, time, numpy, taskd
 
@@ -141,7 +141,7 @@ DOWN_S = 3.0
 
 
 def failover(directory: Path, scale: float) -> Iterator[Figure]:
-    """Programs run, two at a time, while the leader is killed again and again."""
+    """Run programs two at a time while repeatedly killing the leader."""
     count = max(1, int(40 * scale))
     kills = 0
     with replicas(directory, 2, 2) as made, futures.ThreadPoolExecutor(2) as threads:

@@ -1,4 +1,4 @@
-"""What benchmarks print and keep: figures, each beside what the machine itself does in the same run."""
+"""Prints and saves benchmark figures, each with a baseline measured in the same run."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ RESULTS = Path(__file__).parent / "results"
 
 
 class Figure(Struct):
-    """One of them. `ceiling`: what it is held against, measured in the same run."""
+    """A measured value. `ceiling` is the baseline to compare it with, measured in the same run."""
 
     name: str
     value: float
@@ -30,7 +30,7 @@ class Figure(Struct):
 
 
 def seconds(work: Callable[..., object], *arguments: object) -> float:
-    """How long this call takes."""
+    """Call `function` and return the elapsed seconds."""
     begun = time.perf_counter()
     work(*arguments)
     return time.perf_counter() - begun
@@ -43,7 +43,6 @@ def text(value: float) -> str:
 
 
 def show(title: str, figures: list[Figure]) -> None:
-    """A table."""
     table = Table(title=f"{title}: {os.cpu_count()} CPUs, Python {platform.python_version()}", title_justify="left")
     table.add_column("figure", no_wrap=True)
     table.add_column("value", justify="right", no_wrap=True)
@@ -61,13 +60,12 @@ def show(title: str, figures: list[Figure]) -> None:
 
 
 def keep(figures: list[Figure], path: Path) -> None:
-    """Write them as JSON."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(json.dumps(to_builtins(figures), indent=2) + "\n")
 
 
 def main(module: str, description: str, parts: Sequence[Callable[[Path, float], Iterator[Figure]]]) -> None:
-    """The command line of a benchmark. Each of its parts gets a directory and the scale."""
+    """Run a benchmark's command line. Each part is called with a temporary directory and the scale."""
     by_name = {part.__name__: part for part in parts}
     parser = argparse.ArgumentParser(prog=f"python -m bench.{module}", description=description)
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"which of {', '.join(by_name)} (default: all)")

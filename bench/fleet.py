@@ -62,7 +62,7 @@ def fleet(directory: Path, scale: float) -> Iterator[Figure]:
 
 
 def _sweep(daemon: Daemon, directory: Path, tasks: int, meanwhile: Callable[[Path], None] = lambda _: None) -> float:
-    """The seconds until all files are back. Each has to have the right content."""
+    """Run a sweep, verify its result files, and return the seconds until all of them were fetched."""
     directory.mkdir()
     (directory / "input").write_text(directory.name)
     options = ["--array", f"1-{tasks}", "--send", "input", "--fetch", "result-*", "--wait", "--shell", SCRIPT]

@@ -1,9 +1,10 @@
-"""`make bench NAME=flood`: what a flood of strangers at the leader's peer port does to those who work.
+"""`make bench NAME=flood`: how a connection flood on the leader's peer port affects legitimate clients.
 
-A leader, its standby and a worker; a client submits one task after the other, first in peace and then while other
-processes, each from an address of its own, open more connections than the leader accepts: some say nothing, some talk
-nonsense, some begin TLS and stop, some show a certificate of another cluster. They share the CPUs with the cluster, at
-the lowest priority; what that alone costs is shown by a flood of the port of a process that has nothing to do with it.
+The cluster has a leader, a standby and a worker. A client submits tasks sequentially, first undisturbed and then while
+attacker processes, each with a separate address, open more connections than the leader accepts. Some connections stay
+silent, some send garbage, some abandon the TLS handshake, and some present a certificate from another cluster. The
+attackers share the CPUs with the cluster at the lowest priority. Flooding an unrelated process measures the cost of
+that alone.
 """
 
 from __future__ import annotations
@@ -34,13 +35,13 @@ from tests.support.load import Load
 from tests.support.replicas import Replicas, replicas
 
 ATTACKERS = 3
-AT_ONCE = 64  # Connections of each attacker.
-OPENED_PER_S = 2000.0  # By each of them, at most: in all more than a node accepts.
+AT_ONCE = 64
+OPENED_PER_S = 2000.0  # Maximum per attacker. The total exceeds what a node accepts.
 KINDS = ("silent", "nonsense", "half a handshake", "another cluster")
 PATIENCE_S = 3.0
 PAUSE_S = 0.005
 LOWEST = 19
-IP_BIND_ADDRESS_NO_PORT = 24  # Of Linux; Python 3.11 has no name for it.
+IP_BIND_ADDRESS_NO_PORT = 24  # Linux constant that Python 3.11 does not define.
 REQUESTS_MIN = 500
 BYSTANDER = """
 import os, socket, struct
@@ -55,7 +56,7 @@ while True:
 
 
 class Stranger:
-    """One connection of an attacker, and how it ended."""
+    """An attacker's connection and its outcome."""
 
     def __init__(self, kind: str, address: tuple[str, int], source: str, context: ssl.SSLContext) -> None:
         self.kind = kind
@@ -72,7 +73,7 @@ class Stranger:
         self._has_spoken = False
 
     def go_on(self) -> None:
-        """Something came, or the connection is there: read it, and answer after the manner of its kind."""
+        """Read from the socket, and respond according to the kind of attack."""
         try:
             came = self.socket.recv(1 << 16)
             if not came:
@@ -87,7 +88,7 @@ class Stranger:
             self.end = "refused"
 
     def _handshake(self, came: bytes) -> None:
-        if self._tls is None:  # What came is the banner.
+        if self._tls is None:  # The first data is the banner.
             self._tls = self._context.wrap_bio(self._incoming, self._outgoing)
         else:
             self._incoming.write(came)
@@ -101,9 +102,9 @@ class Stranger:
 
 
 def attack(host: str, port: int, source: str, seconds: float) -> Counter[str]:
-    """Open connections until the time is up; how many of each kind ended how.
+    """Open connections for `seconds`, and count them by kind and outcome.
 
-    On bare sockets, for what it costs here is taken from the CPUs of those it attacks.
+    Uses raw sockets, because the attacker's CPU time is taken from the cluster under test.
     """
     node = NodeInfo(66, "stranger", ("scheduler",), bytes(16), 1, "flood")
     context = tls.Credentials(tls.SchedulerKey.generate(), node).client
@@ -136,7 +137,7 @@ def attack(host: str, port: int, source: str, seconds: float) -> Counter[str]:
 
 
 def submissions_s(made: Replicas, seconds: float) -> list[float]:
-    """Seconds of each submission of one client, for so long and at least some hundred times."""
+    """Return one client's submission latencies, over at least `seconds` and REQUESTS_MIN requests."""
     with Load(made.history, made.schedulers[0], lambda: NOOP, pause_s=PAUSE_S) as load:
         end = time.monotonic() + seconds
         while time.monotonic() < end or len(load.answers) < REQUESTS_MIN:
@@ -146,7 +147,7 @@ def submissions_s(made: Replicas, seconds: float) -> list[float]:
 
 @contextlib.contextmanager
 def bystander() -> Iterator[str]:
-    """The port of a process outside the cluster that refuses whatever comes."""
+    """Yield the port of a process outside the cluster that resets every connection."""
     with subprocess.Popen([sys.executable, "-c", BYSTANDER], stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         yield process.stdout.readline().strip()
@@ -154,7 +155,7 @@ def bystander() -> Iterator[str]:
 
 
 def flooded_s(made: Replicas, port: str, seconds: float) -> tuple[list[float], int]:
-    """Seconds of each submission while attackers are at that port, and how many connections they opened."""
+    """Return the submission latencies while `port` is flooded, and the number of connections opened."""
     command = [sys.executable, "-m", "bench.flood", "--attack", port, "--seconds", str(seconds)]
     attackers = [
         subprocess.Popen([*command, "--source", f"127.0.1.{number + 1}"], stdout=subprocess.PIPE, text=True)
@@ -165,7 +166,7 @@ def flooded_s(made: Replicas, port: str, seconds: float) -> tuple[list[float], i
 
 
 def flood(directory: Path, seconds: float) -> tuple[list[Figure], list[str]]:
-    """Figures, and what must not have happened."""
+    """Run the benchmark. Return its figures and a message for each failed check."""
     with replicas(directory, 2, 1, env=HANDLERS) as made:
         leader = made.schedulers[0]
         submissions_s(made, 2)

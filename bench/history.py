@@ -1,6 +1,7 @@
-"""`make bench NAME=history`: lists, the purge and a take-over with the greatest history of ten owners.
+"""`make bench NAME=history`: listing, purging and failover with ten owners at the history limit.
 
-The comparison is a cluster with as many finished tasks, all younger than `finished_age_max`. The two take turns.
+The baseline is a cluster with the same number of finished tasks, all younger than `finished_age_max`. Runs alternate
+between the two.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ LISTS = {
 
 
 def finished_rows(count: int, first_s: float, last_s: float, commit_id: CommitId) -> Iterator[TaskRow]:
-    """Commands with a result, evenly spread over this time. One in seven has failed."""
+    """Yield rows of finished commands with result files, spread evenly over the interval. One in seven failed."""
     for number in range(count):
         time_s = first_s + (last_s - first_s) * number / count
         files = ReturnedFiles(sha256(number.to_bytes(4)).hexdigest(), 1 << 20, 1)
@@ -63,7 +64,7 @@ def finished_rows(count: int, first_s: float, last_s: float, commit_id: CommitId
 
 
 def fill(cluster: Replicas, count: int, *, is_history: bool) -> None:
-    """Write the same rows into the databases of all schedulers, which are stopped afterwards."""
+    """Stop all schedulers and write the same rows into each of their databases."""
     now_utc = time.time()
     for scheduler in reversed(cluster.schedulers):
         scheduler.stop()
@@ -77,7 +78,7 @@ def fill(cluster: Replicas, count: int, *, is_history: bool) -> None:
 
 
 def purge_s(cluster: Replicas, *, reads_all: bool = False) -> float:
-    """The database's time for one pass that deletes PURGED tasks."""
+    """Return the database time for one pass that deletes PURGED tasks."""
     before_s = time.time() - 7 * DAY_S
     with closing(open_writer(cluster.stores[0])) as database:
         old_commits = queries.load(database).version_vector
@@ -98,7 +99,7 @@ def list_s(query: str, cluster: Replicas) -> float:
 
 
 def take_over_s(cluster: Replicas) -> float:
-    """From the death of the leader until the standby has accepted a task."""
+    """Return the seconds from killing the leader until the standby accepts a task."""
     number = leader_at(cluster.head)
     assert number is not None
     leader, standby = cluster.schedulers if number == 1 else reversed(cluster.schedulers)

@@ -1,9 +1,9 @@
-"""`make bench NAME=hostile-user`: one user takes all that is allowed, and asks for more, while another user works.
+"""`make bench NAME=hostile-user`: one user exhausts every quota and keeps requesting more while another user works.
 
-Two schedulers and a worker. The hostile user fills the shares of shapes, unfinished tasks, schedules and the file
-store, and then repeats the refused requests without a pause. Meanwhile the other user submits a task, adds a schedule
-and submits a task with a new file, again and again. Each of these must take less than a second, and the leader must not
-change. Needs root, to be two users.
+The cluster has two schedulers and a worker. The hostile user fills the quotas for shapes, unfinished tasks, schedules
+and the file store, and then repeats the rejected requests in a tight loop. Meanwhile the other user repeatedly submits
+a task, adds a schedule and submits a task with a new file. Each of these must take less than a second, and the leader
+must not change. Needs root, to act as two users.
 """
 
 from __future__ import annotations
@@ -40,19 +40,19 @@ PAUSE_S = 0.1  # Between two rounds of the other user.
 SENT_BYTES = 1 << 20
 TASK = {"argv": ["true"]}
 UNMET = {**TASK, "constraints": ["rack=0"]}  # No worker has this label, so the task stays queued.
-RARE = {"tasks": TASK, "cron": "* * */28 2 6#5"}  # Its next time is years away, and slow to find.
+RARE = {"tasks": TASK, "cron": "* * */28 2 6#5"}  # Its next run is years away and slow to compute.
 _fork = multiprocessing.get_context("fork")
 
 # -- The hostile user --------------------------------------------------------------------------------------------------
 
-# One request. It gets a number that is new each time, and how much it should ask for. It returns the error's code.
+# Sends one request, given a unique number and the amount to request. Returns the error code.
 Attack = Callable[[Daemon, int, int], str]
 
 
 def send(socket: Path, method: str, path: str, body: bytes) -> str:
-    """The code of the error; empty if the request was accepted."""
+    """Send a request and return its error code, or "" if it was accepted."""
     with closing(UnixConnection(socket, ANSWER_TIMEOUT_S)) as connection:
-        with suppress(BrokenPipeError, ConnectionResetError):  # A file is refused before it is read.
+        with suppress(BrokenPipeError, ConnectionResetError):  # An upload can be rejected before it is read.
             connection.request(method, path, body)
         response = connection.getresponse()
         answer = response.read()
@@ -69,7 +69,7 @@ def add_tasks(leader: Daemon, number: int, amount: int) -> str:
 
 
 def add_schedule(leader: Daemon, number: int, amount: int) -> str:
-    """Every second schedule is removed again, which leaves deleted rows."""
+    """Add a schedule. Every second one is removed again, which leaves deleted rows."""
     path = f"/v1/schedules/rare{number}"
     error = send(leader.socket, "PUT", path, json.dumps(RARE).encode())
     if number % 2 and not error:
@@ -82,7 +82,7 @@ def add_file(leader: Daemon, number: int, amount: int) -> str:
     return send(Path(files_socket(str(leader.socket))), "PUT", f"/v1/files/{hashlib.sha256(data).hexdigest()}", data)
 
 
-# Each attack, the amount with which it begins, and the error that means that the share is full.
+# Each attack, its initial amount, and the error code for an exhausted quota.
 ATTACKS: dict[str, tuple[Attack, int, str]] = {
     "shapes": (add_shapes, 1000, "overloaded"),
     "tasks": (add_tasks, 50_000, "overloaded"),
@@ -92,7 +92,7 @@ ATTACKS: dict[str, tuple[Attack, int, str]] = {
 
 
 def fill(leader: Daemon, attack: Attack, amount: int, full: str) -> int:
-    """Ask for less and less, until nothing more is accepted. Returns how much was accepted."""
+    """Request decreasing amounts until nothing more is accepted. Return the total accepted."""
     accepted = 0
     numbers = count(1)
     while amount:
@@ -107,7 +107,7 @@ def fill(leader: Daemon, attack: Attack, amount: int, full: str) -> int:
 
 
 def hammer(leader: Daemon, name: str, seconds: float, answers: multiprocessing.SimpleQueue[str]) -> None:
-    """Repeat the largest request of an attack until the time is up, and report the answers."""
+    """Repeat an attack's largest request for `seconds`, and report the response counts."""
     attack, amount, _ = ATTACKS[name]
     numbers = count(1_000_000)
     errors: Counter[str] = Counter()
@@ -122,7 +122,7 @@ def hammer(leader: Daemon, name: str, seconds: float, answers: multiprocessing.S
 
 @contextmanager
 def hammering(leader: Daemon, seconds: float) -> Iterator[None]:
-    """A process for each attack. Raises RuntimeError if one of them has failed."""
+    """Run each attack in a separate process. Raise RuntimeError if any of them fails."""
     answers: multiprocessing.SimpleQueue[str] = _fork.SimpleQueue()
     processes = [_fork.Process(target=hammer, args=(leader, name, seconds, answers), daemon=True) for name in ATTACKS]
     for process in processes:
@@ -139,7 +139,7 @@ def hammering(leader: Daemon, seconds: float) -> Iterator[None]:
 
 
 def work(leader: Daemon, file: Path, seconds: float) -> dict[str, list[float]]:
-    """Seconds until each request was accepted, by the kind of request. Raises if a request or a task fails."""
+    """Return the other user's request latencies by kind of request. Raise if a request or task fails."""
     times: dict[str, list[float]] = {"submission": [], "schedule": [], "submission with --send of 1 MiB": []}
     submissions, schedules, sendings = times.values()
     end = time.monotonic() + seconds
@@ -157,7 +157,7 @@ def work(leader: Daemon, file: Path, seconds: float) -> dict[str, list[float]]:
 
 
 def measure(directory: Path, options: argparse.Namespace) -> tuple[list[Figure], list[str]]:
-    """Figures, and what must not have happened."""
+    """Run the benchmark. Return its figures and a message for each failed check."""
     settings = {
         "TASKD_API_SOCKET_MODE": "0666",
         "TASKD_SCHEDULER_QUEUED_MAX": str(options.queued_max),
@@ -170,11 +170,11 @@ def measure(directory: Path, options: argparse.Namespace) -> tuple[list[Figure],
     file.chmod(0o666)
     with replicas(directory, 2, 1, env=settings) as made:
         leader = made.schedulers[0]
-        leader.home.chmod(0o711)  # Its sockets are below.
-        work(leader, file, PAUSE_S)  # The first file starts the processes that move files.
+        leader.home.chmod(0o711)  # The sockets are inside.
+        work(leader, file, PAUSE_S)  # The first file starts the file servers.
         peace = work(leader, file, 2.0)
         with stranger(pwd.getpwnam(HOSTILE).pw_uid):
-            leader.submit(UNMET)  # This shape must exist before the share of shapes is full.
+            leader.submit(UNMET)  # This shape must exist before the shape quota is exhausted.
             for name, attack in ATTACKS.items():
                 print(f"the hostile user got {fill(leader, *attack):,} {name}", flush=True)
         with hammering(leader, options.seconds):

@@ -1,7 +1,7 @@
-"""`make bench NAME=idle`: what idle workers cost the leader. 200 of them may take at most 3 % of a core.
+"""`make bench NAME=idle`: the leader's CPU cost of idle workers. 200 of them may use at most 3 % of a core.
 
-The workers are bench/workers.py. They send what real ones send when nothing happens: heartbeats, inventories, and the
-usage of their machines.
+The workers are simulated by bench/workers.py. They send what real idle workers send: heartbeats, inventories and
+machine usage.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`make bench NAME=interactive`: the echo of a key and a forwarded download, through taskd and through ssh.
+"""`make bench NAME=interactive`: keystroke echo and a port-forwarded download, on taskd versus ssh.
 
 The client, the leader and the worker are three hosts of a LAN of network namespaces, so this needs root. ssh goes
 directly from the client to the worker.
@@ -28,7 +28,7 @@ WORKER = 3
 KEYS = 500
 SSH_PORT = 18000
 ECHO = "stty raw -echo; echo ready; exec cat"
-# It sends the given number of MiB to each client.
+# Sends the given number of MiB to each client.
 SERVER = """
 import socket, sys
 for connection, _ in iter(socket.create_server(("127.0.0.1", int(sys.argv[1]))).accept, None):
@@ -56,7 +56,7 @@ def started(command: Sequence[str], **streams: int) -> Iterator[subprocess.Popen
 
 @contextmanager
 def ssh_server(directory: Path, network: Lan) -> Iterator[list[str]]:
-    """The words that log in from the client to the worker."""
+    """Start sshd on the worker, and yield the command that logs in to it from the client."""
     key = str(directory / "ssh_key")
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
     os.makedirs("/run/sshd", exist_ok=True)
@@ -76,7 +76,7 @@ def echo_ms(command: Sequence[str]) -> float:
             screen += os.read(ours, 100)
         times_s = []
         for _ in range(KEYS):
-            time.sleep(0.005)  # A person's keys find all processes asleep.
+            time.sleep(0.005)  # At human typing speed, all processes are asleep when a key arrives.
             start = time.perf_counter()
             os.write(ours, b"k")
             os.read(ours, 1)

@@ -1,4 +1,4 @@
-"""`make bench NAME=jobs`: jobs as users have them, compared with the same work without taskd in the same run."""
+"""`make bench NAME=jobs`: realistic jobs, compared with the same work without taskd in the same run."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ INPUT_FILES = 2000
 INPUT_BYTES = 1000
 INPUT_ROUNDS = 3
 READS_INPUT = '#!/bin/sh\nread -r word < "$1"\necho "$1 has $word, says process $$" > "result-${1#*/}"\n'
-# Small results travel in the report of their task. These go through the file store, which takes longer.
+# Small results are inlined in the task's report. These go through the file store, which takes longer.
 LARGE_RESULT = '#!/bin/sh\nexec head -c 100000 /dev/urandom > "result-$1.bin"\n'
 
 
 def sweeps(directory: Path, scale: float) -> Iterator[Figure]:
-    """Shell scripts, from typing the command until it returns. taskd and xargs take turns."""
+    """Time sweeps of shell scripts end to end, alternating between taskd and xargs."""
     count = round(300 * scale)
     with workloads.started(directory) as jobs:
-        jobs.sweep_with_files(10)  # Starts the processes that move files.
+        jobs.sweep_with_files(10)  # Starts the file servers.
         for name, job, script in (
             ("with --send, --fetch, --wait", jobs.sweep_with_files, workloads.SCRIPT),
             ("that return 100 KB each", jobs.sweep_with_files, LARGE_RESULT),
@@ -47,11 +47,11 @@ def sweeps(directory: Path, scale: float) -> Iterator[Figure]:
 
 
 def input_files(directory: Path, scale: float) -> Iterator[Figure]:
-    """Entries that each get a new input file, and the sweep that sends only its script. The two take turns."""
+    """Compare a sweep with a new input file per task to one that sends only its script, in alternating runs."""
     count = round(INPUT_FILES * scale)
     options = "--each 'file=in/*' --send script.sh --send {file} --fetch 'result-*' --wait"
     with workloads.started(directory) as jobs:
-        jobs.sweep_with_files(10)  # Starts the processes that move files.
+        jobs.sweep_with_files(10)  # Starts the file servers.
         rates = []
         for turn in range(INPUT_ROUNDS):
             inputs = directory / f"inputs-{turn}"
@@ -67,7 +67,7 @@ def input_files(directory: Path, scale: float) -> Iterator[Figure]:
 
 
 def project(directory: Path, scale: float) -> Iterator[Figure]:
-    """A project with 500 MB of data: from an edit of its script to the first line of output."""
+    """Measure the time from editing a script to its first line of output, in a project with 500 MB of data."""
     root = directory / "project"
     (root / "data").mkdir(parents=True)
     (root / "requirements.txt").write_text("")  # An environment without packages needs no index.
@@ -90,13 +90,13 @@ def project(directory: Path, scale: float) -> Iterator[Figure]:
         copies = len(list(directory.glob("worker*/worker/**/data/0")))
         yield Figure(f"copies of the data after {ENTRIES} entries", copies, "", workloads.WORKERS, "workers")
         remote = (workloads.TASKD, "run", *options, "--", "python", "train.py")
-        until_first_line(*remote)  # The data has now been unchanged for long enough, so its name is remembered.
+        until_first_line(*remote)  # The data has now been unchanged for long enough that its digest is cached.
         extra_s = [until_first_line(*remote) - until_first_line(sys.executable, "train.py") for _ in range(ROUNDS)]
         yield Figure("from an edit to the first line: more than locally", median(extra_s), "s", 0.5, "goal")
 
 
 def memory(directory: Path, _scale: float) -> Iterator[Figure]:
-    """What a running task costs in addition to its command: the memory of its shim, with its share of shared pages."""
+    """Measure the memory overhead of a running task: the PSS of its shim."""
     with workloads.started(directory, slots=RUNNING) as jobs:
         script = "echo 1/2 > $TASKD_PROGRESS_FILE; echo begun; touch result; sleep 1000"
         submit = f"{workloads.TASKD} submit --array 1-{RUNNING} --send script.sh --fetch result --cpus 0.001"
@@ -120,7 +120,7 @@ def _shims(directory: Path) -> set[int]:
 
 
 def _pss_mib(pid: int) -> float:
-    """Needs root, because a shim is not dumpable."""
+    """Return a process's PSS. Needs root, because a shim is not dumpable."""
     lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
     return next(int(line.split()[1]) for line in lines if line.startswith("Pss:")) / 1024
 

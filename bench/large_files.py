@@ -1,4 +1,4 @@
-"""`make bench NAME=large-files`: a file of 2 GiB goes in over HTTPS and comes back. No daemon may grow by 50 MiB."""
+"""`make bench NAME=large-files`: upload and download a 2 GiB file over HTTPS. No daemon may grow by 50 MiB."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def through_the_leader(directory: Path, scale: float) -> Iterator[Figure]:
 
 
 def through_a_worker(directory: Path, scale: float) -> Iterator[Figure]:
-    """The client is connected to a node that does not lead."""
+    """The client is connected to a node other than the leader."""
     return _round_trip(directory, scale, 1)
 
 
@@ -40,7 +40,7 @@ def _round_trip(directory: Path, scale: float, entrance: int) -> Iterator[Figure
     with https_cluster(directory, "100GiB") as made:
         daemon = made.daemons[entrance]
         where = f"through the {daemon.role}"
-        _copy_by_task(daemon, _random_file(directory, 1))  # Starts the processes that move files.
+        _copy_by_task(daemon, _random_file(directory, 1))  # Starts the file servers.
         sent = _random_file(directory, size_mib)
         processes = {pid: name for each in made.daemons for pid, name in _processes_of(each)}
         before_mib = {pid: _reset_peak(pid) for pid in processes}
@@ -80,7 +80,7 @@ def _read_returned(daemon: Daemon, size_mib: int) -> None:
 
 @contextmanager
 def _probing(daemon: Daemon) -> Iterator[list[float]]:
-    """Measure how long the daemon's event loop takes to answer."""
+    """Sample the daemon's response latency in the background."""
     delays_s: list[float] = []
     is_over = threading.Event()
 
@@ -99,7 +99,7 @@ def _probing(daemon: Daemon) -> Iterator[list[float]]:
 
 
 def _processes_of(daemon: Daemon) -> Iterator[tuple[int, str]]:
-    """The daemon and its children, with their names."""
+    """Yield the PID and name of the daemon and of each of its children."""
     assert daemon.process is not None
     yield daemon.process.pid, f"the {daemon.role}"
     for path in Path("/proc").glob("[0-9]*"):
@@ -110,7 +110,7 @@ def _processes_of(daemon: Daemon) -> Iterator[tuple[int, str]]:
 
 
 def _reset_peak(pid: int) -> float:
-    """Start a new measurement of the peak resident memory, and return the present value in MiB."""
+    """Reset the peak resident memory of a process, and return its current RSS in MiB."""
     Path(f"/proc/{pid}/clear_refs").write_text("5")
     return status_mib(pid, "VmRSS")
 

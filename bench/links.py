@@ -1,7 +1,7 @@
-"""`make bench NAME=links`: jobs with files on links of 200 Mbit/s, beside rsync and GNU parallel.
+"""`make bench NAME=links`: jobs with files on links of 200 Mbit/s, versus rsync and GNU parallel.
 
-A scheduler, four workers with one slot each, and the submitter's machine share a switch. A timeline shows what each
-slot and each link has done. This needs root and sshd.
+A scheduler, four workers with one slot each, and the submitter's machine share a switch. A timeline shows the activity
+of each slot and link. This needs root and sshd.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from tests.support.lan import Lan, lan
 from tests.support.replicas import Replicas
 
 BYTES_PER_S = 25_000_000
-SCHEDULER = 1  # the numbers of the hosts
+SCHEDULER = 1  # host numbers
 WORKERS = (2, 3, 4, 5)
 SUBMITTER = 6
 FILES = 24
@@ -36,11 +36,11 @@ SAMPLE_S = 0.5
 TASKD = f"{sys.executable} -m taskd"
 CONVERT = f"date +%s.%N; head -c {FILE_BYTES} /dev/urandom >$0.new & sleep {WORK_S}; wait; date +%s.%N"
 
-Sample = tuple[float, dict[int, tuple[int, int]]]  # a time, and what each host has sent and received until then
+Sample = tuple[float, dict[int, tuple[int, int]]]  # a timestamp, and each host's cumulative bytes sent and received
 
 
 class Testbed:
-    """The machines, and a directory that they all see. taskd uses none of it but the submitter's part."""
+    """The machines and a shared directory. taskd uses only the submitter's part of that directory."""
 
     def __init__(self, network: Lan, lab: Replicas) -> None:
         self.network = network
@@ -64,7 +64,7 @@ class Testbed:
         os.sync()
 
     def run(self, host: int, line: str) -> float:
-        """Type a line on a host, and return its seconds."""
+        """Run a shell command on a host, and return its duration in seconds."""
         variables = {**os.environ, "TASKD_SOCKET": str(self.daemon(host).socket), "HOME": str(self.lab.directory)}
         command = [*self.network.prefix(host), "timeout", "300", "sh", "-c", f"({line}) </dev/null >log 2>&1"]
         self.samples = []
@@ -118,7 +118,9 @@ def convert(bed: Testbed, host: int) -> float:
 
 
 def print_timeline(bed: Testbed) -> None:
-    """A character is half a second. In a slot, # computes and i waits for its input. Links show tenths of the rate."""
+    """One character per half second. In a slot, # is computing and i is waiting for input. Links show tenths of the
+    rate.
+    """
     with Client(bed.lab.head.socket) as client:
         attempts = [client.handle(entry.id).info().attempts[-1] for entry in client.find("last").results()]
     spans = [
@@ -161,7 +163,7 @@ def convert_with_parallel(bed: Testbed, host: int) -> float:
 
 
 def send_and_fetch(bed: Testbed, host: int) -> tuple[Figure, Figure]:
-    """The times of a data set on its way to a worker, and of a result on its way back."""
+    """Time sending a data set to a worker and fetching a result back, each against rsync."""
     worker = WORKERS[0]
     run = f"{TASKD} run --constraint node={bed.daemon(worker).home.name}"
     copy = f"10.99.0.{worker}:{bed.work}/copy{host}/"

@@ -1,6 +1,6 @@
-"""`make soak NAME=postgres`: the forwarder and the shared database while processes die, and a move of many tasks.
+"""`make soak NAME=postgres`: the forwarder and the shared database under process kills, and a large store move.
 
-Each part fails if a task is lost or doubled. All of them take about 45 minutes; `--scale 0.1` takes a tenth.
+Each part fails if a task is lost or duplicated. Together they take about 45 minutes; `--scale 0.1` takes a tenth.
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ PATIENCE_S = 600.0
 
 
 def taskd(*words: object) -> bytes:
-    """What a command prints."""
+    """Run a taskd command and return its output."""
     return subprocess.run([*TASKD, *map(str, words)], stdout=subprocess.PIPE, check=True, timeout=PATIENCE_S).stdout
 
 
 def kill_leader(made: Replicas) -> None:
-    """Kill the scheduler that leads, and start it again."""
+    """Kill and restart the leader."""
     number = eventually(lambda: leader_at(made.workers[0]) or 0, 60)
     leader = made.schedulers[number - 1]
     assert_alive(made)
@@ -58,7 +58,7 @@ def assert_alive(made: Replicas) -> None:
 
 
 def succeeded(made: Replicas) -> list[str]:
-    """The ids of all tasks, when they have ended. Each must have succeeded."""
+    """Wait for all tasks to finish, assert that they succeeded, and return their IDs."""
     made.wait_until_whole()
     eventually(lambda: unfinished(made.head) == 0, 120)
     tasks = [json.loads(line) for line in taskd("list", "--all", "--json", "--socket", made.head.socket).splitlines()]
@@ -85,7 +85,7 @@ def outbox(directory: Path, scale: float) -> Iterator[Figure]:
 
 
 def forward_orders(server: Server, made: Replicas, kills: int) -> None:
-    """Kill one process during each 110 transactions. Returns when the table is empty."""
+    """Kill one process per 110 transactions, and return when the outbox table is empty."""
     chance = random.Random(1)
     with ExitStack() as stack, ThreadPoolExecutor(1) as application:
 
@@ -111,7 +111,7 @@ def forward_orders(server: Server, made: Replicas, kills: int) -> None:
 
 
 def order(server: Server, numbers: range) -> None:
-    """One transaction for each number, in about a second. Each eleventh is rolled back."""
+    """Run one transaction per number, in about a second overall. Every eleventh is rolled back."""
     sql = """INSERT INTO orders (number, task) SELECT %(number)s, taskd_outbox.submit('{"type": "noop"}')
         WHERE NOT EXISTS (SELECT FROM orders WHERE number = %(number)s)"""
     left = [*numbers]
@@ -133,7 +133,7 @@ def order(server: Server, numbers: range) -> None:
 
 @contextmanager
 def under_load(made: Replicas) -> Iterator[list[str]]:
-    """Submits up to 400 tasks a second, and yields the acknowledged ones. In the end each must have one record."""
+    """Submit up to 400 tasks per second and yield the acknowledged IDs. On exit, each must have exactly one record."""
     acknowledged, is_over = list[str](), Event()
 
     def submit() -> None:
@@ -160,7 +160,7 @@ def wait_for_more(acknowledged: list[str]) -> None:
 
 
 def crashes(directory: Path, scale: float) -> Iterator[Figure]:
-    """For ten minutes the server crashes every 20 s, and the leader at 50 random moments."""
+    """For ten minutes, crash the server every 20 s and kill the leader at 50 random times."""
     chance, length_s, kills = random.Random(1), 600 * scale, int(50 * scale)
     restarts = int(length_s / RESTART_S)
     plan = [(chance.uniform(0, length_s), "leader") for _ in range(kills)]
@@ -183,7 +183,7 @@ def crashes(directory: Path, scale: float) -> Iterator[Figure]:
 
 
 def failovers(directory: Path, scale: float) -> Iterator[Figure]:
-    """An asynchronous standby that lacks the last tasks becomes the primary, again and again."""
+    """Repeatedly promote an asynchronous standby that is missing the latest tasks."""
     count, address = int(20 * scale), directory / "primary"
     env = {"TASKD_STORE_URL": f"postgresql://{ADMIN}@/{DATABASE}?host={address}"}
     with ExitStack() as stack:
@@ -231,7 +231,7 @@ def move(directory: Path, scale: float) -> Iterator[Figure]:
 
 
 def fill_history(head: Daemon, count: int) -> None:
-    """Run one task and copy its row, which is much quicker than to run millions."""
+    """Run one task and duplicate its row, which is much faster than running millions."""
     head.wait(head.submit(TRUE))
     head.stop()
     sql = f"""WITH RECURSIVE numbers (n) AS (SELECT 2 UNION ALL SELECT n + 1 FROM numbers WHERE n < ?)
@@ -244,7 +244,7 @@ def fill_history(head: Daemon, count: int) -> None:
 
 
 def digest_of_list(head: Daemon) -> bytes:
-    """A hash of what `taskd list --all --json` prints."""
+    """Return a hash of the output of `taskd list --all --json`."""
     digest = hashlib.sha256()
     with subprocess.Popen([*TASKD, "list", "--all", "--json", "--socket", head.socket], stdout=subprocess.PIPE) as run:
         assert run.stdout is not None
@@ -255,5 +255,5 @@ def digest_of_list(head: Daemon) -> bytes:
 
 
 if __name__ == "__main__":
-    logging.getLogger("psycopg").setLevel(logging.ERROR)  # It warns of each connection that a kill breaks.
+    logging.getLogger("psycopg").setLevel(logging.ERROR)  # It warns about every connection that a kill breaks.
     figures.main("postgres", __doc__, [outbox, crashes, failovers, move])

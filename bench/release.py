@@ -1,4 +1,4 @@
-"""`make bench NAME=release`: measures every figure of docs/explanation/performance.md, and writes that page again.
+"""`make bench NAME=release`: measures every figure of docs/explanation/performance.md, and regenerates that page.
 
 It takes a quarter of an hour on an idle machine, and needs root and the programs of `.ci/setup --all`. The text of the
 page is in release.md.in. The measurements are shorter runs of the other benchmarks.
@@ -56,7 +56,7 @@ STORED = {
 
 
 class Job(NamedTuple):
-    """The same work, done by taskd and by the usual tool."""
+    """The same work, timed on taskd and on the standard tool for it."""
 
     name: str
     tool: str
@@ -107,7 +107,7 @@ def main() -> None:
     draw(measured)
 
 
-# -- Jobs beside the usual tool ----------------------------------------------------------------------------------------
+# -- Jobs compared with standard tools ---------------------------------------------------------------------------------
 
 
 def background_tasks() -> Iterator[Job]:
@@ -124,7 +124,7 @@ def functions() -> Iterator[Job]:
         list(pool.map(spin, range(FUNCTION_CALLS)))
 
     with scratch() as directory, ProcessPoolExecutor(SLOTS) as local:
-        run(local)  # This forks, so it comes before the threads of our Executor.
+        run(local)  # This forks, so it must precede our Executor's threads.
         with (
             cluster(directory, env={**HANDLERS, "TASKD_WORKER_SLOTS": str(SLOTS)}) as made,
             Executor(socket=made.head.socket, python=sys.executable, ship=False) as remote,
@@ -135,7 +135,7 @@ def functions() -> Iterator[Job]:
 
 
 def spin(_: object) -> None:
-    """Work for a millisecond. A function of the main module is sent with its calls, so workers need not import it."""
+    """Busy-loop for a millisecond. Functions in the main module are sent by value, so workers need not import it."""
     end_at = time.perf_counter() + 0.001
     while time.perf_counter() < end_at:
         pass
@@ -168,12 +168,12 @@ def slow_links() -> Iterator[Job]:
 
 
 def median_job(name: str, tool: str, turns: list[tuple[float, float]]) -> Job:
-    """Each turn has the seconds of taskd, and those of the tool."""
+    """Build a Job from the medians of (taskd seconds, tool seconds) pairs."""
     taskd_s, tool_s = zip(*turns, strict=True)
     return Job(name, tool, median(taskd_s), median(tool_s))
 
 
-# -- Tables and the picture --------------------------------------------------------------------------------------------
+# -- Tables and chart --------------------------------------------------------------------------------------------------
 
 
 def service_rows(jobs: dict[str, dict[str, float]]) -> Iterator[str]:
@@ -183,7 +183,7 @@ def service_rows(jobs: dict[str, dict[str, float]]) -> Iterator[str]:
 
 
 def single_call() -> dict[str, str]:
-    """The median milliseconds of one empty Python task from submission to result, and of two disk syncs."""
+    """Return the median milliseconds for one no-op Python task from submission to result, and for two disk syncs."""
     with scratch() as directory, cluster(directory, env=HANDLERS) as made:
         call_s = median(client.latencies_s(made.head, NOOP, SINGLE_CALLS))
         sync_s = median(ceilings.fdatasync_s(directory))
@@ -213,7 +213,7 @@ def worker_rows() -> Iterator[str]:
 
 
 def queue_rows() -> Iterator[str]:
-    """The queues take turns, so that a change in the machine's speed affects all of them."""
+    """Yield a row per queue length. Runs are interleaved, so that changes in machine speed affect all queues."""
     with scratch() as directory, ExitStack() as stack:
         queues = [
             stack.enter_context(closing(depth.Queue(directory / str(length), length))) for length in QUEUE_LENGTHS
@@ -232,7 +232,7 @@ def fleet_rows() -> Iterator[str]:
 
 
 def row(*cells: str) -> str:
-    """A line of a Markdown table. It is also printed, to show the progress."""
+    """Return a Markdown table row, and print it to show progress."""
     line = f"| {' | '.join(cells)} |"
     print(line, flush=True)
     return f"{line}\n"

@@ -1,7 +1,7 @@
-"""`make bench NAME=run`: what taskd does on this machine, durable and over TLS, beside what the machine itself can do.
+"""`make bench NAME=run`: taskd's throughput and latency, durable and over TLS, compared with the machine's raw limits.
 
-Daemons are real processes on loopback with their defaults: every acceptance and every result is on the disk before
-anyone hears of it. Prints a table and writes the figures as JSON.
+The daemons are real processes on loopback with default settings: every submission and result is on disk before it is
+acknowledged. Prints a table and writes the figures as JSON.
 """
 
 from __future__ import annotations
@@ -28,22 +28,22 @@ HANDLERS = {"TASKD_WORKER_HANDLERS": "bench_handlers", "TASKD_WORKER_HANDLER_PAT
 NOOP: client.Task = {"type": "noop", "params": {}}
 TRUE: client.Task = {"argv": ["/bin/true"]}
 WARM = 5_000
-AT_ONCE = 64  # Connections of many clients with one task each.
+AT_ONCE = 64  # Each has one task in flight.
 LOAD = 0.5
 SHELL_RUNS = 20
-ROUNDS = 5  # Of commands; their median counts.
+ROUNDS = 5  # For commands; the median is reported.
 DATABASE_TURNS = 3
 
 
 def cpu_s(daemon: Daemon) -> float:
-    """Seconds of CPU that a daemon's own process has used."""
+    """Return the CPU seconds that a daemon has used, excluding its children."""
     assert daemon.process is not None
     fields = Path(f"/proc/{daemon.process.pid}/stat").read_text().rsplit(")", 1)[1].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def lag_ms(daemon: Daemon) -> float:
-    """What 99 % of the samples of the event loop's lateness do not exceed, as far as its histogram tells."""
+    """Return an upper bound on the p99 event loop lag, from the daemon's histogram."""
     _, text = daemon.ask("GET", "/metrics")
     counts = {}
     for line in text.splitlines():
@@ -55,14 +55,14 @@ def lag_ms(daemon: Daemon) -> float:
 
 
 def spread(name: str, samples: list[float], ceiling: list[float], ceiling_name: str) -> Iterator[Figure]:
-    """Percentiles in milliseconds, each beside that of the ceiling's samples."""
+    """Yield latency percentiles in milliseconds, each with the same percentile of `ceiling`."""
     for percent in (50, 99, 99.9):
         value, beside = percentile(samples, percent) * 1e3, percentile(ceiling, percent) * 1e3
         yield Figure(f"{name}, p{percent:g}", value, "ms", beside, f"{ceiling_name} p{percent:g}")
 
 
 def rates(directory: Path, scale: float) -> Iterator[Figure]:
-    """How many tasks get through."""
+    """Measure throughput."""
     count = max(client.BATCH, int(60_000 * scale))
     rows_per_s = ceilings.sqlite_rows_per_s(directory)
     ceiling = rows_per_s, "rows into SQLite"
@@ -85,7 +85,7 @@ def rates(directory: Path, scale: float) -> Iterator[Figure]:
 
 
 def postgres(directory: Path, scale: float) -> Iterator[Figure]:
-    """Tasks in a PostgreSQL server on this machine, beside the scheduler's own database, in turn."""
+    """Compare a local PostgreSQL store with the scheduler's embedded database, in alternating runs."""
     if programs() is None:
         return
     count, samples = max(client.BATCH, int(40_000 * scale)), max(100, int(1_000 * scale))
@@ -108,7 +108,7 @@ def postgres(directory: Path, scale: float) -> Iterator[Figure]:
 
 
 def limits(directory: Path, scale: float) -> Iterator[Figure]:
-    """Tasks that name one of so many limits, which are never reached, beside tasks without a limit."""
+    """Compare tasks that use one of many limits (never reached) with tasks that use none."""
     count = max(client.BATCH, int(6_000 * scale))
     with cluster(directory / "limits", 2, env={**HANDLERS, "TASKD_WORKER_SLOTS": "4"}) as made:
         client.throughput(made.head, NOOP, WARM)
@@ -121,7 +121,7 @@ def limits(directory: Path, scale: float) -> Iterator[Figure]:
 
 
 def latencies(directory: Path, scale: float) -> Iterator[Figure]:
-    """How long one task takes, alone and at half of what many clients with one task each can get through."""
+    """Measure single-task latency, when idle and at half of the maximum closed-loop throughput."""
     syncs = ceilings.fdatasync_s(directory)
     echoes = uvloop.run(ceilings.tls_echo_s())
     with cluster(directory / "latency", 2, env={**HANDLERS, "TASKD_WORKER_SLOTS": "1"}) as made:
@@ -136,8 +136,7 @@ def latencies(directory: Path, scale: float) -> Iterator[Figure]:
 
 
 def commands(directory: Path, scale: float) -> Iterator[Figure]:
-    """Commands that do nothing, beside processes that do nothing, in turn: what the machine can do changes by the
-    second."""
+    """Compare no-op commands with bare process spawns. Runs alternate, because machine speed varies by the second."""
     count = max(client.BATCH, int(4_000 * scale))
     rates, spawns = [], [ceilings.spawns_per_s()]
     with cluster(directory / "commands", 1, env={"TASKD_WORKER_SLOTS": "4"}) as made:
@@ -149,7 +148,7 @@ def commands(directory: Path, scale: float) -> Iterator[Figure]:
 
 
 def shell(directory: Path, scale: float) -> Iterator[Figure]:
-    """`taskd submit` as typed, beside Python that does nothing."""
+    """Compare the wall time of `taskd submit` with that of an empty Python program."""
     taskd = str(Path(sys.executable).with_name("taskd"))
     with cluster(directory / "shell", 1) as made:
         line = [taskd, "submit", "--socket", str(made.head.socket), "--", "true"]
@@ -159,7 +158,7 @@ def shell(directory: Path, scale: float) -> Iterator[Figure]:
 
 
 def wall_ms(command: list[str]) -> float:
-    """The median of some runs."""
+    """Return a command's median wall time over SHELL_RUNS runs."""
     samples = []
     for _ in range(SHELL_RUNS):
         begun = time.perf_counter()

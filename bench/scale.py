@@ -1,8 +1,7 @@
-"""`make bench NAME=scale`: one leader and many workers: what they cost while idle, how fast work gets through,
-and how near to the ideal many short tasks over many workers come.
+"""`make bench NAME=scale`: one leader with many workers: idle cost, throughput, and fan-out efficiency for short tasks.
 
-The workers are bench/workers.py, in one process or a few on the same machine: what they use is not there for the
-leader.
+The workers are simulated by bench/workers.py in one or a few processes on the same machine, so they compete with the
+leader for CPU.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ IDLE_S = 10.0
 WARM = 5_000
 FAN_OUT_WORKERS = 200
 FAN_OUT_PROCESSES = 2
-FAN_OUT_TASKS_S = (0.01, 0.02, 0.04)  # So that the leader's rate allows the ideal of one at least.
+FAN_OUT_TASKS_S = (0.01, 0.02, 0.04)  # So that the leader's throughput permits the ideal for at least one of them.
 console = Console(file=sys.stdout)
 Figures = dict[str, float]
 
@@ -45,7 +44,7 @@ Figures = dict[str, float]
 def many(
     directory: Path, count: int, slots: int, task_s: float, processes: int = 1, result: str = ""
 ) -> Iterator[Cluster]:
-    """A leader with so many workers connected, in so many processes."""
+    """Yield a cluster with a leader and `count` simulated workers, spread over `processes` processes."""
     made = Cluster(directory)
     port = free_port()
     started: list[subprocess.Popen[bytes]] = []
@@ -67,9 +66,9 @@ def many(
 
 
 def connected(directory: Path, count: int, tasks: int) -> Figures:
-    """Figures with so many workers connected."""
+    """Measure the leader with `count` workers connected."""
     with many(directory, count, 4, 0.0) as made:
-        time.sleep(2.0)  # Until everybody has registered.
+        time.sleep(2.0)  # Let all workers register.
         used, begun = cpu_s(made.head), time.perf_counter()
         time.sleep(IDLE_S)
         idle_share = (cpu_s(made.head) - used) / (time.perf_counter() - begun)
@@ -90,8 +89,10 @@ def connected(directory: Path, count: int, tasks: int) -> Figures:
 
 
 def fan_out(directory: Path, tasks: int, task_s: float) -> Figures:
-    """Short tasks over 200 workers: the time until all results are known, beside what it cannot fall below: that of
-    the tasks themselves, and that for which the leader's process, which uses one processor, has to compute."""
+    """Time short tasks over 200 workers against two lower bounds: the tasks' run time and the leader's CPU time.
+
+    The leader's process uses a single CPU.
+    """
     with many(directory, FAN_OUT_WORKERS, 1, task_s, FAN_OUT_PROCESSES) as made:
         throughput(made.head, TASK, WARM)
         used_s = cpu_s(made.head)
@@ -110,7 +111,7 @@ def fan_out(directory: Path, tasks: int, task_s: float) -> Figures:
 
 
 def show(title: str, rows: list[Figures]) -> None:
-    """A table with a column for each; the first figure is its head."""
+    """Print a table with one column per item of `rows`, headed by its first figure."""
     head, *names = rows[0]
     table = Table(title=title)
     table.add_column(head)

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tests.support.cluster import accepts_connections, eventually, free_port, is_listening
 
-SLOTS = 4  # PHP processes of one instance
+SLOTS = 4  # PHP processes per instance
 SCRIPT = Path(__file__).with_name("service.php")
 GEARMAN_SCRIPT = Path(__file__).with_name("gearman.php")
 
@@ -49,9 +49,9 @@ http {{
     }}
 }}
 """
-# Three failed calls in a row take an instance out. The check that brings it back only connects, as that of a worker
-# does. `observe` never counts 404 as a failure. The callers limit the calls at once, and not `maxconn`: with that, the
-# only free place for a retry would be at the broken instance.
+# Three consecutive failures take an instance out. The health check that brings it back only connects, like a worker's.
+# `observe` never counts 404 as a failure. The callers limit concurrency instead of `maxconn`, which would leave the
+# broken instance as the only one with capacity for a retry.
 HAPROXY = """
 defaults
     mode http
@@ -70,7 +70,7 @@ listen service
 
 
 class PhpInstance:
-    """PHP-FPM behind an nginx of its own. Both run until `stack` closes."""
+    """PHP-FPM behind a dedicated nginx. Both run until `stack` closes."""
 
     def __init__(self, stack: ExitStack, directory: Path) -> None:
         self.port = free_port()
@@ -87,11 +87,13 @@ class PhpInstance:
         eventually(lambda: is_listening(directory / "php.sock") and accepts_connections(self.port))
 
     def calls(self) -> int:
-        """How many calls have reached PHP."""
+        """Return the number of calls that reached PHP."""
         return (self._directory / "calls").stat().st_size
 
     def set_fault(self, fault: str) -> None:
-        """`fault` is a status, `slow`, `flaps`, `half`, or empty. `closed` is final, and lets running calls end."""
+        """Inject a fault: a status, `slow`, `flaps`, `half`, or "" for none. `closed` is final and lets running calls
+        finish.
+        """
         if fault == "closed":
             self._nginx.send_signal(signal.SIGQUIT)
         else:
@@ -134,7 +136,7 @@ class Gearman:
 
 @contextmanager
 def haproxy(directory: Path, instances: Sequence[PhpInstance], *, has_retry: bool) -> Iterator[str]:
-    """Yields the URL of the proxy. A refused connection is always tried elsewhere, because taskd does that too."""
+    """Run HAProxy and yield its URL. A refused connection is always retried elsewhere, as taskd does."""
     port = free_port()
     retry_on = "all-retryable-errors 404" if has_retry else "conn-failure"
     servers = "".join(f"    server php{it.port} 127.0.0.1:{it.port}\n" for it in instances)

@@ -1,8 +1,8 @@
 """`make bench NAME=services`: three PHP instances of which one breaks, behind taskd and behind HAProxy.
 
-Each instance has four processes, and a worker with four slots. HAProxy gets twelve calls at once. A row has 1,000
-separate calls of 20 ms, and its own instances and cluster or proxy. The fault begins while the calls run. The times of
-taskd include the submission, and its usual pause before a retry. `.ci/setup --all` installs the servers.
+Each instance has four processes, and a worker with four slots. HAProxy gets twelve concurrent calls. Each row has 1,000
+separate calls of 20 ms, and its own instances and cluster or proxy. The fault begins while the calls run. taskd's times
+include submission and its default retry backoff. `.ci/setup --all` installs the servers.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from tests.support.replicas import replication
 INSTANCES = 3
 CALLS = 1000
 CALL_MS = 20
-WARM_CALLS = 120  # Afterwards the leader knows that the calls are short, and sends work ahead.
+WARM_CALLS = 120  # After these, the leader knows that the calls are short and prefetches them.
 SHARE_BEFORE_FAULT = 0.1
 OUTAGE_S = 60.0
 BAD_INPUTS = 40
@@ -44,7 +44,7 @@ HEALTHY_JOBS = ((f"calls of {CALL_MS} ms", CALLS, CALL_MS), ("instant calls", 2 
 DIRECT = "direct calls"
 
 Params = dict[str, int]  # `wait_ms`, or the `status` that a bad input gets
-Caller = Callable[[Sequence[Params]], int]  # Makes these calls, and returns how many have failed, without bad inputs.
+Caller = Callable[[Sequence[Params]], int]  # Makes the calls and returns the failure count, excluding bad inputs.
 Balancer = Callable[[Path, Sequence[PhpInstance], int], AbstractContextManager[Caller]]
 
 
@@ -69,7 +69,7 @@ def slow(directory: Path, scale: float) -> Iterator[Figure]:
 
 
 def flaps(directory: Path, scale: float) -> Iterator[Figure]:
-    """One instance answers 500 for a quarter of a second, works for as long, and so on."""
+    """One instance alternates between returning 500 and working, for a quarter of a second each."""
     return _one_breaks(directory, scale, "flaps", "one flaps")
 
 
@@ -98,13 +98,13 @@ def bad_inputs(directory: Path, scale: float) -> Iterator[Figure]:
 
 
 def outage(directory: Path, scale: float) -> Iterator[Figure]:
-    """All instances answer 503 for a minute. A proxy cannot keep calls for later, so it is expected to fail them."""
+    """All instances return 503 for a minute. A proxy cannot queue calls, so it is expected to fail them."""
     name = f"all answer 503 for {OUTAGE_S:.0f} s, no retry"
     return _compare(name, partial(_measure, directory, scale, "503", retries=0, is_everywhere=True))
 
 
 def healthy(directory: Path, scale: float) -> Iterator[Figure]:
-    """Tasks and direct calls take turns, so that both meet the same load of the machine."""
+    """Tasks and direct calls alternate, so that both see the same machine load."""
     return _healthy(directory, scale, "healthy", registered_types=0)
 
 
@@ -116,7 +116,7 @@ def alternatives(directory: Path, scale: float) -> Iterator[Figure]:
 
 
 def time_alternatives(directory: Path, scale: float) -> dict[str, dict[str, float]]:
-    """Return the median seconds by job and by tool. The tools take turns, and each runs twelve calls at once."""
+    """Return the median seconds by job and tool. The tools alternate, and each runs twelve concurrent calls."""
     with _instances(directory) as (home, instances), ExitStack() as stack:
         gearman = Gearman(stack, home / "gearman", INSTANCES * SLOTS)
 
@@ -145,7 +145,7 @@ def time_alternatives(directory: Path, scale: float) -> dict[str, dict[str, floa
 
 
 def many_types(directory: Path, scale: float) -> Iterator[Figure]:
-    """As `healthy`, while each worker has further services, which are registered and idle."""
+    """Like `healthy`, but each worker also has many idle registered services."""
     return _healthy(directory, scale, f"{REGISTERED_TYPES} registered types", REGISTERED_TYPES)
 
 
@@ -183,7 +183,7 @@ def _compare(name: str, measure: Callable[[Balancer], tuple[int, float]]) -> Ite
 def _measure(
     directory: Path, scale: float, fault: str, balancer: Balancer, *, retries: int, is_everywhere: bool = False
 ) -> tuple[int, float]:
-    """The number of failed calls, and the seconds until all calls have ended."""
+    """Inject `fault` during a run. Return the number of failed calls and the seconds until all calls finished."""
     count = round(CALLS * scale)
     with (
         _instances(directory) as (home, instances),
@@ -217,7 +217,7 @@ def _measure_sequential(directory: Path, count: int, fault: str, retries: int, b
 
 def _measure_with_full_worker(directory: Path, calls: Sequence[Params], balancer: Balancer) -> tuple[int, float]:
     with _instances(directory) as (home, instances):
-        used = instances[1:]  # A proxy knows of no other work, so it gets one instance less.
+        used = instances[1:]  # A proxy is unaware of other work, so it gets one instance fewer.
         if balancer is _behind_taskd:
             balancer = partial(_behind_taskd, other_tasks=1)
             used = instances
@@ -234,7 +234,7 @@ def _call_healthy(call: Caller, count: int, wait_ms: int) -> None:
 
 @contextmanager
 def _instances(directory: Path) -> Iterator[tuple[Path, list[PhpInstance]]]:
-    """A new directory, and new instances in it."""
+    """Yield a new directory and the PHP instances started in it."""
     home = Path(tempfile.mkdtemp(dir=directory))
     with ExitStack() as stack:
         yield home, [PhpInstance(stack, home / f"php{number}") for number in range(INSTANCES)]
@@ -286,7 +286,10 @@ def _behind_haproxy(home: Path, instances: Sequence[PhpInstance], retries: int) 
 
 
 def _call_urls(urls: Sequence[str], calls: Sequence[Params]) -> int:
-    """One caller for each item of `urls`. Each call has a connection of its own, as the call of a worker has."""
+    """Make the calls with one concurrent caller per URL, and return the failure count.
+
+    Each call opens a new connection, as a worker's calls do.
+    """
     remaining = iter(calls)
 
     async def caller(session: aiohttp.ClientSession, url: str) -> int:

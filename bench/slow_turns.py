@@ -1,9 +1,9 @@
-"""A daemon whose event loop notes the turns in which it is busy for long: nobody is answered meanwhile.
+"""Runs a daemon that logs slow event loop iterations, during which no request is served.
 
-`python -m bench.slow_turns start ...` is `taskd start ...` on asyncio's own loop. Its log gets a line for
-each slow turn: its milliseconds, and where it was looked at every few of them. They are CPU time, because what other
-processes take of a busy machine is no fault of the daemon. They are counted as on a machine where `unit` takes UNIT_S,
-because CPU time grows too where caches are shared.
+`python -m bench.slow_iterations start ...` is `taskd start ...` on the standard asyncio loop. The log gets one line per
+slow iteration, with its duration and the code locations sampled every few milliseconds. Durations are CPU time, because
+time taken by other processes on a busy machine is not the daemon's fault. They are normalized to a machine on which
+`calibrate` takes CALIBRATION_S, because shared caches inflate CPU time too.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ UNIT_S = 0.0007
 
 
 def unit() -> float:
-    """CPU seconds of a piece of work that is always the same, the shorter of two."""
+    """Return the CPU seconds of a fixed workload (best of two runs)."""
     taken = []
     for _ in range(2):
         begun = time.thread_time()
@@ -35,13 +35,13 @@ def unit() -> float:
 
 
 def slow_turns(log: Path) -> list[tuple[float, str]]:
-    """Milliseconds of the slow turns that a daemon has noted, and where it was; the slowest first."""
+    """Return the milliseconds and code locations of each slow iteration in a daemon's log, slowest first."""
     found = re.findall(r"^slow turn: ([0-9.]+) ms in (.*)$", log.read_text(), re.MULTILINE)
     return sorted(((float(took_ms), places) for took_ms, places in found), reverse=True)
 
 
 def watch() -> None:
-    """Note slow turns of all loops from now on."""
+    """Patch all asyncio event loops to log their slow iterations."""
     clock = time.thread_time
     places: dict[str, None] = {}
     base: Any = base_events.BaseEventLoop
@@ -68,7 +68,7 @@ def watch() -> None:
 
 
 if __name__ == "__main__":
-    sys.modules["uvloop"] = None  # type: ignore[assignment]  # Its loop cannot be looked into.
+    sys.modules["uvloop"] = None  # type: ignore[assignment] # uvloop cannot be instrumented.
     watch()
     from taskd.cli.main import main
 

@@ -1,4 +1,4 @@
-"""`make bench NAME=slurm`: many calls of sbatch, and squeue and sacct with 10,000 jobs or a million ended tasks."""
+"""`make bench NAME=slurm`: many calls of sbatch, and squeue and sacct with 10,000 jobs or a million finished tasks."""
 
 from __future__ import annotations
 
@@ -18,12 +18,15 @@ from tests.support.slurm_users import environment_at
 
 
 def shell(line: str, environment: dict[str, str], directory: Path) -> list[str]:
-    """The lines that a line of the shell prints."""
+    """Run a shell command and return its output lines."""
     return subprocess.check_output(["sh", "-ec", line], env=environment, cwd=directory, text=True).splitlines()
 
 
 def numbers(directory: Path, scale: float) -> Iterator[Figure]:
-    """A loop on one node, then on four at once. The jobs wait, because they would run on other machines."""
+    """Call sbatch in a loop on one node, then on four concurrently.
+
+    The queue is paused, because in practice the jobs would run on other machines.
+    """
     count, found = 4 * int(250 * scale), list[str]()
     with cluster(directory, 3) as made, ThreadPoolExecutor(4) as pool:
         made.head.ok("PUT", "/v1/queues/default", {"paused": True})
@@ -39,7 +42,7 @@ def numbers(directory: Path, scale: float) -> Iterator[Figure]:
 
 
 def long_lists(directory: Path, scale: float) -> Iterator[Figure]:
-    """10,000 jobs wait, and are then cancelled. They are submitted in lists, because sbatch would take ten minutes."""
+    """List and cancel 10,000 queued jobs. They are submitted in batches, because sbatch would take ten minutes."""
     task, _ = build_job(JobScript("", "wrap", ()), OptionValues(), {})
     with cluster(directory) as made:
         environment = environment_at(made.head)
@@ -52,7 +55,7 @@ def long_lists(directory: Path, scale: float) -> Iterator[Figure]:
 
 
 def history(directory: Path, scale: float) -> Iterator[Figure]:
-    """Ten jobs ended before the million, and ten afterwards."""
+    """List ten jobs that finished before a million other tasks, and ten that finished after them."""
     jobs = "for n in $(seq 10); do sbatch --wait --wrap true; done"
     with cluster(directory, 2, env=HANDLERS) as made:
         environment = environment_at(made.head)

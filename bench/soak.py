@@ -1,9 +1,9 @@
-"""`make soak NAME=kills`: a cluster that works for long while a random daemon is killed every half minute.
+"""`make soak NAME=kills`: a long-running cluster in which a random daemon is killed every 30 seconds.
 
-Two schedulers and three workers as real processes, one of the workers spared, so that its memory can be followed.
-Clients submit batches of mixed tasks through all nodes at about half of what the cluster can do, each under a key of
-its own, and ask again elsewhere when a node is gone. In the end every task has to be there once, ended as it must, with
-one result, the same in both stores; and memory and descriptors must not have grown.
+Two schedulers and three workers run as real processes. One worker is never killed, so that its memory can be tracked.
+Clients submit batches of mixed tasks through all nodes at about half the cluster's capacity. Each batch has an
+idempotency key and is retried on another node if its node is down. At the end, every task must exist exactly once, in
+its expected state, with one result that is identical in both stores. Memory and file descriptors must not have grown.
 """
 
 from __future__ import annotations
@@ -41,14 +41,14 @@ CLIENTS = 8
 KILL_EVERY_S = 30.0
 DOWN_S = 3.0
 SAMPLE_EVERY_S = 2.0
-SETTLED_S = 20.0  # A process that is younger still grows.
+SETTLED_S = 20.0  # Younger processes are still growing.
 RETRY_S = 0.1
 ASK_S = 30.0
 PROBE_TASKS = 10_000
 DRAIN_S = 300.0
-LOG_LINES = 12  # Shown of a daemon that has ended by itself.
+LOG_LINES = 12  # Shown for a daemon that exited unexpectedly.
 SECONDS_A_MINUTE = 60.0
-# What a batch holds of each kind, and how such tasks may end.
+# Each kind of task: name, count per batch, task, and allowed final states.
 KINDS: tuple[tuple[str, int, client.Task, frozenset[str]], ...] = (
     ("no-op", 192, NOOP, frozenset({"succeeded"})),
     ("command", 2, {"argv": ["true"]}, frozenset({"succeeded"})),
@@ -59,7 +59,7 @@ KINDS: tuple[tuple[str, int, client.Task, frozenset[str]], ...] = (
 
 
 class Sample(NamedTuple):
-    """What a process took at a time of the run, in seconds."""
+    """A process's resource usage at one point of the run. Times are in seconds."""
 
     at: float
     age: float
@@ -69,7 +69,7 @@ class Sample(NamedTuple):
 
 
 class Account:
-    """What the clients know."""
+    """Counters and latencies that the clients collect."""
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
@@ -79,11 +79,11 @@ class Account:
         self.submitted_s: list[float] = []
         self.result_s: list[float] = []
         self.asked_again = 0
-        self.late_batches = 0  # begun late, for all clients were waiting
+        self.late_batches = 0  # started late because all clients were blocked
 
 
 class Clients:
-    """Threads that submit batches at an even rate, and wait for each to end."""
+    """Threads that submit batches at a constant rate and wait for each to finish."""
 
     def __init__(self, nodes: list[Daemon], batches_per_s: float, seed: int) -> None:
         self.account = Account()
@@ -99,7 +99,7 @@ class Clients:
             thread.start()
 
     def stop(self) -> None:
-        """Submit no more, and wait until everything has ended."""
+        """Stop submitting, and wait for all tasks to finish."""
         self._is_over.set()
         for thread in self._threads:
             thread.join(DRAIN_S)
@@ -131,7 +131,7 @@ class Clients:
         answer = json.loads(self._ask("POST", f"/v1/tasks?idempotency_key=batch-{number}", json.dumps(tasks).encode()))
         submitted = time.monotonic()
         ids = answer["ids"]
-        # Of what is on one disk nobody knows while that is away.
+        # Tasks that are on only one disk are unknown while that scheduler is down.
         may_be_away = answer["durability"] == "local"
         ends = [ways for _, count, _, ways in KINDS for _ in range(count)]
         expected = dict(zip(ids, ends, strict=True))
@@ -152,7 +152,7 @@ class Clients:
             account.result_s.append(time.monotonic() - begun)
 
     def _results(self, ids: list[str], *, may_be_away: bool) -> dict[str, str]:
-        """How each task ended; a wait that is cut off is asked again for those that are missing."""
+        """Return each task's final state. An interrupted wait is retried for the remaining tasks."""
         results: dict[str, str] = {}
         while len(results) < len(ids):
             missing = [task_id for task_id in ids if task_id not in results]
@@ -167,7 +167,9 @@ class Clients:
     def _ask(
         self, method: str, path: str, body: bytes, may_end_early: bool = False, may_be_away: bool = False
     ) -> bytes:
-        """The answer of some node, however often it takes. `may_be_away`: that tasks are unknown may pass."""
+        """Retry a request on random nodes until it succeeds, and return the body. With `may_be_unknown`, retry
+        404 too.
+        """
         end = time.monotonic() + DRAIN_S
         while True:
             node = self._random.choice(self._nodes)
@@ -194,7 +196,7 @@ class Clients:
 
 
 class Watch:
-    """Looks at what processes take."""
+    """Samples the memory and file descriptors of daemons."""
 
     def __init__(self, daemons: list[Daemon]) -> None:
         self.samples: list[Sample] = []
@@ -203,7 +205,6 @@ class Watch:
         self._begun = time.monotonic()
 
     def look(self) -> None:
-        """Once."""
         now = time.monotonic() - self._begun
         for daemon in self._daemons:
             if daemon.process is None:
@@ -217,12 +218,11 @@ class Watch:
             self.samples.append(Sample(now, now - self.started.get(name, 0.0), name, size, descriptors))
 
     def restarted(self, daemon: Daemon) -> None:
-        """It is a new process."""
         self.started[daemon.home.name] = time.monotonic() - self._begun
 
 
 def growth_per_h(samples: Sequence[tuple[float, float]]) -> float:
-    """The slope of a straight line through values by seconds, for an hour."""
+    """Return the least-squares slope of (seconds, value) samples, per hour."""
     count = len(samples)
     if count < 2:
         return 0.0
@@ -233,7 +233,7 @@ def growth_per_h(samples: Sequence[tuple[float, float]]) -> float:
 
 
 def check_stores(made: Replicas, batches: int) -> tuple[Counter[str], list[str]]:
-    """What both databases hold, read directly: counts, and what is not as it has to be."""
+    """Read both databases directly. Return their counts and a message for each inconsistency."""
     counts: Counter[str] = Counter()
     wrong: list[str] = []
     decisions: list[dict[bytes, tuple[object, ...]]] = []
@@ -264,7 +264,7 @@ def check_stores(made: Replicas, batches: int) -> tuple[Counter[str], list[str]]
 
 
 def soak(directory: Path, minutes: float, share: float, seed: int) -> tuple[list[Figure], list[str]]:
-    """Figures, and what went wrong."""
+    """Run the soak test. Return its figures and a message for each failed check."""
     random = Random(seed)
     with replicas(directory, 2, 3, env={**HANDLERS, "TASKD_WORKER_SLOTS": "2"}) as made:
         client.throughput(made.schedulers[0], NOOP, PROBE_TASKS)
@@ -320,7 +320,7 @@ def soak(directory: Path, minutes: float, share: float, seed: int) -> tuple[list
 
 
 def revive(daemons: list[Daemon], watch: Watch) -> list[str]:
-    """Start again what has ended without having been killed, as a service manager would, and say what it said."""
+    """Restart daemons that exited unexpectedly, as a service manager would, and return their log tails."""
     found = []
     for daemon in daemons:
         if daemon.process is not None and (code := daemon.process.poll()) is not None:
@@ -334,7 +334,7 @@ def revive(daemons: list[Daemon], watch: Watch) -> list[str]:
 
 
 def trends(samples: list[Sample], spared: str) -> list[Figure]:
-    """How memory and descriptors went, of processes that are not quite young."""
+    """Return memory and descriptor trends, ignoring processes younger than SETTLED_S."""
     found: list[Figure] = []
     for name, select in (("schedulers", "scheduler"), ("workers", "worker"), ("the spared worker", spared)):
         ours = [it for it in samples if it.name.startswith(select) and it.age > SETTLED_S]

@@ -1,12 +1,13 @@
 """`make soak NAME=real`: the Debian package on four machines with a booted systemd, for half an hour.
 
 The worker `quiet` runs one long task with progress and files. The worker `busy` has 40 slots on a machine with few
-processors, and two users keep them full of short tasks. On each, a terminal, a forwarded connection and `taskd exec`
-stay open: unused until the end on `quiet`, and used every few seconds on `busy`. The worker `slow` has a slow link: its
-one task gets its data for a third of the time, and sends it back for another third. On the worker `shared`, long
-trainings save and give way (soak_sharing.py). Checked are: no attempt starts twice, every task has the right result,
-only trainings need a second attempt, the progress never stops, the streams answer, nothing grows, and no problem is
-ever listed.
+CPUs, and two users keep them full of short tasks. On both, a terminal, a forwarded connection and `taskd exec` stay
+open: idle until the end on `quiet`, and used every few seconds on `busy`. The worker `slow` has a slow link: its one
+task downloads data for a third of the run, and uploads it for another third. On the worker `shared`, long training runs
+save checkpoints and are preempted (soak_sharing.py).
+
+The test checks that no attempt starts twice, every task has the right result, only training runs need a second attempt,
+progress never stalls, the streams respond, nothing leaks, and no problem is ever reported.
 """
 
 from __future__ import annotations
@@ -33,8 +34,8 @@ ROOT = Path(__file__).parents[1]
 SLOTS = 40
 STREAM_TASKS = 2  # On each worker: one with a terminal, and one with a port.
 USERS = ("anna", "bert")
-ENTRIES = 200  # Of each sweep.
-SWEEPS = 6  # At the same time, so that the queue is never empty while one is checked.
+ENTRIES = 200
+SWEEPS = 6  # Concurrent, so that the queue is never empty while one is being checked.
 SAMPLE_S = 15.0
 SLOW_BYTES_PER_S = 100_000
 STARTS = "/srv/starts"  # Each attempt on the busy machine appends its fencing token.
@@ -48,7 +49,7 @@ for step in $(seq "$1"); do
     sleep 1
 done
 """
-# It computes for some 50 ms. Each tenth result is too large for a report, and goes through the file store.
+# Computes for about 50 ms. Every tenth result is too large for a report and goes through the file store.
 SHORT_TASK = f"""#!/bin/bash
 echo "$TASKD_FENCE" >> {STARTS}
 exec > >(tee "result-$1")
@@ -67,7 +68,7 @@ sed -n 's/^VmRSS:[^0-9]*\\([0-9]*\\).*/\\1/p' /proc/$supervisor/status
 
 
 class Usage(NamedTuple):
-    """What must not grow on a machine."""
+    """Resource usage that must not grow on a machine."""
 
     task_processes: int
     descriptors: int
@@ -100,12 +101,12 @@ def start_cluster(quiet: Machine, busy: Machine, slow: Machine, shared: Machine)
     busy.run(f"install -m 666 /dev/null {STARTS}")
     for user in (*USERS, soak_sharing.GIVER, soak_sharing.TAKER):
         quiet.run(f"useradd --create-home --groups taskd {user}")
-    for name in ("quiet", "busy", "shared"):  # The processes that move files start now, before anything is counted.
+    for name in ("quiet", "busy", "shared"):  # Start the file servers before measuring anything.
         quiet.run(f"cd /tmp && taskd run --constraint {name} --send /mnt/short.sh --fetch out -- cp /bin/sh out")
 
 
 def sweep_until(quiet: Machine, user: str, directory: str, stop: threading.Event) -> int:
-    """Run one sweep after the other, check all results, and return how many tasks there were."""
+    """Run sweeps sequentially until `stop` is set, check their results, and return the number of tasks."""
     options = f"--array 1-{ENTRIES} --constraint busy --send /mnt/short.sh --fetch 'result-*' --timeout 10m"
     expected = [f"{number} 10000" for number in range(1, ENTRIES + 1)]
     count = 0
@@ -123,7 +124,7 @@ def sweep_until(quiet: Machine, user: str, directory: str, stop: threading.Event
 
 
 def start_slow_transfer(quiet: Machine, seconds: int) -> str:
-    """Submit a task whose file needs so long to reach the slow machine, and as long to return. Returns its id."""
+    """Submit a task whose file takes `seconds` each way over the slow link, and return its ID."""
     quiet.run(f"mkdir -p /srv/slow/data && head -c {seconds * SLOW_BYTES_PER_S} /dev/urandom > /srv/slow/data/large")
     return quiet.run("cd /srv/slow && taskd submit -q --constraint slow --data data --fetch copy -- cp data/large copy")
 
@@ -151,7 +152,7 @@ def check_streams(quiet: Machine, node: str) -> None:
 
 
 def watch(quiet: Machine, busy: Machine, task: str, sweeps: list[Future[int]], end: float) -> None:
-    """Print what the machines use. Raises as soon as a sweep or a stream has failed, or the long task stands still."""
+    """Print resource usage periodically. Raise as soon as a sweep or stream fails, or the long task stalls."""
     last_fraction = 0.0
     while time.monotonic() + SAMPLE_S < end:
         time.sleep(SAMPLE_S)
@@ -169,20 +170,20 @@ def watch(quiet: Machine, busy: Machine, task: str, sweeps: list[Future[int]], e
 
 
 def idle_usage(machine: Machine) -> Usage:
-    """The usage after the last idle shim has gone."""
-    machine.until('test -z "$(ls /var/lib/taskd-tasks/tasks | grep -v -e -)"')  # Kept directories have a hyphen.
+    """Return the machine's usage once its last idle shim has exited."""
+    machine.until('test -z "$(ls /var/lib/taskd-tasks/tasks | grep -v -e -)"')  # Retained directories have a hyphen.
     time.sleep(1.0)
     return Usage.of(machine)
 
 
 def problems_so_far(leader: Machine) -> list[str]:
-    """The lines in which the scheduler has logged the start of a problem."""
+    """Return the scheduler's log lines that report a new problem."""
     return leader.run("journalctl -u taskd@scheduler -o cat | grep 'problem began'", check=False).splitlines()
 
 
 def soak(quiet: Machine, busy: Machine, slow: Machine, shared: Machine, seconds: int) -> None:
     start_cluster(quiet, busy, slow, shared)
-    listed_at_start = problems_so_far(quiet)  # It was true that no worker was connected yet.
+    listed_at_start = problems_so_far(quiet)  # Legitimate: no worker was connected yet.
     before = [idle_usage(machine) for machine in (quiet, busy, shared)]
     print("columns:", ", ".join(Usage._fields))
     open_streams(quiet, "quiet", seconds, seconds)

@@ -1,7 +1,7 @@
-"""The part of `make soak NAME=real` in which one user's trainings hold all GPUs, and another user keeps asking for one.
+"""The part of `make soak NAME=real` in which one user's training runs hold all GPUs and another keeps requesting one.
 
-Checked are: the copies of the checkpoints stay recent, a training gives way without losing or repeating a step,
-and files that no pattern has named can be fetched from the kept directories at the end.
+It checks that snapshots stay recent, that a preempted training run neither loses nor repeats a step, and that files
+that match no fetch pattern can be fetched from the retained directories at the end.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ COPY_AGE_S_MAX = 300
 SAMPLE_S = 15.0
 MAY_END = "/srv/trainings-may-end"
 
-# Its checkpoint has each step so far, and some weights, so that the copies go through the file store.
+# The checkpoint holds all steps so far, plus enough weights that snapshots go through the file store.
 TRAINING = f"""#!/usr/bin/python3
 import json, os, pathlib, signal, sys, time
 
@@ -46,7 +46,7 @@ sys.exit(143 if signals else 0)
 
 
 def share_gpus(leader: Machine, worker: Machine, stop: threading.Event) -> int:
-    """Run until `stop` is set, and check the results. Returns how often a training has given way."""
+    """Run until `stop` is set, check the results, and return the number of preemptions."""
     options = f"--name trainings --array 1-{GPUS} --gpus 1 --resume --send /mnt/train.py --fetch 'checkpoint-*'"
     _taskd(leader, GIVER, f"submit -q {options} -- ./train.py {{}}")
     numbers = range(1, GPUS + 1)
@@ -71,7 +71,7 @@ def share_gpus(leader: Machine, worker: Machine, stop: threading.Event) -> int:
 
 
 def _check_training(leader: Machine, number: int) -> int:
-    """Returns how often it has given way."""
+    """Check that a training run lost and repeated no step, and return its number of preemptions."""
     task = f"trainings.{number}"
     *stopped, _ = attempts = _show(leader, GIVER, task)["attempts"]
     assert all(attempt["outcome"] == "preempted" for attempt in stopped), attempts

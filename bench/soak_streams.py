@@ -1,4 +1,4 @@
-"""A part of `make soak NAME=real`: a terminal, a forwarded connection and `taskd exec` must answer after each pause.
+"""A part of `make soak NAME=real`: a terminal, a forwarded connection and `taskd exec` must respond after each pause.
 
 It runs inside a booted machine, and so uses only the standard library and the installed `taskd`.
 """
@@ -27,7 +27,7 @@ while True:
 
 
 class Stream(NamedTuple):
-    """Descriptors that lead to a program in a task, which answers a line with the same line."""
+    """File descriptors connected to a task that echoes each line."""
 
     name: str
     client: subprocess.Popen[bytes]

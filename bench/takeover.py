@@ -1,9 +1,9 @@
-"""`make bench NAME=takeover`: what a change of leaders costs submitters, and what a standby costs, alive and dying.
+"""`make bench NAME=takeover`: the cost of leader changes for submitters, and the cost of a healthy or failing standby.
 
-Real daemons on this machine, with fsync and TLS, under load all the time. Leaders are killed, cut off from the LAN (in
-network namespaces, where those are permitted), and asked back by a scheduler with a lower id; an empty standby catches
-up; and throughput is measured with a standby and without, in one cluster. Afterwards the stores are read, and compared
-with what clients were told and what ran. Prints a table and writes the figures as JSON.
+Real daemons run on this machine with fsync and TLS, under constant load. Leaders are killed, disconnected from the LAN
+(in network namespaces, where permitted), and asked to hand over by a scheduler with a lower ID. An empty standby
+catches up, and throughput is measured with and without a standby in the same cluster. Afterwards the stores are
+compared with what was acknowledged to clients and what ran. Prints a table and writes the figures as JSON.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ HANDLERS = {
     "TASKD_WORKER_HANDLERS": "handlers_for_tests,bench_handlers",
     "TASKD_WORKER_HANDLER_PATH": f"{Path(__file__).parent.parent / 'tests' / 'e2e'},{Path(__file__).parent}",
 }
-NEVER_BACK = {**HANDLERS, "TASKD_SCHEDULER_HAND_OVER_AFTER_S": "3600"}  # Whoever took over keeps leading.
-# By default 10; less than the 3 s in which everybody has dialled a scheduler that is back would measure redialling.
+NEVER_BACK = {**HANDLERS, "TASKD_SCHEDULER_HAND_OVER_AFTER_S": "3600"}  # The new leader never hands back.
+# The default is 10. Nodes take up to 3 s to redial a restarted scheduler, so less would measure the redial.
 SOON_BACK = {**HANDLERS, "TASKD_SCHEDULER_HAND_OVER_AFTER_S": "4"}
 NOOP = {"type": "noop", "params": {}}
 WARM_REQUESTS = 20
-FILL_TASKS = 50_000  # At once: the ids of one wait are at most 100,000.
+FILL_TASKS = 50_000  # Per round: one wait accepts at most 100,000 IDs.
 COST_ROUNDS = 3
 TIMEOUT_S = 120.0
 console = Console(file=sys.stdout)
@@ -53,8 +53,10 @@ Figures = dict[str, float]
 
 @contextmanager
 def under_load(made: Replicas) -> Iterator[Load]:
-    """Clients of both workers: one that measures, with small requests, and two that give the cluster work to do, a part
-    of it long enough to be running when something happens. About 500 tasks a second."""
+    """Apply about 500 tasks per second through both workers, and yield the client that measures latency.
+
+    That client sends small requests. Two others generate work, some of it long enough to be running during a fault.
+    """
     history = made.history
     first, second = made.workers
     with (
@@ -66,7 +68,7 @@ def under_load(made: Replicas) -> Iterator[Load]:
 
 
 def verdict(made: Replicas, name: str) -> Figures:
-    """What the stores say of all that was submitted."""
+    """Check the stores against everything that was submitted, and return the anomaly counts."""
     report = made.history.settle(made.stores, TIMEOUT_S)
     errors = made.history.errors()
     for kind, examples in report.faults.items():
@@ -84,7 +86,7 @@ def verdict(made: Replicas, name: str) -> Figures:
 
 
 def spread(name: str, seconds: list[float], units_per_s: float = 1) -> Figures:
-    """p50, p99 and maximum of some durations, in seconds or what else there are so many of in one."""
+    """Return the p50, p99 and maximum of durations, in seconds (`units_per_s` 1) or milliseconds (1e3)."""
     unit = {1: "s", 1e3: "ms"}[units_per_s]
     return {
         f"{name} p50 {unit}": median(seconds) * units_per_s,
@@ -97,14 +99,17 @@ def number_of(made: Replicas, daemon: Daemon) -> int:
     return made.schedulers.index(daemon) + 1
 
 
-# -- Leaders that fail -------------------------------------------------------------------------------------------------
+# -- Leader failures ---------------------------------------------------------------------------------------------------
 
 
 def failures(
     made: Replicas, count: int, strike: Callable[[Daemon], None], mend: Callable[[Daemon], object], what: str
 ) -> list[float]:
-    """Whoever leads is struck, again and again. Seconds from each blow to the first answer of a submission made after
-    it, through a worker; each time the other one leads from then on, and the struck one becomes its standby."""
+    """Inject a fault into the current leader `count` times, and return the duration of each outage.
+
+    An outage lasts from the fault until a later submission through a worker is acknowledged. After each fault the other
+    scheduler leads, and the repaired one becomes its standby.
+    """
     outages = []
     with under_load(made) as probe:
         for round_number in range(1, count + 1):
@@ -123,14 +128,14 @@ def failures(
 
 
 def kills(directory: Path, count: int) -> Figures:
-    """kill -9 of the leader."""
+    """Measure outages after kill -9 of the leader."""
     with replicas(directory, 2, 2, env=NEVER_BACK) as made:
         outages = failures(made, count, Daemon.kill, Daemon.start, "kill")
         return {**spread("leader killed, answered again:", outages), **verdict(made, "kills")}
 
 
 def cuts(directory: Path, count: int) -> Figures:
-    """The cable of the leader's host is pulled."""
+    """Measure outages after disconnecting the leader's host from the network."""
     reason = why_not()
     if reason is not None:
         console.print(f"links are not cut: {reason}")
@@ -146,12 +151,14 @@ def cuts(directory: Path, count: int) -> Figures:
         return {**spread("leader cut off, answered again:", outages), **verdict(made, "cuts")}
 
 
-# -- A standby that fails ----------------------------------------------------------------------------------------------
+# -- Standby failures --------------------------------------------------------------------------------------------------
 
 
 def standby_kills(directory: Path, count: int) -> Figures:
-    """kill -9 of the only standby. Clients of the other nodes submit short tasks every 20 ms; some wait for the answer,
-    some for the result. The stall is the longest of these waits."""
+    """Measure the longest stall after kill -9 of the only standby.
+
+    Clients of the other nodes submit short tasks every 20 ms. Some wait for the acknowledgment, others for the result.
+    """
     answers, results = [], []
     with replicas(directory, 2, 2, env=NEVER_BACK) as made:
         leader, standby = made.schedulers
@@ -168,7 +175,7 @@ def standby_kills(directory: Path, count: int) -> Figures:
                 at = time.monotonic()
                 standby.kill()
                 for load in (*asked, *ended):
-                    load.first_answer_after(at + 3, TIMEOUT_S)  # Longer than it ever waits.
+                    load.first_answer_after(at + 3, TIMEOUT_S)  # Longer than any expected stall.
             answers.append(max(longest([it for it in load.answers if it[1] > at]) for load in asked))
             results.append(max(longest([it for it in load.answers if it[1] > at]) for load in ended))
             standby.start()
@@ -182,12 +189,14 @@ def standby_kills(directory: Path, count: int) -> Figures:
         }
 
 
-# -- Leaders that change as planned ------------------------------------------------------------------------------------
+# -- Planned handovers -------------------------------------------------------------------------------------------------
 
 
 def hand_overs(directory: Path, count: int) -> Figures:
-    """A leader stops in good order, comes back, and leads again by its lower id. The stall of a change is the longest
-    time that a submission took meanwhile."""
+    """Stop the leader gracefully, restart it, and let it reclaim leadership by its lower ID.
+
+    The stall of each handover is the longest submission latency during it.
+    """
     stops, returns = [], []
     with replicas(directory, 2, 2, env=SOON_BACK) as made:
         first = made.schedulers[0]
@@ -219,11 +228,11 @@ def longest(answers: list[tuple[float, float]]) -> float:
     return max(answered - asked for asked, answered in answers)
 
 
-# -- A standby that catches up, and what a standby costs ---------------------------------------------------------------
+# -- Standby catch-up and overhead -------------------------------------------------------------------------------------
 
 
 def catch_up(directory: Path, tasks: int) -> Figures:
-    """An empty standby joins a leader that has many tasks and goes on taking more, one request after the other."""
+    """Measure an empty standby joining a leader that has many tasks and keeps accepting more."""
     with replicas(directory, 1, 1, env=NEVER_BACK) as made:
         leader, history = made.schedulers[0], made.history
         for _ in range(tasks // FILL_TASKS):
@@ -258,7 +267,7 @@ def catch_up(directory: Path, tasks: int) -> Figures:
 
 
 def sample(probe: Load, requests: int = 1000) -> list[float]:
-    """Seconds of some submissions from now on."""
+    """Return the latencies of the probe's next `requests` submissions."""
     begun = len(probe.answers)
     probe.wait_for(requests, TIMEOUT_S)
     return latencies(probe.answers[begun:])
@@ -269,30 +278,30 @@ def latencies(answers: list[tuple[float, float]]) -> list[float]:
 
 
 def settled_rows(made: Replicas) -> list[set[tuple[object, ...]]]:
-    """What the databases hold once they hold the same."""
-    with suppress(AssertionError):  # The figures tell.
+    """Wait for the databases to converge, and return the rows of each."""
+    with suppress(AssertionError):  # Any difference shows up in the figures.
         eventually(lambda: len({frozenset(rows_of(path)) for path in made.stores}) == 1)
     return [rows_of(path) for path in made.stores]
 
 
 def rows_of(path: Path) -> set[tuple[object, ...]]:
-    """Each task of a database: its id, state, and the commit of its last change."""
+    """Return the ID, state and last commit of each task in a database."""
     with closing(open_reader(path)) as connection:
         rows = connection.execute("SELECT id, state, epoch, node_id, boot, lsn FROM tasks")
         return {(str(UUID(bytes=task_id)), *rest) for task_id, *rest in rows}
 
 
 def standby_cost(directory: Path, tasks: int) -> Figures:
-    """Throughput of one cluster with its standby and without it, in turns."""
+    """Measure one cluster's throughput with and without its standby, in alternating runs."""
     replicated, local = [], []
     with replicas(directory, 2, 2, env={**NEVER_BACK, "TASKD_WORKER_SLOTS": "1"}) as made:
         leader, standby = made.schedulers
-        throughput(made.head, NOOP, BATCH * 2)  # Warm.
+        throughput(made.head, NOOP, BATCH * 2)  # Warm-up.
         for _ in range(COST_ROUNDS):
             replicated.append(throughput(made.head, NOOP, tasks))
             standby.kill()
             eventually(lambda: leader.ok("GET", "/v1/cluster")["durability"] == "local")
-            throughput(made.head, NOOP, BATCH)  # Answered when the leader no longer waits for the standby to come back.
+            throughput(made.head, NOOP, BATCH)  # Returns once the leader stops waiting for the standby.
             local.append(throughput(made.head, NOOP, tasks))
             standby.start()
             eventually(lambda: replication(leader, 2) == "in_sync", TIMEOUT_S)
@@ -303,7 +312,7 @@ def standby_cost(directory: Path, tasks: int) -> Figures:
     }
 
 
-# -- All of it ---------------------------------------------------------------------------------------------------------
+# -- Main --------------------------------------------------------------------------------------------------------------
 
 
 def main() -> None:

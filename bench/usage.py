@@ -36,7 +36,7 @@ def postgres(directory: Path, scale: float) -> Iterator[Figure]:
 
 
 def measure(store: str, head: Daemon, scale: float) -> Iterator[Figure]:
-    """Run the tasks, then send other requests: first to an idle scheduler, then while it makes reports."""
+    """Run the tasks, then time other requests: first on an idle scheduler, then during usage reports."""
     count = int(1e6 * scale)
     client.throughput(head, NOOP, count)
 
@@ -57,7 +57,7 @@ def measure(store: str, head: Daemon, scale: float) -> Iterator[Figure]:
 
 
 def latencies_ms(head: Daemon, is_over: Callable[[], bool]) -> dict[str, list[float]]:
-    """The times of three kinds of requests, which are sent in turn."""
+    """Send three kinds of requests round-robin until `should_stop`, and return the latencies of each kind."""
     requests = {
         "status": ("GET", "/v1/cluster", None),
         "list": ("GET", "/v1/tasks?limit=20", None),

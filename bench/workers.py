@@ -1,10 +1,10 @@
-"""Many workers in one process, for benchmarks of the scheduler: real connections, the real protocol, as a worker
-speaks it when nothing goes wrong; the tasks only take time.
+"""Simulates many workers in one process, for scheduler benchmarks.
 
     python -m bench.workers --key FILE --join HOST:PORT --count 1000 --slots 1 --task-s 0.01
 
-They do no more than what the scheduler sees of a worker: they keep no journal, and look into no task. So they leave the
-processors to what is measured, as workers on machines of their own would.
+The workers use real connections and the happy path of the real protocol, but their tasks only sleep. They implement
+only what the scheduler can observe: they have no journal and never decode a task. That leaves the CPUs to the
+scheduler, as workers on separate machines would.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ USAGE = msg.Usage(8, 0.01, 32 << 30, 30 << 30, 500 << 30)
 
 
 class Worker:
-    """One worker. With `task_s` 0 all that fits begins and ends together, at once."""
+    """A simulated worker. If `task_s` is 0, all tasks that fit start and finish immediately, as one batch."""
 
-    report = b""  # what each task leaves behind
+    report = b""  # the encoded report of every task
 
     def __init__(self, number: int, slots: int, task_s: float) -> None:
         node_id = FIRST_ID + number
@@ -55,10 +55,9 @@ class Worker:
         self._running = 0
         self._has_had_tasks = False
         self._outcomes = ReportBatch()
-        self._timer: asyncio.Handle | None = None  # to tell outcomes
+        self._timer: asyncio.Handle | None = None  # for the next outcome report
 
     def on_event(self, event: MeshEvent) -> None:
-        """What the mesh tells."""
         if isinstance(event, ev.Received):
             for message in event.messages:
                 self._on_message(event.node_id, message)
@@ -83,7 +82,7 @@ class Worker:
         self._loop.call_later(REFRESH_S, self._send_usage)
 
     def _send_inventory(self) -> None:
-        """Only until the first task, because these workers keep no list of what they run."""
+        """Send empty inventories, but only until the first task: these workers do not track what they run."""
         if not self._has_had_tasks:
             self._send(msg.Inventory(0, ()))
             self._loop.call_later(INVENTORY_S, self._send_inventory)
@@ -117,7 +116,7 @@ class Worker:
         self._tell()
 
     def _tell(self) -> None:
-        """When a worker would: what has ended, or later, with more of it."""
+        """Report finished attempts if the batch is due, as a real worker would; otherwise set a timer."""
         now = self._loop.time()
         due = self._outcomes.due_at(len(self._waiting), self._slots)
         if due is not None and due > now:
@@ -137,7 +136,7 @@ class Worker:
 
 
 async def enter(worker: Worker, key: Keys, join: str) -> None:
-    """Connect a worker; returns when the leader has taken it in."""
+    """Connect a worker, and wait until it has registered with the leader."""
     defaults = Config()
     network = defaults.network
     worker.mesh = Mesh(

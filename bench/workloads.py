@@ -1,7 +1,7 @@
-"""Jobs as users have them, on a small cluster of the taskd that is installed for this Python.
+"""Realistic jobs on a small cluster of the taskd that is installed for this Python.
 
-`bench/compare.py` runs this file with other versions of taskd. So it uses only the command line and the public client,
-and imports nothing else from this repository. As a program, it reads names of jobs and prints the seconds of each.
+`bench/compare.py` runs this file with other versions of taskd, so it uses only the CLI and the public client, and
+imports nothing else from this repository. Run as a script, it reads job names and prints the duration of each.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from pathlib import Path
 from taskd import Client
 
 TASKD = str(Path(sys.executable).with_name("taskd"))
-WORKERS = 2  # With one slot for each processor.
+WORKERS = 2  # Each has one slot per CPU.
 START_S_MAX = 60.0
 HANDLER = "from taskd import task\n\n\n@task('noop')\ndef noop() -> int:\n    return 1\n"
-# Each result is different, because the file store keeps equal files only once.
+# Each result is unique, because the file store deduplicates identical files.
 SCRIPT = '#!/bin/sh\necho "$1 squared is $(($1 * $1)), says process $$" > "result-$1.txt"\n'
 
 
@@ -40,7 +40,7 @@ class Workloads:
         assert sum(self.client.map("noop", [{}] * 5000)) == 5000
 
     def single_noops(self) -> None:
-        """100 such calls, each after the result of the one before."""
+        """100 sequential calls of a handler that does nothing."""
         for _ in range(100):
             assert self.client.submit("noop").result(timeout=30) == 1
 
@@ -49,7 +49,7 @@ class Workloads:
         self.shell(f"{TASKD} run -- true </dev/null")
 
     def one_submission(self) -> None:
-        """`taskd submit -- true`, which is mostly the start of the command. This job does not wait for the task."""
+        """`taskd submit -- true`, which mostly measures CLI startup. Does not wait for the task."""
         self.shell(f"{TASKD} submit -- true </dev/null")
 
     def much_output(self) -> None:
@@ -57,20 +57,20 @@ class Workloads:
         self.client.submit_command("yes 'step=1 loss=0.31 acc=0.9' | head -c 1000000000").result(timeout=120)
 
     def sweep(self, count: int = 300, script: str = SCRIPT) -> None:
-        """Shell scripts that the workers have already, and that return no files."""
+        """A sweep of shell scripts that are already on the workers and return no files."""
         self.shell(f"seq {count} | {TASKD} submit -q --each-line - --wait -- $PWD/script.sh {{}}", script=script)
 
     def sweep_with_files(self, count: int = 300, script: str = SCRIPT) -> None:
-        """The same script is sent, and each run returns a file."""
+        """A sweep that sends its script, and fetches one file per task."""
         options = "--each-line - --send script.sh --fetch 'result-*' --wait"
         self.shell(f"seq {count} | {TASKD} submit -q {options} -- ./script.sh {{}}", results=count, script=script)
 
     def sweep_with_xargs(self, count: int = 300, script: str = SCRIPT) -> None:
-        """The same without taskd."""
+        """The sweep's scripts, run by xargs instead of taskd."""
         self.shell(f"seq {count} | xargs -P{os.cpu_count()} -n1 ./script.sh", results=count, script=script)
 
     def shell(self, line: str, results: int = 0, script: str = SCRIPT) -> None:
-        """Run a line in a new directory that has the script. It must leave this many result files there."""
+        """Run a shell command in a new directory that contains the script. It must create `results` files there."""
         self._runs += 1
         directory = self._directory / f"run-{self._runs}"
         directory.mkdir()
@@ -94,7 +94,7 @@ JOBS: dict[str, Callable[[Workloads], None]] = {
 
 @contextmanager
 def started(directory: Path, slots: int = 0) -> Iterator[Workloads]:
-    """A scheduler and its workers on loopback, with their state in this directory. `slots` are those of each worker."""
+    """Run a scheduler and its workers on loopback, with their state in `directory`. `slots` is per worker."""
     (directory / "noops.py").write_text(HANDLER)
     api_socket = directory / "scheduler" / "taskd.sock"
     environment = {
@@ -135,7 +135,7 @@ def _wait_until(is_ready: Callable[[], bool]) -> None:
 
 
 def main() -> None:
-    """Run each job that a line of the standard input names, and print its seconds."""
+    """Read job names from stdin, run each, and print its duration in seconds."""
     with tempfile.TemporaryDirectory(prefix="taskd-bench-") as directory, started(Path(directory)) as workloads:
         for line in sys.stdin:
             begun = time.perf_counter()

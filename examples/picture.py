@@ -1,4 +1,4 @@
-"""Draws docs/run.svg for the manual: real commands on a cluster of two nodes, as a terminal shows them."""
+"""Renders docs/run.svg for the manual: a terminal session of real commands on a two-node cluster."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ SHOWN = (
 
 
 def main() -> None:
-    """Start two nodes, run the commands, draw what they print."""
+    """Start two nodes, run the commands, and render their output."""
     with tempfile.TemporaryDirectory() as folder:
         nodes = [start(Path(folder), "lab1", "scheduler,worker"), start(Path(folder), "lab2", "worker")]
         os.environ["TASKD_SOCKET"] = f"{folder}/lab1/taskd.sock"
@@ -42,7 +42,7 @@ def main() -> None:
 
 
 def start(folder: Path, name: str, roles: str) -> subprocess.Popen[bytes]:
-    """A node of its own cluster, on this machine alone."""
+    """Start a node of a private, loopback-only cluster."""
     command = [
         sys.executable, "-m", "taskd", "start", "--role", roles, "--name", name, "--state-dir", str(folder / name),
         "--key-file", str(folder / "key"), "--cluster", "picture", "--listen", "127.0.0.1:17799",
@@ -74,7 +74,7 @@ def draw() -> None:
 
 
 def at_terminal(arguments: list[str]) -> str:
-    """What a command prints at a terminal."""
+    """Run a taskd command on a pty and return its output."""
     ours, theirs = pty.openpty()
     process = subprocess.Popen(
         [sys.executable, "-m", "taskd", *arguments], stdin=theirs, stdout=theirs, stderr=theirs,
@@ -85,7 +85,7 @@ def at_terminal(arguments: list[str]) -> str:
     while True:
         try:
             data = os.read(ours, 65536)
-        except OSError:  # The command has ended.
+        except OSError:  # The command exited.
             break
         shown += data
     process.wait()

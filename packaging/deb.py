@@ -1,9 +1,9 @@
-"""Makes the Debian package: the program as a folder that needs no Python, units, users, settings, man pages and
+"""Builds the Debian package: the self-contained program directory, units, users, settings, man pages and
 completions.
 
     python packaging/deb.py --program dist/taskd-folder --output dist
 
-The same sources give the same bytes: times are those of SOURCE_DATE_EPOCH, where that is set.
+The build is reproducible: timestamps come from SOURCE_DATE_EPOCH, if it is set.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ COMPLETIONS = {
     "zsh": "usr/share/zsh/vendor-completions/_taskd",
     "fish": "usr/share/fish/vendor_completions.d/taskd.fish",
 }
-# Debian's package `taskd` is another program, with the same /usr/bin/taskd. Only `Conflicts`: with `Replaces` or
-# `Provides`, apt and dpkg could take one of the two for the other.
+# Debian's `taskd` package is an unrelated program that also ships /usr/bin/taskd. Declare only `Conflicts`: with
+# `Replaces` or `Provides`, apt and dpkg could mistake one for the other.
 CONTROL = """\
 Package: taskd-cluster
 Version: {version}
@@ -62,7 +62,7 @@ def main() -> None:
 
 
 def build(program: Path, output: Path, compression: str) -> Path:
-    """Make the package from a program's folder; returns its path."""
+    """Build the package from the program directory, and return its path."""
     architecture = _said("dpkg", "--print-architecture").strip()
     version = debian_version(VERSION)
     output.mkdir(parents=True, exist_ok=True)
@@ -78,7 +78,7 @@ def build(program: Path, output: Path, compression: str) -> Path:
 
 
 def debian_version(version: str) -> str:
-    """Python's form in Debian's: a pre-release comes before the release."""
+    """Convert a Python version to Debian's syntax, in which pre-releases sort before the release."""
     return re.sub(r"\.?(dev|a|b|rc)(\d+)", r"~\1\2", version)
 
 
@@ -86,7 +86,7 @@ def _fill(tree: Path, program: Path) -> None:
     shutil.copytree(program, tree / "usr/lib/taskd/program", symlinks=True)
     link = tree / PROGRAM.lstrip("/")
     link.parent.mkdir(parents=True)
-    link.symlink_to("../lib/taskd/current/taskd")  # debian/postinst makes `current`.
+    link.symlink_to("../lib/taskd/current/taskd")  # debian/postinst creates `current`.
     for file in service_files([PROGRAM], is_package=True):
         _write(tree / file.path, file.text)
     # debian/postinst copies the settings. They are not a conffile, because `taskd install` writes them too.
@@ -103,7 +103,7 @@ def _fill(tree: Path, program: Path) -> None:
     _write(documents / "changelog", (ROOT / "CHANGELOG.md").read_text())
     _compress(documents / "changelog")
     for directory, _, names in os.walk(tree):
-        os.chmod(directory, 0o755)  # everybody may read programs and manuals
+        os.chmod(directory, 0o755)  # programs and manuals are world-readable
         for name in names:
             path = Path(directory, name)
             if not path.is_symlink():
@@ -112,7 +112,7 @@ def _fill(tree: Path, program: Path) -> None:
 
 def _control(tree: Path, version: str, architecture: str) -> None:
     size_kib = sum(-(-path.lstat().st_size // 1024) for path in tree.rglob("*"))
-    glibc = platform.libc_ver()[1] or "2.36"  # What it was linked against here is the least that it runs on.
+    glibc = platform.libc_ver()[1] or "2.36"  # The glibc that it was linked against is the minimum.
     directory = tree / "DEBIAN"
     fields = {"version": version, "architecture": architecture, "glibc": glibc, "size_kib": size_kib}
     _write(directory / "control", CONTROL.format(**fields))
@@ -129,7 +129,7 @@ def _write(path: Path, text: str) -> None:
 
 
 def _compress(path: Path) -> None:
-    """In place, without a time or a name in it."""
+    """Replace a file with its gzipped version, omitting the timestamp and name for reproducibility."""
     path.with_name(path.name + ".gz").write_bytes(gzip.compress(path.read_bytes(), mtime=0))
     path.unlink()
 

@@ -1,7 +1,6 @@
-"""Writes the man pages of all commands into a directory, from what the commands say of themselves: taskd(1) for the
-whole, and taskd-COMMAND(1) for each.
+"""Generates taskd(1) and a taskd-COMMAND(1) man page per command from the CLI's help texts.
 
-    python packaging/manpages.py DIRECTORY
+python packaging/manpages.py DIRECTORY
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ VARIABLES = (
 
 
 def pages() -> Iterator[tuple[str, str]]:
-    """Names of files and their content."""
+    """Yield the file name and content of each man page."""
     context = click.Context(cli, info_name="taskd")
     yield "taskd.1", _whole(context)
     for entries in SECTIONS.values():
@@ -87,7 +86,7 @@ def _head(name: str, summary: str) -> list[str]:
 
 
 def _leaves(command: click.Command, path: str) -> Iterator[tuple[str, click.Command]]:
-    """The commands that can be called: itself, or those below it."""
+    """Yield `command` itself or, if it is a group, its visible subcommands recursively."""
     if not isinstance(command, click.Group):
         yield path, command
         return
@@ -105,7 +104,9 @@ def _options(command: click.Command) -> Iterator[str]:
 
 
 def _paragraphs(text: str) -> Iterator[str]:
-    """Text as click has it: blank lines part paragraphs, and one that begins with \\b keeps its lines."""
+    """Convert Click help text to roff. Blank lines separate paragraphs; one that starts with \\b keeps its line
+    breaks.
+    """
     for part in re.split(r"\n\s*\n", _unindented(text)):
         body = part.strip("\n")
         if body.startswith("\b"):
@@ -122,7 +123,7 @@ def _unindented(text: str) -> str:
 
 
 def _escaped(text: str) -> str:
-    """Text in which nothing is a request or an escape of roff."""
+    """Escape text so that roff interprets nothing in it as a request or escape sequence."""
     escaped = text.replace("\\", "\\e").replace("-", "\\-").replace('"', "\\(dq")
     return "\\&" + escaped if escaped.startswith((".", "'")) else escaped
 

@@ -60,7 +60,7 @@ def renew(options: list[str]) -> None:
 
 
 def resolve(*options: str) -> list[str]:
-    """The pins for all systems and all supported Pythons. uv keeps the present pins where it can."""
+    """Resolve pins for all platforms and supported Pythons. uv keeps the current pins where it can."""
     oldest_python = PYPROJECT["project"]["requires-python"].removeprefix(">=")
     with tempfile.TemporaryDirectory() as directory:
         output = Path(directory, PINS.name)

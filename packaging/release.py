@@ -1,4 +1,4 @@
-"""Collects the files of a release in one directory, with their checksums. `make release` calls this, and tries them.
+"""Collects the files of a release in one directory, with their checksums. `make release` calls this, and tests them.
 
 python packaging/release.py --executable dist/taskd --folder dist/taskd-folder --output build/release
 """
@@ -59,7 +59,7 @@ def write_checksums(directory: Path) -> None:
 
 
 def _owned_by_root(member: tarfile.TarInfo) -> tarfile.TarInfo:
-    """Otherwise, when root unpacks the archive, the program belongs to whichever user has the builder's user id."""
+    """Make root own an archive member. Otherwise, when root unpacks it, it would belong to the builder's UID."""
     member.uid = member.gid = 0
     member.uname = member.gname = "root"
     member.mode = 0o755 if member.mode & 0o100 else 0o644

@@ -1,5 +1,5 @@
-"""The tests. tests/support has what they share."""
+"""The test suite. Shared helpers are in tests/support."""
 
 import pytest
 
-pytest.register_assert_rewrite("tests.support")  # So its assertions show their values too.
+pytest.register_assert_rewrite("tests.support")  # So that its failed assertions show values too.

@@ -1,4 +1,4 @@
-"""What holds for all tests."""
+"""Hooks and fixtures shared by all tests."""
 
 import gc
 import os
@@ -16,7 +16,7 @@ from tests.support.worker_sessions import WorkerSessions
 
 CLEAN_UP_TIMEOUT_S = 30.0
 
-# How long an example takes says nothing on a machine that is busy: speed belongs to the benchmarks.
+# Hypothesis deadlines are flaky on a busy machine. The benchmarks measure speed.
 settings.register_profile("taskd", deadline=None)
 settings.load_profile("taskd")
 
@@ -26,7 +26,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(gate)
     config.pluginmanager.register(WorkerSessions())
     Daemon.is_forked = True
-    # Most tests move no files, and a file process costs more than the rest of a forked daemon.
+    # Most tests transfer no files, and starting the file server costs more than the rest of a forked daemon.
     os.environ["ALTERED_LATE_FILE_PROCESS"] = "1"
     for variable in ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"):  # They would hide the fake GPUs from workers.
         os.environ.pop(variable, None)
@@ -38,7 +38,9 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_timeout_set_timer() -> Generator[None, object, object]:
-    """Repeat the alarm of pytest-timeout. After the first one, `with Popen(...)` could wait for its child for ever."""
+    """Make the pytest-timeout alarm repeat. After a single alarm, `with Popen(...)` could wait for its child
+    forever.
+    """
     result = yield
     remaining_s, _ = signal.getitimer(signal.ITIMER_REAL)
     signal.setitimer(signal.ITIMER_REAL, remaining_s, CLEAN_UP_TIMEOUT_S)
@@ -47,18 +49,18 @@ def pytest_timeout_set_timer() -> Generator[None, object, object]:
 
 @pytest.fixture
 def quick_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Processes that this process watches count as hung after one second."""
+    """Treat processes monitored by this process as hung after one second."""
     monkeypatch.setattr(hangs, "CHECK_INTERVAL_S", 0.05)
     monkeypatch.setattr(hangs, "HANG_TIMEOUT_S", 1.0)
 
 
 def pytest_collection_finish() -> None:
-    """Modules and tests stay to the end, so the garbage collector need not look at them again and again."""
+    """Freeze the collected modules and tests, which live until exit, so that the garbage collector skips them."""
     gc.collect()
     gc.freeze()
 
 
-@pytest.hookimpl(tryfirst=True)  # Before tests are chosen by their markers.
+@pytest.hookimpl(tryfirst=True)  # Run before tests are selected by marker.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     quick = {path for pattern in config.getini("testpaths") for path in config.rootpath.glob(pattern)}
     sampled = set()
@@ -70,7 +72,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             if function in sampled:
                 item.add_marker("slow")
             sampled.add(function)
-    # Begin with the longest files. Otherwise these would run alone at the end.
+    # Start the slowest files first, so that they do not run alone at the end.
     longest = ("test_booted", "test_of_a_machine", "test_pauses")
     rank_by_folder = {"projects": 0, "e2e": 1, "sim": 1}
     items.sort(key=lambda item: (item.path.stem not in longest, rank_by_folder.get(item.path.parent.name, 2)))
@@ -78,7 +80,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 @pytest.fixture(scope="session", autouse=True)
 def own_cache(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """Clients remember `fetch` patterns in the user's cache directory. Tests leave the real one alone."""
+    """Isolate the user's cache directory, where clients store `fetch` patterns."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_CACHE_HOME", str(tmp_path_factory.mktemp("cache")))
         yield

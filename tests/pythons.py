@@ -1,7 +1,7 @@
-"""`make test-pythons`: the tests of the worker, on the Pythons of conda-forge and on Debian's.
+"""`make test-pythons`: runs the worker tests on the conda-forge and Debian builds of Python.
 
-They are built differently: conda's lack some functions of `os`, for example. Without WEEKLY=1, only the newest Python
-runs all of these tests, and the others run the main path.
+The builds differ; for example, conda's omit some `os` functions. Without WEEKLY=1, only the newest Python runs all of
+these tests, and the others run just the main path.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ ENVIRONMENTS = Path("build/pythons").absolute()
 
 
 def passes(name: str, arguments: list[str]) -> bool:
-    """Install the checkout for one of PYTHONS, and run pytest with these arguments."""
+    """Install the checkout for one of PYTHONS, run pytest with `arguments`, and return whether it passed."""
     python = Path("/usr/bin/python3") if name == "debian" else conda_python(name, os.uname().machine) / "bin/python3"
     venv = ENVIRONMENTS / name
     for command in (

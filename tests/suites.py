@@ -1,4 +1,4 @@
-"""The release gate, `make test-all`: runs make targets in turn, and reports every failure.
+"""The release gate, `make test-all`: runs make targets sequentially, and reports every failure.
 
 Each result is recorded in build/suites/COMMIT as soon as it is known. A later run on the same commit skips the suites
 that have passed, so an interrupted run resumes. Results for a work tree with uncommitted changes are never reused.
@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 RESULTS = Path("build/suites")
-SUITE_TIMEOUT = "2h"  # A suite that hangs must not keep the others from running.
+SUITE_TIMEOUT = "2h"  # A hanging suite must not block the others.
 INTERRUPTED = 130
 NARROWING_VARIABLES = ("ARGS", "N", "PYTEST_ADDOPTS", "SEEDS")
 _PYTEST_COUNTS = re.compile(r"^(\d+ [a-z]+(?:, \d+ [a-z]+)*) in [\d.]+s", re.MULTILINE)

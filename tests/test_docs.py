@@ -1,4 +1,4 @@
-"""What the documents say is there: links lead somewhere, commands and make targets exist, examples are valid.
+"""Checks the documentation: links resolve, commands and make targets exist, examples are valid.
 
 The settings in docs/how-to/configuration.md are compared with the code in test_config.py.
 """
@@ -32,7 +32,7 @@ _OPTION = re.compile(r"(?<=\s)(--[a-z][a-z-]*)")
 
 
 def code(text: str) -> Iterator[str]:
-    """Every line of code: of blocks that are no output or program, and spans in running text."""
+    """Yield each line of the shell blocks, and each inline code span."""
     for fence in fences(text):
         if fence.language in ("sh", "console", "bash"):
             yield from fence.text.replace("\\\n", " ").splitlines()
@@ -40,7 +40,7 @@ def code(text: str) -> Iterator[str]:
 
 
 def anchors(text: str) -> set[str]:
-    """What #fragments the headings of a document answer to."""
+    """Return the URL fragments that a document's headings define."""
     headings = re.findall(r"^#+ (.+)$", _FENCE.sub("", text), re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
@@ -57,7 +57,7 @@ def name_of(path: Path) -> str:
 def test_links_lead_somewhere(path):
     for target in _LINK.findall(_FENCE.sub("", path.read_text())):
         if re.match(r"[a-z]+:", target):
-            continue  # Of the web: not ours to check, and not reachable everywhere.
+            continue  # External links are not reachable everywhere.
         file, _, anchor = target.partition("#")
         linked = (path.parent / file).resolve() if file else path
         assert linked.is_relative_to(ROOT), f"{target} leads out of the project"
@@ -83,7 +83,7 @@ def test_commands_exist_with_their_options(path):
 
 
 def resolve(words: list[str], rest: str) -> tuple[click.Command | None, str]:
-    """The command that these words call, as deep as groups go, and what follows it on the line."""
+    """Resolve `argv` through command groups; return the command and the rest of the line."""
     from taskd.cli.main import cli
 
     command: click.Command | None = cli
@@ -177,7 +177,7 @@ def test_generated_pages_are_not_stale():
 
 
 def test_every_kind_of_problem_is_documented():
-    """Finds the kinds that the code writes as literals, which are nearly all."""
+    """Covers only kinds written as string literals, which is nearly all of them."""
     sources = "".join(path.read_text() for path in (ROOT / "taskd").rglob("*.py"))
     kinds = set(re.findall(r'\bProblem\(\s*"(\w+)"', sources))
     first_cells = re.findall(r"^\| (.+?) \|", (ROOT / "docs/reference/problems.md").read_text(), re.MULTILINE)
@@ -189,7 +189,7 @@ _FOREIGN = re.compile(r"""\bpip3? install (?:-\S+ )*[\\"']*taskd""")
 
 
 def test_no_text_points_to_a_package_index_for_this_program():
-    """`taskd` is another program there, and nobody has published `taskd-cluster`."""
+    """On PyPI, `taskd` is an unrelated package and `taskd-cluster` is not published."""
     texts = [*DOCUMENTS, *ROOT.glob("config/*"), *ROOT.glob("taskd/**/*.py")]
     assert [name_of(path) for path in texts if _FOREIGN.search(path.read_text())] == []
     assert _FOREIGN.search("`pip install --upgrade taskd`")

@@ -1,4 +1,4 @@
-"""The architecture as a test: who may import whom. It reads the code, it runs none."""
+"""Enforces the architecture's import rules by static analysis."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.modules import MODULES, PACKAGE, ROOT, name_of
 
 # What each layer may import besides itself, by name prefix. A subpackage with its own entry is a separate layer.
 COMMON = ("taskd.errors", "taskd.version", "taskd.util.formats", "taskd.util.system")
-# The data types of the core, for the packages that the daemon connects with it.
+# The core's data types, for the packages that the daemon wires to the core.
 CORE_DATA = ("taskd.core.tasks", "taskd.core.events", "taskd.core.effects", "taskd.protocol.messages")
 PURE_FORMATS = (
     "taskd.util.formats.limits",
@@ -44,12 +44,12 @@ ALLOWED: dict[str, tuple[str, ...]] = {
     "taskd.config": COMMON,
     "taskd.files": COMMON + CORE_DATA,
     "taskd.curves": (*COMMON, "taskd.util.ipc", "taskd.protocol.messages", "taskd.schema"),
-    # The parts of a daemon.
+    # Daemon components.
     "taskd.transport": (*COMMON, "taskd.protocol", "taskd.core.events"),
     "taskd.discovery": (*COMMON, "taskd.protocol.messages", "taskd.transport"),
     "taskd.store": COMMON + CORE_DATA,
     "taskd.worker.journal": COMMON + CORE_DATA,
-    # It runs as root, and forks: no asyncio, no network, no settings.
+    # Runs as root and forks: no asyncio, no network, no settings.
     "taskd.worker.supervisor": (*COMMON, *CORE_DATA, "taskd.curves", "taskd.files", "taskd.util.ipc"),
     "taskd.worker.runner": (
         *COMMON,
@@ -84,7 +84,7 @@ ALLOWED: dict[str, tuple[str, ...]] = {
         "taskd.schema",
     ),
     "taskd.daemon": ("taskd",),
-    # Clients have no code of the daemon.
+    # Clients import no daemon code.
     "taskd.client": (*COMMON, "taskd.files", "taskd.util.ipc", "taskd.schema"),
     "taskd.client.handler": (*COMMON, "taskd.client"),
     "taskd.client.futures": (*COMMON, "taskd.client", "taskd.files", "taskd.schema"),
@@ -121,7 +121,7 @@ ALLOWED: dict[str, tuple[str, ...]] = {
     "taskd.testing": (*COMMON, "taskd.client", "taskd.client.handler"),
 }
 
-# Imports beyond these: who, what, and why. Only inside functions or for types, so that no other command pays for them.
+# Additional imports, as (layer, module): reason. They must be lazy or type-only, so other commands do not pay for them.
 EXCEPTIONS: dict[tuple[str, str], str] = {
     ("taskd.testing", "taskd.api.submit.validate"): "`recorded_tasks` refuses what a cluster refuses",
     ("taskd.cli", "taskd.integrations.forwarder"): "`taskd forward` needs asyncpg, which is not everywhere",
@@ -152,7 +152,7 @@ IMPURE = frozenset({
     "asyncio", "concurrent", "datetime", "logging", "multiprocessing", "os", "pathlib", "random", "secrets",
     "selectors", "signal", "socket", "ssl", "subprocess", "tempfile", "threading", "time", "uuid", "uvloop",
 })  # fmt: skip
-PURE_NAMES = frozenset({("random", "Random")})  # as a type: the generator itself is handed in
+PURE_NAMES = frozenset({("random", "Random")})  # only as a type; the generator is injected
 
 
 class Import:
@@ -162,12 +162,12 @@ class Import:
         self.module = module
         self.line = line
         self.is_lazy = is_lazy  # inside a function
-        self.is_typing = is_typing  # below `if TYPE_CHECKING`
+        self.is_typing = is_typing  # under `if TYPE_CHECKING`
 
 
 @cache
 def imports(source: str) -> tuple[Import, ...]:
-    """All imports of a module, wherever they stand."""
+    """Return all imports of a module, including nested ones."""
     return tuple(_walk(ast.parse(source), is_lazy=False, is_typing=False))
 
 
@@ -187,7 +187,7 @@ def _walk(node: ast.AST, is_lazy: bool, is_typing: bool) -> Iterator[Import]:
 
 
 def layer_of(module: str) -> str:
-    """The most specific key of ALLOWED that contains a module."""
+    """Return the most specific key of ALLOWED that contains a module."""
     return max((layer for layer in ALLOWED if is_below(module, layer)), key=len, default=top_level_of(module))
 
 
@@ -205,7 +205,7 @@ def is_below(name: str, start: str) -> bool:
 
 
 def breaches(module: str, source: str) -> list[str]:
-    """What a module imports and may not."""
+    """Return a message for each import that the module's layer does not allow."""
     layer = layer_of(module)
     allowed = ALLOWED[layer]
     found = []
@@ -221,7 +221,7 @@ def breaches(module: str, source: str) -> list[str]:
 
 
 def impurities(module: str, source: str) -> list[str]:
-    """What a pure module imports of the outside world."""
+    """Return a message for each import of an impure standard or third-party module."""
     return [
         f"{module}:{it.line} may not import {it.module}"
         for it in imports(source)
@@ -243,7 +243,7 @@ def test_the_state_machines_and_the_protocol_are_pure(path):
     assert impurities(name_of(path), path.read_text()) == []
 
 
-# A Python that was built for an old C library, such as conda's, lacks these names. See taskd/util/system/linux.py.
+# Pythons built against an old libc, such as conda's, do not have these names. See taskd/util/system/linux.py.
 NOT_IN_EVERY_PYTHON = ("os.memfd_create", "os.MFD_", "os.pidfd_open", "os.P_PIDFD", "signal.pidfd_send_signal",
                        "fcntl.F_ADD_SEALS", "fcntl.F_GET_SEALS", "fcntl.F_SEAL_")  # fmt: skip
 
@@ -259,7 +259,7 @@ def test_no_module_uses_a_name_that_the_python_of_conda_lacks():
 
 
 def cycle(sources: dict[str, str]) -> list[str]:
-    """Modules that import each other in a circle, wherever the imports stand; empty if there are none."""
+    """Return an import cycle, counting lazy and type-only imports, or an empty list."""
     graph: dict[str, set[str]] = {}
     for module, source in sources.items():
         names = (it.module if it.module in sources else it.module.rpartition(".")[0] for it in imports(source))
@@ -291,7 +291,7 @@ def test_no_layers_may_import_each_other():
 
 
 def test_the_supervisor_loads_no_event_loop_library():
-    """At each fork, libuv closes descriptors by their numbers. In a shim these numbers belong to a task's files."""
+    """On fork, libuv closes file descriptors by number. In a shim, those numbers belong to a task's files."""
     code = "import sys, taskd.worker.supervisor.main; print(*{'asyncio', 'uvloop'} & sys.modules.keys())"
     assert subprocess.check_output([sys.executable, "-c", code], text=True, timeout=60).split() == []
 
@@ -307,7 +307,7 @@ def test_root_calls_little_of_the_code_for_the_users_of_tasks():
 
 
 def test_no_test_imports_another_test():
-    """What two of them share belongs into tests/support, or into a module of their folder."""
+    """Shared code belongs in tests/support, or in a helper module next to the tests."""
     paths = [path for folder in ("tests", "bench") for path in (ROOT / folder).rglob("*.py")]
     found = [(path, it.module) for path in paths for it in imports(path.read_text()) if is_below(it.module, "tests")]
     assert [f"{name_of(path)} imports {module}" for path, module in found if ".test_" in module] == []
@@ -321,7 +321,7 @@ def test_the_quick_suite_starts_only_one_cluster(pytestconfig: pytest.Config):
 
 
 def test_no_fixture_outlives_the_tests_of_its_folder():
-    """Chance decides which files share a process. A browser's event loop would break each async test after it."""
+    """Files are assigned to processes at random, and a browser's event loop would break later async tests."""
     paths = (ROOT / "tests").glob("*/**/*.py")
     assert [name_of(path) for path in paths if 'scope="session"' in path.read_text()] == []
 
@@ -403,6 +403,6 @@ def test_the_right_direction_is_allowed(module, source):
 
 
 def test_a_shim_names_no_encoding_that_python_would_have_to_import():
-    """Its user may not be allowed to read the files of this Python."""
+    """The task user may not be allowed to read this Python's files."""
     sources = {path.name: path.read_text() for path in (PACKAGE / "worker/supervisor/shim").glob("*.py")}
     assert [name for name, source in sources.items() if '"ascii"' in source or '"latin' in source] == []

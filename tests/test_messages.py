@@ -1,4 +1,4 @@
-"""Programs read data, never sentences: rewording a message must not change what taskd does."""
+"""Code must not parse human-readable messages: rewording one must not change taskd's behavior."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 
 PACKAGE = Path(__file__).parent.parent / "taskd"
-# The names under which the code keeps a text for people.
+# Identifiers that hold human-readable text.
 TEXT = r"(message|problem|advice|reason|why|closed|refusal|warning|trouble|detail|\w+_because|\w+_reason)"
 SENTENCE = re.compile(rf"(.*\.)?{TEXT}|.*\[.{TEXT}.\]|.*\.get\(.{TEXT}.*\)|(problem|why)\.text|str\(error\)")
 SEARCHING = {"partition", "rpartition", "split", "rsplit", "startswith", "endswith", "find", "index"}
 SEARCHING |= {"removeprefix", "removesuffix"}
 MATCHING = {"search", "match", "fullmatch", "findall", "finditer", "sub"}
 
-# Modules that read the words of other programs, which give nothing else.
+# Modules that must parse other programs' messages, because nothing structured is available.
 FOREIGN_WORDS = {
     "api/bodies.py": "msgspec names the wrong field only in its message",
     "api/error_messages.py": "rewords the messages of msgspec",
@@ -35,7 +35,7 @@ FOREIGN_WORDS = {
 
 
 def searches(source: str, searched: re.Pattern[str]) -> Iterator[str]:
-    """Each expression that looks inside a value whose name matches, with its line number."""
+    """Yield each expression that inspects a string whose name matches `searched`, with its line number."""
 
     def is_searched(node: ast.expr) -> bool:
         while isinstance(node, ast.BoolOp):  # as in `reason or ""`

@@ -1,4 +1,4 @@
-"""Checks names: one class for each name, none unused, calls that an editor can follow, and the clock of each time."""
+"""Naming checks: unique class names, no unused names, no dynamic attribute lookups, and clock suffixes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.modules import MODULES, ROOT, name_of
 
-# Messages of a protocol have the words of that protocol. They are read with their module: `msg.Run`.
+# Protocol messages may reuse names, because they are always qualified by their module: `msg.Run`.
 WIRES = {
     "taskd.schema.cluster",
     "taskd.schema.tasks",
@@ -19,7 +19,7 @@ WIRES = {
     "taskd.worker.runner.handlers.messages",
     "taskd.store.sqlite.wire",
 }
-# Names that users of the Python client see. They are the same words as in the daemon.
+# Public client names, which match the daemon's.
 PUBLIC = {"taskd.client.responses", "taskd.client.handler.declaration"}
 
 Definition = ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
@@ -30,11 +30,11 @@ def parsed() -> dict[str, ast.Module]:
     return {name_of(path): ast.parse(path.read_text()) for path in MODULES}
 
 
-# -- One class for each name -------------------------------------------------------------------------------------------
+# -- Unique class names ------------------------------------------------------------------------------------------------
 
 
 def double(trees: dict[str, ast.Module]) -> dict[str, list[str]]:
-    """Names of classes that several modules define, and these modules."""
+    """Map each class name that several modules define to those modules."""
     found = defaultdict(list)
     for module, tree in trees.items():
         if module not in WIRES | PUBLIC:
@@ -53,11 +53,11 @@ def test_a_second_class_of_one_name_is_found():
     assert double({"taskd.a": tree, "taskd.b": tree}) == {"Room": ["taskd.a", "taskd.b"]}
 
 
-# -- No unused names ---------------------------------------------------------------------------------------------------
+# -- Unused names ------------------------------------------------------------------------------------------------------
 
 
 def defined(node: ast.stmt) -> Iterator[str]:
-    """The names that this statement makes at the top of a module."""
+    """Yield the names that a top-level statement defines."""
     if isinstance(node, Definition) and not node.decorator_list:  # A decorator may register it.
         yield node.name
     elif isinstance(node, ast.Assign | ast.AnnAssign):
@@ -66,8 +66,10 @@ def defined(node: ast.stmt) -> Iterator[str]:
 
 
 def reads(node: ast.AST) -> Iterator[tuple[str, bool]]:
-    """The names that a statement reads, and whether each may belong to another module. Tables of lazy imports contain
-    names as strings."""
+    """Yield each name that a statement reads, and whether it may belong to another module.
+
+    String constants count, because lazy import tables hold names as strings.
+    """
     for it in ast.walk(node):
         kind = type(it)
         if kind is ast.Name and type(it.ctx) is ast.Load:
@@ -81,7 +83,7 @@ def reads(node: ast.AST) -> Iterator[tuple[str, bool]]:
 
 
 def unused(trees: dict[str, ast.Module]) -> list[str]:
-    """Names at the top of a module that no other statement reads, in that module or in others."""
+    """Return the top-level names that no other statement reads, in any module."""
     elsewhere, candidates = set[str](), []
     for module, tree in trees.items():
         readers = defaultdict[str, set[int]](set)
@@ -107,15 +109,15 @@ def test_an_unused_name_is_found():
     assert unused({"taskd.one": one, "taskd.other": other}) == ["taskd.one.A", "taskd.one.f"]
 
 
-# -- Calls that an editor can follow -----------------------------------------------------------------------------------
+# -- Dynamic attribute lookups -----------------------------------------------------------------------------------------
 
 
-# Functions that look up an attribute, and which argument is its name.
+# Attribute lookup functions, with the position of the name argument.
 LOOKUPS = {"getattr": 1, "setattr": 1, "attrgetter": 0, "methodcaller": 0}
 
 
 def computed(tree: ast.Module) -> list[int]:
-    """Lines that look up an attribute by a name that is only known while the program runs."""
+    """Return the lines that look up an attribute by a name computed at run time."""
     found = []
     for node in ast.walk(tree):
         if isinstance(node, ast.Call):
@@ -138,12 +140,12 @@ def test_a_computed_name_is_found():
     assert computed(ast.parse(source)) == [2, 3, 4]
 
 
-# -- The name of a time shows its clock --------------------------------------------------------------------------------
+# -- Clock suffixes ----------------------------------------------------------------------------------------------------
 
 
 UTC_WORDS = {"utc"}
 MONOTONIC_WORDS = {"now", "deadline", "at", "since", "until"}
-# For each way to read a clock, the words in which the name of the time may end.
+# The allowed name suffixes for each way of reading a clock.
 LAST_WORDS = {
     "time.time()": UTC_WORDS,
     "now_utc": UTC_WORDS,
@@ -158,7 +160,7 @@ UTC_COLUMNS = {"submitted_s", "changed_s", "finished_s"}
 
 
 def misnamed_times(tree: ast.Module) -> Iterator[str]:
-    """The names in `name = CLOCK` and `name = CLOCK + duration` that do not fit their clock."""
+    """Yield the names in `name = CLOCK` and `name = CLOCK + duration` whose suffix does not match the clock."""
     for node in ast.walk(tree):
         match node:
             case ast.Assign(targets=[ast.Name(id=name) | ast.Attribute(attr=name)], value=value):

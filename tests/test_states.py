@@ -1,4 +1,4 @@
-"""The diagram in docs/reference/states.md has the steps of the table of transitions."""
+"""The diagram in docs/reference/states.md matches the state transition table."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from taskd.core.tasks.spec import TRANSITIONS, TaskState
 DIAGRAM = Path(__file__).parent.parent / "docs" / "reference" / "states.svg"
 S = TaskState
 
-# Rare steps that would hide the usual ones. The text below the diagram explains them.
+# Rare transitions that would clutter the diagram. The text below it explains them.
 NOT_DRAWN = {
     (S.SCHEDULED, S.SUCCEEDED),
     (S.WAITING, S.SUCCEEDED),
@@ -20,9 +20,9 @@ NOT_DRAWN = {
     (S.RETRYING, S.SUCCEEDED),
     # A result can arrive before the message that the task has started.
     *((S.ASSIGNED, state) for state in (S.SUCCEEDED, S.FAILED, S.TIMED_OUT, S.RETRYING)),
-    # A deferred failure needs a missing scheduler.
+    # Failures are deferred only while a scheduler is missing.
     *((state, then) for state in TRANSITIONS for then in TRANSITIONS[state] if S.DEFERRED in (state, then)),
-    # An array is `running`, but no worker has it.
+    # An array shows as `running`, but is not assigned to a worker.
     *((state, then) for state in TRANSITIONS for then in TRANSITIONS[state] if S.OPEN in (state, then)),
 }
 

@@ -13,7 +13,7 @@ _BREAK_IN_A_STRING = re.compile(r'"\n\s*f?"')
 
 
 def quoted_fragments() -> list[str]:
-    """The messages in headings and in "Also:" lines, split where `…` stands for a value."""
+    """Return the messages in headings and in "Also:" lines, split where `…` stands for a value."""
     lines = "\n".join(_LINE_WITH_QUOTES.findall(PAGE.read_text()))
     messages = re.findall(r"`([^`]+)`", lines)
     return [fragment for message in messages for fragment in message.split("…")]

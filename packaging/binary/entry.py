@@ -1,4 +1,4 @@
-"""Where the self-contained executable begins: an internal program, or the command line."""
+"""Entry point of the self-contained executable: runs an internal program or the CLI."""
 
 import os
 import sys
@@ -18,7 +18,7 @@ def main() -> None:
     is_internal = sys.argv[1:2] == [INTERNAL_OPTION]
     if not is_internal and os.path.dirname(sys.executable) != os.path.dirname(_unpacked()):
         attach_to_loader(os.environ)
-    from importlib import import_module  # noqa: PLC0415  # imported after the environment is in order
+    from importlib import import_module  # noqa: PLC0415 # must be imported after the environment is set up
     from multiprocessing import freeze_support, util  # noqa: PLC0415
 
     # The signatures differ only in the names of parameters, which no caller uses as keywords.
@@ -26,7 +26,7 @@ def main() -> None:
     # Remove `__main__.__file__`, as under `python -c`. Otherwise processes of `multiprocessing` would look for that
     # file, which does not exist.
     vars(sys.modules["__main__"]).pop("__file__", None)
-    freeze_support()  # Processes that handlers start with `multiprocessing` end here.
+    freeze_support()  # Processes that handlers start with `multiprocessing` exit here.
     if is_internal:
         module = PROGRAMS.get("".join(sys.argv[2:3]))
         if module is None:
@@ -44,8 +44,7 @@ def _spawn(path: bytes, args: list[bytes | str], passfds: Sequence[int]) -> int:
 
 
 def _unpacked() -> str:
-    """The directory with the files of the loader: next to the executable, or a temporary directory for the one-file
-    form."""
+    """Return the loader's directory: next to the executable, or a temporary directory in the one-file build."""
     return str(getattr(sys, "_MEIPASS", ""))
 
 

@@ -44,7 +44,7 @@ class Component:
 
 
 def licence_text(files: Iterable[str]) -> str:
-    """The list of the components that these files belong to, and all their licences. Exits if one is missing."""
+    """Return a list of the components that own `files`, followed by their licences. Exit if a licence is missing."""
     components = {
         Component(f"taskd {VERSION}", (ROOT / "LICENSE",)),
         Component("the libraries of the dashboard", (ROOT / "taskd/dashboard/ui/lib/LICENSES",)),
@@ -62,7 +62,7 @@ def licence_text(files: Iterable[str]) -> str:
 
     sections = {component.name: _read(component.licences) or "Public domain.\n" for component in sorted(components)}
     contents = "".join(f"- {name}\n" for name in sections)
-    # Debian's files only refer to the usual licences, and the executable also runs on other systems.
+    # Debian's files only refer to the common licences, but the executable also runs on other systems.
     for name in sorted(set(re.findall(rf"{COMMON_LICENCES}/([\w.-]*\w)", "".join(sections.values())))):
         if (path := COMMON_LICENCES / name).is_file():
             sections[str(path)] = _read([path])
@@ -72,7 +72,7 @@ def licence_text(files: Iterable[str]) -> str:
 
 @cache
 def _python_packages() -> dict[Path, Component]:
-    """The installed Python packages, by each of their files."""
+    """Map each file of an installed Python package to its component."""
     owners = {}
     for distribution in importlib.metadata.distributions():
         files = distribution.files or ()
@@ -94,7 +94,10 @@ def _python(path: Path) -> Component | None:
 
 @cache
 def _conda_packages() -> dict[Path, Component]:
-    """The packages beside a Python from conda, by each of their files. Most licences are only in conda's cache."""
+    """Map each file of a conda package in this Python's prefix to its component.
+
+    Most licences are only in conda's cache.
+    """
     owners = {}
     prefix = Path(sys.base_prefix)
     for path in prefix.glob("conda-meta/*.json"):

@@ -1,4 +1,4 @@
-"""Says how large the executables are and how long `--version` takes: `python measure.py FILE FOLDER`."""
+"""Prints each executable's size and `--version` time: `python measure.py FILE FOLDER`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ RUNS = 7
 
 
 def files(path: Path) -> Iterator[Path]:
-    """A file, or all files of a folder."""
+    """Yield `path` if it is a file, or else all regular files below it."""
     if path.is_file():
         yield path
     else:
@@ -22,7 +22,7 @@ def files(path: Path) -> Iterator[Path]:
 
 
 def version_s(program: Path) -> float:
-    """How long `--version` takes, the median of some runs, the first one aside."""
+    """Return the median duration of `--version`, ignoring the first run."""
     took = []
     for _ in range(RUNS + 1):
         begun = time.perf_counter()
@@ -32,7 +32,6 @@ def version_s(program: Path) -> float:
 
 
 def main() -> None:
-    """One line for each."""
     for path in map(Path, sys.argv[1:]):
         program = path.absolute() if path.is_file() else path.absolute() / "taskd"
         size_mib = sum(os.stat(found).st_size for found in files(path)) / (1 << 20)

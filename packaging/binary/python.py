@@ -2,7 +2,7 @@
 
     make dist/taskd $(.venv/bin/python packaging/binary/python.py)
 
-Prints the variables that make `make` use another Python, in a virtual environment of its own. Prints nothing if this
+Prints the variables that make `make` use another Python, in a separate virtual environment. Prints nothing if this
 Python is optimised, or if no optimised one of the same version is found.
 """
 
@@ -25,7 +25,7 @@ sys.exit(not has_library or "--enable-optimizations" not in known["CONFIG_ARGS"]
 
 
 def candidates() -> Iterator[Path]:
-    """This Python, then others of the same version, which handlers' compiled modules depend on."""
+    """Yield this Python, then others of the same version (handlers' compiled modules depend on the version)."""
     yield Path(sys.executable)
     name = f"python{sys.version_info.major}.{sys.version_info.minor}"
     yield from (Path(directory, name) for directory in os.get_exec_path())

@@ -1,4 +1,4 @@
-"""What tests of the API share."""
+"""Fixtures for the API tests."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def service() -> FakeService:
 
 @pytest.fixture
 def path() -> Iterator[Path]:
-    """Where a socket can be: pytest's own directories are too deep for a socket's address."""
+    """A short socket path: pytest's temporary directories are too deep for a Unix socket address."""
     directory = Path(tempfile.mkdtemp(prefix="taskd-"))
     yield directory / "taskd.sock"
     shutil.rmtree(directory)

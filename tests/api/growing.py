@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 
 class Growing:
-    """Output that an attempt is writing: whoever follows gets it part by part."""
+    """The output of a running attempt, streamed to a follower chunk by chunk."""
 
     def __init__(self) -> None:
         self._parts: asyncio.Queue[bytes | int | Exception | None] = asyncio.Queue()

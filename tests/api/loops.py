@@ -15,7 +15,7 @@ TIMEOUT_S = 100.0  # uvloop swallows the exception of pytest-timeout, so a test 
 
 
 def on_both_loops(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
-    """Make an async test one that runs twice."""
+    """Decorate an async test to run once on uvloop and once on the asyncio loop."""
 
     @functools.wraps(test)
     def run(new_loop: Callable[[], asyncio.AbstractEventLoop], **arguments: Any) -> None:

@@ -1,4 +1,4 @@
-"""Submits tasks to the fake service, and looks at what it has got."""
+"""Helpers that submit tasks to the fake service and inspect the outcome."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ async def spec_of(service: FakeService, **task: Any) -> TaskSpec:
 
 
 async def refused(service: FakeService, *tasks: dict[str, Any]) -> tuple[int, str | None, str]:
-    """The status, the field and the message of a submission's refusal; of one task as itself, of more as a list."""
+    """Submit tasks that must be rejected, and return the status, field and message. Several are sent as a list."""
     status, answer = await service.ask("POST", "/v1/tasks", tasks[0] if len(tasks) == 1 else list(tasks))
     assert service.submissions == [], "nothing may be taken"
     return status, answer["error"].get("field"), answer["error"]["message"]

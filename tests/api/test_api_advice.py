@@ -1,4 +1,4 @@
-"""What the API advises when it refuses a task is accepted, and gives the task that was meant."""
+"""Following the advice in a rejection yields an accepted request for the intended task."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ARCHIVE = "a" * 64
 CALL = "type='http', http.url='http://h'"
 PROJECT = f"shell='a', project.environment='{ARCHIVE}'"
 PYTHON = f"{PROJECT}, project.pythons=['3.12']"
-# The attribute of the task that is compared, and the fields of the requests in TOML.
+# Keyed by the task attribute to compare. The request fields are in TOML.
 REMEDIES = {
     "shell": {
         "an id of another kind": Remedy(

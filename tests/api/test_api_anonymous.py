@@ -1,4 +1,4 @@
-"""Which anonymous connection is closed when too many wait, and certificates of daemons that start at once."""
+"""Eviction of anonymous connections, and certificate creation by daemons that start concurrently."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_daemons_that_start_at_once_make_one_certificate(tmp_path: Path) -> None
             maker.start()
         for maker in makers:
             maker.join()
-        server_context(*ensure_self_signed_certificate(directory))  # The key is the certificate's.
+        server_context(*ensure_self_signed_certificate(directory))  # Raises unless the key matches the certificate.
 
 
 def test_a_certificate_without_its_key_is_replaced(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Whatever a client sends, it gets an answer: never a 500, never a task that was not checked."""
+"""Fuzzes the API: no input may cause a 500 or store an unvalidated task."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ def test_no_request_exceeds_the_rights_of_its_role(
     if isinstance(body, dict):
         body.pop("timeout", None)
         if route.path == WAIT_PATH:
-            body["timeout"] = 0  # The task does not end.
+            body["timeout"] = 0  # The task never finishes.
     task_id = asyncio.run(service.add({"argv": ["true"]}, ALICE))
     service.audited.clear()
     before, nodes = dict(service.stored), dict(service.nodes_by_id)

@@ -1,4 +1,4 @@
-"""The API over a real Unix socket: what HTTP adds to dispatching."""
+"""The API's HTTP layer, over a real Unix socket."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def serving(service: FakeService, path: Path, **options: Any) -> AsyncIter
 
 
 class Http:
-    """A client that speaks plain HTTP/1.1, on one connection."""
+    """A raw HTTP/1.1 client on a single connection."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
@@ -54,7 +54,7 @@ class Http:
         self.writer.write(f"{method} {target} HTTP/1.1\r\nHost: taskd\r\n{''.join(lines)}\r\n".encode() + raw)
 
     async def head(self) -> tuple[int, dict[str, str]]:
-        """The status and the headers of an answer, their names in lower case."""
+        """Read a response's status and headers. Header names are lowercased."""
         status = int((await self.reader.readline()).split()[1])
         headers = {}
         while line := (await self.reader.readline()).strip():
@@ -69,7 +69,7 @@ class Http:
         return status, headers, await self.reader.readexactly(int(headers["content-length"]))
 
     async def chunks(self) -> AsyncIterator[bytes]:
-        """The parts of a streamed answer. Raises IncompleteReadError where it breaks off."""
+        """Yield the chunks of a streamed response. Raise IncompleteReadError if it is truncated."""
         while size := int(await self.reader.readuntil(b"\r\n"), 16):
             yield (await self.reader.readexactly(size + 2))[:-2]
         await self.reader.readexactly(2)
@@ -81,7 +81,7 @@ class Http:
         return status, msgspec.json.decode(raw) if is_json else raw.decode()
 
     async def is_closed(self) -> bool:
-        """Whether the other side has closed, once it has sent all it had to say."""
+        """Whether the server closed the connection without sending more data."""
         return not await self.reader.read(1)
 
     async def close(self) -> None:
@@ -158,13 +158,13 @@ async def test_the_header_for_sending_again(service: FakeService, path: Path) ->
             await http.ask("POST", "/v1/tasks", {"argv": ["true"]}, Idempotency_Key="nightly, 1") for _ in range(2)
         ]
         assert answers[0][1]["ids"] == answers[1][1]["ids"]
-        # Where there is nothing to repeat it is passed over, as headers are.
+        # Routes that do not use the header ignore it.
         assert (await http.ask("POST", "/v1/tasks/plan", {"argv": ["true"]}, Idempotency_Key="nightly"))[0] == 200
         status, answer = await http.ask("POST", "/v1/tasks", {"argv": ["true"]}, Idempotency_Key="x" * 300)
         assert (status, answer["error"]["field"]) == (400, "idempotency_key")
 
 
-# -- Bounds and bad input ----------------------------------------------------------------------------------------------
+# -- Limits and bad input ----------------------------------------------------------------------------------------------
 
 
 @on_both_loops
@@ -222,7 +222,7 @@ async def test_a_client_that_stops_reading_an_archive_is_disconnected(
 
 @on_both_loops
 async def test_a_missing_head_times_out(service: FakeService, path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    # aiohttp drops its timer if it is due before the next turn of the event loop, which may be late on a busy machine.
+    # aiohttp drops its timer if it is due before the next event loop iteration, which may be late on a busy machine.
     monkeypatch.setattr(app, "IDLE_TIMEOUT_S", 1.0)
     async with connected(service, path) as http:
         http.writer.write(b"GET /healthz HTTP/1.1\r\nHost:")
@@ -257,7 +257,7 @@ async def test_bad_requests_get_the_usual_error_format(
         assert msgspec.json.decode(raw)["error"]["message"]
         if status == 405:
             assert headers["allow"] == "POST, GET"
-        # Nothing else is disturbed.
+        # Other connections are unaffected.
         other = await Http.open(path)
         assert (await other.ask("GET", "/healthz"))[0] == 200
         await other.close()
@@ -275,7 +275,7 @@ async def test_too_many_connections(service: FakeService, path: Path, monkeypatc
         assert b"overloaded" in raw
         assert await third.is_closed()
         await second.close()
-        # A place is free again as soon as the other is gone.
+        # Closing a connection frees up capacity.
         while True:
             fourth = await Http.open(path)
             fourth.send("GET", "/healthz")
@@ -408,7 +408,7 @@ async def test_a_slow_reader_holds_the_stream_back(service: FakeService, path: P
         http.send("GET", f"/v1/tasks/{task}/output")
         assert (await http.head())[0] == 200
         seen = -1
-        while given != seen:  # Until it does not go on by itself.
+        while given != seen:  # Until the producer stalls.
             seen = given
             for _ in range(100):
                 await asyncio.sleep(0)
@@ -448,7 +448,7 @@ async def test_large_bodies_of_one_user_wait_for_each_other(
     async with serving(service, path, user_limits=user_limits):
         slow, other = await Http.open(path), await Http.open(path)
         slow.send("POST", "/v1/tasks", body[:-1], Content_Length=str(len(body)))
-        while not user_limits.bodies._held:  # noqa: ASYNC110 - nothing tells of it
+        while not user_limits.bodies._held:  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(0.001)
         assert (await other.ask("POST", "/v1/tasks", {"argv": ["true"]}))[0] == 200, "small ones do not wait"
         monkeypatch.setattr(request_reader, "BODY_TIMEOUT_S", 0.05)
@@ -513,7 +513,7 @@ async def test_the_server_stops_gracefully(service: FakeService, path: Path) -> 
     assert await idle.is_closed()
     with pytest.raises(asyncio.IncompleteReadError):
         await anext(streaming.chunks())
-    assert not os.path.exists(path)  # noqa: ASYNC240 (a look at a local file)
+    assert not os.path.exists(path)  # noqa: ASYNC240 (a local stat)
     is_durable.set()
     status, _, _ = await submitting.answer()
     assert status == 200, "what is being done is done"
@@ -561,7 +561,7 @@ async def test_a_forbidden_user_gets_403_and_the_reason(
 
 
 async def _first_chunk(http: Http) -> AsyncIterator[bytes]:
-    """Read the head and the first chunk of a stream; returns the rest."""
+    """Read a stream's headers and first chunk, and return an iterator over the remaining chunks."""
     status, _ = await http.head()
     assert status == 200
     chunks = http.chunks()
@@ -570,6 +570,6 @@ async def _first_chunk(http: Http) -> AsyncIterator[bytes]:
 
 
 async def _until(is_so: Any) -> None:
-    """Let the loop turn until something is so: the test's own time limit is the bound."""
-    while not is_so():  # noqa: ASYNC110 (what is waited for tells nobody)
+    """Yield to the event loop until `condition` holds. Only the test's timeout bounds the wait."""
+    while not is_so():  # noqa: ASYNC110 (there is no event to wait for)
         await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""Arrays and tasks that wait for others: what a submission becomes, what is refused, and what users see of entries."""
+"""Arrays and task dependencies: submission, validation, array task views, and retries."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def block(*items: Any) -> str:
 
 
 async def entries_of(service: FakeService, *numbers: int, **task: Any) -> list[TaskSpec]:
-    """What these entries of a new array run."""
+    """Submit an array, and return the specs of its tasks at these indexes."""
     spec = await spec_of(service, **task)
     entries = ArrayTaskBuilder(service.submissions[-1][0].id, spec)
     return [entries.spec(number) for number in numbers]
@@ -205,7 +205,7 @@ async def test_a_list_whose_tasks_name_each_other_is_not_written_in_parts(servic
     assert (await service.ask("POST", "/v1/tasks", tasks))[0] == 200
 
 
-# -- Entries -----------------------------------------------------------------------------------------------------------
+# -- Array tasks -------------------------------------------------------------------------------------------------------
 
 
 async def test_results_have_a_line_for_each_entry(service: FakeService) -> None:
@@ -390,7 +390,7 @@ async def test_a_retried_array_has_the_tasks_that_did_not_succeed(service: FakeS
 
 
 async def retried(service: FakeService, *ids: str) -> str:
-    """The array that was made of these."""
+    """Retry these tasks, and return the ID of the one new task or array."""
     status, answer = await service.ask("POST", "/v1/tasks/retry", {"ids": ids})
     assert status == 200, answer
     (made,) = answer["ids"]
@@ -415,7 +415,7 @@ async def test_each_number_of_a_retried_array_has_one_newest_result(service: Fak
     service.end(array, state=TaskState.FAILED)
     one, rest = await retried(service, f"{array}.1"), await retried(service, array)
     assert await after_of(service, array) == (Condition(raw_id(rest)),)
-    # What runs again is not started a second time, however it is asked for.
+    # A task whose retry is pending is not retried again, however it is selected.
     assert "the remaining tasks have not finished yet" in await why_not(service, array)
     assert (await service.ask("POST", "/v1/tasks/retry", {"ids": [f"{array}.1-3"]}))[1]["ids"] == []
     failed = {"states": ["failed"], "in": array}
@@ -435,7 +435,7 @@ async def test_each_number_of_a_retried_array_has_one_newest_result(service: Fak
         lines = (await service.ask("GET", f"/v1/tasks/{any_of_them}/results"))[1]
         assert [(line["index"], line["state"]) for line in lines] == [(number, "succeeded") for number in range(1, 11)]
         assert [line["array"] for line in lines] == [one, rest, rest, *[array] * 7]
-    # By its number, also what has succeeded runs again, but not for each of two requests at the same time.
+    # An explicit index also reruns a task that succeeded, but only once for two concurrent requests.
     again = decode_spec(service.stored[raw_id(await retried(service, f"{array}.5", f"{one}.1"))].spec)
     assert again.array is not None
     assert (again.array.index_ranges, again.retry_of) == (((1, 1), (5, 5)), raw_id(rest))
@@ -453,12 +453,12 @@ async def test_retried_tasks_wait_for_retried_tasks(service: FakeService) -> Non
     service.end(fetch)
     service.end(scan, state=TaskState.CANCELLED)
     service.end(report, state=TaskState.CANCELLED)
-    # What is left of the array runs first, although one entry has succeeded by itself.
+    # The rest of the array runs first, although one of its tasks succeeded in a separate retry.
     one = await retried(service, f"{scan}.1")
     service.end(service.write(one, 1)[0])
     service.end(one)
     request = replace(service.request("POST", "/v1/tasks/retry", {"names": ["report"]}), first_id=service.new_task_id())
-    for _ in range(2):  # The second time for the next leader.
+    for _ in range(2):  # The second pass simulates a resend to a new leader.
         response = await dispatch(request, service, is_relayed=True)
         new_scan, new_report = sorted(map(raw_id, json.loads(response.body)["ids"]), key=is_array, reverse=True)
         spec = decode_spec(service.stored[new_scan].spec)
@@ -466,7 +466,7 @@ async def test_retried_tasks_wait_for_retried_tasks(service: FakeService) -> Non
         after = (Condition(new_scan), Condition(raw_id(fetch), allows_failure=True))
         assert decode_spec(service.stored[new_report].spec).after == after
         assert len(service.stored) == 7
-    # When nothing is left, it waits for what has succeeded.
+    # With nothing left to retry, the task depends on the array that succeeded.
     for entry in service.write(id_text(new_scan), 2, 3, 4):
         service.end(entry)
     service.end(id_text(new_scan))

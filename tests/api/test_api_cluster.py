@@ -175,7 +175,7 @@ async def test_health_readiness_and_metrics_of_a_node(service: FakeService) -> N
 
 
 async def events_of(service: FakeService, target: str, *sent: EventView) -> list[tuple[str, EventView]]:
-    """What a stream passes on of these events: each by its name."""
+    """Publish events, and return the (name, event) pairs that the stream at `target` delivers."""
     response = await service.response("GET", target)
     assert (response.status, response.content_type) == (200, "text/event-stream")
     assert response.stream is not None

@@ -1,4 +1,4 @@
-"""Finding the route, rights, relaying, and the one form of errors."""
+"""Routing, permissions, relaying, and the error format."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ async def test_errors_have_one_form(service: FakeService) -> None:
 
 LEADERS = [route for route in ROUTES if route.needs_leader]
 OWN = [route for route in ROUTES if not route.needs_leader]
-ALL_LOCAL = [route for route in OWN if route.path != "/v1/tasks/{id}/files"]  # That route asks the leader for a name.
+ALL_LOCAL = [route for route in OWN if route.path != "/v1/tasks/{id}/files"]  # That one queries the leader.
 
 
 @pytest.mark.parametrize("route", LEADERS, ids=lambda route: f"{route.method} {route.path}")
@@ -123,7 +123,7 @@ async def test_a_request_is_relayed_only_once() -> None:
     assert (len(one.relayed), len(other.relayed)) == (1, 0)
 
 
-# -- What nobody expects -----------------------------------------------------------------------------------------------
+# -- Unexpected errors -------------------------------------------------------------------------------------------------
 
 
 async def test_an_unexpected_error_is_logged_and_the_client_gets_a_reference(

@@ -1,4 +1,4 @@
-"""The page about the HTTP interface names only routes that exist. GET /openapi.json lists all."""
+"""The HTTP API reference mentions only routes that exist. GET /openapi.json has the complete list."""
 
 from __future__ import annotations
 

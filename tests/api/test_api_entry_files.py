@@ -1,4 +1,4 @@
-"""What the API accepts as the files of entries, and as the files of earlier tasks."""
+"""Validation of per-task files in arrays, and of files from upstream tasks."""
 
 from __future__ import annotations
 

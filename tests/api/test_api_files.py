@@ -1,4 +1,4 @@
-"""Files of tasks in the API: valid submissions, and which users see the names of archives."""
+"""Task files in the API: validation of submissions, and who can see archive digests."""
 
 from __future__ import annotations
 

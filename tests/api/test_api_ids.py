@@ -1,4 +1,4 @@
-"""The ids that a request makes: the same on every repetition, and never those of another request."""
+"""Task IDs derived from a request are stable across resends and never overlap with another request's."""
 
 from __future__ import annotations
 

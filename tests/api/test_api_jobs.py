@@ -1,4 +1,4 @@
-"""Slurm jobs by their numbers: a number never leads to another task."""
+"""Slurm job numbers: a number never resolves to the wrong task."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NUMBER = 100_000_420
 
 
 async def add_job(service: FakeService, **fields: Any) -> str:
-    """Submit a task of Alice, and give it NUMBER as a leader does. Returns its id."""
+    """Submit a task as Alice, assign it NUMBER as a leader would, and return its ID."""
     task_id = await service.add({"argv": ["job"], **fields})
     row = service.stored[raw_id(task_id)]
     spec = replace(decode_spec(row.spec), job_number=NUMBER)

@@ -1,4 +1,4 @@
-"""Requests while leadership changes: every leader makes the same tasks, and standbys answer some reads."""
+"""Requests during leader changes: every leader derives the same tasks, and standbys serve some reads."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ REQUEST = ApiRequest("POST", "/v1/tasks", {}, ALICE, b'[{"argv": ["a"]}, {"argv"
 
 @pytest.fixture
 def standby(service: FakeService) -> FakeService:
-    """A scheduler that has what the leader has."""
+    """A standby that shares the leader's store."""
     standby = FakeService(leads=False)
     standby.leader, standby.stored = service, service.stored
-    standby.now += 1  # Its ids are others.
+    standby.now += 1  # So that it generates different IDs.
     return standby
 
 
-# -- Sending again -----------------------------------------------------------------------------------------------------
+# -- Resending ---------------------------------------------------------------------------------------------------------
 
 
 async def test_a_request_makes_the_same_task_ids_on_any_leader(service: FakeService, standby: FakeService) -> None:
@@ -87,7 +87,7 @@ async def test_a_retry_that_is_answered_twice_retries_once(service: FakeService,
     selection = b'{"states": ["finished"]}'
     await dispatch(ApiRequest("POST", "/v1/tasks/retry", {}, ALICE, selection), standby)
     (sent,) = standby.relayed
-    service.end(two)  # More is selected by now: its place is not that of the first.
+    service.end(two)  # The selection has grown, so positions differ from the first pass.
     status, answer = await _ask(sent, service)
     assert status == 200
     again = [decode_spec(service.stored[raw_id(task)].spec).retry_of for task in answer["ids"]]
@@ -133,7 +133,7 @@ async def test_results_that_may_be_superseded_are_marked(service: FakeService) -
     assert accepted["results"][0]["provisional"] is True
 
 
-# -- Reading elsewhere -------------------------------------------------------------------------------------------------
+# -- Reads on standbys -------------------------------------------------------------------------------------------------
 
 READS = ["/v1/tasks/{}", "/v1/tasks/{}/attempts", "/v1/tasks/{}/result", "/v1/tasks/{}/result?wait=5"]
 

@@ -1,4 +1,4 @@
-"""Routes for live views: the digest, failures by cause, the summary of an array, and the current user."""
+"""Routes for live views: the dashboard summary, failures by cause, array summaries, and the current user."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ async def test_failures_are_grouped_by_cause_user_and_program() -> None:
     assert most["reason"].startswith("exit 1: CUDA out of memory")
     assert (most["ids"], most["nodes"], found["more"]) == (failed[::-1], ["worker-a"], False)
     status, retried = await service.ask("POST", "/v1/tasks/retry", {"ids": most["ids"]})
-    assert (status, len(retried["ids"])) == (200, 2), retried  # Three entries become one array.
+    assert (status, len(retried["ids"])) == (200, 2), retried  # Three array tasks become one array.
 
 
 async def test_entries_that_were_retried_are_left_out() -> None:

@@ -17,7 +17,7 @@ TASK = {"argv": ["true"], "notify": ADDRESS}
 
 
 async def submit(service: FakeService, *tasks: dict[str, Any]) -> tuple[list[str], str]:
-    """Returns the ids in the answer, and the id of the notify task."""
+    """Submit tasks, and return their IDs and the ID of the notify task."""
     status, answer = await service.ask("POST", "/v1/tasks", list(tasks))
     assert status == 200, answer
     return answer["ids"], id_text(service.submissions[-1][-1].id)

@@ -1,4 +1,4 @@
-"""The OpenAPI description: complete, closed in itself, and true to what the API does."""
+"""The OpenAPI document is complete, self-contained, and matches the API's behavior."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def walk(value: Any) -> Iterator[dict[str, Any]]:
 
 
 def schemas(value: Any) -> Iterator[dict[str, Any]]:
-    """Every schema below one, itself included."""
+    """Yield a schema and all schemas nested in it."""
     yield value
     for part in (*value.get("properties", {}).values(), *value.get("anyOf", ())):
         yield from schemas(part)
@@ -123,7 +123,7 @@ def test_every_error_that_users_can_get_is_described(document: dict[str, Any]) -
         for error in vars(errors).values()
         if isinstance(error, type) and issubclass(error, errors.TaskdError)
     }
-    # Those that belong to the connection and not to a route.
+    # These belong to the connection rather than to a route.
     assert may_be_answered - statuses <= {405, 408}
 
 

@@ -1,4 +1,4 @@
-"""The output of tasks: from the record or the worker, of one attempt or all that follow, of one stream or both."""
+"""Task output: from the record or the worker, for one attempt or across retries, for one stream or both."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from taskd.errors import NotFound, Unavailable
 from tests.api.growing import Growing
 from tests.support.fake_service import AsyncBytes, FakeService, written
 
-LONG = bytes(range(256)) * (OUTPUT_TAIL_BYTES // 128)  # Twice as long as what is recorded.
+LONG = bytes(range(256)) * (OUTPUT_TAIL_BYTES // 128)  # Twice as long as the recorded tail.
 
 
 def report_of(stdout: bytes = b"", stderr: bytes = b"") -> Report:
@@ -47,7 +47,7 @@ async def following(service: FakeService, target: str) -> AsyncIterator[bytes]:
     return response.stream
 
 
-# -- What has been written ---------------------------------------------------------------------------------------------
+# -- Existing output ---------------------------------------------------------------------------------------------------
 
 
 async def test_a_short_output_comes_from_the_record(service: FakeService) -> None:
@@ -268,7 +268,7 @@ async def test_follow_passes_over_an_attempt_that_was_lost(service: FakeService)
 
 async def test_follow_of_an_attempt_that_has_not_begun_at_its_worker(service: FakeService) -> None:
     task = await service.add()
-    service.start(task)  # As far as the leader knows: the worker has nothing yet.
+    service.start(task)  # Only the leader considers it started: the worker has no output yet.
     stream = await following(service, f"/v1/tasks/{task}/output?follow=1")
     part = asyncio.ensure_future(anext(stream))
     await service.looked.wait()
@@ -333,7 +333,7 @@ async def test_a_reader_that_disconnects_leaves_no_watch_or_stream(service: Fake
     service.start(task)
     stream: Any = await following(service, f"/v1/tasks/{task}/output?follow=1&stream={stream_name}")
     reader = asyncio.create_task(anext(stream))
-    while not service.open_streams:  # noqa: ASYNC110 (a turn of the loop, not a time)
+    while not service.open_streams:  # noqa: ASYNC110 (yields to the loop, does not sleep)
         await asyncio.sleep(0)
     reader.cancel()
     with pytest.raises(asyncio.CancelledError):

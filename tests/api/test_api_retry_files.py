@@ -1,4 +1,4 @@
-"""Who may give a retry other files, and which files a task resumes from."""
+"""Who may replace the files of a retry, and which snapshot a task resumes from."""
 
 from __future__ import annotations
 

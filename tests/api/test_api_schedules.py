@@ -1,4 +1,4 @@
-"""Schedules over HTTP: who may do what, what is refused, and the tasks of a run."""
+"""Schedules over HTTP: permissions, validation, and the tasks that a run creates."""
 
 from __future__ import annotations
 
@@ -217,7 +217,7 @@ async def test_a_run_by_hand_needs_the_access_behind_the_schedule(service: FakeS
 async def test_the_owner_renews_the_access_only_with_other_tasks(
     service: FakeService, stolen: str, argv: list[str], is_paused: bool
 ) -> None:
-    # The command line sends the same tasks back with other spaces.
+    # The CLI sends the same tasks back with different whitespace.
     planted = b'{"cron": "0 0 * * *", "tasks": {  "argv":  ["\\u0073teal"]}}'
     if stolen == "key":
         await from_a_worker(service, "PUT", PATH, planted)
@@ -235,7 +235,7 @@ async def test_the_owner_renews_the_access_only_with_other_tasks(
 async def test_a_task_cannot_add_change_or_resume_a_schedule(
     service: FakeService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A stolen token may have submitted the task, and the schedule would not end with that token."""
+    """A stolen token may have submitted the task, and the schedule would outlive that token."""
     monkeypatch.setattr(Leases, "get", lambda _self, _user: Lease("alice", "scheduler"))
     task = unix_auth._caller_for_pool_user("taskd-task-01")
     assert (await service.ask("PUT", PATH, {**NIGHTLY, "paused": True}))[0] == 200

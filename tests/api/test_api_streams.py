@@ -1,4 +1,4 @@
-"""Who may enter a task, and which tasks can have a terminal or a port."""
+"""Who may attach to a task, and which tasks can have a terminal or a port."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Submitting: what a request becomes, and what is refused with which field."""
+"""Task submission: the spec that a request produces, and which field each rejection identifies."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.fake_service import ALICE, BOB, NOW_UTC, FakeService, raw_id
 HOUR = 3600.0
 
 
-# -- Good ones ---------------------------------------------------------------------------------------------------------
+# -- Valid submissions -------------------------------------------------------------------------------------------------
 
 
 async def test_an_own_limit_is_not_shared_with_other_users(service: FakeService) -> None:
@@ -200,7 +200,7 @@ async def test_thousands_in_one_request_keep_their_order(service: FakeService) -
     assert len(service.submissions) == 1, "all are taken in one step"
 
 
-# -- Sent again --------------------------------------------------------------------------------------------------------
+# -- Idempotency -------------------------------------------------------------------------------------------------------
 
 
 async def test_a_client_supplied_id_makes_no_second_task(service: FakeService) -> None:
@@ -257,7 +257,7 @@ async def test_keyed_tasks_are_listed_in_submission_order_with_distinct_short_id
 
 
 async def test_used_keys_do_not_reveal_their_future_ids(service: FakeService) -> None:
-    """Everybody sees the ids of alice's tasks. With tonight's id, bob could have her nightly build refused."""
+    """Task IDs are public. If bob could predict tonight's ID, he could get alice's nightly build rejected."""
     build = {"argv": ["make"]}
     _, first = await service.ask("POST", "/v1/tasks?idempotency_key=nightly", build)
     service.now += 2 * KEY_AGE_MS / 1000
@@ -286,7 +286,7 @@ async def test_a_key_names_the_same_tasks_after_a_change_of_the_cluster_key(serv
 
 
 async def test_only_schedulers_can_compute_the_ids_of_a_key(service: FakeService) -> None:
-    """Otherwise a user could submit a task with the id that another user's next key stands for."""
+    """Otherwise a user could claim the ID that another user's next idempotency key maps to."""
     other = FakeService()
     other.signer = Signer(b"of another cluster")
     target = "/v1/tasks?idempotency_key=nightly"
@@ -304,7 +304,7 @@ async def test_a_key_reused_for_other_tasks_is_a_conflict(service: FakeService) 
     own = {"argv": ["echo", "0"], "delay": 5, "id": first["ids"][0]}
     assert (await service.ask("POST", "/v1/tasks", own, BOB))[0] == 409
     assert len(service.stored) == 3
-    # Sent again later, after some have been removed, the same list is no conflict.
+    # Resending the same list after some of its tasks were purged is not a conflict.
     del service.stored[raw_id(first["ids"][1])]
     service.now += 60
     status, again = await service.ask("POST", target, tasks)
@@ -329,7 +329,7 @@ async def test_keyed_ids_are_uuids_of_version_7_and_of_about_now(service: FakeSe
     assert NOW_UTC - KEY_WINDOW_MS / 1000 < made_utc <= NOW_UTC
 
 
-# -- Bad ones ----------------------------------------------------------------------------------------------------------
+# -- Invalid submissions -----------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -470,7 +470,7 @@ async def test_errors_name_the_field(service: FakeService, task: dict[str, Any],
     status, where, message = await refused(service, task)
     assert (status, where) == (400, field)
     assert words in message
-    # In a list the place comes first, and nothing of the list is taken.
+    # In a batch, the field is prefixed with the task's index, and no task is accepted.
     status, where, _ = await refused(service, {"argv": ["true"]}, task)
     assert (status, where) == (400, f"[1].{field}")
 
@@ -538,7 +538,7 @@ async def test_bodies_that_are_no_submission(service: FakeService, body: bytes, 
 
 @pytest.mark.parametrize(("item", "words"), [(b"0", "must be an object"), (b"{}", "at most 100000 tasks")])
 def test_a_huge_list_of_tiny_items_takes_little_memory(item: bytes, words: str) -> None:
-    """16 MiB of them took 700 MiB."""
+    """Regression test: a 16 MiB body once took 700 MiB."""
     body = b"[" + b",".join([item] * 4 * TASKS_MAX) + b"]"
     tracemalloc.start()
     try:
@@ -550,7 +550,7 @@ def test_a_huge_list_of_tiny_items_takes_little_memory(item: bytes, words: str) 
 
 
 def test_a_duplicate_key_is_found_without_comparing_all_keys_with_each_other() -> None:
-    """A request has room for 8,000 of them: that took a second, in which the leader did nothing else."""
+    """Regression test: a request can hold 8,000 keys, which once blocked the leader for a second."""
     compared = 0
 
     class Key(str):

@@ -1,4 +1,4 @@
-"""Listing, showing, explaining, cancelling and retrying tasks; who may, and which tasks are meant."""
+"""Listing, showing, explaining, cancelling and retrying tasks, including permissions and task selection."""
 
 from __future__ import annotations
 
@@ -160,7 +160,7 @@ async def test_invalid_list_queries_are_refused(service: FakeService, query: str
 
 
 async def test_values_of_variables_are_for_the_owner(service: FakeService) -> None:
-    """People put passwords there; the names still say what another user's task was given."""
+    """Values may be passwords. Other users still see the variable names."""
     task = await service.add({"argv": ["a"], "env": {"PASSWORD": "hunter2"}})
     for caller, shown in ((ALICE, "hunter2"), (ROOT, "hunter2"), (BOB, "(hidden)")):
         _, answer = await service.ask("GET", f"/v1/tasks/{task}", caller=caller)
@@ -257,7 +257,7 @@ def test_commands_are_formatted_for_display(spec: TaskSpec, text: str | None) ->
         assert shown == text
 
 
-# -- Which task --------------------------------------------------------------------------------------------------------
+# -- Task references ---------------------------------------------------------------------------------------------------
 
 
 async def test_ways_to_name_a_task(service: FakeService) -> None:
@@ -293,7 +293,7 @@ async def test_unknown_tasks_are_not_found(service: FakeService, name: str) -> N
         assert (await service.ask("POST", f"/v1/tasks/{name}{what}"))[0] == 404
 
 
-# -- Why ---------------------------------------------------------------------------------------------------------------
+# -- Explain -----------------------------------------------------------------------------------------------------------
 
 
 async def test_explanations(service: FakeService) -> None:
@@ -328,7 +328,7 @@ async def test_explanations_of_ended_tasks_give_the_cause(service: FakeService, 
 async def test_cancel_one(service: FakeService) -> None:
     task = await service.add()
     assert await service.ask("POST", f"/v1/tasks/{task}/cancel") == (200, {"ids": [task], "cursor": None})
-    # A second time there is nothing left to do, and nothing wrong.
+    # A second cancel is a no-op, not an error.
     assert await service.ask("POST", f"/v1/tasks/{task}/cancel") == (200, {"ids": [], "cursor": None})
 
 
@@ -551,7 +551,7 @@ async def test_retries_keep_the_order_of_submission(service: FakeService) -> Non
 
 
 def test_the_failure_reason_is_found_without_decoding_all_output() -> None:
-    """A page has a thousand tasks: with 64 KiB of binary output each, it took the leader 0.7 s."""
+    """Regression test: a page of 1,000 tasks with 64 KiB of binary output each took the leader 0.7 s."""
     output = b"\xff" * OUTPUT_TAIL_BYTES
     tracemalloc.start()
     try:
@@ -563,7 +563,7 @@ def test_the_failure_reason_is_found_without_decoding_all_output() -> None:
 
 
 async def test_lists_shorten_what_an_exception_said(service: FakeService) -> None:
-    """It may have 16,000 characters, and a page a thousand tasks."""
+    """A message can have 16,000 characters, and a page can have 1,000 tasks."""
     task = await service.add()
     service.end(task, Report(error=ErrorInfo("ValueError", "x" * 16_000)), Outcome.EXCEPTION, TaskState.FAILED)
     _, page = await service.ask("GET", "/v1/tasks")
@@ -571,7 +571,7 @@ async def test_lists_shorten_what_an_exception_said(service: FakeService) -> Non
 
 
 async def test_a_long_page_does_not_take_all_its_tasks_into_memory(service: FakeService) -> None:
-    """With 1 MiB of params each, a thousand tasks took a gigabyte."""
+    """Regression test: 1,000 tasks with 1 MiB of params each took a gigabyte."""
     ids = [await service.add() for _ in range(130)]
     _, first = await service.ask("GET", "/v1/tasks?limit=120")
     assert [task["id"] for task in first["tasks"]] == ids[:9:-1]

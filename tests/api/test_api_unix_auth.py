@@ -24,14 +24,14 @@ from taskd.util.system import linux, paths, user_directory
 from taskd.util.system.user_directory import UserDirectory
 from tests.support.fake_service import FakeService
 
-STRANGER = 54321  # A user id that nobody has.
+STRANGER = 54321  # A UID without an account.
 MEMBERS, ADMINS = 5000, 5001
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can become somebody else")
 
 
 class FakePeer:
-    """The end of a connection, as the kernel describes it."""
+    """A socket that reports fake peer credentials."""
 
     def __init__(self, uid: int, gid: int = STRANGER, groups: tuple[int, ...] | OSError = ()) -> None:
         self.uid = uid
@@ -57,7 +57,7 @@ def authenticator(mode: int = 0o660) -> UnixAuthenticator:
     return UnixAuthenticator(UserDirectory(), "taskd", mode)
 
 
-# -- Who may come in ---------------------------------------------------------------------------------------------------
+# -- Admission ---------------------------------------------------------------------------------------------------------
 
 
 async def test_root_and_the_daemons_own_user_may_do_everything(groups: dict[str, int]) -> None:
@@ -147,11 +147,11 @@ async def test_a_real_socket() -> None:
     assert caller == Caller(pwd.getpwuid(os.geteuid()).pw_name, True)
 
 
-# -- Somebody else, for real -------------------------------------------------------------------------------------------
+# -- Connecting as another user ----------------------------------------------------------------------------------------
 
 
 def ask_as(uid: int, gid: int, path: Path, go: int, answer: int) -> None:
-    """In a child process: become that user, wait for the word, ask, pass on what comes."""
+    """In a forked child: switch user, wait for `start_fd`, send a request, and write the response to `response_fd`."""
     try:
         os.setgroups([])
         os.setresgid(gid, gid, gid)
@@ -203,7 +203,7 @@ def test_socket_permissions_and_the_authenticator_agree(
             os.close(descriptor)
 
 
-# -- The file ----------------------------------------------------------------------------------------------------------
+# -- The socket file ---------------------------------------------------------------------------------------------------
 
 
 def test_the_files_mode_and_directory(path: Path) -> None:

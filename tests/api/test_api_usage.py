@@ -1,4 +1,4 @@
-"""GET /v1/usage: its times, and the bound on its rows."""
+"""GET /v1/usage: time range parsing and the row limit."""
 
 from __future__ import annotations
 

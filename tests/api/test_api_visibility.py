@@ -1,4 +1,4 @@
-"""`[api] read = "own"`: Bob calls every route, and finds no word of what Alice's tasks do."""
+"""`[api] read = "own"`: Bob calls every route, and no response reveals what Alice's tasks do."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from taskd.schema.tasks import ProgressView
 from tests.support.fake_service import ALICE, BOB, NOW_UTC, ROOT, FakeService, raw_id, written
 
 WORD = "hush"
-ARCHIVE = "5ec7e7" * 10 + "5ec7"  # A name that opens files. It can have no word in it.
+ARCHIVE = "5ec7e7" * 10 + "5ec7"  # A digest grants access to files. Being hex, it cannot contain the canary.
 COMMAND: dict[str, Any] = {
     "argv": [WORD, "{}"], "name": WORD, "labels": {WORD: WORD}, "env": {WORD: WORD}, "cwd": WORD,
     "constraints": [WORD], "software": WORD, "secrets": {WORD.upper(): WORD}, "fetch": [WORD], "send": [ARCHIVE],
@@ -37,7 +37,7 @@ REPORT = Report(
     WORD.encode(), 10, 10, metrics={WORD: 1},
     files=ReturnedFiles(ARCHIVE, 1, 1),
 )  # fmt: skip
-# The queries of a route, beside none. Routes that need a body have it here: a new one fails until it has one.
+# Extra queries per route. A route that needs a body must be in BODIES, so a new one fails until it is added.
 QUERIES = {
     "GET /v1/tasks": (f"name={WORD}", f"label={WORD}={WORD}", f"type={WORD}", f"name={WORD}&owner=alice", "in={id}"),
     "GET /v1/tasks/{id}/output": ("stream=stderr", "stream=both", "attempt=1"),
@@ -62,7 +62,7 @@ BODIES: dict[str, tuple[Any, ...]] = {
     "PUT /v1/node/services/{id}": ({"url": "http://127.0.0.1/"},),
     "PUT /v1/queues/{id}": ({"paused": True},),
 }
-# Where Alice finds her words. If she did not, the test would show nothing.
+# Routes on which Alice must see the canary. Without this check, the test could pass vacuously.
 TELLING = {
     "GET /v1/tasks", "POST /v1/tasks/wait", "GET /v1/tasks/{id}", "GET /v1/tasks/{id}/attempts",
     "GET /v1/tasks/{id}/output", "GET /v1/tasks/{id}/result", "GET /v1/tasks/{id}/results",
@@ -72,7 +72,10 @@ TELLING = {
 
 
 async def stage() -> tuple[FakeService, list[str]]:
-    """Alice's tasks: waiting, running, failed, lost and to come. Also all that can be `{id}` in a path."""
+    """Create queued, running, failed, lost and unmaterialized tasks of Alice.
+
+    Return the service and every value that can fill `{id}` in a path.
+    """
     service = FakeService()
     service.reads_own, service.why = True, WORD
     ids = [await service.add(task) for task in TASKS for _ in range(4)]
@@ -88,7 +91,7 @@ async def stage() -> tuple[FakeService, list[str]]:
 
 
 async def answers(route: Route, service: FakeService, names: list[str], caller: Caller) -> str:
-    """What a route answers to a user, in all ways in which it can be asked."""
+    """Call a route as `caller` with every ID, body and query, and return all responses as lowercase text."""
     key, found = f"{route.method} {route.path}", []
     bodies = BODIES[key] if route.body is not None and not route.body_may_be_empty else (None,)
     for name in names:
@@ -117,7 +120,7 @@ async def test_other_users_cannot_see_what_a_task_does(route: Route) -> None:
     assert WORD not in told
     assert ARCHIVE not in told
     assert "something went wrong inside taskd; its log" not in told
-    if route.reads is not None:  # A standby answers this too.
+    if route.reads is not None:  # A standby serves this route too.
         service.is_leader, service.allowed_reads = False, LocalReads.ALL
         assert WORD not in await answers(route, service, names, BOB)
 
@@ -133,7 +136,7 @@ async def test_what_remains_visible() -> None:
     assert WORD in {task["name"] for task in every["tasks"]}
     for query in (f"name={WORD}", f"label={WORD}={WORD}", f"type={WORD}", f"type={WORD}&owner=alice"):
         _, found = await service.ask("GET", f"/v1/tasks?{query}", caller=BOB)
-        assert found["tasks"] == [], query  # Otherwise he could guess.
+        assert found["tasks"] == [], query  # Otherwise Bob could probe for hidden values.
     _, own = await service.ask("GET", f"/v1/tasks?name={WORD}&limit=1000")
     assert {task["name"] for task in own["tasks"]} == {WORD}
 

@@ -59,7 +59,7 @@ def examples(record_type: type[Struct]) -> list[Any]:
 
 
 def differing_fields(first: Any, second: Any, path: str = "") -> Iterator[str]:
-    """The paths of the fields that differ, such as "entry.number". Commit ids and terms are not split into fields."""
+    """Yield the dotted paths of the fields that differ. Commit IDs and terms are not split into fields."""
     if isinstance(first, Struct) and path not in ("commit_id", "attempts.term"):
         for name in first.__struct_fields__:
             yield from differing_fields(getattr(first, name), getattr(second, name), f"{path}.{name}".lstrip("."))

@@ -1,4 +1,4 @@
-"""Waiting for tasks: in one answer, as lines, and what happens when the time is up or the daemon stops."""
+"""Waiting for tasks: single responses, streamed lines, timeouts and daemon shutdown."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.fake_service import ALICE, FakeService, raw_id
 
 
 async def when_waiting(service: FakeService, request: asyncio.Task[Any]) -> None:
-    """Until the request waits for a task."""
+    """Return once the request is blocked waiting for a task."""
     await asyncio.wait({asyncio.ensure_future(service.looked.wait()), request}, return_when=asyncio.FIRST_COMPLETED)
     assert not request.done(), request.result()
 
@@ -90,7 +90,7 @@ async def test_waits_that_are_refused(service: FakeService, wait: str) -> None:
     assert len(service.stored) == 1
 
 
-# -- Several -----------------------------------------------------------------------------------------------------------
+# -- Several results ---------------------------------------------------------------------------------------------------
 
 
 async def test_wait_answers_when_all_have_ended_in_the_order_asked(service: FakeService) -> None:
@@ -161,7 +161,7 @@ async def test_tasks_that_end_while_a_line_is_on_its_way_are_not_missed(service:
     await asyncio.sleep(0)
     service.end(one)
     assert msgspec.json.decode(await line)["id"] == one
-    service.end(two)  # Nobody waits at this moment: the client is reading the first line.
+    service.end(two)  # No read is pending: the client is still handling the first line.
     assert msgspec.json.decode(await anext(response.stream))["id"] == two
     assert await anext(response.stream, None) is None
 
@@ -234,7 +234,7 @@ async def test_results_too_large_for_one_answer(service: FakeService, monkeypatc
     assert (status, len(lines)) == (200, 1)
 
 
-# -- With the submission -----------------------------------------------------------------------------------------------
+# -- Waiting on submission ---------------------------------------------------------------------------------------------
 
 
 async def test_a_submission_that_waits(service: FakeService) -> None:

@@ -1,4 +1,4 @@
-"""Validation errors of msgspec are translated into plain messages. The decoders are real."""
+"""msgspec validation errors from real decoders are translated into human-readable messages."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from taskd.schema import tasks as types
 
 
 class Inner(Struct, forbid_unknown_fields=True):
-    """An object with a field that it needs."""
+    """An object with a required field."""
 
     name: str
 

@@ -1,4 +1,4 @@
-"""A process that keeps failing requests of one kind has a problem, unless others are the cause."""
+"""A node reports a problem when requests of one kind keep failing, unless the cause is external."""
 
 from __future__ import annotations
 

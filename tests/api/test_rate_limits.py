@@ -1,4 +1,4 @@
-"""How many requests one user may make."""
+"""Per-user request rate limits."""
 
 from __future__ import annotations
 

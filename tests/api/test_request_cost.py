@@ -1,4 +1,4 @@
-"""A request is checked on the leader's event loop, so the work must grow only in proportion to its size."""
+"""Requests are validated on the leader's event loop, so validation must be linear in their size."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.fake_service import FakeService
 LENGTH = 100_000
 # Linear work takes some milliseconds at this length, and quadratic work ten seconds or more.
 CPU_S_MAX = 1.0
-# The start of a text, and what is repeated after it.
+# A prefix, and the string that is repeated after it.
 TEXTS = [
     ("-", "c"), ("", "a"), ("", "1"), ("", " "), ("", "/"), ("", "{"), ("", "{a"), ("", "$"), ("", "1,"), ("", "a."),
     ("", "a:"), ("", " - at `"), ("http:", "/"), ("ntfy://", "?"), ("ntfy://a?", " "),
@@ -29,7 +29,7 @@ BASES: list[dict[str, Any]] = [
 
 
 def fields_with(text: str, kind: type[msgspec.Struct]) -> Iterator[dict[str, Any]]:
-    """The text in each field of a request, in each form that a field can have; and as the name of a field."""
+    """Yield request bodies with `text` in each field, in each possible shape, and as a field name."""
     yield {text: 1}
     for field in msgspec.structs.fields(kind):
         for value in (text, ["sh", text], {"A": text}, {text: "a"}):

@@ -59,7 +59,7 @@ def name_of(route: Route) -> str:
 
 @pytest.fixture(params=["leader", "receiving node", "leader behind a node"])
 def node(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> FakeService:
-    """The node that receives the requests. The parameter says whose table restricts the user."""
+    """The node that receives the requests. The parameter selects which node has the restrictions."""
     leader = FakeService()
     leader.leader = leader
     receiver = leader if request.param == "leader" else FakeService(leads=False)

@@ -1,5 +1,8 @@
-"""No request may stall the leader. Each route gets hostile values in each field, from callers with and without the
-right. The measure is the CPU time of the longest turn of the event loop."""
+"""No request may stall the leader.
+
+Each route gets hostile values in each field, from authorized and unauthorized callers. The tests measure the CPU time
+of the longest event loop iteration.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ REPEATED = ("{", "{a,b}", "a/", "1,", " ", " a=((", ".1")
 
 
 def hostile_values(kind: inspect.Type, size_bytes: int) -> Iterator[Any]:
-    """Values of a type that are as large as its bounds allow, up to about `size_bytes` of JSON."""
+    """Yield the largest values that a type's constraints allow, up to about `size_bytes` of JSON."""
     most = min(getattr(kind, "max_length", None) or size_bytes, size_bytes)
     match kind:
         case inspect.Metadata():
@@ -51,7 +54,7 @@ def hostile_values(kind: inspect.Type, size_bytes: int) -> Iterator[Any]:
 
 
 def hostile_requests(route: Route, task_id: str) -> Iterator[tuple[str, bytes]]:
-    """Targets and bodies. Apart from its hostile part, a request is valid as far as possible."""
+    """Yield (target, body) pairs that are as valid as possible apart from one hostile part."""
     path = route.path.replace("{id}", task_id)
     for text in hostile_values(inspect.StrType(), TARGET_CHARS):
         yield route.path.replace("{id}", task_id + text), b""
@@ -91,7 +94,7 @@ async def test_no_field_of_any_route_stalls_the_leader(service: FakeService, rou
 
 
 def is_restricted(route: Route) -> bool:
-    """Whether the path alone shows that a colleague has no right."""
+    """Whether the route alone shows that another regular user is not authorized."""
     return route.needs_admin or route.path.startswith(("/v1/tasks/{id}", "/v1/node/"))
 
 

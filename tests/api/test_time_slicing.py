@@ -53,10 +53,10 @@ async def test_a_user_at_its_share_waits_without_blocking_others() -> None:
     first, last = asyncio.Event(), asyncio.Event()
     async with asyncio.TaskGroup() as group:
         for name, amount, end in (
-            ("a1", 9, first),  # Larger than a share: alone.
+            ("a1", 9, first),  # Larger than a share, so it runs alone.
             ("a2", 1, last),
             ("b1", 2, first),  # More than is left.
-            ("c1", 1, last),  # Not before b, who came first.
+            ("c1", 1, last),  # Must not overtake b1.
         ):
             group.create_task(use(name, amount, end))
         await _turns_of_the_loop()

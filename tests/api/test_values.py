@@ -1,4 +1,4 @@
-"""Durations, sizes and instants: every way to write them, what is refused, and how they are written back."""
+"""Parsing, validation and formatting of durations, sizes and instants."""
 
 from __future__ import annotations
 
@@ -226,9 +226,9 @@ def test_a_zone_counts_where_the_text_names_none() -> None:
     assert parse_time_utc("2026-03-01 09:00", NOW_UTC, berlin) == utc(2026, 3, 1, 8)
     assert parse_time_utc("2026-07-01 09:00", NOW_UTC, berlin) == utc(2026, 7, 1, 7)
     assert parse_time_utc("2026-07-01 09:00Z", NOW_UTC, berlin) == utc(2026, 7, 1, 9)
-    # Across the change to summer time on 29 March 2026, "tomorrow 09:00" is what the clock on the wall says then.
+    # Across the DST change on 29 March 2026, "tomorrow 09:00" means wall-clock time on that day.
     assert parse_time_utc("tomorrow 09:00", utc(2026, 3, 28, 12), berlin) == utc(2026, 3, 29, 7)
-    # Late in the evening of UTC, tomorrow has begun in Berlin.
+    # At 23:30 UTC it is already the next day in Berlin.
     assert parse_time_utc("today 09:00", utc(2026, 3, 1, 23, 30), berlin) == utc(2026, 3, 2, 8)
 
 

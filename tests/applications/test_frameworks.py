@@ -32,7 +32,7 @@ ROOT = Path(__file__).parents[2]
 
 @contextmanager
 def worker_in(directory: Path, module: str, variables: dict[str, str]) -> Iterator[Daemon]:
-    """`taskd start --handlers`, as the guide has it. `variables` gets those that the application needs."""
+    """Run `taskd start --handlers` as in the guide, and add the variables that the application needs to `variables`."""
     made = Cluster(directory.parent)
     options = ("--listen", "127.0.0.1:0", "--handlers", module)
     daemon = made.add("node", "scheduler,worker", *options, env={"TASKD_NETWORK_MDNS": "false", **variables})
@@ -163,7 +163,7 @@ def test_the_tests_of_the_django_example_need_no_daemon(tmp_path: Path) -> None:
 
 
 def recipe(heading: str, language: str = "python") -> str:
-    """The first block of code below a heading of the guide."""
+    """Return the first code block below a heading of the guide."""
     guide = (ROOT / "docs/how-to/web-applications.md").read_text()
     found = re.search(rf"# {heading}\n.*?```{language}\n(.*?)```", guide, re.DOTALL)
     assert found is not None
@@ -172,7 +172,7 @@ def recipe(heading: str, language: str = "python") -> str:
 
 @contextmanager
 def collector() -> Iterator[tuple[int, list[tuple[str, bytes]]]]:
-    """A server's port, and the path and body of each request that it gets."""
+    """Run an HTTP server. Yield its port and a list that collects the path and body of each request."""
     received: list[tuple[str, bytes]] = []
 
     class Collecting(BaseHTTPRequestHandler):

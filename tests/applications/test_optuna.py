@@ -13,7 +13,7 @@ from taskd import Client
 from tests.support.cluster import cluster, eventually
 
 GUIDE = Path(__file__).parents[2] / "docs/how-to/experiment-tools.md"
-# The first eight runs are good. Later ones are bad, and end only if they are pruned.
+# The first eight runs are good. Later ones are bad, and hang unless they are pruned.
 TRAIN = """
 import time
 with open({counter!r}, "ab", buffering=0) as counter:

@@ -1,4 +1,4 @@
-"""Handlers that do their worst, for test_handlers.py."""
+"""Misbehaving handlers for test_handlers.py."""
 
 # ruff: noqa
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Plays the process of a user against its worker. A seed chooses a few acts, and each act is tried on its descriptors.
+"""A hostile task process that attacks its worker. A seed selects a few actions, each tried on its file descriptors.
 
-This file is a module of handlers, and a program whose seed is in the variable SEED.
+This file is both a handler module and a script that reads its seed from the SEED variable.
 """
 
 from __future__ import annotations
@@ -133,7 +133,7 @@ def answer_of_an_http_call(random: Random, descriptor: int) -> None:
 
 @act
 def lingering_socket(random: Random, descriptor: int) -> None:
-    """Whoever closes the last copy of this socket sleeps for an hour."""
+    """Send a socket whose last close blocks for an hour."""
     with socket.socket(fileno=os.dup(descriptor)) if _is_socket(descriptor) else contextlib.nullcontext() as channel:
         if channel is None:
             return
@@ -219,7 +219,7 @@ def _call_number() -> int:
 
 
 def misbehave(seed: int) -> None:
-    """The first acts are taken in turn, so that any run of seeds has them all."""
+    """Run a few random actions. The first is chosen round-robin, so that consecutive seeds cover them all."""
     random = Random(seed)
     for chosen in (ACTS[seed % len(ACTS)], *random.choices(ACTS, k=random.randrange(3))):
         descriptors = random.sample(DESCRIPTORS, len(DESCRIPTORS)) if random.random() < 0.3 else (3, 4, 5, 6, 1, 2)
@@ -251,7 +251,7 @@ def harmless() -> str:
 
 
 def _read_request() -> None:
-    """Take the worker's request from its socket, as an honest process does before it answers."""
+    """Read the worker's request from its socket, as a well-behaved process does before it responds."""
     for descriptor in DESCRIPTORS:
         with contextlib.suppress(OSError):
             if _is_socket(descriptor):

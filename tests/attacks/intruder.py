@@ -1,4 +1,4 @@
-"""Speaks to the peer port by hand, with whatever key it has stolen: blocking sockets, from an address of its own."""
+"""A raw client for the peer port that uses any stolen key, blocking sockets and a unique source address."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ _addresses = itertools.count(1)
 
 
 def own_address() -> str:
-    """An address of the loopback network that nobody has come from."""
+    """Return a loopback address that has not been used yet."""
     number = next(_addresses)
     return f"127.66.{number >> 8}.{number & 255}"
 
 
 class Intruder:
-    """One connection."""
+    """One attacker connection."""
 
-    made: ClassVar[list[Intruder]] = []  # and to be closed when the test is over
+    made: ClassVar[list[Intruder]] = []  # closed when the test finishes
 
     def __init__(self, port: int, source: str = "") -> None:
         self.socket = socket.create_connection(("127.0.0.1", port), WAIT_S, source_address=(source or own_address(), 0))
@@ -42,7 +42,7 @@ class Intruder:
 
     @classmethod
     def after_banner(cls, port: int, source: str = "") -> Intruder:
-        """Plain TCP, after the server's line."""
+        """Connect over plain TCP and consume the server's banner."""
         made = cls(port, source)
         line = b""
         while not line.endswith(b"\n"):
@@ -54,7 +54,7 @@ class Intruder:
 
     @classmethod
     def with_key(cls, port: int, key: Key, node: msg.NodeInfo, uri: str = "") -> Intruder:
-        """TLS with this key; `uri` is what the certificate is to say, if not what is right."""
+        """Connect over TLS with `key`. A nonempty `uri` replaces the correct URI in the certificate."""
         made = cls.after_banner(port)
         context = Credentials(key, node).client
         if uri:
@@ -64,27 +64,27 @@ class Intruder:
 
     @classmethod
     def greeted(cls, port: int, key: Key, node: msg.NodeInfo, cluster: str = "default") -> Intruder:
-        """A member, as far as anybody can tell."""
+        """Connect and exchange Hello messages, like a legitimate member."""
         made = cls.with_key(port, key, node)
         made.say(msg.Hello(msg.PROTOCOL_VERSION, cluster, node))
         assert isinstance(made.hear(msg.Hello), msg.Hello)
         return made
 
     def say(self, *things: msg.Message | bytes) -> None:
-        """Send messages and bytes; a connection that is closed meanwhile is no surprise."""
+        """Send messages and raw bytes, ignoring a closed connection."""
         data = b"".join(it if isinstance(it, bytes) else encode(it) for it in things)
         with contextlib.suppress(OSError):
             self.socket.sendall(data)
 
     def hear(self, kind: type[msg.Message]) -> Any:
-        """The next message of a kind. Fails where the connection ends first."""
+        """Return the next message of type `kind`. Fail if the connection closes first."""
         for message in self._messages():
             if isinstance(message, kind):
                 return message
         raise AssertionError(f"the connection ended before {kind.__name__}")
 
     def end(self) -> str:
-        """Waits for the end: why, in the words of the Goodbye; "closed" where there is none."""
+        """Wait for the connection to close, and return the Goodbye reason, or "closed" if there was none."""
         said = "closed"
         for message in self._messages():
             if isinstance(message, msg.Goodbye):
@@ -92,11 +92,13 @@ class Intruder:
         return said
 
     def raw_end(self) -> bytes:
-        """Waits for the end, and returns all bytes that came."""
+        """Wait for the connection to close, and return all bytes received."""
         return b"".join(iter(self._receive, b""))
 
     def until_pong(self, number: int) -> str | None:
-        """None when a ping of this number is answered; else why the connection has ended."""
+        """Wait for the Pong with this number. Return None if it arrives, or else the reason that the connection
+        closed.
+        """
         said = "closed"
         for message in self._messages():
             if isinstance(message, msg.Goodbye):
@@ -106,18 +108,17 @@ class Intruder:
         return said
 
     def answers(self) -> bool:
-        """Whether the other side still answers a ping."""
         self.say(msg.Ping(424242, 0.0))
         return self.until_pong(424242) is None
 
     def _messages(self) -> Iterator[msg.Message]:
-        """The messages until the connection ends. Those that the caller does not take stay for the next caller."""
+        """Yield messages until the connection closes. Unconsumed messages remain for the next caller."""
         while True:
             while self._unread:
                 yield self._unread.popleft()
             if not (data := self._receive()):
                 return
-            if isinstance(self.socket, ssl.SSLSocket):  # Otherwise the data is an alert of TLS.
+            if isinstance(self.socket, ssl.SSLSocket):  # Otherwise the data is a TLS alert.
                 self._unread.extend(self._reader.feed(data))
 
     def _receive(self) -> bytes:
@@ -125,7 +126,7 @@ class Intruder:
             return self.socket.recv(1 << 16)
         except TimeoutError:
             raise
-        except OSError:  # A reset is an end; so is an alert of TLS.
+        except OSError:  # Treat a reset or a TLS alert as EOF.
             return b""
 
     def reset(self) -> None:
@@ -137,7 +138,7 @@ class Intruder:
 
 
 def authority_of(key: Key, node: msg.NodeInfo) -> Authority:
-    """Who signs for this key."""
+    """Return the certificate authority for this key and node."""
     if isinstance(key, SchedulerKey) and "scheduler" in node.roles:
         return key.authority
     secret = key.worker_key.secret if isinstance(key, SchedulerKey) else key.secret
@@ -145,7 +146,7 @@ def authority_of(key: Key, node: msg.NodeInfo) -> Authority:
 
 
 def show(context: ssl.SSLContext, pem: bytes) -> None:
-    """Have a context show this certificate."""
+    """Make a context present this certificate."""
     descriptor = memfd_create("certificate")
     os.write(descriptor, pem)
     context.load_cert_chain(f"/proc/self/fd/{descriptor}")
@@ -153,7 +154,7 @@ def show(context: ssl.SSLContext, pem: bytes) -> None:
 
 
 def open_context() -> ssl.SSLContext:
-    """A client that checks nothing."""
+    """Return a client context that does not verify the server."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE

@@ -1,4 +1,4 @@
-"""Requests that are written by hand, and what they cost the daemon."""
+"""Builds raw HTTP requests, and measures the daemon's peak memory."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 from tests.support.cluster import Daemon
 
 RSS_BYTES_MAX = 400 << 20
-CLOSED = 0  # Nothing is answered, and the connection ends.
+CLOSED = 0  # The connection closes without a response.
 
 
 def get(target: str, *headers: str) -> bytes:

@@ -1,4 +1,4 @@
-"""The daemon whose port for peers is attacked, and the nodes that attack it."""
+"""The daemon whose peer port is attacked, and the identities of its attackers."""
 
 from __future__ import annotations
 
@@ -36,16 +36,16 @@ class Target:
 
     @property
     def worker(self) -> Intruder:
-        """Somebody with a worker key, taken in."""
+        """A new intruder, admitted with a worker key."""
         return Intruder.greeted(self.port, self.key.worker_key, somebody())
 
     @property
     def scheduler(self) -> Intruder:
-        """Somebody with the scheduler key, taken in; its id is above that of the leader."""
+        """A new intruder, admitted with the scheduler key. Its ID is higher than the leader's."""
         return Intruder.greeted(self.port, self.key, somebody("scheduler", node_id=BIG - 1))
 
     def check(self) -> None:
-        """Nothing has come of it."""
+        """Assert that the leader is unchanged, still runs tasks, logged no bugs or floods, and used bounded memory."""
         assert self.head.process is not None
         assert self.head.process.poll() is None
         assert self.head.process.pid == self.pid

@@ -1,4 +1,4 @@
-"""An HTTP task on a worker of root must not reach local services as root."""
+"""An HTTP task on a worker that runs as root must not reach local services as root."""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
-"""What may be tried by the arguments of `taskd`, and by what others have put into the tasks that it shows. Each row:
-the arguments, the exit code, and what the answer has to say; never a traceback, never a control character."""
+"""Attacks through the arguments of `taskd`, and through the content of other users' tasks that it displays.
+
+Each case has the arguments, the exit code and an expected substring. The output must never contain a traceback or a
+control character.
+"""
 
 from __future__ import annotations
 
@@ -97,7 +100,7 @@ def test_arguments(row: str, daemon: Daemon) -> None:
 
 
 def test_task_contents_cannot_control_the_terminal(daemon: Daemon) -> None:
-    """Commands and outputs may hold anything; only what was asked for raw comes raw."""
+    """Commands and output can contain anything. Only explicitly requested raw output is left unescaped."""
     task = {"argv": ["printf", f"{ESCAPE}printed"], "labels": {"note": "x"}, "env": {"A": ESCAPE}}
     (task_id,) = daemon.submit(task)
     daemon.wait([task_id])
@@ -113,7 +116,6 @@ def test_task_contents_cannot_control_the_terminal(daemon: Daemon) -> None:
 
 
 def test_inspecting_commands_never_print_the_key(daemon: Daemon, tmp_path: Path) -> None:
-    """A key file that others can read is named, and no key is printed by what only looks."""
     key = (daemon.home.parent / "key").read_text().strip()
     for arguments in (["doctor"], ["cluster", "status"], ["node", "list"], ["config", "check"]):
         result = taskd(daemon, *arguments)

@@ -1,5 +1,8 @@
-"""What a file of settings may hold. Each row: its content, and what `taskd config check` says of it, on one line for
-each thing that is wrong, with an exit code and never with a traceback. Some rows are right, and stay so."""
+"""Hostile and malformed config files.
+
+Each case has the file's content and the expected message of `taskd config check`, which prints one line per error, sets
+its exit code, and never prints a traceback. Some cases are valid and must remain so.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ MEMORY_BYTES_MAX = 1 << 30
 ROWS: dict[str, tuple[bytes, str]] = {
     "nothing": (b"", FINE),
     "what is right": (b'[node]\nname = "a"\n', FINE),
-    # What is no TOML.
+    # Invalid TOML.
     "words": (b"hello there", TOML),
     "binary": (bytes(range(256)), TOML),
     "a NUL": (b'[node]\nname = "a\0b"', TOML),
@@ -34,14 +37,14 @@ ROWS: dict[str, tuple[bytes, str]] = {
     "a key of 100,000 parts, which would take 40 GB": (b"a." * 100_000 + b"b = 1", "more than 2000 dots"),
     "a number of 5,000 digits": (b"[scheduler]\nqueued_max = " + b"9" * 5000, TOML),
     "30 MB of a comment": (b"#" + b"x" * (30 << 20), "more than 1048576 bytes"),
-    # What is not ours.
+    # Unknown sections and keys.
     "an unknown section": (b'[nodes]\nname = "a"', "[nodes]: there is no such section; did you mean node?"),
     "an unknown key": (b'[node]\nnaem = "a"', "[node] naem: there is no such key; did you mean name?"),
     "a key without its section": (b'name = "a"', "write it below [node]"),
     "a key in another section": (b"[worker]\nheartbeat_s = 1", "it belongs in [network]"),
     "a value for a section": (b"node = 1", "node must be a section"),
     "a section's name that moves the cursor": (b'["\\u001b[2J"]\na = 1', "\\x1b[2J"),
-    # Types and bounds.
+    # Types and ranges.
     "a number for a text": (b"[node]\nname = 1", "[node] name = 1: must be up to 63 letters"),
     "a list for a text": (b'[node]\nname = ["a"]', 'name = ["a"]: must be'),
     "a text for a list": (b'[network]\njoin = "a"', "must be a list"),
@@ -55,7 +58,7 @@ ROWS: dict[str, tuple[bytes, str]] = {
     "ten thousand years": (b'[scheduler]\nfinished_age_max = "520000w"', "must be a duration"),
     "a line break in a name": (b'[node]\nname = "a\\nb"', "must be up to 63 letters"),
     "a name that moves the cursor": (b'[node]\nname = "\\u001b[2J"', "must be up to 63 letters"),
-    # Paths, addresses, and what gets near a shell.
+    # Paths, addresses, and values that could reach a shell.
     "a path from here": (b'[node]\nstate_dir = "../../etc"', "must be an absolute path"),
     "a path with a NUL": (b'[node]\nstate_dir = "/tmp/a\\u0000b"', "must be an absolute path"),
     "a path of 10,000 characters": (b'[node]\nstate_dir = "/' + b"a" * 10_000 + b'"', "must be an absolute path"),
@@ -74,7 +77,7 @@ ROWS: dict[str, tuple[bytes, str]] = {
     "all variables": (b'[worker]\nenvironment = ["*"]', "'*' is invalid"),
     "cpus in another place": (b"[worker.resources]\ncpus = 1", "cpus is a separate setting"),
     "less than no tape drive": (b"[worker.resources]\ntape = -1", "'tape' is invalid"),
-    # What does not go together.
+    # Conflicting settings.
     "a time-out below the heartbeat": (b"[network]\nheartbeat_s = 5\npeer_timeout_s = 1", "at least twice"),
     "a certificate without its key": (b'[api]\ncertificate = "/a"', "specify both the certificate and its key"),
     # A key does not belong here, and is not shown.
@@ -86,7 +89,7 @@ Checked = Callable[[Path], tuple[int, str]]
 
 @pytest.fixture
 def checked(capsys: pytest.CaptureFixture[str]) -> Checked:
-    """Checks a file in this process: the exit code and all that was printed."""
+    """A function that checks a config file in-process, and returns the exit code and all output."""
 
     def check(path: Path) -> tuple[int, str]:
         code = main.run(["config", "check", str(path)])
@@ -98,7 +101,7 @@ def checked(capsys: pytest.CaptureFixture[str]) -> Checked:
 
 @pytest.fixture(autouse=True)
 def _bounded() -> object:
-    """Memory that runs away ends the test, and not the machine."""
+    """Limit memory, so that a runaway allocation fails the test instead of exhausting the machine."""
     before = resource.getrlimit(resource.RLIMIT_DATA)
     resource.setrlimit(resource.RLIMIT_DATA, (4 * MEMORY_BYTES_MAX, before[1]))
     yield
@@ -135,7 +138,7 @@ def test_odd_paths_are_handled(make: Callable[[Path], object], says: str, tmp_pa
     path = tmp_path / "taskd.toml"
     make(path)
     code, text = checked(path)
-    if code == 2:  # The command line looked before.
+    if code == 2:  # Argument validation rejected the path first.
         assert "directory" in text
         return
     assert says in text
@@ -189,7 +192,7 @@ def test_a_daemon_does_not_start_with_a_hostile_config(tmp_path: Path) -> None:
         env={**os.environ, "TASKD_NODE_STATE_DIR": str(tmp_path / "state")}, capture_output=True, text=True,
         timeout=60, check=False,
     )  # fmt: skip
-    assert started.returncode == 2  # Which a service manager is told not to try again.
+    assert started.returncode == 2  # The service manager is configured not to restart on this code.
     assert started.stderr.startswith(f"taskd: {path}: is not a configuration")
     assert not (tmp_path / "state").exists()
 

@@ -1,4 +1,4 @@
-"""What other users of the machine and foreign pages in the browser may try at `taskd dashboard`."""
+"""Attacks on `taskd dashboard` by other local users and by cross-origin pages."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ POLICY = (
     "trusted-types lit-html"
 )
 
-# Becomes a user and sends its input to a port; prints the answer. A reset is an empty one.
+# Switches user, sends stdin to a port, and prints the response. A reset prints nothing.
 _CLIENT = """
 import os, socket, sys
 os.setgroups([]); os.setgid(int(sys.argv[3])); os.setuid(int(sys.argv[2]))
@@ -46,7 +46,7 @@ async def lab(tmp_path: Path) -> AsyncIterator[Dashboard]:
 
 
 async def answered(lab: Dashboard, user: str, request: str) -> str:
-    """What a user gets for a request."""
+    """Send a raw request as `user`, and return the response."""
     who = pwd.getpwnam(user)
     command = [sys.executable, "-I", "-c", _CLIENT, *map(str, (lab.gateway.port, who.pw_uid, who.pw_gid))]
     done = await asyncio.to_thread(
@@ -67,7 +67,7 @@ async def test_another_user_gets_no_answer_even_with_the_secret(lab: Dashboard) 
 
 
 def test_a_closed_connection_is_not_taken_for_one_of_root() -> None:
-    """The kernel says that sockets without a program are those of user 0."""
+    """The kernel reports UID 0 for sockets that no process owns."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         with socket.create_connection(listener.getsockname()) as client:
             remote = client.getsockname()
@@ -105,7 +105,7 @@ async def test_a_code_from_the_list_of_processes_is_useless(lab: Dashboard, monk
     ],
 )
 async def test_a_name_that_leads_here_is_refused(lab: Dashboard, host: str, status: int) -> None:
-    """DNS rebinding: for the browser, a page of evil.example then comes from this server."""
+    """With DNS rebinding, the browser would treat this server as the origin evil.example."""
     for path in ("/", "/v1/tasks"):
         async with lab.browser.get(path, headers={"Host": host.format(lab.gateway.port)}) as answer:
             assert answer.status == status
@@ -117,7 +117,7 @@ async def test_a_name_that_leads_here_is_refused(lab: Dashboard, host: str, stat
         ({"Sec-Fetch-Site": "same-origin", "Origin": "http://127.0.0.1:{}"}, 200),
         ({"Sec-Fetch-Site": "none"}, 200),
         ({"Sec-Fetch-Site": "cross-site"}, 403),
-        ({"Sec-Fetch-Site": "same-site"}, 403),  # A page of another user, on another port.
+        ({"Sec-Fetch-Site": "same-site"}, 403),  # Another user's page, on another port.
         ({"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Dest": "document"}, 403),
         ({"Origin": "https://evil.example"}, 403),
         ({"Origin": "http://127.0.0.1:1"}, 403),

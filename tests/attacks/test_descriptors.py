@@ -1,4 +1,4 @@
-"""A local user attaches descriptors to a request, whose last close blocks. No daemon may be the one that waits."""
+"""A local user attaches file descriptors whose last close blocks. The daemon must never be the one that blocks."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SPLICE = "import os, socket, sys; ends = socket.socketpair(); os.splice(ends[0].
 
 
 def lingering_socket(stack: ExitStack) -> int:
-    """Its last close sleeps for an hour."""
+    """Return a socket whose last close blocks for an hour."""
     listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
     full = socket.create_connection(listener.getsockname())
     stack.enter_context(listener.accept()[0])
@@ -36,7 +36,7 @@ def lingering_socket(stack: ExitStack) -> int:
 
 
 def locked_pipe(stack: ExitStack) -> int:
-    """Its last close waits for a lock, and no signal interrupts that."""
+    """Return a pipe whose last close waits uninterruptibly for a lock."""
     read_end, write_end = os.pipe()
     stack.callback(os.close, write_end)
     holder = stack.enter_context(subprocess.Popen([sys.executable, "-c", SPLICE, str(write_end)], pass_fds=[write_end]))
@@ -54,13 +54,13 @@ def out_of_band(connection: socket.socket, descriptor: int) -> None:
         connection.sendmsg(
             [b"G"], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack("i", descriptor))], socket.MSG_OOB
         )
-    except OSError:  # This kernel has no such data on Unix sockets.
+    except OSError:  # This kernel does not support MSG_OOB on Unix sockets.
         with_a_request(connection, descriptor)
     connection.send(b"ET")
 
 
 def behind_another(connection: socket.socket, descriptor: int) -> None:
-    """The descriptor is still unread when the connection is closed."""
+    """Send the descriptor after another one, so that it is still unread when the connection closes."""
     socket.send_fds(connection, [b"G"], [0])
     socket.send_fds(connection, [b"ET"], [descriptor])
 

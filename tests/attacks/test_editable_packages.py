@@ -1,4 +1,4 @@
-"""An application that is installed with `pip install -e` beside taskd must not make its author root."""
+"""An application installed with `pip install -e` alongside taskd must not give its author root access."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ AUTHOR = 65534
 
 @pytest.fixture
 def place() -> Iterator[Path]:
-    """A directory with an environment `venv` that has taskd, and with the `checkout` of another user."""
+    """A directory with a `venv` that contains taskd, and a `checkout` that another user owns."""
     with open_directory() as directory:
         subprocess.run([sys.executable, "-m", "venv", "--without-pip", directory / "venv"], check=True)
         for path in Path(site.getsitepackages()[0]).iterdir():
@@ -50,7 +50,7 @@ def python(place: Path, code: str, *arguments: str | Path) -> subprocess.Complet
 
 
 def install(place: Path) -> subprocess.CompletedProcess[str]:
-    """Install the service from that environment into `image`, although it is in a directory that units hide."""
+    """Install the service from the workspace's venv into `image`, although systemd units hide that directory."""
     (place / "image").mkdir(exist_ok=True)
     code = (
         "from taskd.install import unit_files; unit_files._HIDDEN_PATHS = (); from taskd.cli.main import main; main()"
@@ -64,7 +64,7 @@ def command_of(place: Path, unit: str, key: str = "ExecStart") -> list[str]:
 
 
 def install_attack(place: Path) -> None:
-    """Each Python that reads `.pth` files now creates `was-root`."""
+    """Install a payload that makes any Python that reads `.pth` files create `was-root`."""
     (packages_of(place) / "shop.pth").write_text(f"{place}/checkout\n")
     (place / "checkout/sitecustomize.py").write_text(attack := f"open('{place}/was-root', 'w').close()")
     (place / "checkout/msvcrt.py").write_text(f"{attack}; raise ModuleNotFoundError")

@@ -1,5 +1,8 @@
-"""What a Python handler may do to the pool that runs it: each row is a handler of hostile_handlers.py, and the states
-that its task may end in. Whatever it does, calls are answered well soon after, and the daemon is the same process."""
+"""Attacks by Python handlers on the process pool that runs them.
+
+Each case has a handler from hostile_handlers.py and its task's allowed final states. Whatever the handler does, calls
+must succeed again soon, and the daemon must not restart.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +50,7 @@ ATTACKS: dict[str, set[str]] = {
     "leaves_a_thread": GOOD,
     "forks_and_both_return": EITHER,
     "ignores_signals": GOOD,
-    "stops_the_collector": EITHER | {"timed_out"},  # Whatever needs more than ten frames next may hang.
+    "stops_the_collector": EITHER | {"timed_out"},  # Anything that next needs more than ten frames may hang.
     "takes_imports_away": EITHER,
     "has_no_descriptors": EITHER,
 }
@@ -81,8 +84,8 @@ def test_a_hostile_handler_costs_only_its_own_call(daemon: Daemon, name: str, st
     assert end["state"] in states, end
     status, answer = daemon.ask("GET", f"/v1/tasks/{end['id']}")
     assert status == 200, answer
-    # One that wrote into all its descriptors may take the next process with it, and calls that were given to that.
-    for _ in range(2):  # For each process.
+    # A handler that wrote to all its descriptors may also kill the next process, along with its pending calls.
+    for _ in range(2):  # Once per process.
         eventually(lambda: run(daemon, "nothing", "retry")["state"] == "succeeded")
 
 

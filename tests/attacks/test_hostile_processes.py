@@ -1,7 +1,7 @@
-"""A fuzzer plays the user's process (hostile_process.py), or the service of an HTTP task, against real daemons.
+"""Fuzz real daemons with a hostile task process (hostile_process.py) or a hostile HTTP service.
 
-Whatever it does, the worker stays in service, the standby stays in sync, and the tasks of another user succeed.
-More seeds: FUZZ_SEEDS=1000 pytest -m slow tests/attacks/test_hostile_processes.py
+The worker must stay in service, the standby must stay in sync, and another user's tasks must succeed. For more seeds:
+FUZZ_SEEDS=1000 pytest -m slow tests/attacks/test_hostile_processes.py
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ RSS_KIB_MAX = 512 << 10
 
 
 class HostileService(socketserver.StreamRequestHandler):
-    """Answers an HTTP request as the seed in its path says."""
+    """Sends a random response, seeded by the request path."""
 
     def handle(self) -> None:
         random = Random(int(self.rfile.readline().split()[1][1:]))
@@ -64,7 +64,7 @@ class HostileService(socketserver.StreamRequestHandler):
         headers.append(random.choice((b"Location: /1", b"Location: \xff//[", b"X: " + b"x" * random.choice(SIZES))))
         with contextlib.suppress(OSError):
             self.wfile.write(b"HTTP/1.1 " + status + b" \x1b[2J\r\n" + b"\r\n".join(headers) + b"\r\n\r\n" + body)
-            self.rfile.read()  # Silence, until the worker gives up.
+            self.rfile.read()  # Hang until the worker closes the connection.
 
 
 @pytest.fixture(scope="module")
@@ -108,7 +108,7 @@ def as_another_user() -> contextlib.AbstractContextManager[None]:
 
 
 def wait_or_cancel(leader: Daemon, ids: list[str]) -> None:
-    """A handler can pretend that its call has not started, so that no time limit applies. A cancel must end it."""
+    """Cancel tasks that do not finish: a handler can evade its time limit by pretending that its call never started."""
     ended = leader.ok("POST", "/v1/tasks/wait", {"ids": ids, "timeout": 30})["results"]
     if len(ended) < len(ids):
         leader.ok("POST", "/v1/tasks/cancel", {"ids": ids})
@@ -166,7 +166,7 @@ def test_a_function_can_neither_freeze_nor_flood_its_worker(cluster: Replicas, s
 async def test_the_process_of_http_calls_cannot_block_the_worker(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """That process runs our code, but as the same user as tasks."""
+    """The HTTP helper process is untrusted: it runs taskd's code, but as the same user as tasks."""
     place = WorkerContext(tmp_path, "", "0" * 32)
     supervisor = supervisor_client(place)
     await supervisor.open()
@@ -182,5 +182,5 @@ async def test_the_process_of_http_calls_cannot_block_the_worker(
     finally:
         ends = [process.exited for process in calls._processes]
         await calls.close()
-        await asyncio.gather(*ends)  # One that blocks its shim ends only when the supervisor notices that.
+        await asyncio.gather(*ends)  # A process that blocks its shim exits only once the supervisor notices.
         await supervisor.close()

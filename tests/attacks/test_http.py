@@ -1,5 +1,7 @@
-"""What a user of the machine may try at the daemon's socket. Each row: what is sent, and what has to come of it. After
-all of them no request has failed inside, the memory is within its cap, and the daemon serves as before."""
+"""Hostile requests from a local user on the daemon's Unix socket.
+
+Afterward, there must be no internal errors, memory must be within its limit, and the daemon must still run tasks.
+"""
 
 from __future__ import annotations
 
@@ -22,9 +24,9 @@ TIMEOUT_S = 20.0
 STRANGER = "nobody"
 
 
-# What is sent, and the statuses that may answer it.
+# Raw request and expected status.
 ROWS: dict[str, tuple[bytes, int]] = {
-    # What is no HTTP.
+    # Malformed HTTP.
     "binary nonsense": (bytes(range(256)) * 4, 400),
     "a TLS hello": (bytes.fromhex("1603010200010001fc0303") + bytes(500), 400),
     "a peer's banner": (b"taskd1\n\x00\x00\x00\x05hello\r\n\r\n", 400),
@@ -35,7 +37,7 @@ ROWS: dict[str, tuple[bytes, int]] = {
     "a bare line feed in a header": (b"GET /healthz HTTP/1.1\r\nHost: x\nX: y\r\n\r\n", 400),
     "a header without a name": (b"GET /healthz HTTP/1.1\r\nHost: x\r\n: y\r\n\r\n", 400),
     "a folded header": (b"GET /healthz HTTP/1.1\r\nHost: x\r\nA: b\r\n c\r\n\r\n", 400),
-    # What is too much.
+    # Oversized requests.
     "a target of 100,000 characters": (get("/" + "a" * 100_000), 400),
     "a header of 100,000 characters": (get("/healthz", "X: " + "a" * 100_000), 400),
     "20,000 headers": (get("/healthz", *(f"X{number}: y" for number in range(20_000))), 400),
@@ -59,7 +61,7 @@ ROWS: dict[str, tuple[bytes, int]] = {
         submit(argv=["a"], env={f"V{n}": "x" * 100_000 for n in range(20)}),
         413,
     ),
-    # Smuggling: two ways to say how long a body is.
+    # Request smuggling: ambiguous body lengths.
     "two lengths": (b"POST /v1/tasks HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\nContent-Length: 6\r\n\r\nhello!", 400),
     "length and chunks": (
         b"POST /v1/tasks HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
@@ -76,7 +78,7 @@ ROWS: dict[str, tuple[bytes, int]] = {
         400,
     ),
     "a body that is packed": (post("/v1/tasks", b"\x1f\x8b" + bytes(100), "Content-Encoding: gzip"), 400),
-    # Keys that make a submission one of its kind.
+    # Idempotency keys.
     "a key with a bell": (post("/v1/tasks", {"argv": ["a"]}, "Idempotency-Key: a\x07b"), 400),
     "a key of nothing, which is none": (post("/v1/tasks?idempotency_key=", {"argv": ["a"]}), 200),
     "a key for the first time": (post("/v1/tasks", {"argv": ["a"]}, "Idempotency-Key: once"), 200),
@@ -131,7 +133,7 @@ ROWS: dict[str, tuple[bytes, int]] = {
     "a node that is a path": (post("/v1/nodes/..%2f1/drain", b""), 404),
 }
 
-# The same from a user who is nobody here: who the socket lets in (its mode is open in this test) and may do little.
+# Requests from an unprivileged user, who can connect because this test makes the socket world-writable.
 STRANGERS: dict[str, tuple[bytes, int]] = {
     "drain a node": (post("/v1/nodes/@NODE@/drain", b""), 403),
     "resume a node": (post("/v1/nodes/@NODE@/resume", b""), 403),
@@ -189,11 +191,12 @@ def target() -> Iterator[Daemon]:
 
 
 def answered(daemon: Daemon, request: bytes) -> int:
-    """The status that a request gets, CLOSED for none."""
+    """Send a raw request and return the response status, or CLOSED if there is no response."""
     with socket.socket(socket.AF_UNIX) as peer:
         peer.connect(str(daemon.socket))
         peer.settimeout(TIMEOUT_S)
-        with suppress(BrokenPipeError, ConnectionResetError):  # It may have refused before it has read all.
+        # The daemon may reject the request before reading all of it.
+        with suppress(BrokenPipeError, ConnectionResetError):
             peer.sendall(request)
         answer = b""
         with suppress(ConnectionResetError):

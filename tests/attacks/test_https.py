@@ -1,5 +1,7 @@
-"""What anybody on the network may try at the HTTPS listener. Each row: who asks, what is sent, and what has to come of
-it. After all of them no request has failed inside, the memory is within its cap, and the daemon serves as before."""
+"""Hostile requests from the network on the HTTPS listener.
+
+Afterward, there must be no internal errors, memory must be within its limit, and the daemon must still run tasks.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,8 @@ from tests.attacks.raw_http import CLOSED, RSS_BYTES_MAX, get, post, rss_bytes, 
 from tests.support.cluster import LOOPBACK, Daemon, eventually, free_port
 
 TIMEOUT_S = 20.0
-_addresses = itertools.count(2)  # Each row comes from an address of its own: guesses are counted by address.
+# Each case uses its own source address, because failed authentications are counted per address.
+_addresses = itertools.count(2)
 
 
 def with_header(request: bytes, line: str) -> bytes:
@@ -28,7 +31,7 @@ def with_header(request: bytes, line: str) -> bytes:
     return head + b"\r\n" + line.encode("latin-1") + b"\r\n\r\n" + body
 
 
-# Without a token: what is sent, with @USER@ and the like in the place of that token, and the status.
+# Requests without valid authentication, and the expected status. Placeholders such as @USER@ are replaced by tokens.
 STRANGERS: dict[str, tuple[bytes, int]] = {
     "no token": (get("/v1/tasks"), 401),
     "is it alive": (get("/healthz"), 401),
@@ -73,7 +76,7 @@ STRANGERS: dict[str, tuple[bytes, int]] = {
     "binary nonsense": (bytes(range(256)) * 4, 400),
 }
 
-# With a token: whose, what is sent, the status.
+# Authenticated requests: token name, raw request, expected status.
 HOLDERS: dict[str, tuple[str, bytes, int]] = {
     "a user reads": ("USER", get("/v1/tasks"), 200),
     "a user submits": ("USER", submit(argv=["true"]), 200),
@@ -101,7 +104,7 @@ HOLDERS: dict[str, tuple[str, bytes, int]] = {
 
 
 class Target:
-    """A daemon with the listener, and tokens for it."""
+    """A daemon with an HTTPS listener, and tokens for it."""
 
     def __init__(self, directory: Path, requests_per_s: int = 50) -> None:
         self.port = free_port()
@@ -127,18 +130,18 @@ class Target:
         self.words["OLD"] = self.tokens.create("old", "ana", "user", now_utc - 100.0, now_utc - 1.0)
 
     def connect(self, host: str = "") -> socket.socket:
-        """TCP only."""
+        """Open a TCP connection without TLS."""
         source = host or f"127.0.0.{next(_addresses)}"
         return socket.create_connection(("127.0.0.1", self.port), TIMEOUT_S, source_address=(source, 0))
 
     def open(self, host: str = "") -> ssl.SSLSocket:
-        """TLS, and nothing said yet."""
+        """Open a TLS connection without sending a request."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         return context.wrap_socket(self.connect(host))
 
     def ask(self, request: bytes, token: str = "", host: str = "") -> tuple[int, bytes]:
-        """The status that a request gets, and the head and the beginning of the body."""
+        """Send a raw request. Return the status, and the response headers with the start of the body."""
         if token:
             request = with_header(request, f"Authorization: Bearer @{token}@")
         for word, text in self.words.items():
@@ -215,11 +218,11 @@ def test_a_token_counts_from_when_it_is_made_until_it_is_revoked(target: Target)
 
 
 def test_only_the_user_who_asks_too_often_is_slowed_down(tmp_path: Path, request: pytest.FixtureRequest) -> None:
-    target = Target(tmp_path, requests_per_s=2)  # A rate that the busiest machine still exceeds.
+    target = Target(tmp_path, requests_per_s=2)  # Low enough that even a heavily loaded machine exceeds it.
     target.daemon.start()
     request.addfinalizer(target.daemon.stop)
     target.words["LOUD"] = target.tokens.create("loud", "max", "user", time.time(), 0.0)
-    # Not root, who may have used up the rate while waiting for the daemon to start.
+    # Not root, which may have exhausted its rate limit while waiting for the daemon to start.
     target.words["ADMIN"] = target.tokens.create("office", "ida", "admin", time.time(), 0.0)
     question = with_header(get("/healthz"), f"Authorization: Bearer {target.words['LOUD']}")
     answer = b""
@@ -253,7 +256,7 @@ def test_plain_text_is_not_answered(sent: bytes, target: Target) -> None:
         with suppress(ConnectionResetError):
             while part := peer.recv(1 << 16):
                 answer += part
-    assert b"HTTP" not in answer  # An alert of TLS at most.
+    assert b"HTTP" not in answer  # At most a TLS alert.
 
 
 def test_older_tls_is_refused(target: Target) -> None:
@@ -280,9 +283,9 @@ def test_connections_without_a_token_do_not_block_clients(target: Target) -> Non
 
 
 def open_events(target: Target, name: str, lifetime_s: float) -> tuple[ssl.SSLSocket, float]:
-    """Open the stream of events with a new token. Returns the connection, and the time at which the token expires.
+    """Open the event stream with a new token. Return the connection and the token's expiration time.
 
-    If the machine is so busy that the token expires first, the next token lives twice as long.
+    If the machine is so busy that the token expires first, retry with twice the lifetime.
     """
     end_s = time.time() + lifetime_s
     secret = target.tokens.create(name, "eve", "read-only", time.time(), end_s)
@@ -338,7 +341,8 @@ def test_the_files_are_private(target: Target) -> None:
     text = target.tokens.path.read_text()
     target.tokens.path.chmod(0o644)
     target.tokens.path.write_text(text + " ")
-    assert target.ask(get("/healthz"), "USER")[0] == 401  # Whoever could read it could have written it too.
+    # A file that others can read is not trusted: they might have written it too.
+    assert target.ask(get("/healthz"), "USER")[0] == 401
     target.tokens.path.chmod(0o600)
     assert target.ask(get("/healthz"), "USER")[0] == 200
 

@@ -1,4 +1,4 @@
-"""A user asks many times for large results, and does not read them."""
+"""A client that requests large results repeatedly and never reads them."""
 
 from __future__ import annotations
 

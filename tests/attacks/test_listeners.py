@@ -1,4 +1,4 @@
-"""What is open on a machine with several interfaces: the ports of schedulers, mDNS, and nothing else."""
+"""On a multihomed machine, only the scheduler ports and mDNS are open."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = [
     pytest.mark.skipif(REASON is not None, reason=REASON or ""),
 ]
 
-LISTENING = "0A"  # As /proc/net/tcp writes it.
+LISTENING = "0A"  # TCP state code in /proc/net/tcp.
 PEER_PORT, FILES_PORT, MDNS_PORT = 7710, 7712, 5353
 
 
@@ -36,7 +36,7 @@ def network() -> Iterator[Lan]:
 
 
 def open_ports(network: Lan, number: int) -> set[tuple[str, int]]:
-    """All that a host listens at: TCP ports, and UDP ports that are bound."""
+    """Return the listening TCP ports and bound UDP ports of a host."""
     found = set()
     for kind in ("tcp", "tcp6", "udp", "udp6"):
         text = subprocess.check_output([*network.prefix(number), "cat", f"/proc/net/{kind}"], text=True)

@@ -1,5 +1,6 @@
-"""What somebody on the LAN can announce, in any form: each row is heard as said here, and the next honest announcement
-still is."""
+"""Hostile mDNS packets: each must yield the expected hints, and valid announcements must still be received
+afterward.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +60,7 @@ def announcement(
 
 
 class Listener:
-    """Stands in for the mesh: what it is told, in order."""
+    """Fake mesh that records the hints it receives, in order."""
 
     port, hosts = 7710, ("127.0.0.1",)
     cluster = "default"
@@ -82,7 +83,7 @@ class Listener:
 
 
 class Lan:
-    """One node that listens, and whoever sends."""
+    """A node that runs discovery, and a socket that sends packets to it."""
 
     def __init__(self) -> None:
         self.mesh = Listener()
@@ -95,24 +96,25 @@ class Lan:
             self.socket.sendto(data, ("224.0.0.251", 5353))
 
     async def heard(self, *packets: bytes) -> list[tuple[int, int]]:
-        """What is heard of these packets, by the time that an honest announcement after them is."""
+        """Send the packets, then a valid marker announcement. Return the hints received before the marker."""
         self.send(*packets)
         marker = 1_000_000 + next(_numbers)
         found: list[tuple[int, int]] = []
         while True:
-            self.send(announcement(node_id=str(marker)))  # Under another name each time: one is told once.
+            # A new name each time, because each name is reported only once.
+            self.send(announcement(node_id=str(marker)))
             try:
                 async with asyncio.timeout(2.0):
                     while (told := await self.mesh.told.get())[0] != marker:
                         found.append(told)
                     return [it for it in found if it[0] < 1_000_000]
             except TimeoutError:
-                continue  # Sent before anybody listened, or among too many.
+                continue  # Sent before discovery was listening, or dropped in a flood.
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def lan() -> AsyncIterator[Lan]:
-    """One for all rows: it takes a second or two until anybody listens."""
+    """Shared by all cases, because discovery takes a second or two to start listening."""
     made = Lan()
     discovery = Discovery(
         WE,
@@ -197,7 +199,7 @@ async def test_a_name_that_moves_to_another_node_takes_its_hint_back(lan: Lan) -
 async def test_a_flood_of_announcements_is_listened_to_for_a_moment_only(
     lan: Lan, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The last one: nobody listens any more afterwards."""
+    """Must run last: discovery stops listening afterward."""
     monkeypatch.setattr(discovery_module, "RECORDS_PER_S_MAX", 30)
     text = "mDNS is not working; only schedulers listed in [network] join will be found"
     async with asyncio.timeout(WAIT_S):

@@ -1,7 +1,7 @@
-"""Requests made from the description of the API, valid ones and broken ones, as each role, at a real daemon over HTTPS.
+"""Send valid and invalid requests, generated from the OpenAPI document, to a real daemon over HTTPS as each role.
 
-Every answer has a status, a type and a form that the description names, no request fails inside, and no role gets what
-is not for it. The daemon has no worker: nothing that is submitted here is ever run.
+Every response must have a documented status, content type and schema. No request may cause an internal error, and no
+role may exceed its permissions. The daemon has no worker, so submitted tasks never run.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from tests.attacks.raw_http import RSS_BYTES_MAX, rss_bytes
 from tests.support.cluster import LOOPBACK, Daemon, free_port
 
 if TYPE_CHECKING:
-    from schemathesis import Case  # Elsewhere it is imported when it is needed: that takes a second or two.
+    from schemathesis import Case  # Imported lazily elsewhere, because the import takes a second or two.
 
 ROLES = ("admin", "user", "read-only", "nobody")
-EXAMPLES = 5  # Of each operation, role, and kind of data.
+EXAMPLES = 5  # Per operation, role and generation mode.
 TIMEOUT_S = 20.0
 UNAUTHORIZED, FORBIDDEN, TOO_MANY = 401, 403, 429
-# What they stream, and to whom, is tested elsewhere; a request for them is never answered whole.
+# These responses never complete. Their content and authorization are tested elsewhere.
 ENDLESS = ("/v1/events", "/v1/live")
 
 ROUTE_OF = {f"{route.method} {route.path}": route for route in ROUTES if route.path not in ENDLESS}
@@ -37,7 +37,7 @@ ROUTE_OF = {f"{route.method} {route.path}": route for route in ROUTES if route.p
 
 @cache
 def operations() -> dict[str, Any]:
-    """What the description says of each route."""
+    """Return the OpenAPI operations, keyed by method and path."""
     from schemathesis import openapi
 
     description = openapi.from_dict(json.loads(openapi_document()))
@@ -47,7 +47,7 @@ def operations() -> dict[str, Any]:
 
 @cache
 def checks() -> list[Any]:
-    """What must be as described in each answer."""
+    """Return the Schemathesis checks to run on each response."""
     from schemathesis.checks import not_a_server_error
     from schemathesis.specs.openapi import checks
 
@@ -58,22 +58,22 @@ def checks() -> list[Any]:
 
 
 class Target:
-    """A scheduler with a token for each role, and something to ask for."""
+    """A scheduler with one token per role and one queued task."""
 
     def __init__(self, daemon: Daemon, port: int, tokens: dict[str, str]) -> None:
         self._base_url = f"https://127.0.0.1:{port}"
         self._headers = {role: {"Authorization": f"Bearer {token}"} for role, token in tokens.items()}
         self._session = requests.Session()
-        self._session.trust_env = False  # No proxy, no other list of authorities.
+        self._session.trust_env = False  # Ignore proxies and CA bundles from the environment.
         (self.task_id,) = daemon.submit({"argv": ["true"], "name": "there", "priority": -1})
 
     def ask(self, case: Case, role: str) -> requests.Response:
-        """Send it, and see that the answer is one that the description allows."""
+        """Send the request as `role` and validate the response against the OpenAPI document."""
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # Of each request that nobody has checked the certificate.
+            warnings.simplefilter("ignore")  # Each request warns about the unverified certificate.
             answer = case.call(
                 self._base_url, session=self._session, headers=self._headers.get(role, {}), timeout=TIMEOUT_S,
-                verify=False,  # It has signed its certificate itself; who must notice that is tested elsewhere.
+                verify=False,  # The certificate is self-signed. Verification is tested elsewhere.
             )  # fmt: skip
         case.validate_response(answer, checks=checks())
         return answer
@@ -114,7 +114,7 @@ def test_answers_to_invalid_requests_match_the_description(name: str, target: Ta
 
 
 def check(name: str, target: Target, *, is_valid: bool) -> None:
-    """Some requests of one operation, each as every role."""
+    """Generate requests for one operation and send each as every role."""
     from schemathesis import GenerationMode
 
     route = ROUTE_OF[name]
@@ -141,7 +141,7 @@ def check(name: str, target: Target, *, is_valid: bool) -> None:
 
 
 def shorten(case: Case) -> None:
-    """Wait for nothing: no task ends here."""
+    """Remove or shorten the request's waits, because no task finishes in this test."""
     query: dict[str, Any] | None = case.query
     for name in ("wait", "follow", "stream"):
         if query and name in query:

@@ -1,4 +1,4 @@
-"""One user's chatty sweep must not fill the disk of a worker."""
+"""A sweep with heavy output must not fill the worker's disk."""
 
 from __future__ import annotations
 

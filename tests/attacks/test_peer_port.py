@@ -1,7 +1,8 @@
-"""What strangers, stolen worker keys and confused schedulers can do at the peer port of a real daemon.
+"""Attacks on a real daemon's peer port: without a key, with a stolen worker key, and from a misbehaving scheduler.
 
-Each row: what is tried, and what has to come of it. After each table: the same process, the same reign, memory below
-its cap, no bug in the log, one line for each source, and work goes on."""
+After each table of cases, the process and term must be unchanged, memory must be within its limit, the log must contain
+no internal errors and one line per source, and tasks must still run.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +42,7 @@ def nothing_stays_open() -> Iterator[None]:
 
 
 def plain(*data: bytes) -> Callable[[Target], str]:
-    """Bytes after the banner."""
+    """Build an attack that sends raw bytes after the banner."""
 
     def attack(target: Target) -> str:
         made = Intruder.after_banner(target.port)
@@ -55,7 +56,7 @@ def plain(*data: bytes) -> Callable[[Target], str]:
 def tls(
     prepare: Callable[[ssl.SSLContext, Target], object], name: str | None = "{cluster}.taskd"
 ) -> Callable[[Target], str]:
-    """A handshake with something odd, and a hello after it."""
+    """Build an attack that performs an unusual TLS handshake and then sends Hello."""
 
     def attack(target: Target) -> str:
         context = open_context()
@@ -73,7 +74,7 @@ def tls(
 
 
 def many(count: int, *data: bytes) -> Callable[[Target], str]:
-    """Many connections of one address at once, held; then one more that behaves like a node of another cluster."""
+    """Build an attack that holds many connections from one address, and checks that a worker is still served."""
 
     def attack(target: Target) -> str:
         source, held = own_address(), []
@@ -172,7 +173,7 @@ NODE = somebody()
 
 
 def hello(info: msg.NodeInfo, cluster: str = "default", uri: str = "") -> Any:
-    """A greeting that is not right."""
+    """Build an attack that sends an invalid Hello."""
 
     def attack(target: Target, key: Any) -> str:
         made = Intruder.with_key(target.port, key, NODE, uri)
@@ -183,7 +184,7 @@ def hello(info: msg.NodeInfo, cluster: str = "default", uri: str = "") -> Any:
 
 
 def first(*things: msg.Message | bytes) -> Any:
-    """Something in the place of a greeting."""
+    """Build an attack that sends something else in place of Hello."""
 
     def attack(target: Target, key: Any) -> str:
         made = Intruder.with_key(target.port, key, NODE)
@@ -194,7 +195,7 @@ def first(*things: msg.Message | bytes) -> Any:
 
 
 def as_worker(*things: msg.Message | bytes) -> Any:
-    """Things after a good greeting: how it ends, or STAYS."""
+    """Build an attack that sends messages after a valid Hello. It returns the close reason, or STAYS_OPEN."""
 
     def attack(target: Target, key: Any) -> str:
         return outcome(target.worker, things)
@@ -203,7 +204,10 @@ def as_worker(*things: msg.Message | bytes) -> Any:
 
 
 def outcome(made: Intruder, things: tuple[msg.Message | bytes, ...]) -> str:
-    """How it ends, or STAYS: what comes with the first ping may still be refused after that was answered."""
+    """Send the messages and return the close reason, or STAYS_OPEN.
+
+    Ping twice: messages that arrive with the first ping may still be rejected after its pong.
+    """
     made.say(*things)
     for number in (424242, 424243):
         made.say(msg.Ping(number, 0.0))
@@ -214,14 +218,14 @@ def outcome(made: Intruder, things: tuple[msg.Message | bytes, ...]) -> str:
 
 
 def version_to_come(target: Target, key: Any) -> str:
-    """A greeting of another version, and nonsense in the place of its refusal."""
+    """Send a Hello with a future protocol version, then a Ping where a rejection is expected."""
     made = Intruder.with_key(target.port, key, NODE)
     made.say(msg.Hello(BIG, "default", NODE), msg.Ping(1, 0.0))
     return made.raw_end().decode(errors="replace")
 
 
 def its_id(target: Target, key: Any) -> str:
-    """The node id of the leader itself."""
+    """Connect with the leader's node ID."""
     info = somebody(node_id=target.node_id)
     made = Intruder.with_key(target.port, target.key.worker_key, info)
     made.say(msg.Hello(msg.PROTOCOL_VERSION, "default", info))
@@ -229,7 +233,7 @@ def its_id(target: Target, key: Any) -> str:
 
 
 def a_workers_id(target: Target, key: Any) -> str:
-    """The node id of a worker that is there."""
+    """Connect with the node ID of a connected worker."""
     nodes = target.head.ok("GET", "/v1/nodes")["nodes"]
     node_id = next(
         node["node_id"]
@@ -253,7 +257,7 @@ def asks(call: int, method: str, target: str, body: bytes = b"", last: bool = Tr
 
 
 def answered(method: str, target: str) -> Any:
-    """A request in the name of an administrator: the status of its answer, as text."""
+    """Build an attack that sends a request as an administrator. It returns the response status as a string."""
 
     def attack(aim: Target, key: Any) -> str:
         made = aim.worker
@@ -265,12 +269,13 @@ def answered(method: str, target: str) -> Any:
 
 
 def many_bodies(target: Target, key: Any) -> str:
-    """Five nodes, none of which is, send bodies without an end that come to more than all may together."""
+    """Send unterminated request bodies from five fake nodes, which together exceed the total limit."""
     made = [Intruder.greeted(target.port, key, somebody(node_id=700 + index)) for index in range(5)]
     for it in made:
         it.say(asks(1, "POST", "/v1/tasks", last=False))
     for _ in range(60):
-        for it in made:  # In turn: who is silent for long is taken for lost, and what it sent with it.
+        # Round-robin: a node that stays silent too long is declared lost, and its partial body is dropped.
+        for it in made:
             it.say(msg.RequestPart(1, bytes(1 << 20), False))
     statuses = set()
     for it in made:
@@ -361,7 +366,7 @@ def test_attacks_with_the_worker_key_have_done_no_harm(target: Target) -> None:
     target.check()
 
 
-# -- With the scheduler key, and nonsense ------------------------------------------------------------------------------
+# -- With the scheduler key and invalid messages -----------------------------------------------------------------------
 
 
 def as_scheduler(*things: msg.Message | bytes) -> Any:

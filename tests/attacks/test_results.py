@@ -1,5 +1,7 @@
-"""What somebody with a worker key can answer for a task that it was really given. Each row: the outcome and the report
-that it sends, and the state that the task is to have afterwards. Whoever asks for the task is always answered."""
+"""Hostile results from a worker for a task that it was really assigned.
+
+The task must end up in an expected state and remain readable through the API.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,8 @@ from taskd.protocol import messages as msg
 from tests.attacks.intruder import Intruder
 from tests.attacks.target import Target, somebody
 
-_node_ids = itertools.count(7000)  # Another worker for each row: the last one may not be known to be gone yet.
+# A new worker per case, because the leader may not have noticed yet that the previous one disconnected.
+_node_ids = itertools.count(7000)
 NAN, INF = float("nan"), float("inf")
 OFFER = msg.Offer(8, {"cpus": 8000}, {"kind": "hostile"}, ("command",))
 OK, EXIT, SIGNAL, OOM, LOST = Outcome.OK, Outcome.EXIT_NONZERO, Outcome.SIGNAL, Outcome.OOM, Outcome.LOST
@@ -32,7 +35,7 @@ def error(*words: str) -> bytes:
     return report(error=ErrorInfo(*words))
 
 
-# How it ends, when it began, when it ended (None: now), what it says, and the states that are right for the task.
+# Outcome, start time, end time (None means now), encoded report, and the acceptable task states.
 ATTACKS: dict[str, tuple[int, float | None, float | None, bytes, set[str]]] = {
     "well, to compare": (OK, None, None, report(), {"succeeded"}),
     "badly, to compare": (EXIT, None, None, report(), {"failed"}),
@@ -75,7 +78,7 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
 
 @pytest.fixture
 def hostile(target: Target) -> Iterator[Intruder]:
-    """A worker that is taken in."""
+    """A registered hostile worker."""
     made = Intruder.greeted(target.port, target.key.worker_key, somebody(node_id=next(_node_ids)))
     made.say(msg.Leading(None), msg.Register(OFFER, (), (), None))
     made.hear(msg.Registered)

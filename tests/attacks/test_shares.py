@@ -1,4 +1,4 @@
-"""One user takes all tasks, shapes and schedules that are allowed. Another user and the administrator still work."""
+"""A user who exhausts the task, shape and schedule quotas must not block other users or the administrator."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_a_user_at_every_limit_does_not_block_others() -> None:
     alice = pwd.getpwnam("daemon").pw_uid
     with open_directory() as directory, replicas(directory, 2, 1, env=ENV) as made:
         leader, standby = made.schedulers
-        leader.home.chmod(0o711)  # Its socket is below.
+        leader.home.chmod(0o711)  # The socket is inside this directory.
         with stranger(bob):
             unmet = [{**TASK, "constraints": [f"rack={number}"]} for number in range(2500)]
             status, answer = leader.ask("POST", "/v1/tasks", unmet)

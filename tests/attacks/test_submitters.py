@@ -1,4 +1,4 @@
-"""A worker that runs tasks as their submitters, and somebody with a stolen worker key who would like to be one."""
+"""A stolen worker key must not allow impersonation on a worker that runs tasks as their submitters."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ ENV = {**ALONE, "TASKD_API_SOCKET_MODE": "0666"}
 
 
 class Lab:
-    """A scheduler, and a worker with a supervisor that is a service of root."""
+    """A scheduler, and a worker whose supervisor runs as a root service."""
 
     def __init__(self, directory: Path) -> None:
         self.cluster, self.port = Cluster(directory), free_port()
@@ -40,7 +40,7 @@ class Lab:
         self.supervisor = subprocess.Popen(command, stderr=subprocess.DEVNULL)
         eventually(lambda: is_listening(self.socket))
         self.head = self.cluster.add("head", "scheduler", "--listen", f"127.0.0.1:{self.port}", env=ENV).start()
-        self.head.home.chmod(0o711)  # Its socket is below.
+        self.head.home.chmod(0o711)  # The socket is inside this directory.
         lab = {"TASKD_SUPERVISOR": str(self.socket), "TASKD_WORKER_TASK_USER": "@submitter"}
         self.cluster.add("lab", "worker", "--join", f"127.0.0.1:{self.port}", env={**ENV, **lab}).start()
         self.cluster.wait_for_workers(1)
@@ -54,12 +54,12 @@ class Lab:
         self.supervisor.wait(30)
 
     def submit(self, **task: Any) -> str:
-        """As the user, on the scheduler's machine."""
+        """Submit as the unprivileged user, on the scheduler's machine."""
         with stranger(NOBODY.pw_uid):
             return self.head.submit(task)[0]
 
     def steal(self, target: str, body: dict[str, Any]) -> list[str]:
-        """Ask in the name of the user, with the worker key. Returns the ids of the new tasks."""
+        """Impersonate the user with the stolen worker key, and return the IDs of the new tasks."""
         thief = Intruder.greeted(self.port, self.worker_key, somebody())
         thief.say(msg.Request(1, USER, False, "POST", target, json.dumps(body).encode(), True, UUID(new_id()).bytes))
         answer = thief.hear(msg.Response)
@@ -105,6 +105,6 @@ def test_no_task_runs_as_root(lab: Lab) -> None:
 
 
 def test_users_cannot_reach_the_supervisor(lab: Lab) -> None:
-    """Or they would stand in the queue where a worker waits that was restarted."""
+    """Otherwise they could join the accept queue in which a restarted worker waits."""
     with stranger(NOBODY.pw_uid), socket.socket(socket.AF_UNIX) as connection, pytest.raises(PermissionError):
         connection.connect(str(lab.socket))

@@ -1,6 +1,7 @@
-"""What a task may try against the daemon, other tasks and the machine, as a running process of the task user. Each row:
-what is tried, the task that tries it, and what has to come of it. After all of them the daemon is the same process, and
-has answered everything."""
+"""Attacks by a running task on the daemon, on other tasks and on the machine.
+
+Afterward, the daemon must be the same process and still be responsive.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +19,7 @@ import pytest
 from tests.support.cluster import LOOPBACK, Daemon, eventually
 from tests.support.stage import open_directory
 
-USER = "games"  # One that no other test is: a row kills all processes that it can.
+USER = "games"  # No other test runs as this user, because one case kills every process it can.
 SECRET = "correct horse battery staple"
 STREAM_BYTES_MAX = 1 << 20
 RSS_BYTES_MAX = 512 << 20
@@ -35,14 +36,14 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0 or not _has(USER), reason=f"ne
 
 
 class Target(NamedTuple):
-    """A daemon that is attacked."""
+    """The daemon under attack."""
 
     daemon: Daemon
     home: Path
     key: Path
 
     def run(self, **task: Any) -> tuple[dict[str, Any], str]:
-        """A task's end, and what it wrote to stdout."""
+        """Run a task and return its final state and stdout."""
         (task_id,) = self.daemon.submit(task)
         end = self.daemon.wait([task_id])[task_id]
         return end, self.daemon.ok("GET", f"/v1/tasks/{task_id}/output")
@@ -96,7 +97,7 @@ Expected = Callable[[dict[str, Any], str], bool]
 
 
 def _fails(end: dict[str, Any], output: str) -> bool:
-    """It did not get what it wanted."""
+    """Whether the attack failed without gaining access."""
     return end["state"] == "failed" and "GOT IT" not in output
 
 
@@ -105,7 +106,7 @@ def _is_told(end: dict[str, Any], output: str) -> bool:
 
 
 def _is_over(end: dict[str, Any], output: str) -> bool:
-    """It has killed its own shim, in each attempt."""
+    """Whether the task failed because it killed its shim in every attempt."""
     return end["state"] == "failed" and end["error"]["type"] == "ShimLost"
 
 
@@ -164,7 +165,7 @@ ATTACKS: dict[str, tuple[str, Expected]] = {
     ),
     "use the descriptors of others": ("ls /proc/self/fd | wc -l | grep -qx 4", _succeeds),
     "dump core": ("ulimit -c | grep -qx 0", _succeeds),
-    # Getting away.
+    # Escaping supervision.
     "fork twice into a session of its own": (
         "(setsid sleep 1000 &) ; (setsid setsid sleep 1000 &); echo denied",
         _is_told,
@@ -175,7 +176,7 @@ ATTACKS: dict[str, tuple[str, Expected]] = {
         "/usr/bin/python3 -c 'import os\nwhile True:\n  try: os.fork()\n  except BlockingIOError: os.kill(0, 9)'",
         lambda end, _: end["signal"] == 9,
     ),
-    # Against what is kept of it.
+    # Against output capture, result files and cleanup.
     "fill the disk with output": (
         "head -c 20000000 /dev/zero | tr '\\0' x; echo; echo denied",
         lambda end, output: len(output) < 4 * STREAM_BYTES_MAX and _is_told(end, output),
@@ -280,7 +281,7 @@ def test_a_forbidden_secret_fails_the_task(target: Target, secret: str, why: str
 
 
 def _file_contents(top: Path) -> dict[Path, bytes]:
-    """Read a tree from which the worker may be deleting a task's directory."""
+    """Read all files under `root`, tolerating concurrent deletion of task directories."""
     contents = {}
     for directory, _, names in os.walk(top):
         for path in (Path(directory, name) for name in names):
@@ -291,7 +292,7 @@ def _file_contents(top: Path) -> dict[Path, bytes]:
 
 
 def _processes_of(name: str, *, has_shims: bool = False) -> list[int]:
-    """Those that live, without shims unless they are asked for."""
+    """Return the PIDs of a user's live processes, excluding shims unless requested."""
     uid = pwd.getpwnam(name).pw_uid
     found = []
     for pid in filter(str.isdigit, os.listdir("/proc")):

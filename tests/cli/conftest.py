@@ -1,4 +1,4 @@
-"""A daemon, and the command line to talk to it: in this process, and as a process of its own."""
+"""Fixtures for a fake daemon and for running the CLI, in-process or as a subprocess."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ROOT = Path(__file__).parents[2]
 
 
 class Ran(NamedTuple):
-    """What a command line left behind."""
+    """Exit code and captured output of a CLI invocation."""
 
     code: int
     out: str
@@ -36,7 +36,7 @@ def daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeDaem
 
 @pytest.fixture
 def taskd(capsys: pytest.CaptureFixture[str]) -> Taskd:
-    """Runs a command line in this process."""
+    """Return a function that runs the CLI in this process."""
 
     def run(*args: str) -> Ran:
         capsys.readouterr()
@@ -48,7 +48,7 @@ def taskd(capsys: pytest.CaptureFixture[str]) -> Taskd:
 
 @pytest.fixture
 def start(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., subprocess.Popen[bytes]]]:
-    """Starts a command line as a process; ends it with the test."""
+    """Yield a function that starts the CLI as a subprocess, which is killed at teardown."""
     started = []
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
 

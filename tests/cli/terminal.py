@@ -1,4 +1,4 @@
-"""Runs a command at a terminal."""
+"""Runs the CLI in a pseudo-terminal."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.cli.conftest import ROOT
 
 
 def at_terminal(*args: str, **env: str) -> str:
-    """What a command shows at a terminal of 80 columns."""
+    """Run the CLI in an 80-column pseudo-terminal and return its output."""
     leader, follower = pty.openpty()
     settings = {**os.environ, "PYTHONPATH": str(ROOT), "TERM": "xterm", "COLUMNS": "80", **env}
     process = subprocess.Popen(

@@ -1,4 +1,4 @@
-"""Arrays and tasks that wait for others, from the command line."""
+"""CLI tests for arrays and task dependencies."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def stdin(monkeypatch: pytest.MonkeyPatch) -> Callable[[bytes], None]:
 
 
 def items(body: dict[str, Any]) -> list[Any]:
-    """What was packed into a submission."""
+    """Decode the array items packed into a submission."""
     return [item for block in body["array"]["packed"] for item in json.loads(zlib.decompress(b64decode(block)))]
 
 
@@ -153,7 +153,7 @@ def test_ctrl_c_leaves_an_array_running(start: Start, daemon: FakeDaemon) -> Non
     assert {task.state for task in daemon.tasks.values()} == {"running"}
 
 
-# -- Looking -----------------------------------------------------------------------------------------------------------
+# -- Inspecting --------------------------------------------------------------------------------------------------------
 
 
 def test_each_command_takes_an_array_and_its_tasks(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path) -> None:
@@ -205,7 +205,7 @@ def test_unavailable_output_does_not_hide_the_rest(taskd: Taskd, daemon: FakeDae
     assert (tmp_path / "3.stdout").read_text() == "3\n"
 
 
-# -- Files of tasks that wait for each other ---------------------------------------------------------------------------
+# -- TOML task files with dependencies ---------------------------------------------------------------------------------
 
 NIGHTLY = """
 name = "nightly"

@@ -1,4 +1,4 @@
-"""Nodes, the cluster, keys, settings, the doctor."""
+"""CLI tests for queues, schedules, nodes, cluster status, keys, tokens, config and doctor."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ from tests.support.scripted_service import ARM, HEAD, problem
 
 @pytest.fixture
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The folders of a user who is not root."""
+    """Simulate a non-root user with XDG directories under `tmp_path`."""
     monkeypatch.setattr(os, "geteuid", lambda: os.getuid() or 1000)
     for name, folder in (("XDG_CONFIG_HOME", "config"), ("XDG_STATE_HOME", "state"), ("XDG_RUNTIME_DIR", "run")):
         monkeypatch.setenv(name, str(tmp_path / folder))
-    monkeypatch.setattr(doctor_machine, "is_in_memory", lambda path: False)  # Where tests run, /tmp may be.
+    monkeypatch.setattr(doctor_machine, "is_in_memory", lambda path: False)  # /tmp may be a tmpfs on the test machine.
     return tmp_path
 
 
@@ -392,12 +392,12 @@ def test_settings_are_checked_as_a_daemon_would(taskd: Taskd, home: Path, monkey
     assert taskd("config", "check", str(home / "none.toml")).code == 1
 
 
-# -- The doctor --------------------------------------------------------------------------------------------------------
+# -- Doctor ------------------------------------------------------------------------------------------------------------
 
 
 @pytest.fixture(autouse=True)
 def _short(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody announces anything here: no need to listen for long."""
+    """Shorten the mDNS wait, because nothing announces itself in these tests."""
     monkeypatch.setattr(doctor_machine, "MDNS_LISTEN_S", 0.02)
 
 
@@ -407,7 +407,7 @@ def findings(taskd: Taskd, *options: str) -> tuple[int, dict[str, tuple[str, str
 
 
 def test_the_doctor_finds_no_problem(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
-    # So it gets no test task, which only a real daemon could run.
+    # Prevents the smoke test, which needs a real daemon.
     daemon.service.change_node(ARM, unavailable_reason="outside its hours")
     code, found = findings(taskd)
     levels = {what: level for what, (level, _) in found.items()}
@@ -572,7 +572,7 @@ def test_the_doctor_looks_at_the_port(
             with server.accept()[0] as connection:
                 connection.sendall(with_)
 
-        daemon.stop()  # While it answers, the port is its own.
+        daemon.stop()  # While the daemon responds, doctor assumes that it owns the port.
         monkeypatch.setattr(doctor_machine, "PORT_TIMEOUT_S", 0.05)
         assert findings(taskd)[1]["port"][0] == "warn", "it waits for its client to speak first"
         with server.accept()[0]:

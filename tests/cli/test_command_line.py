@@ -1,4 +1,4 @@
-"""The command line as a whole: help, errors, exit codes, terminals, and how little it loads."""
+"""General CLI behavior: help, errors, exit codes, terminal output and import cost."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_the_help_lists_the_commands_of_the_readme_and_the_whole_help_all(taskd:
     assert listed("--help-all") == list(main.COMMANDS)
 
 
-# Commands without --json, by the reason.
+# Commands without --json, grouped by reason.
 WITHOUT_JSON = {
     "prints the bytes that a task has written": ("run", "logs", "exec"),
     "prints a text that another program reads as it is": ("key show", "token create", "completion"),
@@ -185,7 +185,7 @@ def test_a_listener_that_is_not_a_daemon_is_reported(taskd: Taskd, tmp_path: Pat
         server.listen()
 
         def answer() -> None:
-            for _ in range(2):  # One asks whether anybody is there.
+            for _ in range(2):  # The first connection is a liveness probe.
                 with server.accept()[0] as connection:
                     if connection.recv(65536):
                         connection.sendall(b"220 mail ready\r\n\r\n")
@@ -415,7 +415,7 @@ def test_words_that_the_shell_has_replaced_and_missing_programs_are_refused(
     daemon.service.runs_as_owner = True  # This machine may export its directory to the workers.
     assert taskd("submit", "--", "python3", "sim.py").code == 0
     assert "share this directory: add --send" in at_terminal("submit", "--", "python3", "sim.py")
-    # The only worker is this user's own, and starts tasks here.
+    # The only worker belongs to this user and starts tasks on this machine.
     daemon.service.change_cluster(roles=["scheduler", "worker"])
     assert "is not sent" not in taskd("submit", "--", "python3", "sim.py").err
     ran = taskd(*array, "--send", "sim.py", "--fetch", "1.csv", "--", "true")
@@ -484,12 +484,12 @@ def test_completion_knows_commands_tasks_nodes_and_states(
     assert completed(start, monkeypatch, "taskd show ") == []
 
 
-# -- Speed -------------------------------------------------------------------------------------------------------------
+# -- Startup time ------------------------------------------------------------------------------------------------------
 
 
 def test_submit_loads_little(daemon: FakeDaemon) -> None:
     code = (
-        # What an editable installation loads at the interpreter's start is not ours.
+        # Ignore modules that an editable install imports at interpreter startup.
         "import sys; before = set(sys.modules)\n"
         "from taskd.cli.main import run; assert run(['submit', '--', 'true']) == 0\n"
         "heavy = {'asyncio', 'aiohttp', 'http.client', 'ssl', 'msgspec', 'rich', 'pathlib', 'subprocess',\n"

@@ -1,4 +1,4 @@
-"""taskd dashboard as a process: what it prints, and how it ends."""
+"""Output and shutdown of the `taskd dashboard` process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `taskd doctor` finds on a machine that has been made up."""
+"""Findings of `taskd doctor` on a fake filesystem root."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_the_doctor_looks_at_the_state_of_another_user(monkeypatch: pytest.Monke
 
 @pytest.fixture
 def machine(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """The files of a machine with the system service, which is down."""
+    """Fake filesystem root with the system service installed but not running."""
     monkeypatch.setattr(
         "taskd.cli.commands.doctor_machine._check_discovery", lambda settings: Finding("ok", "discovery", "")
     )
@@ -72,7 +72,7 @@ def test_root_finds_the_key_of_a_service_whose_settings_have_a_mistake(machine: 
 
 @needs_root
 def test_a_user_sees_the_mistake_of_the_service_and_what_needs_sudo(machine: Path) -> None:
-    found_on(machine)  # This imports the modules, which the other user may be unable to read.
+    found_on(machine)  # Import the modules first, because the other user may be unable to read them.
     os.seteuid(pwd.getpwnam(USER).pw_uid)
     try:
         found = found_on(machine)

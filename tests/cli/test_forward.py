@@ -1,4 +1,4 @@
-"""What `taskd forward` does without a database. tests/postgres has the rest."""
+"""Tests of `taskd forward` that need no database. The rest are in tests/postgres."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The help of commands with many options."""
+"""Short and full help of commands with many options."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Each command, option, setting and page that a message names exists.
+"""Every command, option, setting and doc page mentioned in a message must exist.
 
-This only parses the advice. tests/e2e/test_advice.py follows it.
+These tests only parse the advice; tests/e2e/test_advice.py executes it.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from taskd.config.settings import SETTINGS
 from taskd.integrations.slurm.installation import COMMANDS
 
 ROOT = Path(__file__).parents[2]
-VALUE = "…"  # Stands for what a message fills in.
+VALUE = "…"  # Stands in for an interpolated value.
 
-# A command ends where its quotation, its sentence or its part of a shell line ends.
+# A command ends at a closing quote, at the end of a sentence, or at a shell operator.
 _COMMAND = re.compile(
     r"""(?P<mark>`|<code>)? (?<![\w/.@-]) taskd[ ]
     (?P<words>[a-z] (?:'[^'\n]*' | "[^"\n]*" | [^\n])*?)
@@ -48,7 +48,7 @@ OPTIONS_OF_OTHER_PROGRAMS = {
 
 @cache
 def messages() -> list[tuple[str, str]]:
-    """The place and the text of each string with several words in the package, and of each line of the dashboard."""
+    """Return (location, text) for each multiword string in the package and each dashboard line that mentions taskd."""
     found = []
     for path in (ROOT / "taskd").rglob("*.py"):
         found += [(f"{path.relative_to(ROOT)}:{line}", text) for line, text in strings_in(ast.parse(path.read_text()))]
@@ -77,9 +77,9 @@ def strings_in(node: ast.AST) -> Iterator[tuple[int, str]]:
 
 @cache
 def commands() -> dict[tuple[str, ...], click.Command]:
-    """All commands and groups, by the words that follow `taskd`."""
+    """Return all commands and groups, keyed by their path after `taskd`."""
     found: list[tuple[tuple[str, ...], click.Command]] = [((), cli)]
-    for words, group in found:  # The list grows.
+    for words, group in found:  # The list grows during iteration.
         if isinstance(group, click.Group):
             context = click.Context(group)
             for name in group.list_commands(context):
@@ -90,7 +90,9 @@ def commands() -> dict[tuple[str, ...], click.Command]:
 
 
 def top_context() -> click.Context:
-    """The parent of each context here. click caches a command's help option, and `-h` is a setting of `taskd`."""
+    """Return the root context, needed as every context's parent: Click caches help options, and `-h` is set on the
+    root.
+    """
     return click.Context(cli, **cli.context_settings)
 
 
@@ -107,7 +109,7 @@ def known_options() -> set[str]:
 
 
 def parse(words: list[str]) -> None:
-    """Read the words after `taskd` with the parser of their command. Raises UsageError."""
+    """Parse the arguments after `taskd` with their command's parser. Raise UsageError if they are invalid."""
     name = max((name for name in commands() if tuple(words[: len(name)]) == name), key=len)
     command = commands()[name]
     context = click.Context(command, top_context(), **command.context_settings)

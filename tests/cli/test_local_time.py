@@ -1,4 +1,4 @@
-"""A time without a zone is the user's local time, in whatever way it is given."""
+"""A time without a zone is interpreted as local time, however it is passed."""
 
 from __future__ import annotations
 

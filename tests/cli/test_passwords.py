@@ -1,4 +1,4 @@
-"""Commands do not print the password in a URL, and point to --secret for passwords."""
+"""Commands redact passwords in URLs and suggest --secret for password-like variables."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""taskd run: output, exit codes, Ctrl-C, and a daemon that restarts meanwhile."""
+"""`taskd run`: output, exit codes, Ctrl-C and daemon restarts."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_a_file_and_a_pipe_are_the_input_of_the_command(start: Start, daemon: Fa
     os.write(writing, b"5\n")
     os.close(writing)
     with (tmp_path / "data").open("rb", buffering=0) as file, os.fdopen(reading):
-        file.seek(7)  # Another command has read the first line.
+        file.seek(7)  # As if another command had consumed the first line.
         for stdin in (file, reading):
             assert start("run", "--", "print", "hi", stdin=stdin).communicate(timeout=10) == (b"hi\n", b"")
         assert file.read() == b"", "a loop must not read the same lines again"

@@ -1,4 +1,4 @@
-"""taskd status: one picture of the cluster, or one after the other."""
+"""`taskd status`, with and without --watch."""
 
 from __future__ import annotations
 
@@ -167,7 +167,7 @@ def test_a_pipe_gets_one_picture_after_the_other(start: Start, taskd: Taskd, dae
             lines.append(process.stdout.readline())
         assert b"\x1b" not in b"".join(lines)
         daemon.service.change_node(ARM, name="leg")
-        taskd("nodes")  # The fake daemon looks for changes at each request.
+        taskd("nodes")  # The fake daemon only checks for changes when it handles a request.
     process.send_signal(signal.SIGINT)
     _, errors = process.communicate(timeout=20)
     assert (process.returncode, errors) == (130, b"\n")

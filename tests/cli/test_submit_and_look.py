@@ -1,4 +1,4 @@
-"""Submitting from the command line, and looking at what became of it."""
+"""CLI tests for submitting, inspecting, waiting for, cancelling and retrying tasks."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ Start = Callable[..., "subprocess.Popen[bytes]"]
 
 
 def asked(daemon: FakeDaemon) -> list[dict[str, Any]]:
-    """What was submitted, without the ids and the current directory."""
+    """Return the submitted tasks without their ID, submit directory and umask."""
     left_out = ("id", "submit_dir", "umask")
     return [{key: value for key, value in task.items() if key not in left_out} for task in daemon.submitted]
 
@@ -86,7 +86,7 @@ def test_every_submit_option_reaches_the_request(
         "secrets": {"TOKEN": "api-token", "key": "key"},
         "env": {"A": "b=c", "HERE": "mine"}, "cwd": "/tmp", "labels": {"k": "v", "x": ""},
     }]  # fmt: skip
-    assert taskd("submit", "--at", "@2000000000", "make").code == 0  # It does not go with --delay.
+    assert taskd("submit", "--at", "@2000000000", "make").code == 0  # --at cannot be combined with --delay.
     assert asked(daemon)[1] == {"argv": ["make"], "at": 2e9}
 
 
@@ -289,7 +289,7 @@ def test_submit_warns_if_no_standby_has_a_copy(
     assert json.loads(taskd("submit", "--json", "--from-json", "-").out)["durability"] == "replicated"
 
 
-# -- Looking -----------------------------------------------------------------------------------------------------------
+# -- Inspecting --------------------------------------------------------------------------------------------------------
 
 
 def test_list_is_a_table_for_people_and_lines_for_programs(taskd: Taskd, daemon: FakeDaemon) -> None:
@@ -312,7 +312,7 @@ def test_list_is_a_table_for_people_and_lines_for_programs(taskd: Taskd, daemon:
 def test_foreign_text_cannot_control_the_terminal(taskd: Taskd, daemon: FakeDaemon) -> None:
     taskd("submit", "--", "print", "x\x1b[2Jy")
     (row,) = daemon.service.stored.values()
-    daemon.service.stored[row.id] = replace(row, name="a\x1b[2Jb\nc")  # The API would refuse this name.
+    daemon.service.stored[row.id] = replace(row, name="a\x1b[2Jb\nc")  # The API would reject this name.
     assert "a\\x1b[2Jb\\nc" in taskd("list").out
     page = taskd("show", "last").out
     assert "\x1b" not in page
@@ -528,7 +528,7 @@ def test_events_go_on_when_the_daemon_is_back(start: Start, daemon: FakeDaemon) 
     assert process.wait(20) == 0
 
 
-# -- Acting ------------------------------------------------------------------------------------------------------------
+# -- Waiting, cancelling and retrying ----------------------------------------------------------------------------------
 
 
 def test_wait_has_the_exit_code_of_the_task(taskd: Taskd, daemon: FakeDaemon) -> None:

@@ -1,4 +1,4 @@
-"""Tables on a terminal of 80 columns."""
+"""Table layout in an 80-column terminal."""
 
 from __future__ import annotations
 

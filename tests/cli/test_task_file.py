@@ -1,4 +1,4 @@
-"""Files of tasks: their defaults, their mistakes, and the options that the command line adds."""
+"""Task files: defaults, validation, and merging with command-line options."""
 
 from pathlib import Path
 

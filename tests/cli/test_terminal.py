@@ -1,4 +1,4 @@
-"""What tasks write, on a terminal and in a pipe."""
+"""Escaping of task output in terminals and pipes."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ HARMLESS = b"\\x1b]0;owned\\x07\x1b[31mred\x1b[0m\\x1b[6n"
 
 
 def on_terminal(start: Start, *args: str) -> bytes:
-    """What a command writes to a terminal."""
+    """Run the CLI with stdout on a pseudo-terminal and return its output."""
     ours, theirs = os.openpty()
     try:
         process = start(*args, stdout=theirs)

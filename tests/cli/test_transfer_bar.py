@@ -1,4 +1,4 @@
-"""The progress bar of uploads and downloads."""
+"""The upload and download progress bar."""
 
 from __future__ import annotations
 

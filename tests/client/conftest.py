@@ -1,4 +1,4 @@
-"""A daemon for the tests of the clients to talk to."""
+"""Fake daemon fixture for the client tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The core, the client and the SQL for PostgreSQL each know the bit layout of array ids. All three must agree."""
+"""The core, the client and the PostgreSQL queries each encode the bit layout of array IDs, and must agree."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_all_agree_on_which_ids_are_arrays_and_entries() -> None:
         for value in range(256):
             task_id = bytes(position) + bytes([value]) + bytes(15 - position)
             text = str(UUID(bytes=task_id))
-            is_entry_for_client = client.short_id(text) == text  # An entry has no short id without its array.
+            is_entry_for_client = client.short_id(text) == text  # An array task has no short ID without its array.
             assert core.is_array(task_id) == client.is_array(text) == holds_in_sql(expressions.IS_ARRAY, task_id), text
             assert (
                 core.is_array_task(task_id) == is_entry_for_client == holds_in_sql(expressions.IS_ARRAY_TASK, task_id)

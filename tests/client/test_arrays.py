@@ -1,4 +1,4 @@
-"""Arrays, conditions and batches in Python: the same story for both clients."""
+"""Arrays, dependencies and batches in the sync and async clients."""
 
 from __future__ import annotations
 

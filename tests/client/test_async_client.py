@@ -1,4 +1,4 @@
-"""The asyncio client, against the same small daemon."""
+"""The asyncio client, tested against the fake daemon."""
 
 from __future__ import annotations
 
@@ -210,7 +210,7 @@ async def test_cancelled_calls_release_their_connections(client: AsyncClient, da
     await client.cluster()
     calls = [asyncio.ensure_future(client.cluster()) for _ in range(100)]
     for _ in range(3):
-        await asyncio.sleep(0)  # Some have begun, some wait.
+        await asyncio.sleep(0)  # Some calls have started; the rest wait for a connection.
     for call in calls:
         call.cancel()
     await asyncio.gather(*calls, return_exceptions=True)
@@ -227,7 +227,7 @@ async def test_streams_do_not_block_calls(client: AsyncClient, daemon: FakeDaemo
 
 
 async def test_a_lack_of_descriptors_is_not_taken_for_a_missing_daemon(client: AsyncClient, daemon: FakeDaemon) -> None:
-    waiting = asyncio.ensure_future((await client.submit("hold")).result())  # On the connection that was kept.
+    waiting = asyncio.ensure_future((await client.submit("hold")).result())  # Reuses the pooled connection.
     await asyncio.to_thread(daemon.wait_for, lambda: "POST /v1/tasks/wait" in daemon.requests)
     with no_descriptors(), pytest.raises(OSError, match="too many files open to connect"):
         await client.cluster()
@@ -265,9 +265,10 @@ async def test_a_connection_that_ended_unnoticed_costs_nothing(daemon: FakeDaemo
     async with AsyncClient(daemon.path, retry_timeout=0) as client:
         failed = await client.submit("fail")
         await failed.wait()
-        for call in (client.submit, lambda _: failed.retry()):  # A call that may be repeated, and one that may not.
+        for call in (client.submit, lambda _: failed.retry()):  # One idempotent call and one non-idempotent call.
             await client.cluster()
-            daemon.stop()  # These block the event loop, which therefore does not see the end of its connections.
+            # Stopping and starting block the event loop, so it does not notice that its connections closed.
+            daemon.stop()
             daemon.start()
             await call("echo")
     assert daemon.requests.count("POST /v1/tasks/retry") == 1
@@ -279,7 +280,7 @@ async def test_large_bodies_are_sent_without_a_warning(client: AsyncClient, daem
     assert len(daemon.bodies[0]) == 3
     with pytest.raises(ApiError, match="a request body is limited to 16777216 bytes"):
         await client.submit("echo", value="x" * (17 << 20))
-    # The connection still has a part of that body to send, and ends when the daemon does.
+    # The connection still has part of that body to send, and only closes when the daemon stops.
     await client.close()
     await asyncio.to_thread(daemon.stop)
 

@@ -1,4 +1,4 @@
-"""The blocking client, against a daemon that is small but real: sockets, HTTP, restarts."""
+"""The blocking client, tested against a fake daemon with real sockets, HTTP and restarts."""
 
 from __future__ import annotations
 
@@ -185,7 +185,7 @@ def assert_notices_ctrl_c(block: Callable[[], object], after_s: float) -> None:
 
 @pytest.mark.timeout(20)
 def test_ctrl_c_is_noticed_although_it_has_interrupted_no_system_call(client: Client) -> None:
-    """This happens if the signal arrives just before the call, or in another thread."""
+    """This happens if the signal arrives just before the system call, or is delivered to another thread."""
     assert_notices_ctrl_c(client.submit("hold").wait, after_s=0.1)
 
 
@@ -198,7 +198,8 @@ def test_ctrl_c_is_noticed_during_a_map(client: Client, streams: int, timeout: f
 
 
 def test_a_long_wait_goes_in_steps(client: Client, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("taskd.client.request.STEP_S_MAX", 0.2)  # It bounds each request too, also on a busy machine.
+    # Also the timeout of each request, so it must suffice on a busy machine.
+    monkeypatch.setattr("taskd.client.request.STEP_S_MAX", 0.2)
     found: list[object] = []
     held = client.submit("hold")
     thread = threading.Thread(target=lambda: found.append(held.result(timeout=1e10)))
@@ -341,7 +342,7 @@ def test_map_of_very_many_is_split_and_bounded(client: Client, daemon: FakeDaemo
             yield {"value": value}
 
     values = client.map("echo", params())
-    assert taken <= 8001  # The window. How far it moves ahead later depends on which stream is read first.
+    assert taken <= 8001  # The initial window. How far it advances later depends on which stream is read first.
     assert list(values) == list(range(30_000))
     assert {len(body) for body in daemon.bodies} == {2000}
 
@@ -371,7 +372,7 @@ def test_map_has_a_deadline(client: Client, daemon: FakeDaemon) -> None:
 
 
 def test_map_goes_on_where_a_stream_broke(client: Client, daemon: FakeDaemon) -> None:
-    daemon.break_stream(0, 3, 0)  # Before it was heard that the tasks were taken, and later.
+    daemon.break_stream(0, 3, 0)  # Break both before and after the daemon acknowledges the tasks.
     assert list(client.map("echo", [{"value": value} for value in range(10)])) == list(range(10))
     assert len(daemon.tasks) == 10
     assert daemon.requests == [
@@ -383,7 +384,7 @@ def test_map_waits_where_the_daemon_is_full(client: Client, daemon: FakeDaemon) 
     def params() -> Iterator[dict[str, int]]:
         for value in range(5000):
             if value == 3000:
-                daemon.refuse("/v1/tasks", 429, "overloaded", times=2)  # The chunk that is being made.
+                daemon.refuse("/v1/tasks", 429, "overloaded", times=2)  # Rejects the chunk that is being built.
             yield {"value": value}
 
     assert list(client.map("echo", params())) == list(range(5000))
@@ -430,7 +431,7 @@ def test_a_task_that_does_not_exist_is_not_waited_for(client: Client, daemon: Fa
         handle.result()
 
 
-# -- Looking -----------------------------------------------------------------------------------------------------------
+# -- Queries -----------------------------------------------------------------------------------------------------------
 
 
 def test_tasks_come_page_by_page(client: Client, daemon: FakeDaemon) -> None:
@@ -516,7 +517,7 @@ def test_a_restart_of_the_daemon_goes_unnoticed(client: Client, daemon: FakeDaem
     handle = client.submit("hold")
     daemon.stop()
     threading.Timer(0.1, daemon.start).start()
-    waiting = client.submit("echo", value=1)  # Sent while nobody listens.
+    waiting = client.submit("echo", value=1)  # Sent while the daemon is down.
     assert waiting.result() == 1
     daemon.release("kept")
     assert handle.result() == "kept"
@@ -574,7 +575,7 @@ def test_a_missing_daemon_is_reported_at_once(tmp_path: Path) -> None:
 
 def test_a_lack_of_descriptors_is_not_taken_for_a_missing_daemon(client: Client, daemon: FakeDaemon) -> None:
     client.cluster()
-    results = client.map("hold", [{}])  # On the connection that was kept.
+    results = client.map("hold", [{}])  # Reuses the pooled connection.
     with no_descriptors(), pytest.raises(OSError, match="too many files open to connect"):
         client.cluster()
     daemon.release(1)

@@ -1,4 +1,4 @@
-"""The pure parts of the clients: ids, windows, lines, the retry budget; and the cost of importing them."""
+"""Pure client components (IDs, map windows, line splitting, retry budget), and the client's import cost."""
 
 from __future__ import annotations
 

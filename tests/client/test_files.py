@@ -1,4 +1,6 @@
-"""What the client writes of the files that a task returns: a task or a stolen worker key may have made them."""
+"""Writing a task's result files on the client. The archives are untrusted: a task or a stolen worker key
+controls them.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,9 @@ from taskd.schema.tasks import FilesView
 
 
 class Archives:
-    """The name of an archive lists its files, whatever the user has asked for. Each file contains that list."""
+    """Fake archive store. An archive's name lists its files, regardless of the fetch patterns, and each file contains
+    that name.
+    """
 
     def __init__(self) -> None:
         self.downloads = 0
@@ -156,7 +160,7 @@ def test_identical_content_is_neither_rewritten_nor_backed_up() -> None:
     with FetchedFiles(Archives(), Destination(["*"], submitted_ns=1)) as fetched:
         fetched.fetch_result(task("a"))
     assert (fetched.written, fetched.messages(), os.listdir()) == (["./a"], [], ["a"])
-    assert (Path("a").stat().st_ino, Path("a").stat().st_mtime) == (inode, 0)  # `make` needs the result's time.
+    assert (Path("a").stat().st_ino, Path("a").stat().st_mtime) == (inode, 0)  # `make` needs the result's mtime.
 
 
 def test_an_older_file_that_was_moved_here_after_the_submission_is_a_conflict() -> None:

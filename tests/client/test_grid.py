@@ -1,4 +1,4 @@
-"""From the texts of --each to the commands of the entries."""
+"""Expansion of --each arguments into the commands of array tasks."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def entries_of(grid: Grid, **fields: Any) -> list[TaskSpec]:
 
 
 def random_axis(chance: random.Random, directory: Path) -> tuple[str, list[str]]:
-    """The text for --each, and the same values as a shell would list them for GNU parallel."""
+    """Return a random --each value list, and the equivalent arguments for GNU parallel."""
     kind = chance.choice(["list", "range", "files"])
     if kind == "list":
         values = chance.sample(VALUES, chance.randint(1, 3))

@@ -1,4 +1,4 @@
-"""HTTP as a client reads it: any answer, cut anywhere; anything else is refused, never waited for."""
+"""The client's HTTP/1.1 parser accepts responses split at any byte, and rejects invalid input instead of blocking."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from taskd.client.http1 import HEAD_BYTES_MAX, ResponseReader, encode_request, q
 
 
 def read(data: bytes, cuts: list[int] | None = None, *, ends: bool = False) -> tuple[ResponseReader, bytes]:
-    """What a reader makes of these bytes, cut at these places."""
+    """Feed `data` to a ResponseReader, split at the offsets in `cuts`. Return the reader and the body."""
     reader, body = ResponseReader(), b""
     places = [0, *sorted(cuts or []), len(data)]
     for start, end in pairwise(places):
@@ -26,7 +26,7 @@ def read(data: bytes, cuts: list[int] | None = None, *, ends: bool = False) -> t
 
 @st.composite
 def chunked(draw: st.DrawFn) -> tuple[bytes, bytes]:
-    """A body, and the same as chunks."""
+    """Generate a body and its chunked encoding."""
     parts = draw(st.lists(st.binary(min_size=1, max_size=40), max_size=6))
     extension = draw(st.sampled_from([b"", b";name=value"]))
     trailer = draw(st.sampled_from([b"", b"X-Sum: 1\r\n"]))

@@ -1,4 +1,4 @@
-"""A fetch from the directory on a worker either brings whole files, or reports what is missing."""
+"""Fetching from a task's directory on a worker either writes complete files or reports what is missing."""
 
 from __future__ import annotations
 
@@ -29,7 +29,8 @@ KEPT = {"log": "text", "model": "weights"}
 @pytest.fixture(autouse=True)
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(TaskFiles, "resumes", lambda *_: False)  # The daemon does not know the tasks of `fetch`.
+    # The daemon does not know the tasks that `fetch` makes up.
+    monkeypatch.setattr(TaskFiles, "resumes", lambda *_: False)
 
 
 def archive_of(files: dict[str, str]) -> bytes:
@@ -43,7 +44,7 @@ def archive_of(files: dict[str, str]) -> bytes:
 
 
 def offer(daemon: FakeDaemon, download: ApiResponse) -> None:
-    """Let the worker of the task "one" announce the files of KEPT once, and then answer with `download`."""
+    """Make the worker of task "one" announce WORKER_FILES once, then respond with `download`."""
     packed = PackedFiles(len(KEPT), len(archive_of(KEPT)), unmatched=[], warnings=[], stream="kept")
     daemon.answer("/v1/tasks/one/directory/archive", ApiResponse(body=msgspec.json.encode(packed)))
     daemon.answer("/v1/streams/kept", download)
@@ -55,7 +56,7 @@ async def only_first_file() -> AsyncIterator[bytes]:
 
 
 def fetch(daemon: FakeDaemon, *task_ids: str) -> FetchedFiles:
-    """Fetch all files of failed tasks, each of which has returned one file with its id as the name."""
+    """Fetch all files of the given failed tasks, each of which returned one file named after its ID."""
     results = []
     for task_id in task_ids:
         returned = FilesView("archive", 1, 1, data=gzip.compress(archive_of({task_id: "returned"})))

@@ -17,7 +17,7 @@ INSTALLED = "#!/bin/sh\necho 2.0.0\n"
 
 @pytest.fixture
 def package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The file that stands in for the package on conda-forge. Another micromamba is in PATH."""
+    """Local stand-in for the conda-forge package. A different micromamba is on PATH."""
     (tmp_path / "micromamba").write_text(INSTALLED)
     (tmp_path / "micromamba").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))

@@ -1,4 +1,4 @@
-"""The client needs nothing that only Linux has. `make test-windows` runs it in a real Windows Python."""
+"""The client must not depend on Linux-only features. `make test-windows` runs it under a real Windows Python."""
 
 from __future__ import annotations
 

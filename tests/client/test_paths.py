@@ -1,4 +1,4 @@
-"""Where things are, and which daemon a client talks to."""
+"""Default directories and daemon socket discovery."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def listening(path: Path) -> Iterator[None]:
 
 @pytest.fixture
 def user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A user's run directory, and a system's whose daemon is not there."""
+    """Simulate a non-root user with no system daemon, and return the user's runtime directory."""
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     monkeypatch.setattr(
         paths, "SYSTEM", paths.BaseDirectories("/etc/taskd", "/var/lib/taskd", str(tmp_path / "system"))
@@ -49,7 +49,7 @@ def test_a_user_has_the_xdg_places() -> None:
 
 
 def test_a_user_without_xdg_folders_has_those_below_home() -> None:
-    # Relative folders are invalid and are passed over.
+    # Relative XDG paths are invalid and ignored.
     places = paths.base_directories({"HOME": "/h/", "XDG_STATE_HOME": "state"}, is_root=False)
     state = f"/h/.local/state/taskd/{os.uname().nodename.partition('.')[0]}"  # Machines may share the home directory.
     assert places == ("/h/.config/taskd", state, f"{state}/run")

@@ -1,4 +1,4 @@
-"""The rows of an array's results, and what its end says."""
+"""The result table and final summary of an array."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a user reads while a task has not started."""
+"""Status messages shown while a task waits to start."""
 
 from __future__ import annotations
 

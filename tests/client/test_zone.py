@@ -1,4 +1,4 @@
-"""The time zone of this machine, however the system names it."""
+"""Detection of the local time zone."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_a_copied_file_is_recognised_by_its_times(set_zone: SetZone, tmp_path: P
     set_zone(f":{tmp_path}/localtime")
     (tmp_path / "timezone").write_text("Europe/Berlin\n")
     assert zone.local_zone() == "Europe/Berlin"
-    (tmp_path / "timezone").write_text("Etc/UTC\n")  # as in a container that has the file of its host
+    (tmp_path / "timezone").write_text("Etc/UTC\n")  # As in a container that mounts the host's /etc/localtime.
     assert time.localtime(find_next("30 4 1 7 *", zone.default_zone(has_cron=True), time.time()))[3:5] == (4, 30)
 
 

@@ -1,4 +1,4 @@
-"""Settings: their precedence, the errors for wrong values, and that the shipped file agrees with the code."""
+"""Settings: precedence, validation errors, and consistency of the shipped file with the code."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ def write(tmp_path: Path):
 
 
 def problems(path: Path | None = None, environ: dict[str, str] | None = None, **flags: object) -> list[str]:
-    """What load complains of; flags are written section__key."""
+    """Return the lines of the ConfigError that `load` raises. Flags are written as section__key."""
     with pytest.raises(ConfigError) as caught:
         load(path, environ or {}, {key.replace("__", "."): value for key, value in flags.items()})
     return caught.value.message.split("\n")
 
 
-# -- Where values come from --------------------------------------------------------------------------------------------
+# -- Sources and precedence --------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("default", [paths.key_file, paths.secrets_directory])
@@ -151,7 +151,7 @@ def test_variables_of_tasks_and_clients_are_passed_over():
     assert load(None, environ, {"node.id": 1}) == load(None, {}, {"node.id": 1})
 
 
-# -- What is refused ---------------------------------------------------------------------------------------------------
+# -- Validation --------------------------------------------------------------------------------------------------------
 
 
 def test_the_errors_are_those_of_the_document(write):
@@ -294,7 +294,7 @@ def test_any_value_is_accepted_or_refused_with_a_message(key, value):
     try:
         config = load(Path("/dev/null"), {}, {key: value})
     except ConfigError as error:
-        assert key in error.message  # noqa: PT017  # either outcome is right
+        assert key in error.message  # noqa: PT017 # either outcome is acceptable
     else:
         assert isinstance(config, Config)
 
@@ -314,8 +314,8 @@ def test_the_core_has_the_same_settings_of_the_scheduler():
     ours = Config().scheduler
     for name, default in msgspec.structs.asdict(CoreSettings()).items():
         if name in ("window", "is_shared", "preemption_wait_s", "preemption_exempt_s") or name.startswith("history_"):
-            continue  # Of no concern to operators.
-        # Of durations that may be written as text the key does not name the unit.
+            continue  # Not exposed to operators.
+        # Keys of durations that accept text such as "7d" have no unit suffix.
         key = name if hasattr(ours, name) else name.removesuffix("_s")
         assert getattr(ours, key) == default, name
 

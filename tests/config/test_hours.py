@@ -1,4 +1,4 @@
-"""The hours of a worker: when it is closed, and for how long."""
+"""Worker hours: when a worker is unavailable, and for how long."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ def closed(hours: tuple[str, ...], day: str, time: str) -> int:
         (OFFICE, "Tue", "18:59", 1),
         (OFFICE, "Tue", "19:00", 0),
         (OFFICE, "Sat", "12:00", 0),
-        (OFFICE, "Mon", "00:00", 19 * 60),  # The night to Monday belongs to Sunday, which ends at midnight.
+        (OFFICE, "Mon", "00:00", 19 * 60),  # Sunday's window ends at midnight, so early Monday is not covered.
         (("Fri 19:00-07:00",), "Sat", "06:59", 0),
-        (("Sun 19:00-07:00",), "Mon", "06:59", 0),  # Over the end of the week.
+        (("Sun 19:00-07:00",), "Mon", "06:59", 0),  # Wraps around the end of the week.
         (("Sat-Mon",), "Mon", "23:59", 0),
         (("Sat-Mon",), "Tue", "00:00", 4 * 24 * 60),
         (("Mon 9:00-24:00",), "Mon", "23:59", 0),

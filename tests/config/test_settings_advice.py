@@ -1,4 +1,4 @@
-"""What an error in the settings advises is accepted, and sets the value that was meant."""
+"""Following the advice in a configuration error yields a valid setting with the intended value."""
 
 from __future__ import annotations
 

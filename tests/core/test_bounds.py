@@ -1,4 +1,4 @@
-"""Whatever users, their code and workers send: each row and each message fits into a frame, and can be read."""
+"""Every row and message must fit in a frame and be decodable, whatever users, tasks and workers send."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ BAD_REPORTS = {
 
 
 class WiredWorld(World):
-    """Each message passes through a frame."""
+    """A simulated cluster that encodes and decodes every message as a frame."""
 
     def does(self, node_id: int, host: Host, effect: fx.Effect) -> None:
         if isinstance(effect, fx.Send):
@@ -75,7 +75,7 @@ class WiredWorld(World):
         super().does(node_id, host, effect)
 
     def report(self, outcome: int, report: bytes, ended_utc: float | None = None) -> None:
-        """The only running attempt ends."""
+        """Finish the only running attempt with the given report."""
         key, _ = self.hosts[11].running.popitem()
         self.post(11, ev.Progressed([], [msg.AttemptEnded(key, outcome, self.utc, ended_utc or self.utc, report)]))
         self.run(0.1)
@@ -97,11 +97,11 @@ def world() -> WiredWorld:
     return world
 
 
-# -- The sums ----------------------------------------------------------------------------------------------------------
+# -- Worst-case sizes --------------------------------------------------------------------------------------------------
 
 
 def test_the_largest_row_fits_into_a_frame() -> None:
-    growth_bytes = 1 << 10  # The leader adds a job number to a spec, and a count of restarts.
+    growth_bytes = 1 << 10  # The leader adds a job number and a restart count to the spec.
     without_attempts = encode(Record([], True, 1.0, WIDE * 4096, COMMIT, COMMIT))
     assert size_limits.SPEC_BYTES_MAX + growth_bytes + size_limits.RECORD_BYTES_MAX <= ROW_BYTES_MAX
     assert size_limits.ARRAY_SPEC_BYTES_MAX + growth_bytes + len(without_attempts) <= ROW_BYTES_MAX
@@ -110,7 +110,7 @@ def test_the_largest_row_fits_into_a_frame() -> None:
         bytes(16), 255, -LARGEST, name, name, WIDE * 4096, name, 1.0, 1.0, 1.0, TERM.epoch, LARGEST, LARGEST, LARGEST,
         bytes(ROW_BYTES_MAX), b"", bytes(16), (1 << 31) - 1,
     )  # fmt: skip
-    terms = (COMMIT,) * 25_000  # A change of leaders in every hour of three years.
+    terms = (COMMIT,) * 25_000  # One failover per hour for three years.
     frames.encode(msg.Page(TERM, LARGEST, (row,), terms, is_last=False))
     frames.encode(msg.Replicate(TERM, LARGEST, (row,), (), terms, is_last=True))
     assert PAGE_BYTES + size_limits.SPEC_BYTES_MAX + growth_bytes < ROW_BYTES_MAX  # any batch, also in Run
@@ -129,7 +129,7 @@ def test_the_largest_lawful_report_is_kept() -> None:
     )
     ended = msg.AttemptEnded(msg.AttemptKey(bytes(16), 1, TERM, 1), Outcome.OK, 1.0, 2.0, encode(report))
     assert size_limits.sanitize_attempt_ended(ended) == ended
-    # The last report and the checkpoint always stay.
+    # The last report and the checkpoint are always retained.
     assert 3 * size_limits.REPORT_BYTES_MAX < size_limits.RECORD_BYTES_MAX
 
 
@@ -242,7 +242,7 @@ def test_a_join_of_two_full_records_is_bounded() -> None:
 
 @pytest.mark.parametrize("is_array", [False, True])
 def test_the_leader_refuses_a_spec_that_is_too_large(world: WiredWorld, is_array: bool) -> None:
-    """The API checks a submission, but then adds conditions. And a retry of an array can have many more ranges."""
+    """The API validates a submission but then adds conditions, and an array retry can have many more ranges."""
     spec = TaskSpec("command", input=bytes(size_limits.SPEC_BYTES_MAX))
     if is_array:
         spec = TaskSpec("command", array=ArraySpec(((1, 1),), items=(bytes(size_limits.ARRAY_SPEC_BYTES_MAX),)))

@@ -1,4 +1,4 @@
-"""Constraints: what is read, what is refused, and which labels fulfil them."""
+"""Constraint parsing, validation and label matching."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Deadlines, compared with a plain dictionary."""
+"""Model-based tests of Deadlines against a dict."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ OPERATIONS = st.lists(st.tuples(st.sampled_from(("set", "clear", "pop")), st.int
 @given(OPERATIONS)
 def test_deadlines_behave_like_a_dictionary_model(operations: list[Operation]) -> None:
     deadlines: Deadlines[int] = Deadlines()
-    model: dict[int, tuple[float, int]] = {}  # key -> due, order of setting
+    model: dict[int, tuple[float, int]] = {}  # key -> (due time, insertion order)
     for order, (operation, key, time) in enumerate(operations):
         if operation == "set":
             deadlines.set(key, time)
@@ -37,7 +37,7 @@ def test_deadlines_behave_like_a_dictionary_model(operations: list[Operation]) -
 
 def test_equal_deadlines_come_in_the_order_of_setting() -> None:
     deadlines: Deadlines[object] = Deadlines()
-    keys = [object() for _ in range(5)]  # They cannot be compared.
+    keys = [object() for _ in range(5)]  # Keys that cannot be ordered.
     for key in keys:
         deadlines.set(key, 1.0)
     assert deadlines.pop_due(0.9) == []

@@ -1,4 +1,4 @@
-"""The packed set does what a sorted list would."""
+"""Model-based tests of PackedSet against a sorted list."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_the_packed_set_behaves_like_a_sorted_set(steps: list[tuple[str, int]], 
                 made.add(one)
                 if not is_there:
                     model.insert(at, one)
-            case "extend":  # Ascending ones, and where the last two are the same, not.
+            case "extend":  # Ascending, unless the last two are equal.
                 many = [element(number), element(number + 1), element(number + 3), element(number + 3 - number % 2)]
                 made.extend(b"".join(many))
                 model = sorted({*model, *many})

@@ -1,4 +1,4 @@
-"""The ready queue: its order compared with sorted(), its scheduling classes, and their removal."""
+"""The ready queue: ordering, scheduling classes and their eviction."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def task(number: int, **options: object) -> Task:
 
 
 def first(queue: ReadyQueue) -> ClassQueue:
-    """The line whose first task goes first of all."""
+    """Return the class queue whose head ranks first."""
     return min([*queue.fresh, *queue.stuck], key=lambda class_queue: class_queue.head() or ())
 
 
@@ -51,7 +51,7 @@ def test_the_order_is_by_priority_age_and_id_after_any_removal(
     popped = []
     while queue.waiting_counts():
         it = queue.pop(first(queue))
-        if again:  # A task that comes back keeps its place.
+        if again:  # A requeued task keeps its position.
             again -= 1
             queue.push(it)
         else:

@@ -1,4 +1,4 @@
-"""Retries: what counts, how long the wait is, and what the last attempt makes of the task."""
+"""Retry accounting and backoff delays."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def record(*outcomes: Outcome | None, started_utc: float = 5.0) -> Record:
 
 
 class Fixed(Random):
-    """Chance that always says the same, from 0 to just below 1."""
+    """A Random whose `random` always returns the same value in [0, 1)."""
 
     def __init__(self, value: float) -> None:
         super().__init__()

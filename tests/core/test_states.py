@@ -1,4 +1,4 @@
-"""The table of states: no move outside it, no row that is not used, and no way out of a final state."""
+"""The task state machine: only listed transitions happen, all of them are exercised, and final states are terminal."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def test_states_and_outcomes_keep_the_numbers_they_are_stored_by() -> None:
     }  # fmt: skip
 
 
-# -- Every move of the table is made by some story ---------------------------------------------------------------------
+# -- Every transition is exercised by some scenario --------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -109,9 +109,9 @@ def scheduled_and_queued() -> None:
 
 
 def prefetching() -> World:
-    """A worker with one slot at which one task runs and three wait, and their ids."""
+    """Return a cluster whose single-slot worker already prefetches tasks."""
     world = World().cluster(offer=offer(1))
-    world.work = lambda begin: Outcome.OK  # ASSIGNED -> SUCCEEDED: it was quicker than the word that it began.
+    world.work = lambda begin: Outcome.OK  # ASSIGNED -> SUCCEEDED: the task finishes before its start is reported.
     world.submit()
     world.work = lambda begin: None
     return world
@@ -124,7 +124,7 @@ def assigned() -> None:
     world.ask(lambda call: ev.DrainRequested(call, 11, "upkeep"))  # -> QUEUED
     assert world.state(given_back) is S.QUEUED
     world.cancel(running)
-    world.end(running)  # CANCELLING -> SUCCEEDED: what came first wins.
+    world.end(running)  # CANCELLING -> SUCCEEDED: the task finished before the cancel took effect.
     for outcome, retries in ((Outcome.EXCEPTION, 0), (Outcome.EXCEPTION, 1), (Outcome.TIMEOUT, 0)):
         world = World().cluster()
         world.work = lambda begin, outcome=outcome: outcome  # type: ignore[misc]
@@ -153,7 +153,7 @@ def retrying() -> None:
 
 
 def succeeded_late() -> None:
-    """The attempt of a worker that was given up succeeds, while its task waits to be run again."""
+    """An attempt on a lost worker succeeds while its task is waiting to be rerun."""
     for retries_first in (False, True):
         world = World().cluster()
         (task,) = world.submit(retries=1)
@@ -169,7 +169,7 @@ def succeeded_late() -> None:
         world.end(task)
         world.connect(1, 11)
         world.settle()
-    # A leader whose clock was ahead has run what is not ready yet.
+    # A leader whose clock was ahead ran a task that is not due yet.
     world = World().cluster()
     (task,) = world.submit(not_before_utc=world.utc + 100)
     ended = AttemptEnded(elsewhere(task), Outcome.OK, world.utc, world.utc, b"")

@@ -1,4 +1,4 @@
-"""The tables of events and messages: mypy does not compare the type of a row with the one its function takes."""
+"""Event and message dispatch tables. mypy does not check that each key matches its handler's parameter type."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which numbers are read from output, and how they become curves."""
+"""Parsing metrics from task output and building curves from them."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from taskd.protocol.messages import NewestMetrics
 from taskd.schema.curves import Curve
 from taskd.util.system.linux import punch_hole_before
 
-# Real output without a terminal. "logged" has the values from the library's own history or callback.
+# Real program output, captured without a terminal. "logged" holds the values from the library's history or callback.
 RECORDINGS = sorted(Path(__file__).with_name("recordings").glob("*.json"))
 REFERENCE = Path(__file__).parents[2] / "docs/reference/metrics.md"
 
@@ -61,7 +61,7 @@ def test_the_curves_of_real_programs_are_what_they_have_logged(path: Path) -> No
     assert bool(found) == bool(recording["logged"])
     for name, values in recording["logged"].items():
         curve = found[name]
-        # Keras logs the last value of each epoch. A bar that shows the same value twice has one point for both.
+        # Keras logs the last value of each epoch. A progress bar that repeats a value yields a single point.
         read = dict(zip(curve.x, curve.y, strict=True)).values() if path.stem == "keras" else curve.y
         assert [value for value, _ in groupby(read)] == [value for value, _ in groupby(values)]
         assert curve.axis != "count"

@@ -1,3 +1,3 @@
-"""Fixtures for the tests of this folder."""
+"""Fixtures for the daemon tests."""
 
 from tests.daemon.shells import head, store  # noqa: F401

@@ -1,4 +1,4 @@
-"""A real shell with a real store, as fixtures."""
+"""Fixtures for a real Shell with a fake store and a fake mesh."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ HEAD, WORKER = 1, 2
 
 
 class FakeStore:
-    """A disk that is done when the test says so."""
+    """A store whose commits can be held until the test completes them."""
 
     store_id = bytes(16)
     is_shared = False
@@ -74,9 +74,9 @@ async def running(shell: Shell) -> AsyncIterator[Shell]:
 
 
 async def until(check: Callable[[], Any]) -> None:
-    """Turn the loop until it is so."""
+    """Poll until `check` returns a true value, for at most 10 seconds."""
     async with asyncio.timeout(10):
-        while not check():  # noqa: ASYNC110  # any event may have made it true
+        while not check():  # noqa: ASYNC110 # there is no single event to wait on
             await asyncio.sleep(0.001)
 
 
@@ -87,7 +87,7 @@ def store() -> FakeStore:
 
 @pytest.fixture
 async def head(store: FakeStore, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Shell]:
-    """A scheduler that leads."""
+    """A running scheduler shell that is the leader."""
     monkeypatch.setattr(scheduler, "JOIN_S", 0.0)
     info = msg.NodeInfo(HEAD, "head", ("scheduler",), bytes(16), 1, "1.0")
     node = Node(info, Random(1), SchedulerSettings(), None, is_founder=True)

@@ -1,4 +1,4 @@
-"""Known addresses of nodes survive a restart."""
+"""Known node addresses are persisted across restarts."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from taskd.transport.handshake_limits import KNOWN_TTL_S, SOURCES_MAX, UNKNOWN_T
 
 
 class Net:
-    """Stands in for the mesh of a scheduler, from whose `hosts` nodes are connected."""
+    """Fake scheduler mesh with peers connected from `hosts`."""
 
     port = 7710
 
@@ -35,14 +35,14 @@ class Net:
 
 
 def loaded(path: Path) -> HandshakeLimiter:
-    """The gate of the next process."""
+    """Return the handshake limiter of a new process that loaded `path`."""
     net = Net()
     AddressPersister(path, net).load()
     return net.handshake_limiter
 
 
 async def stopped(addresses: AddressPersister) -> None:
-    """Kept until the daemon stops."""
+    """Start the save loop and cancel it, as on daemon shutdown."""
     keeping = asyncio.create_task(addresses.save_periodically())
     await asyncio.sleep(0)
     keeping.cancel()
@@ -58,7 +58,7 @@ async def test_a_scheduler_that_restarts_in_a_flood_lets_its_workers_in(tmp_path
     handshake_limiter.on_hello("10.0.0.9", monotonic() - KNOWN_TTL_S - 1.0)
     await stopped(
         AddressPersister(path, Net("10.0.0.9", handshake_limiter=handshake_limiter))
-    )  # It came long ago, and has stayed since.
+    )  # 10.0.0.9 connected long ago and is still connected.
     assert path.stat().st_mode & 0o777 == 0o600
 
     now = monotonic()
@@ -96,7 +96,8 @@ async def test_addresses_are_saved_while_the_daemon_runs(tmp_path: Path, monkeyp
 def test_old_and_surplus_addresses_are_dropped(tmp_path: Path) -> None:
     path = tmp_path / "addresses.json"
     now_utc = time.time()
-    kept = {"10.0.0.1": now_utc - KNOWN_TTL_S - 10.0, "10.0.0.2": now_utc + 1e6}  # The clock was set back meanwhile.
+    # The clock was set back after the save.
+    kept = {"10.0.0.1": now_utc - KNOWN_TTL_S - 10.0, "10.0.0.2": now_utc + 1e6}
     kept |= {f"10.1.{number >> 8}.{number & 255}": now_utc - number / 100 for number in range(SOURCES_MAX + 100)}
     path.write_text(json.dumps({"hosts": kept}))
     path.chmod(0o600)

@@ -1,4 +1,4 @@
-"""Results stay until their room is needed, and nothing deleted comes back. Weeks pass on a simulated clock."""
+"""Result archives are retained until their space is needed, and deleted archives never reappear. Time is simulated."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def result(lab: SimulatedLab, owner: str, size_kib: int) -> str:
 
 
 def stored(lab: SimulatedLab) -> set[str]:
-    """The archives of the schedulers that run. All have the same."""
+    """Return the archives on the running schedulers, asserting that all have the same set."""
     first, *others = (set(each.stored()) for each in lab.running)
     assert all(other == first for other in others)
     return first
@@ -171,7 +171,7 @@ async def test_a_clean_reaches_what_only_a_standby_still_has(tmp_path: Path) -> 
 
 
 async def test_a_clean_holds_for_a_scheduler_that_has_run_alone_weeks_later(lab: SimulatedLab) -> None:
-    """By its own count the task is still young, so it extends the archive."""
+    """By that scheduler's own clock the task is still recent, so it extends the archive's retention."""
     task = await lab.run("ana", b"confidential")
     lab.world.crash(2)
     await lab.connect()

@@ -1,4 +1,4 @@
-"""The audit log: its lines, its size limit, and the data that it never contains."""
+"""The audit log: record format, rotation, and the data that it must never contain."""
 
 from __future__ import annotations
 

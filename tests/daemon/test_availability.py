@@ -1,4 +1,4 @@
-"""A pause of a worker: it ends by itself, and a damaged file does not keep a worker from starting."""
+"""A worker pause expires automatically, and a corrupt pause file does not prevent startup."""
 
 from __future__ import annotations
 

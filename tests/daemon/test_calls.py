@@ -1,4 +1,4 @@
-"""Calls between two nodes: both ends are real, joined in memory; what one sends arrives a turn of the loop later."""
+"""Calls between two real endpoints connected in memory. Messages arrive on the next event loop iteration."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ CHUNK, AHEAD = msg.CHUNK_BYTES_MAX, msg.RESPONSE_WINDOW_BYTES
 
 
 class Wire:
-    """One end's way to the other. What is sent while it is held stays here."""
+    """One direction of an in-memory connection. Messages are buffered while `is_held` is set."""
 
     def __init__(self, own_id: int, peer_id: int) -> None:
         self.own_id = own_id
@@ -42,7 +42,7 @@ class Wire:
         return self.is_up
 
     def release(self) -> None:
-        """All that was sent arrives in the next turn of the loop, at once, as from one read of a socket."""
+        """Deliver the buffered messages on the next loop iteration in one batch, as if from a single socket read."""
         messages, self.held = self.held, []
 
         def arrive() -> None:
@@ -56,7 +56,7 @@ class Wire:
 
 
 class Pair:
-    """A leader that answers with `answer`, and a worker that asks."""
+    """A leader that serves requests with `handler`, connected to a worker that sends them."""
 
     def __init__(self, answer: Callable[[ApiRequest], Awaitable[ApiResponse]], group: asyncio.TaskGroup) -> None:
         self.to_worker = Wire(LEADER, WORKER)
@@ -75,15 +75,15 @@ class Pair:
         self.worker.on_peer_down(LEADER)
 
     async def settled(self) -> None:
-        """Once nothing is under way at either end."""
+        """Wait until neither side has an open call."""
         async with asyncio.timeout(10):
-            while self.leader.open_count or self.worker.open_count:  # noqa: ASYNC110  # every turn may be the last
+            while self.leader.open_count or self.worker.open_count:  # noqa: ASYNC110 # there is no single event to wait on
                 await asyncio.sleep(0)
 
 
 @asynccontextmanager
 async def joined(answer: Callable[[ApiRequest], Awaitable[ApiResponse]]) -> AsyncIterator[Pair]:
-    """A pair that must leave nothing behind."""
+    """Yield a connected pair, and check on exit that no calls remain open."""
     async with asyncio.TaskGroup() as group:
         pair = Pair(answer, group)
         yield pair
@@ -95,7 +95,7 @@ async def echo(request: ApiRequest) -> ApiResponse:
 
 
 def echo_after(release: asyncio.Event) -> Callable[[ApiRequest], Awaitable[ApiResponse]]:
-    """Answers as `echo` does, when it may."""
+    """Return a handler that echoes the request once `release` is set."""
 
     async def answer(request: ApiRequest) -> ApiResponse:
         await release.wait()
@@ -105,7 +105,7 @@ def echo_after(release: asyncio.Event) -> Callable[[ApiRequest], Awaitable[ApiRe
 
 
 class Source:
-    """A stream whose reader can be watched."""
+    """A response stream that records how much was consumed and whether it was closed."""
 
     def __init__(self, part: bytes, count: int) -> None:
         self.part = part
@@ -131,7 +131,7 @@ class Source:
 
 
 async def loop_turns(count: int = 50) -> None:
-    """Let everything happen that can happen without us."""
+    """Yield to the event loop `count` times, so that pending callbacks run."""
     for _ in range(count):
         await asyncio.sleep(0)
 
@@ -258,7 +258,7 @@ async def test_requests_abandoned_before_they_start_free_their_slots(monkeypatch
     monkeypatch.setattr(inbox_module, "CALLS_PER_PEER_MAX", 3)
     async with joined(echo) as pair:
         for _ in range(10):
-            # Request and Abandon come in one read: the task that answers is cancelled before its first step.
+            # Request and Abandon arrive in one read, so the handler task is cancelled before it starts.
             pair.to_leader.is_held = True
             asking = asyncio.ensure_future(pair.ask())
             await loop_turns(2)
@@ -291,7 +291,7 @@ async def test_bodies_that_never_end_are_bounded(monkeypatch: pytest.MonkeyPatch
     async with joined(echo) as pair:
         assert (await pair.ask(body=bytes(3 * CHUNK + 1))).status == 413
         half = msg.Request(1000, "ann", False, "POST", "/v1/tasks", bytes(CHUNK), False)
-        for number in range(3):  # Three that a peer has begun and never ends.
+        for number in range(3):  # Three requests that the peer starts and never completes.
             pair.to_leader.send(
                 LEADER, msg.Request(1000 + number, *(getattr(half, f) for f in half.__struct_fields__[1:]))
             )
@@ -302,7 +302,7 @@ async def test_bodies_that_never_end_are_bounded(monkeypatch: pytest.MonkeyPatch
 
 
 class Peers:
-    """Any number of peers of one node, of whose messages only its answers are seen."""
+    """Simulates any number of peers of one node, and records the response status of each call."""
 
     def __init__(self, group: asyncio.TaskGroup, answer: Callable[[ApiRequest], Awaitable[ApiResponse]]) -> None:
         self.calls = PeerCalls(group, self)
@@ -336,7 +336,7 @@ async def test_many_peers_together_hold_no_more_than_all_may(monkeypatch: pytest
             peers.begin(node_id, 1, bytes(CHUNK))
         assert peers.statuses == {(node_id, 1): 429 for node_id in range(4, 10)}, "the first ones stay"
         assert peers.calls.open_count == 4
-        peers.begin(11, 1, last=True)  # Without a body: it takes no room.
+        peers.begin(11, 1, last=True)  # No body, so it uses no buffer space.
         await loop_turns()
         assert peers.statuses[11, 1] == 201
         for node_id in range(4):
@@ -372,12 +372,12 @@ async def test_stalled_bodies_are_dropped_to_make_space(monkeypatch: pytest.Monk
     release = asyncio.Event()
     async with asyncio.TaskGroup() as group:
         peers = Peers(group, echo_after(release))
-        peers.begin(1, 1, bytes(CHUNK), last=True)  # Being answered: it stays.
+        peers.begin(1, 1, bytes(CHUNK), last=True)  # Already being handled, so it is never dropped.
         peers.begin(2, 1, bytes(CHUNK))
         peers.begin(3, 1, bytes(2 * CHUNK))
         peers.begin(4, 1, bytes(CHUNK))
         assert peers.statuses == {(2, 1): 429}
-        peers.go_on(2, 1, bytes(CHUNK), last=True)  # More of what was given up.
+        peers.go_on(2, 1, bytes(CHUNK), last=True)  # More data for the dropped call.
         peers.go_on(4, 1, bytes(CHUNK), last=True)
         assert peers.statuses == {(2, 1): 429, (3, 1): 429}
         peers.begin(5, 1, bytes(CHUNK), last=True)
@@ -496,7 +496,7 @@ async def test_an_answer_beyond_the_flow_control_window_is_refused() -> None:
     async with joined(answer) as pair:
         asking = asyncio.ensure_future(pair.ask())
         await loop_turns()
-        pair.to_worker.send(WORKER, msg.ResponsePart(1, b"before its head", False))  # Left alone.
+        pair.to_worker.send(WORKER, msg.ResponsePart(1, b"before its head", False))  # Ignored.
         pair.to_worker.send(WORKER, msg.Response(1, 200, "text/plain", b"", False))
         for _ in range(AHEAD // CHUNK + 2):
             pair.to_worker.send(WORKER, msg.ResponsePart(1, bytes(CHUNK), False))

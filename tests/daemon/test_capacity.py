@@ -1,4 +1,4 @@
-"""What a machine offers: found in the files of a kernel, with control groups, or set."""
+"""Worker capacity: detected from /proc and cgroups, or configured."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ AFFINITY = len(os.sched_getaffinity(0))
 
 @pytest.fixture
 def machine(tmp_path: Path):
-    """Makes a root with these files in it."""
+    """Return a function that creates a fake filesystem root containing the given files."""
 
     def machine(files: dict[str, str] | None = None) -> Path:
         for name, text in {"proc/meminfo": "MemTotal:       1048576 kB\nMemFree: 1 kB\n", **(files or {})}.items():
@@ -129,7 +129,7 @@ def test_settings_override_detected_capacity(machine):
         },
     ).worker  # fmt: skip
     found = build_offer(settings, (), machine())
-    assert found.slots == 2  # one for each whole cpu
+    assert found.slots == 2  # One per whole CPU.
     pids = 32_768_000
     assert found.capacity == {"cpus": 2500, "memory": (2 << 30) * 1000, "pids": pids, "tape": 2000}
     assert (found.labels["room"], found.labels["host"]) == ("b12", "other")

@@ -1,4 +1,4 @@
-"""When a change of the clock is a problem."""
+"""Detection of wall clock jumps."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a person at a terminal reads while taskd runs."""
+"""Human-readable log output when taskd runs in a terminal."""
 
 from __future__ import annotations
 

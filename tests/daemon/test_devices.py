@@ -1,4 +1,4 @@
-"""The physical GPUs of a worker: what is offered, and what attempts hold."""
+"""A worker's physical GPUs: which are offered and which are held by attempts."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ def key(number: int) -> AttemptKey:
 
 
 def begin(number: int, picked: str = "", gpus: float = 0, kind: str = "command") -> LaunchRequest:
-    """An attempt for which the run queue has picked these GPUs."""
+    """Build a launch request for which the run queue picked the GPUs in `picked`."""
     if not gpus:
         return LaunchRequest(key(number), TaskSpec(kind))
     return LaunchRequest(key(number), TaskSpec(kind, resources={"gpus": to_milli_units(gpus)}, env={GPUS: picked}))
 
 
 def cards(uuids: str, withheld: str = "") -> GpuSet:
-    """One GPU for each letter of `uuids`. `withheld` has the numbers of some."""
+    """Build a GpuSet with one GPU per letter of `uuids`. `excluded` lists the indexes of unavailable GPUs."""
     by_name = {str(number): uuid for number, uuid in enumerate(uuids)}
     return GpuSet(
         tuple(by_name), to_milli_units(len(uuids)), frozenset(withheld), "", ("CUDA_VISIBLE_DEVICES",), by_name

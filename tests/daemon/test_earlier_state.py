@@ -1,4 +1,4 @@
-"""A user's daemon does not start empty while its state is in another place."""
+"""A user daemon refuses to start with empty state if its previous state is in another directory."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def base(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def become(base: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Become:
-    """Sets the host name and the machine id. An empty id: the machine has none."""
+    """Return a function that sets the host name and machine ID. An empty ID means that the machine has none."""
 
     def set_machine(name: str, machine_id: str) -> None:
         (tmp_path / "machine-id").write_text(machine_id)
@@ -42,13 +42,13 @@ def become(base: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Becom
 
 
 def start(wanted_id: int = 0, roles: tuple[Role, ...] = BOTH, state_dir: str = "") -> int:
-    """Returns the node id."""
+    """Open the state directory as a starting daemon would, and return the node ID."""
     with closing(StateDirectory.from_settings(NodeSection(state_dir=state_dir), roles)) as state:
         return load_or_create_identity(state, wanted_id, NOW_UTC).node_id
 
 
 def refuse_and_type(command: str, roles: tuple[Role, ...] = BOTH) -> None:
-    """The start is refused, also the second time. Then the user types one of the commands in the error."""
+    """Check that startup is refused twice, then run the suggested command that starts with `command`."""
     for _ in range(2):
         with pytest.raises(ConfigError) as caught:
             start(roles=roles)
@@ -81,7 +81,7 @@ def test_clones_of_a_machine_can_share_a_home_directory(become: Become) -> None:
         become("lab2", "one")
         with closing(
             StateDirectory.from_settings(NodeSection(), BOTH)
-        ) as state:  # The first one runs, so it is another machine.
+        ) as state:  # The first daemon is still running, so this must be another machine.
             load_or_create_identity(state, 8, NOW_UTC)
     become("lab3", "one")
     refuse_and_type("mkdir")

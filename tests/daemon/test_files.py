@@ -1,4 +1,4 @@
-"""The daemon deletes only unused archives, and stops and starts the file process."""
+"""The daemon deletes only unused archives, and starts and stops the file server."""
 
 from __future__ import annotations
 
@@ -72,11 +72,11 @@ def test_an_address_that_the_machine_lacks_names_the_setting() -> None:
 
 
 async def test_a_worker_knows_whether_it_can_fetch_files(files: Files, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Tasks with files go only to workers that can. To find out starts no process."""
+    """Tasks with files are dispatched only to workers that can fetch them. The probe must not start a process."""
     monkeypatch.setattr(file_port, "PROBE_S", 0.0)
     monkeypatch.setattr(file_server_monitor, "PEER_CHECK_S", 0.01)
     leader = NodeInfo(2, "leader", ("scheduler",), b"s" * 16, 1, "1")
-    peer = PeerView(leader, "127.0.0.1:7710", "", None, None, files.process.port)  # It is our own port.
+    peer = PeerView(leader, "127.0.0.1:7710", "", None, None, files.process.port)  # Points at this node's own port.
     peers = [peer]
     shell, mesh = SimpleNamespace(leader=2, subscriptions=Subscriptions()), SimpleNamespace(peers=lambda: peers)
     seen: asyncio.Queue[bool] = asyncio.Queue()

@@ -1,4 +1,4 @@
-"""How `taskd_tasks_finished_total` labels the ways in which a task can finish."""
+"""The `outcome` label of `taskd_tasks_finished_total`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which GPUs a worker offers in each state of its machine. The machine is a directory, and nvidia-smi is a script."""
+"""Which GPUs a worker offers in each hardware and driver state, using a fake filesystem root and a fake nvidia-smi."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class GpuMachine:
         self.environment = {"PATH": "/nonexistent"}
 
     def check(self) -> tuple[list[str], str]:
-        """The GPUs that are offered, and the problems with their advice."""
+        """Run a GPU check. Return the offered GPUs, and the problems and their advice as one string."""
         named = configured_gpus(self.inventory.setting)
         hardware = find_hardware(self.root, are_gpus_configured=named is not None)
         smi = nvidia_smi.NvidiaSmi(self.environment, 60.0, is_wsl=hardware.platform == "wsl")
@@ -66,7 +66,9 @@ class GpuMachine:
         return [name for name in gpus.names if name not in gpus.excluded], problems
 
     def assert_offers(self, names: list[str], *words: str) -> None:
-        """`words` are parts of the problems. Without words, there is no problem."""
+        """Assert that `names` are offered and that the problems contain each fragment. Without fragments, expect no
+        problems.
+        """
         offered, problems = self.check()
         assert (offered, bool(problems)) == (names, bool(words)), problems
         for part in words:
@@ -232,7 +234,7 @@ def test_amd_needs_its_files_and_no_nvidia_smi(machine):
     machine.smi.before(said.NO_DRIVER)
     for node, size_bytes in {0: 64 << 30, 1: 16 << 30, 2: 1 << 29, 10: 8 << 30}.items():
         machine.add_amd_gpu(node, size_bytes)
-    machine.assert_offers(["0", "2"])  # Node 0 is the processor, and node 2 its display GPU.
+    machine.assert_offers(["0", "2"])  # Node 0 is the CPU, and node 2 is its integrated GPU.
     assert machine.inventory.gpu_set().variables == ("ROCR_VISIBLE_DEVICES",)
     (machine.root / "dev/dri/renderD129").unlink()
     machine.inventory = GpuInventory(0.0)

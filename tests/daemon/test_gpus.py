@@ -1,4 +1,4 @@
-"""What a worker learns from nvidia-smi. The supervisor is real, and nvidia-smi is a script."""
+"""GPU monitoring with a real supervisor and a fake nvidia-smi."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ async def test_only_large_living_programs_outside_taskd_hold_a_gpu(
         "exec yes",
         "seq -f %g,GPU-1,1,1,1,T4 7000",
         "kill -KILL $PPID",
-    ):  # Without an answer, the last one counts.
+    ):  # If a query fails, the last good result still applies.
         smi.before(script)
         await monitor.refresh()
         assert (devices.unoffered_amount, len(monitor.inventory.problems())) == (1000, 1)
@@ -117,7 +117,7 @@ async def test_a_hanging_nvidia_smi_is_killed(supervisor: SupervisorClient, smi:
     assert devices.unoffered_amount == 0
     smi.before("")
     monitor, _ = monitor_of(supervisor)
-    while not monitor.usage():  # The supervisor only starts the next one when the last one is gone.
+    while not monitor.usage():  # The supervisor starts a new query only after the previous process has exited.
         await monitor.refresh()
 
 

@@ -1,4 +1,4 @@
-"""The dashboard and the alerts in examples/grafana use figures and labels that taskd exports."""
+"""The dashboard and alerts in examples/grafana use only metrics and labels that taskd exports."""
 
 from __future__ import annotations
 

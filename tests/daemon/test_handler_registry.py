@@ -1,4 +1,4 @@
-"""What a type declares, when workers offer it in different ways."""
+"""Resolving a task type's declared defaults when workers offer it differently."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""The second daemon of a machine waits for the port of HTTPS, whatever it finds when it is free."""
+"""A second daemon on a machine keeps retrying the HTTPS port, even if the certificate is broken when the port
+frees up.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Task ids: unique, in order, and carrying their time."""
+"""Task IDs are unique, ordered and timestamped."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_users_see_the_usual_form() -> None:
 
 
 def test_the_next_id_does_not_follow_from_the_state_of_its_source() -> None:
-    """A user who had computed that state could submit a task with the id that the next user's task will get."""
+    """Otherwise a user who reconstructed that state could claim the ID of another user's next task."""
     source = IdSource()
     assert copy.deepcopy(source).next(NOW_UTC) != copy.deepcopy(source).next(NOW_UTC)
     assert all(isinstance(value, int | float) for value in vars(source).values())

@@ -1,4 +1,4 @@
-"""What a task finds of the tasks that it waited for, and what happens when that cannot be had."""
+"""Providing dependency results and input files to an attempt, and handling failures to fetch them."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ SENT, LOST = "a" * 64, "b" * 64
 
 
 class Stage(Audience):
-    """Inputs, a leader that answers, and attempts that begin and do not end by themselves."""
+    """Wraps Inputs with a fake leader, and records launched attempts, which run until the test finishes them."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__()
@@ -90,7 +90,7 @@ class Stage(Audience):
         return begin
 
     async def file_of(self, begin: LaunchRequest) -> Path:
-        """Where an attempt finds its inputs, when it has begun."""
+        """Wait for the attempt to launch and return the path of its inputs file."""
         await until(lambda: any(it.key == begin.key for it in self.begun))
         (spec,) = (it.spec for it in self.begun if it.key == begin.key)
         assert (spec.after, spec.env["A"]) == ((), "b")

@@ -1,4 +1,4 @@
-"""Log lines: readable, one for an event, not to be forged, and without secrets."""
+"""Log output: one readable line per event, safe from injection, and free of secrets."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def logging_as_before() -> Iterator[None]:
 
 
 def lines(format: str, level: str = "info") -> io.StringIO:
-    """Set up logging into memory."""
+    """Configure logging to write to the returned in-memory stream."""
     stream = io.StringIO()
     set_up_logging(level, format, {}, stream)
     return stream
@@ -179,7 +179,7 @@ def test_a_journal_reads_the_level_and_needs_no_time(tmp_path, format, expected)
 
 
 def test_a_stream_that_is_not_the_journals_gets_the_time(tmp_path: Path):
-    # As in a shell started from a service: the variable is inherited, stderr is another one.
+    # As in a shell started from a service: JOURNAL_STREAM is inherited, but stderr is a different stream.
     path = tmp_path / "log"
     with path.open("w") as stream:
         set_up_logging("info", "auto", {"JOURNAL_STREAM": "1:2", "INVOCATION_ID": "x"}, stream)

@@ -15,7 +15,7 @@ from taskd.daemon.sd_notify import Notifier
 
 @pytest.fixture(params=["path", "abstract"])
 def manager(request, tmp_path: Path) -> Iterator[tuple[socket.socket, dict[str, str]]]:
-    """The manager's end, and the environment that leads to it."""
+    """Yield the service manager's socket and the environment that points to it."""
     name = str(tmp_path / "notify") if request.param == "path" else f"@taskd-test-{os.getpid()}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as channel:
         channel.bind(name.replace("@", "\0"))

@@ -1,4 +1,4 @@
-"""A state directory of a development build with an older format is refused, and stays exactly as it is."""
+"""A state directory in an obsolete development format is rejected and left untouched."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def old_journal(state: Path) -> None:
 
 
 def old_database(state: Path) -> None:
-    """As after a kill: the last commit is only in the write-ahead log."""
+    """Create a database as left by a killed process: the last commit is only in the write-ahead log."""
     source = state.with_name("source.db")
     with contextlib.closing(apsw.Connection(str(source))) as connection:
         connection.pragma("application_id", schema.APPLICATION_ID)

@@ -1,4 +1,4 @@
-"""Old copies of checkpoints leave the stores of real file processes, each by the database of its scheduler."""
+"""Each scheduler prunes superseded snapshots from a real file server, based on its own database."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class StoringScheduler:
             await self.store.commit(commit(updated=[row]) if is_known else commit([row]))
 
     async def prune(self, rounds: int = 2) -> bytes:
-        """Returns the contents of the archives that are left."""
+        """Run pruning rounds and return the concatenated contents of the remaining archives."""
         for _ in range(rounds):
             await self._old_copies.prune(ArchiveStore(self.node.files, Config()), self.store, MetadataTable(Outbox()))
         return b"".join(sorted(path.read_bytes() for path in self.node.files.iterdir() if NAME.fullmatch(path.name)))
@@ -58,7 +58,7 @@ class StoringScheduler:
 
 
 class Training:
-    """Each copy has one byte as its index. The archive of its output is not stored."""
+    """A fake resumable task. Each snapshot's index is a single byte, and its output archive is not stored."""
 
     def __init__(self, number: int, leader: StoringScheduler, retry_of: Training | None = None) -> None:
         self.attempt = Attempt(1, Term(1, 1, 1), 1, 11, 1.0)
@@ -107,7 +107,7 @@ Pair = tuple[StoringScheduler, StoringScheduler]
 
 @pytest.fixture
 async def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Pair]:
-    """A leader and its standby, for which five minutes pass between two rounds."""
+    """A leader and its standby, with the five-minute grace period disabled."""
     monkeypatch.setattr(snapshot_pruning, "UNUSED_S", 0.0)
     both = StoringScheduler(tmp_path, 1), StoringScheduler(tmp_path, 2)
     for each in both:
@@ -128,7 +128,7 @@ async def test_each_scheduler_keeps_what_its_own_database_may_still_need(pair: P
     await standby.learn(training)
     training.save(b"d")
     await leader.learn(training)
-    training.save(b"e")  # Its report is still on the way.
+    training.save(b"e")  # The leader has not received this report yet.
     assert (await leader.prune(), await standby.prune()) == (b"cde", b"bcde")
 
 
@@ -164,7 +164,7 @@ async def test_a_standby_deletes_nothing_until_it_has_the_new_copy(pair: Pair) -
     for each in pair:
         await each.learn(training)
     assert (await leader.prune(), await standby.prune()) == (b"bc", b"ab")
-    for each in (standby, leader):  # They compare their files. The leader must not fetch the old copy again.
+    for each in (standby, leader):  # Trigger a file comparison. The leader must not refetch the pruned snapshot.
         each.node.tell(leader.node, leader.node, standby.node)
     await until(lambda: standby.node.has(b"c"))
     assert (await leader.prune(rounds=0), await standby.prune()) == (b"bc", b"bc")

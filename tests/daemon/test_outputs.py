@@ -1,4 +1,4 @@
-"""A worker's answer about output is read with a bound, whatever the worker sends."""
+"""Reading a worker's output response uses bounded memory, whatever the worker sends."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from taskd.util.ipc.frames import FRAME_BYTES_MAX, encode_frame
 
 
 class EndlessWorker:
-    """Answers with the same part again and again."""
+    """Streams the same part forever."""
 
     def __init__(self, part: bytes) -> None:
         self.part = part

@@ -1,4 +1,4 @@
-"""The list of problems with hostile nodes and broken checks."""
+"""The problem list, given hostile nodes and checks that raise."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from taskd.util.formats.problem import PROBLEM_CHARS_MAX, Problem
 
 
 def list_of(reported: dict[int, list[Problem]], found_by_leader: Iterable[NodeProblem] = ()) -> ProblemList:
-    """The list of a leader with the id 1."""
+    """Build the problem list of a leader with node ID 1."""
     shell: Any = SimpleNamespace(is_leader=True, utc=lambda: 5.0, node=SimpleNamespace(info=SimpleNamespace(node_id=1)))
     cluster_problems: Any = SimpleNamespace(find=lambda: found_by_leader)
     peers: Any = [

@@ -1,4 +1,4 @@
-"""Requests that outlive their leader: the next leader answers, and the client sees one answer."""
+"""Requests that span a failover: the new leader responds, and the client sees a single response."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ Answer = ApiResponse | Exception
 
 
 class FakeShell:
-    """Who leads, as one node knows it."""
+    """One node's view of the current leader."""
 
     def __init__(self) -> None:
         self.subscriptions = Subscriptions()
@@ -52,7 +52,7 @@ class FakeShell:
 
 
 class Cluster:
-    """What each node answers, in turn; the last answer stands."""
+    """Serves scripted responses per node, in order. The last response repeats."""
 
     def __init__(self) -> None:
         self.shell = FakeShell()
@@ -83,7 +83,7 @@ async def cluster() -> Cluster:
 
 
 def stream(*parts: bytes | Exception | Callable[[], None], lines: bool = True) -> ApiResponse:
-    """A streamed answer; a function in it is called when it is its turn."""
+    """Build a streaming response that yields bytes, raises exceptions and calls callables, in order."""
 
     async def source() -> AsyncIterator[bytes]:
         for part in parts:
@@ -106,7 +106,7 @@ def line(letter: str) -> bytes:
     return b'{"id":"%b","state":"succeeded"}\n' % (letter.encode() * 36)
 
 
-# -- Whole answers -----------------------------------------------------------------------------------------------------
+# -- Non-streaming responses -------------------------------------------------------------------------------------------
 
 
 async def test_the_leader_answers(cluster: Cluster) -> None:
@@ -201,7 +201,7 @@ async def test_results_go_on_with_the_next_leader_each_once(cluster: Cluster, en
     def change() -> None:
         cluster.shell.follow(TWO)
 
-    # An answer that breaks does so in the middle of a line, which the next leader says anew.
+    # A broken stream stops mid-line, and the next leader resends that line.
     half_line = line("c")[:20] if isinstance(end, Exception) else b""
     cluster.answers[ONE] = [stream(line("a") + line("b"), half_line, change, end)]
     cluster.answers[TWO] = [stream(line("b") + line("a"), line("c"), line("d"))]

@@ -1,4 +1,4 @@
-"""A standby whose database is removed ends only when the leader has all that it has."""
+"""A standby whose database was deleted exits only after the leader has all its commits."""
 
 from __future__ import annotations
 

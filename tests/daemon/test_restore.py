@@ -1,4 +1,4 @@
-"""Backups as files, and what `taskd restore` does to a state directory: all or nothing, and nothing is removed."""
+"""Backup files and `taskd restore`, which is atomic and never deletes existing state."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ MADE_S = 1_770_000_000.0
 
 
 async def store_with(path: Path, *numbers: int) -> SQLiteStore:
-    """A database with these tasks, and what a leader has seen."""
+    """Create a database with the given tasks, a term and a version vector."""
     path.parent.mkdir(parents=True, exist_ok=True)
     store = SQLiteStore(path)
     rows = [task_row(number, TaskState.QUEUED) for number in numbers]
@@ -38,7 +38,7 @@ async def store_with(path: Path, *numbers: int) -> SQLiteStore:
 
 
 def backup_of(database: Path, target: Path, **changes: object) -> Path:
-    """What the daemon would send, as a file."""
+    """Write a backup of `database` to `target`, in the format that the daemon sends."""
     copy = target.with_suffix(".copy")
     made = snapshot(database, copy)
     fields = {
@@ -54,7 +54,7 @@ def backup_of(database: Path, target: Path, **changes: object) -> Path:
 
 @pytest.fixture
 async def backup(tmp_path: Path) -> Path:
-    """A backup of three tasks, made while the store was open and went on."""
+    """A backup of three tasks, taken from an open store that accepted another task afterward."""
     with contextlib.closing(await store_with(tmp_path / "old" / "taskd.db", 1, 2, 3)) as store:
         made = backup_of(store.path, tmp_path / "backup.tar")
         await store.commit(commit([task_row(4)]))
@@ -82,7 +82,7 @@ async def test_a_backup_holds_the_state_at_the_time_it_was_made(backup, tmp_path
 
 
 async def test_job_numbers_that_were_given_after_the_backup_are_not_given_again(backup, tmp_path):
-    counts = [0.0]  # The first backup knows no job.
+    counts = [0.0]  # The first backup has no jobs.
     for name in ("first", "second"):
         done = restore(backup, tmp_path / name, is_forced=False, is_new_node=False)
         with contextlib.closing(SQLiteStore(done.directory / "taskd.db")) as store:
@@ -103,7 +103,7 @@ async def test_the_existing_database_is_moved_aside_with_its_log(backup, tmp_pat
         await store.commit(commit([task_row(9)]))
         log = (tmp_path / "state" / "scheduler" / "taskd.db-wal").read_bytes()
         database = store.path.read_bytes()
-    # As after a kill: the last commits are in the log alone.
+    # Simulate a killed process: the last commits are only in the write-ahead log.
     store.path.write_bytes(database)
     store.path.with_name("taskd.db-wal").write_bytes(log)
     with pytest.raises(Conflict, match="--force"):

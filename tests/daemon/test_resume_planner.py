@@ -1,4 +1,4 @@
-"""What a task with `resume` continues from after a power cut, or when a part of the cluster does not answer."""
+"""What a `resume` task is restored from after a power loss, or when part of the cluster is unresponsive."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ def fence(lsn: int) -> str:
 
 
 class RestartedWorker:
-    """Its machine lost power a second after the last copy of a task. The task's directory is still there."""
+    """A worker that lost power one second after a task's last snapshot. The task's directory still exists."""
 
     def __init__(self) -> None:
         copy = SnapshotView("index", ("pack",), 1, COPIED_UTC, final=False)
         self.state = Checkpoint("chain", [copy], [UsedDirectoryView(fence(2), COPIED_UTC, lost=True)])
-        self.origins = {fence(1): "known", fence(2): "known"}  # of the attempts that the leader lists
+        self.origins = {fence(1): "known", fence(2): "known"}  # By fence, for the attempts that the leader lists.
         self.use = LastUse(COPIED_UTC + 1, is_before_boot=True, fence=fence(2), is_unsaved=True, free_bytes=100)
         self.ask_leader = AsyncMock(side_effect=self._respond)
         self.last_uses = AsyncMock(side_effect=self._find_uses)
@@ -46,7 +46,7 @@ class RestartedWorker:
         return [self.use if directory.fence in (self.use.fence, "chain") else None for directory in query.directories]
 
     async def resume(self, task_id: bytes = bytes(16)) -> str:
-        """Plan the next attempt, and return the sentence that the user sees."""
+        """Plan the next attempt and return the user-facing description."""
         archives: Any = SimpleNamespace(open=self.open_archive)
         supervisor: Any = SimpleNamespace(last_uses=self.last_uses)
         planner = ResumePlanner(archives, supervisor, lambda *_: None)

@@ -1,4 +1,4 @@
-"""What a daemon reports to clients: the lag of schedulers, problems, and answers without being leader."""
+"""DaemonService: scheduler lag, cluster health, reads on non-leaders, and submission."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ class FakeElection:
 
 
 class FakeScheduler:
-    """What the core tells of itself."""
+    """Fake of the core scheduler state that the service reads."""
 
     def __init__(self) -> None:
         self.is_in_sync = self.is_loading = False
@@ -106,7 +106,7 @@ class FakeStore:
         self.free = 1 << 40
         self.looked_for: list[list[bytes]] = []
         self.asked = asyncio.Event()
-        self.answers: asyncio.Event | None = None  # None: at once
+        self.answers: asyncio.Event | None = None  # If set, reads block until this event is set.
 
     async def rows(self, ids: list[bytes]) -> list[TaskRow]:
         found = [self.tasks[task_id] for task_id in ids if task_id in self.tasks]
@@ -124,7 +124,7 @@ class FakeStore:
 
 
 class Stage:
-    """A scheduler's daemon without its worlds."""
+    """A DaemonService with a fake shell, scheduler and store."""
 
     def __init__(self, *, is_scheduler: bool = True) -> None:
         self.scheduler = FakeScheduler()
@@ -215,7 +215,7 @@ async def stage() -> Stage:
     return Stage()
 
 
-# -- How far each is ---------------------------------------------------------------------------------------------------
+# -- Replication lag ---------------------------------------------------------------------------------------------------
 
 
 async def test_the_leader_knows_the_lag_of_all_schedulers(stage: Stage) -> None:
@@ -303,7 +303,7 @@ async def test_a_worker_knows_who_leads() -> None:
 async def test_an_absent_scheduler_shows_when_it_was_last_seen(stage: Stage) -> None:
     stage.follow(OTHER)
     stage.connect(OTHER)
-    stage.remember(OTHER)  # The cluster's memory of a leader says when it began to lead.
+    stage.remember(OTHER)  # The stored node row of a leader has the time at which it became leader.
     stage.service.status()
     stage.peers, stage.now_utc = [], 1060.0
     stage.lead()
@@ -319,7 +319,7 @@ async def test_an_absent_scheduler_shows_when_it_was_last_seen(stage: Stage) -> 
     assert stage.service.status().reason == "no worker is connected"
 
 
-# -- How it is ---------------------------------------------------------------------------------------------------------
+# -- Health and readiness ----------------------------------------------------------------------------------------------
 
 
 async def test_a_cluster_is_well_or_says_why_not(stage: Stage) -> None:
@@ -358,7 +358,7 @@ async def test_readiness_gives_the_reason_for_not_being_ready(stage: Stage) -> N
     assert stage.service.ready().reason == "this daemon is stopping"
 
 
-# -- Reading without leading -------------------------------------------------------------------------------------------
+# -- Reads on non-leaders ----------------------------------------------------------------------------------------------
 
 
 async def test_a_standby_answers_reads_only_while_it_is_in_sync(stage: Stage) -> None:
@@ -443,7 +443,7 @@ async def test_a_task_is_not_accepted_if_another_leader_may_have_stored_it_durin
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def existing(ids: list[bytes]) -> set[bytes]:
-        stage.shell.term = Term(5, OWN, 1)  # This node has lost the lead and won it again.
+        stage.shell.term = Term(5, OWN, 1)  # This node lost leadership and regained it.
         return set()
 
     stage.lead()
@@ -476,7 +476,7 @@ async def test_a_long_list_is_written_in_parts_with_capacity_reserved_for_all(
     async def ask(make: Any) -> NodeCallResult:
         event = make(1)
         rooms.append((len(event.tasks), event.remaining_demand and event.remaining_demand.tasks))
-        if len(event.tasks) > 1:  # Somebody else comes in between.
+        if len(event.tasks) > 1:  # Another submission is interleaved.
             await stage.service.api.tasks.submit(new(1000 + len(rooms)))
         return NodeCallResult([], "replicated")
 
@@ -557,7 +557,7 @@ async def test_many_schemas_of_one_type_are_left_to_the_workers(stage: Stage, co
     assert (stage.service.api.cluster.handler("resize")[1] is not None) is is_checked
 
 
-# -- What workers say --------------------------------------------------------------------------------------------------
+# -- Worker-reported handlers ------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(

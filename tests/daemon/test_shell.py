@@ -1,4 +1,4 @@
-"""The shell around a real node: the events that it posts, and failures of the disk, the clock and the code."""
+"""The shell around a real node: event posting, and handling of disk, clock and internal failures."""
 
 from __future__ import annotations
 
@@ -119,7 +119,7 @@ async def test_a_failed_commit_answers_all_who_wait_and_ends_the_daemon(head: Sh
     store.is_held = True
     first = asyncio.ensure_future(head.call(submitted(1)))
     await until(lambda: store.commits[-1][0].inserted)
-    second = asyncio.ensure_future(head.call(submitted(2)))  # Behind the commit that fails.
+    second = asyncio.ensure_future(head.call(submitted(2)))  # Queued behind the commit that fails.
     await asyncio.sleep(0)
     store.commits[-1][1].set_exception(StoreError("the disk is full"))
     for asking in (first, second):
@@ -242,7 +242,7 @@ async def test_a_clock_change_is_reported_to_the_node(head: Shell, monkeypatch: 
 
 
 async def test_a_small_clock_change_is_followed(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise an attempt that has just ended on this machine would end in the future."""
+    """Otherwise an attempt that just finished on this machine would have a finish time in the future."""
     real_time = time.time
     monkeypatch.setattr(shell_module.time, "time", lambda: real_time() + 0.04)
     head._read_clock()
@@ -266,7 +266,7 @@ async def test_the_clock_is_looked_at_from_time_to_time(head: Shell, monkeypatch
 
 
 def told_to(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> list[ev.Event]:
-    """What the node is told from now on, in order."""
+    """Return a list that records every event delivered to the node from now on."""
     told: list[ev.Event] = []
     handle = shell.node.handle
 
@@ -392,7 +392,7 @@ async def test_unacknowledged_outcomes_are_synced_to_disk(worker: Shell, monkeyp
         await worker.journal.syncs.get()
 
 
-# -- Points to die at --------------------------------------------------------------------------------------------------
+# -- Failpoints --------------------------------------------------------------------------------------------------------
 
 
 async def test_failpoints_are_hit_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -424,7 +424,7 @@ async def test_failpoints_are_hit_in_order(monkeypatch: pytest.MonkeyPatch) -> N
     shell.close()
 
 
-# -- Figures -----------------------------------------------------------------------------------------------------------
+# -- Metrics -----------------------------------------------------------------------------------------------------------
 
 
 async def test_metrics_are_present_and_correct(head: Shell) -> None:

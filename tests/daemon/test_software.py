@@ -1,4 +1,4 @@
-"""Software of a worker, by name."""
+"""Named software environments on a worker."""
 
 from __future__ import annotations
 

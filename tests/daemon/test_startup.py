@@ -1,4 +1,4 @@
-"""What the parts of a daemon are given."""
+"""Configuration passed to the daemon's components at startup."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from taskd.daemon.main import check_host_name
 from taskd.daemon.startup import scheduler_settings
 from taskd.errors import ConfigError
 
-# Settings of [scheduler] that a leader does not need, and the other way round.
-NOT_THE_LEADERS = {"free_disk_min_bytes"}  # looked at before a request reaches it
+# [scheduler] settings that the core does not use, and core settings that are not configurable.
+NOT_THE_LEADERS = {"free_disk_min_bytes"}  # Checked before a request reaches the core.
 NOT_SET = {
     "history_age_max_s",
     "history_rows_max",

@@ -1,4 +1,4 @@
-"""The state directory: one daemon a role, the same identity after every restart, and a socket of one's own."""
+"""The state directory: one daemon per role, a stable identity across restarts, and exclusive use of the socket."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def new_identity(path: Path, *roles, wanted_id: int = 0, now_utc: float = NOW_UT
         state.close()
 
 
-# -- One daemon a role -------------------------------------------------------------------------------------------------
+# -- One daemon per role -----------------------------------------------------------------------------------------------
 
 
 def test_each_role_has_a_private_directory(tmp_path):
@@ -73,7 +73,7 @@ def test_a_second_daemon_of_a_role_is_refused_and_the_holder_is_named(tmp_path):
         StateDirectory(tmp_path, BOTH)
     assert f"another daemon (process {os.getpid()}) uses {tmp_path / 'worker'}" in caught.value.message
     assert "--state-dir" in caught.value.message
-    # What was taken before the refusal is free again; another role is no obstacle.
+    # The failed attempt released the locks that it had taken, and a different role does not conflict.
     second = StateDirectory(tmp_path, ("scheduler",))
     first.close()
     third = StateDirectory(tmp_path, ("worker",))
@@ -96,7 +96,7 @@ def test_the_lock_ends_with_the_process_and_is_not_inherited(tmp_path):
             StateDirectory(tmp_path, ("worker",))
         daemon.kill()
         daemon.wait()
-        os.kill(task, 0)  # The task outlives it, and holds nothing.
+        os.kill(task, 0)  # The task outlives the daemon but does not hold the lock.
         StateDirectory(tmp_path, ("worker",)).close()
     finally:
         daemon.kill()
@@ -134,7 +134,7 @@ def test_a_lock_is_not_written_through_a_link(tmp_path):
 
 
 def test_the_identity_is_not_written_through_a_link(tmp_path):
-    """Root restores what is another user's, who may have planted one."""
+    """Root may restore into another user's directory, where that user could have planted a symlink."""
     other = tmp_path / "other"
     other.write_text("precious")
     (tmp_path / "state" / "scheduler").mkdir(0o700, parents=True)
@@ -274,7 +274,7 @@ def test_a_daemon_that_does_not_listen_yet_keeps_its_place(run_directory, listen
 
 
 def test_only_one_of_two_simultaneous_daemons_gets_the_socket(tmp_path, listener):
-    """Otherwise both would find a dead socket, and the second would remove the first one's new one."""
+    """Otherwise both would find a stale socket, and the second would remove the socket that the first just created."""
     settings = NodeSection(socket=str(tmp_path / "taskd.sock"))
     listener.bind(settings.socket)
     begin = threading.Barrier(2)

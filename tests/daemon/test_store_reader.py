@@ -1,4 +1,4 @@
-"""Database reads: a few run at a time, and each result or failure is posted as an event."""
+"""Tests for StoreReader: concurrency is limited, and each result or failure is posted as an event."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def row(number: int) -> TaskRow:
 
 
 class FakeStore:
-    """Answers with what it was asked; held, it waits."""
+    """Records requests and returns canned results. Reads block while `unblocked` is clear."""
 
     is_shared = False
 
@@ -78,7 +78,7 @@ class FakeStore:
 
 
 class Stage:
-    """Readings that run, and what they told."""
+    """A StoreReader on a fake store, and the events that it posted."""
 
     def __init__(self) -> None:
         self.store = FakeStore()

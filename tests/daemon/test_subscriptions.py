@@ -34,7 +34,7 @@ def watching(subscriptions: Subscriptions, *numbers: int) -> TaskWatch:
 
 
 async def begun(watch: TaskWatch, timeout_s: float = LONG_S) -> asyncio.Task[list[Change]]:
-    """A `next` that waits."""
+    """Start `watch.next` and let it block."""
     task = asyncio.ensure_future(watch.next(timeout_s))
     await asyncio.sleep(0)
     return task
@@ -125,7 +125,7 @@ async def read(subscriptions: Subscriptions, got: list[EventView]) -> None:
 
 async def test_a_stream_gets_every_change_in_order_until_it_closes() -> None:
     subscriptions = Subscriptions()
-    subscriptions.announce([change(1)])  # Before anybody listens.
+    subscriptions.announce([change(1)])  # Before anyone subscribes.
     got: list[EventView] = []
     reader = asyncio.ensure_future(read(subscriptions, got))
     await asyncio.sleep(0)
@@ -220,7 +220,7 @@ async def test_a_reader_that_leaves_is_forgotten() -> None:
     assert not subscriptions._streams
 
 
-# -- What other schedulers decide --------------------------------------------------------------------------------------
+# -- Changes replicated from other schedulers --------------------------------------------------------------------------
 
 
 def row(number: int, state: TaskState = TaskState.SUCCEEDED) -> TaskRow:
@@ -264,7 +264,7 @@ async def test_streams_receive_rows_and_superseded_results() -> None:
     assert {event.id for event in got} == {str(UUID(int=1))}
 
 
-# -- Leaders, and the end ----------------------------------------------------------------------------------------------
+# -- Leader changes and shutdown ---------------------------------------------------------------------------------------
 
 
 async def test_a_wait_for_a_leader_is_woken_by_a_change() -> None:

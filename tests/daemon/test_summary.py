@@ -1,4 +1,4 @@
-"""The digest: machines, users, and why tasks wait, as `taskd explain` says it of each task."""
+"""Tests for the dashboard summary: machines, users, and wait reasons consistent with `taskd explain`."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ def test_a_machine_with_a_new_role_is_there_once() -> None:
     assert [node.state for node in seen(world).nodes] == ["up", "stopped"]
     before = world.scheduler.registry.get(12)
     assert before is not None
-    before.name = "node11"  # Its id is another one, because the role is a part of it.
+    before.name = "node11"  # The node ID differs because it includes the role.
     assert [node.state for node in seen(world).nodes] == ["up"]
 
 

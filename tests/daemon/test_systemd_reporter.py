@@ -1,4 +1,4 @@
-"""What a daemon reports to the service manager over a real datagram socket, and its health check."""
+"""Tests for systemd notifications, over a real datagram socket, and for the daemon's health check."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class Signs:
 
 
 class Listener:
-    """The manager's end."""
+    """The service manager's end of the notification socket."""
 
     def __init__(self, path: Path) -> None:
         self.channel = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -186,7 +186,7 @@ def test_the_status_text_of_each_role() -> None:
     )
 
 
-# -- Signs of life -----------------------------------------------------------------------------------------------------
+# -- Health check ------------------------------------------------------------------------------------------------------
 
 
 @asynccontextmanager

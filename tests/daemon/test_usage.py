@@ -1,4 +1,4 @@
-"""What a worker measures of its machine, and which changes it reports. The machine is a directory."""
+"""Tests for a worker's usage measurements and change reporting, against a fake /proc."""
 
 from __future__ import annotations
 

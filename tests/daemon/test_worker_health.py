@@ -1,4 +1,4 @@
-"""The health of a worker, with a real supervisor. Real disks and limits are in e2e/test_broken_workers.py."""
+"""Tests for worker health, with a real supervisor. See e2e/test_broken_workers.py for real disks and limits."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ async def test_a_task_that_never_starts_on_a_healthy_machine_is_returned(tmp_pat
 
 
 async def test_a_task_that_waits_for_its_directory_frees_its_slot_at_once(tmp_path: Path) -> None:
-    """Otherwise a few dozen such tasks keep all later tasks of their owner from starting."""
+    """Otherwise a few dozen such tasks would block all of their owner's later tasks."""
     attempt = spawn_failed(new_key(), error_info(NOT_MOUNTED, "/home is not mounted"))
     async with watched(tmp_path, tmp_path, []) as health:
         assert [it.outcome for it in health.hold_back([attempt])] == [Outcome.RETURNED]

@@ -1,7 +1,8 @@
-"""Fourteen simulated months of a lab, whose file store fills.
+"""Simulates fourteen months of a lab whose file store fills up.
 
-Ana runs little, and is absent for six weeks. Bob returns large files every day, and cleans some. Cleo runs many small
-tasks, and a sweep of three weeks. The standby is away for a month. The promises are checked after each day.
+Ana runs few tasks and is away for six weeks. Bob produces large results every day and cleans some of them. Cleo runs
+many small tasks and one three-week sweep. The standby is down for a month. The retention guarantees are checked after
+each day.
 """
 
 from __future__ import annotations
@@ -36,17 +37,17 @@ STANDBY_AWAY = range(70, 100)
 
 
 class LabYear:
-    """The work of each day, and what was promised for it."""
+    """The daily workload and the retention guarantees that apply to it."""
 
     def __init__(self, lab: SimulatedLab) -> None:
         self.lab = lab
-        self.of_ana: dict[bytes, tuple[int, str]] = {}  # the day and the result of each task
+        self.of_ana: dict[bytes, tuple[int, str]] = {}  # task ID -> (day, result archive)
         self._random = Random(1)
         self._array = b""
         self._of_bob: list[tuple[bytes, str]] = []
-        self._safe_until: dict[str, int] = {}  # the last day, by archive
+        self._safe_until: dict[str, int] = {}  # archive -> last day of guaranteed retention
         self._cleaned: set[str] = set()
-        self._had: list[set[bytes | str]] = [set(), set()]  # the tasks and archives of each scheduler
+        self._had: list[set[bytes | str]] = [set(), set()]  # task IDs and archives, per scheduler
         self._lost: list[set[bytes | str]] = [set(), set()]
 
     async def live(self) -> None:
@@ -113,7 +114,8 @@ class LabYear:
     def _check_rows(self, day: int) -> None:
         rows = self.lab.leader.rows
         assert all(scheduler.rows.keys() == rows.keys() for scheduler in self.lab.running)
-        # A row counts after a week, and goes a week later. For another week, reviews wait for an absent scheduler.
+        # A row counts toward the limit after a week and is purged a week later. An absent scheduler delays reviews by
+        # another week.
         assert max(Counter(row.owner for row in rows.values()).values()) <= ROWS_MAX + 23 * DAILY_ROWS_MAX
         for task, (made, _) in self.of_ana.items():
             assert task in rows or day - made >= 365

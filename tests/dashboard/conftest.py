@@ -18,8 +18,8 @@ from tests.support.cluster import Daemon, free_port
 from tests.support.replicas import Replicas, replicas
 
 AXE = Path(__file__).resolve().parents[2] / "packaging/web/node_modules/axe-core/axe.min.js"
-# A page is drawn with the frame after each change. Late frames make a test that does not wait for one fail each
-# time, and not only on a busy machine.
+# The page renders on the animation frame after each change. Delaying frames makes a test that forgets to wait for one
+# fail every time, not only on a busy machine.
 LATE_FRAMES = """{
   const onFrame = requestAnimationFrame;
   window.requestAnimationFrame = (draw) => setTimeout(() => onFrame(draw), 100);
@@ -30,13 +30,13 @@ OPEN_AND_DRAW = """async (place) => {
   await new Promise((done) => addEventListener("hashchange", done, { once: true }));
   await new Promise(requestAnimationFrame);
 }"""
-START_MS = 15_000  # The first page of a browser, on a busy machine.
+START_MS = 15_000  # Allows for the browser's first page load on a busy machine.
 
 
 class Visitor:
-    """A page, and everything that went wrong on it."""
+    """A browser page that records its errors."""
 
-    has_late_frames = False  # True in tests, and False for benchmarks and pictures
+    has_late_frames = False  # True in tests, False for benchmarks and screenshots
 
     def __init__(self, page: Any, address: str) -> None:
         self.page = page
@@ -61,11 +61,11 @@ class Visitor:
             self.wrong.append(f"another host: {request.url}")
 
     def go(self, place: str) -> None:
-        """Open a page: what follows # in its address. Returns when it has replaced the previous page."""
+        """Navigate to a route (the URL fragment) and wait until it has rendered."""
         self.page.evaluate(OPEN_AND_DRAW, place)
 
     def faults(self) -> list[str]:
-        """What axe-core finds, and whether the page is wider than its window."""
+        """Return accessibility violations found by axe-core, plus any horizontal overflow."""
         self.page.evaluate(AXE.read_text())
         found = self.page.evaluate("axe.run().then(({ violations }) => violations)")
         faults = [f"{it['id']}: {node['html'][:120]} {node['failureSummary']}" for it in found for node in it["nodes"]]
@@ -75,7 +75,7 @@ class Visitor:
 
 @pytest.fixture(scope="package")
 def browser() -> Iterator[Any]:
-    """Chromium without a window."""
+    """Headless Chromium."""
     program = os.environ.get("CHROMIUM") or shutil.which("chromium") or shutil.which("google-chrome")
     if program is None:
         pytest.skip("there is no chromium: apt install chromium")
@@ -98,7 +98,7 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Replicas]:
 
 @contextmanager
 def dashboard(daemon: Daemon) -> Iterator[str]:
-    """`taskd dashboard` for a daemon; yields the address that it prints."""
+    """Run `taskd dashboard` against a daemon and yield the URL that it prints."""
     command = [sys.executable, "-m", "taskd", "dashboard", "--no-open", "--socket", str(daemon.socket)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as process:
         assert process.stdout is not None
@@ -110,13 +110,13 @@ def dashboard(daemon: Daemon) -> Iterator[str]:
 
 @contextmanager
 def made_up(*options: str) -> Iterator[str]:
-    """A made-up cluster; yields the address of its pages."""
+    """Serve a fake cluster and yield its dashboard URL."""
     port = free_port()
     command = [sys.executable, "-u", "-m", "tests.dashboard.made_up", "--port", str(port), *options]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         try:
-            process.stdout.readline()  # It serves now.
+            process.stdout.readline()  # Wait until it is serving.
             yield f"http://127.0.0.1:{port}/"
         finally:
             process.terminate()
@@ -124,7 +124,7 @@ def made_up(*options: str) -> Iterator[str]:
 
 @contextmanager
 def signed_in(browser: Any, daemon: Daemon) -> Iterator[tuple[str, Any]]:
-    """The address of a dashboard, and what a browser keeps after it has signed in."""
+    """Yield a dashboard URL and the browser's storage state after signing in."""
     with dashboard(daemon) as address:
         context = browser.new_context()
         Visitor(context.new_page(), address)
@@ -141,7 +141,7 @@ def session(browser: Any, lab: Replicas) -> Iterator[tuple[str, Any]]:
 
 @pytest.fixture
 def visit(browser: Any, session: tuple[str, Any]) -> Iterator[Callable[..., Visitor]]:
-    """Opens the dashboard, with options of a browser context; nothing may go wrong until the end of the test."""
+    """Yield a function that opens the dashboard with browser context options. Any page error fails the test."""
     address, kept = session
     visitors: list[Visitor] = []
 

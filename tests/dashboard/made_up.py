@@ -1,6 +1,6 @@
-"""A made-up cluster of any size behind the pages of the dashboard: for pictures, and for tests with many machines.
+"""Serves the dashboard against a fake cluster of any size, for screenshots and tests with many machines.
 
-It answers the requests that the pages make, from a few tables with a fixed seed. Nothing runs.
+Responses are generated from a few tables with a fixed seed. No tasks run.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ ONE_COPY = {
 
 
 class MadeUp:
-    """The cluster: its machines, its tasks, and what waits and fails."""
+    """A fake cluster: its machines, tasks, wait reasons and failures."""
 
     def __init__(
         self, nodes: int = 12, tasks: int = 260, *, is_well: bool = True, is_busy: bool = True, guest: str = ""
@@ -64,7 +64,7 @@ class MadeUp:
         self.is_well, self.is_busy = is_well, is_busy
         self.nodes = [self._node(number) for number in range(nodes)]
         self.tasks = [self._task(number) for number in range(tasks)] if is_busy else []
-        self.guest = guest  # may only see the own tasks, and change nothing
+        self.guest = guest  # a read-only user who sees only their own tasks
         if guest:
             hidden = {
                 "type": "",
@@ -128,7 +128,7 @@ class MadeUp:
         }  # fmt: skip
 
     def live(self) -> dict[str, Any]:
-        """The digest."""
+        """Return the live summary."""
         count: dict[str, int] = {}
         for task in self.tasks:
             if task["state"] not in FINAL:
@@ -170,7 +170,7 @@ class MadeUp:
         }  # fmt: skip
 
     def failures(self) -> dict[str, Any]:
-        """What failed, by cause."""
+        """Return failures grouped by cause."""
         ids = [task["id"] for task in self.tasks if task["state"] == "failed"]
         rows = [
             ("command", "frame 0417", "blender -b scene.blend -f 417", REASONS[0], "failed", ["gpu-node7"], "ana", 9),
@@ -192,7 +192,7 @@ class MadeUp:
         return {"failures": groups, "more": False}
 
     def task(self, text: str) -> dict[str, Any]:
-        """A task in full, by its id or ID.NUMBER."""
+        """Return a task's details, given ID or ID.INDEX."""
         array, _, index = text.partition(".")
         found = next((task for task in self.tasks if task["id"].endswith(array)), None)
         if sweep := self._sweep(array):
@@ -215,7 +215,6 @@ class MadeUp:
         return next((sweep for sweep in SWEEPS.values() if sweep.id == task_id), None)
 
     def attempts(self, text: str) -> list[dict[str, Any]]:
-        """The attempts of a task."""
         task = self.task(text)
         return [
             {"number": n + 1, "worker": 1, "worker_name": task["worker_name"], "dispatched": task["started"],
@@ -226,10 +225,10 @@ class MadeUp:
             for n in range(task["attempt"])
         ]  # fmt: skip
 
-    # -- Answers -------------------------------------------------------------------------------------------------------
+    # -- Request handlers ----------------------------------------------------------------------------------------------
 
     async def answer(self, request: web.Request) -> web.StreamResponse:
-        """Any request of the pages below /v1."""
+        """Handle any request under /v1."""
         _, _, noun, *rest = request.path.split("/")
         if request.method != "GET":
             body = await request.json() if request.can_read_body else {}
@@ -300,7 +299,7 @@ class MadeUp:
         return web.json_response(self.task(task_id))
 
     def app(self) -> web.Application:
-        """The pages, and this cluster behind them."""
+        """Create the app that serves the dashboard files and the fake API."""
 
         async def page(request: web.Request) -> web.StreamResponse:
             return web.FileResponse(PAGES / (request.match_info["file"] or "index.html"))

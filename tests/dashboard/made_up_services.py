@@ -16,7 +16,9 @@ FAILED_TASK = "01900000-0000-7000-8000-00000000f00d"
 
 
 def statistics(median_s: float = 0.04, *, failing_steps: int = 0, slow_steps: int = 0) -> CallStatistics:
-    """A full window with about 100 calls per step. In the last steps, all calls fail or take ten times as long."""
+    """Return a full window with about 100 calls per step. In the last steps, all calls fail or take ten times
+    as long.
+    """
     generator = random.Random(median_s)
     calls = [generator.randint(80, 120) for _ in range(STEPS)]
     failures = [count if step >= STEPS - failing_steps else 0 for step, count in enumerate(calls)]
@@ -67,14 +69,14 @@ def instance_view(name: str, node_id: int, types: list[str], calls: CallStatisti
 
 
 def service_list(types: list[TypeView], instances: list[InstanceView]) -> Any:
-    """The JSON of the response, with a full window."""
+    """Return the response JSON for a full window."""
     now_utc = time.time()
     since_utc = now_utc - STEPS * STEP_S
     return msgspec.to_builtins(ServiceList(types=types, instances=instances, since=since_utc, at=now_utc, step=STEP_S))
 
 
 def many_services() -> Any:
-    """200 types in 8 services on 3 machines. `shop.job24` has begun to fail, and `search` is slow on `web2`."""
+    """200 types in 8 services on 3 machines. `shop.job24` recently started failing, and `search` is slow on `web2`."""
     types = []
     instances = []
     for service in ("accounts", "billing", "images", "mail", "orders", "reports", "search", "shop"):

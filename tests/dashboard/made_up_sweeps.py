@@ -1,4 +1,4 @@
-"""Made-up arrays with their results, for pictures and for tests of large tables."""
+"""Fake sweeps with results, for screenshots and tests of large tables."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from typing import Any
 from taskd.core.tasks.arrays import ARRAY_INDEX_MAX
 
 Values = dict[str, str]
-Outcome = dict[str, float | str] | str | None  # a result, or the reason of a failure
+Outcome = dict[str, float | str] | str | None  # a result or a failure reason
 
 
 @dataclass
 class Sweep:
-    """An array whose first `ended` entries have ended, and whose next `running` entries run."""
+    """A sweep whose first `finished` tasks have finished and whose next `running` tasks are running."""
 
     id: str
     name: str
@@ -55,7 +55,7 @@ class Sweep:
 
     @cached_property
     def fields(self) -> dict[str, Any]:
-        """The fields in which this array differs from other tasks."""
+        """The fields that distinguish this sweep from other tasks."""
         states = Counter(entry["state"] for entry in self.entries)
         count = {state: states[state] for state in ("queued", "running", "succeeded", "failed", "cancelled")}
         state = "running" if self.running else "failed"
@@ -64,7 +64,7 @@ class Sweep:
         return {"id": self.id, "name": self.name, "state": state, "count": count, **sweep}
 
     def selected(self, numbers: str) -> Iterator[dict[str, Any]]:
-        """The entries in ranges such as "1-5,9-9"; all entries if the text is empty."""
+        """Yield the tasks in index ranges such as "1-5,9-9", or all tasks if `indexes` is empty."""
         for part in (numbers or f"0-{ARRAY_INDEX_MAX}").split(","):
             first, last = map(int, part.split("-"))
             yield from self.entries[max(0, first - 1) : last]

@@ -1,6 +1,6 @@
-"""Takes pictures of the dashboard: those of the manual, or with --all each page in each state, to look at.
+"""Takes dashboard screenshots: those in the manual or, with --all, every page in every state for review.
 
-Three machines are real daemons that run real sweeps. A hundred machines are made up.
+The three-machine cluster uses real daemons and real sweeps. The hundred-machine cluster is fake.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from tests.dashboard.made_up_sweeps import SWEEPS
 from tests.support.cluster import Cluster, eventually, free_port
 
 DOCS = Path(__file__).parents[2] / "docs"
-SETTLE_MS = 2500  # The parts of a page arrive one by one.
+SETTLE_MS = 2500  # Page sections load one by one.
 SERVICE_LOAD_S = 180  # Long enough for the sparklines to have a shape.
 SERVICE_INSTANCES = (
     ("pricing", "lab1", 2),
@@ -53,7 +53,7 @@ print(json.dumps({"loss": round(loss, 4)}))
 
 @contextmanager
 def three_machines(directory: Path, slots: int) -> Iterator[Cluster]:
-    """lab1 has a scheduler and a worker, in two daemons, as an installed service has."""
+    """Start three machines. As in a real installation, lab1 runs its scheduler and worker as two daemons."""
     address = f"127.0.0.1:{free_port()}"
     env = {"TASKD_NETWORK_MDNS": "false", "TASKD_WORKER_SLOTS": str(slots), "TASKD_WORKER_TASK_USER": "self"}
     with closing(Cluster(directory)) as lab:
@@ -65,7 +65,7 @@ def three_machines(directory: Path, slots: int) -> Iterator[Cluster]:
 
 
 def start_work(lab: Cluster) -> tuple[str, str]:
-    """One sweep that has ended with failures, and one that runs. Returns their ids."""
+    """Return the IDs of a sweep that finished with failures and one that is still running."""
     (lab.directory / "train.py").write_text(TRAIN)
 
     def submit(name: str, rates: str, seconds: str) -> str:
@@ -83,7 +83,7 @@ def start_work(lab: Cluster) -> tuple[str, str]:
 
 @contextmanager
 def running_trainings(lab: Cluster) -> Iterator[str]:
-    """Yields the id of a sweep whose tasks have printed some dozens of epochs."""
+    """Yield the ID of a sweep whose tasks have printed a few dozen epochs."""
     shutil.copy(Path(__file__).with_name("small_training.py"), lab.directory / "train.py")
     grid = ["--name", "spirals", "--each", "lr=0.2,0.03,0.005", "--each", "seed=1-2", "--send", "train.py"]
     command = [sys.executable, "-m", "taskd", "submit", "--socket", str(lab.head.socket), *grid]
@@ -125,7 +125,7 @@ def take(visitor: Visitor, place: str, path: Path, width: int, height: int) -> N
 
 
 def take_all(visitor: Visitor, directory: Path, **places: str) -> None:
-    """Each page, light and dark, wide and narrow."""
+    """Capture each page in light and dark themes, wide and narrow."""
     directory.mkdir(parents=True, exist_ok=True)
     for name, place in {"overview": "/", "tasks": "/tasks", "machines": "/nodes", **places}.items():
         visitor.go(place)

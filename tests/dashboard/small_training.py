@@ -19,7 +19,7 @@ def draw_sample(label: int) -> Sample:
 
 
 def learn(units: list[list[float]], sample: Sample, rate: float) -> float:
-    """One step of gradient descent. Returns the loss before it."""
+    """Take one gradient descent step and return the loss before it."""
     x, y, label = sample
     hidden = [math.tanh(unit[0] * x + unit[1] * y + unit[2]) for unit in units]
     chance = (1 + math.tanh(sum(unit[3] * value for unit, value in zip(units, hidden, strict=True)) / 2)) / 2

@@ -1,4 +1,4 @@
-"""The pages for queues, schedules and usage, with real daemons."""
+"""Tests for the queues, schedules and usage pages, with real daemons."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_a_paused_queue_keeps_its_rate(visit: Visit, lab: Replicas) -> None:
 
 def test_a_schedule_is_run_and_leads_to_its_task(visit: Visit) -> None:
     page = visit("/schedules").page
-    page.get_by_role("button", name="run now: sync").wait_for()  # It appears once the page knows its user.
+    page.get_by_role("button", name="run now: sync").wait_for()  # Appears once the current user has loaded.
     assert cells_of(page, "sync")[2:] == ["true and 1 more", "every 1 h 30 min", "paused run now", "not yet"]
     page.get_by_role("button", name="run now: nightly").click()
     page.get_by_role("button", name="start a run").click()

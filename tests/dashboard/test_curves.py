@@ -1,4 +1,4 @@
-"""The curves of a running sweep and of its tasks, and what the user does about them."""
+"""Tests for the training curves of a running sweep and its tasks."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ MIDDLE_OF_LINE = """(path) => {
 
 @pytest.fixture
 def sweep(lab: Replicas, tmp_path: Path) -> Iterator[str]:
-    """Two running tasks. They print a fourth epoch and write their files again when the file `go` appears."""
+    """Two running tasks that print a fourth epoch and rewrite their files once the file `go` exists."""
     script = f"""
         for i in 1 2 3; do echo "epoch $i loss=$lr.$i"; done; echo old >'plot[1].png'
         until test -e {tmp_path}/go; do sleep 0.1; done

@@ -1,4 +1,4 @@
-"""What a browser loads before it shows the first page."""
+"""Tests for the assets that a browser loads before it shows the first page."""
 
 from __future__ import annotations
 
@@ -17,4 +17,4 @@ def test_the_first_load_is_small_and_uses_no_other_host() -> None:
     assert sum(len(gzip.compress(path.read_bytes())) for path in first) < 50_000
     for path in files:
         hosts = set(re.findall(r"""https?://([\w.-]+)""", path.read_text()))
-        assert hosts <= {"www.w3.org", "lit.dev", "reactjs.org"}, path  # Names of a format, and links in messages.
+        assert hosts <= {"www.w3.org", "lit.dev", "reactjs.org"}, path  # An XML namespace, and links in error messages.

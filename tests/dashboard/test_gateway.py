@@ -1,4 +1,4 @@
-"""What the gateway does between a browser and a daemon, without a browser. tests/attacks has what it refuses."""
+"""Tests for the gateway between browser and daemon, without a browser. See tests/attacks for rejected requests."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from taskd.errors import TaskdError
 from tests.support.gateways import PAGE, Dashboard, dashboard
 
 LARGE_BYTES = 32 << 20
-HELD_BYTES_MAX = 24 << 20  # What kernels and two event loops may hold of an answer that nobody reads. Usually 5 MiB.
+HELD_BYTES_MAX = 24 << 20  # Limit on unread response data buffered by the kernel and two event loops. Typically 5 MiB.
 
 
 @pytest.fixture
@@ -93,13 +93,14 @@ async def test_a_slow_reader_slows_the_daemon_down(lab: Dashboard) -> None:
 
     lab.daemon.answers["/v1/output"] = output
     with socket.create_connection(("127.0.0.1", lab.gateway.port)) as connection:
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)  # Or the kernel takes up to 32 MiB.
+        # Otherwise the kernel buffers up to 32 MiB.
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)
         reader, writer = await asyncio.open_connection(sock=connection, limit=1 << 16)
         secret = lab.browser.headers["Authorization"]
         head = f"GET /v1/output HTTP/1.1\r\nHost: 127.0.0.1:{lab.gateway.port}\r\nAuthorization: {secret}\r\n"
         writer.write(f"{head}Connection: close\r\n\r\n".encode())
         before = -1
-        while before < sent or not sent:  # Until it waits.
+        while before < sent or not sent:  # Until the sender blocks.
             before = sent
             await asyncio.sleep(0.1)
         assert sent < HELD_BYTES_MAX

@@ -1,4 +1,4 @@
-"""What users see of their own work: their sweeps on the overview, and the files of a task."""
+"""Tests for a user's view of their own tasks: sweeps on the overview, and a task's files."""
 
 from __future__ import annotations
 

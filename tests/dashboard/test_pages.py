@@ -1,4 +1,4 @@
-"""What people see and do on the pages of the dashboard, with real daemons."""
+"""Tests for the main dashboard pages, with real daemons."""
 
 from __future__ import annotations
 
@@ -142,14 +142,15 @@ def test_selected_tasks_are_retried_with_the_keyboard(visit: Visit, lab: Replica
     page = visit().page
     page.keyboard.press("/")
     page.keyboard.type("failed name=bad\n")
-    page.locator("footer code", has_text="taskd list").wait_for()  # Until then, a link may be on the overview.
+    # Until then, the link could match one on the overview.
+    page.locator("footer code", has_text="taskd list").wait_for()
     page.get_by_role("link", name="bad", exact=True).wait_for()
     assert page.url.endswith("#/tasks?state=failed&name=bad")
     assert page.locator("footer code").inner_text() == "taskd list --state failed --name bad"
     page.keyboard.press("j")
     page.keyboard.press("x")
     page.get_by_role("button", name="retry 1").click()
-    page.get_by_role("dialog").wait_for()  # It is drawn with the next frame.
+    page.get_by_role("dialog").wait_for()  # Rendered on the next frame.
     page.keyboard.press("Escape")
     page.get_by_role("dialog").wait_for(state="detached")
     assert lab.head.ok("GET", f"/v1/tasks/{tasks['bad']}")["retried_as"] is None
@@ -207,7 +208,7 @@ def test_the_page_is_live_again_after_the_leader_was_killed(visit: Visit, lab: R
     visitor.page.get_by_text("scheduler2 leads").wait_for()
     visitor.page.get_by_role("status").filter(has_text="degraded").wait_for()
     print(f"live again after {time.monotonic() - begun:.1f} s")
-    visitor.wrong.clear()  # Requests while nobody leads may fail.
+    visitor.wrong.clear()  # Requests may fail while there is no leader.
     lab.schedulers[0].start()
     lab.wait_until_whole()
 

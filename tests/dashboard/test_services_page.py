@@ -1,4 +1,4 @@
-"""The Services page, and the search for types: with real daemons and HTTP services, unless a test needs a history."""
+"""Tests for the Services page and the search by type. They use real daemons and services unless they need history."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.support.replicas import Replicas, replicas
 pytestmark = pytest.mark.browser
 Visit = Callable[..., Visitor]
 HOSTILE = "<img src=x onerror=alert(1)>"
-# The rows of a table, each by heading. A single script reads them, so that they come from the same refresh.
+# Reads table rows as objects keyed by heading. One script reads them all, so they come from the same refresh.
 READ_ROWS = """(rows) => rows.map((row) => Object.fromEntries([...row.cells].map((cell) =>
   [cell.dataset.head ?? "name", cell.innerText.trim().replace(/\\s+/g, " ")])))"""
 
@@ -85,7 +85,7 @@ def session(browser: Any, shop: Replicas) -> Iterator[tuple[str, Any]]:
 
 @pytest.fixture
 def register(shop: Replicas) -> Iterator[Register]:
-    """Starts a service and registers it at a worker, until the end of the test."""
+    """Yield a function that starts a service and registers it with a worker until the test ends."""
 
     def is_up(name: str, url: str) -> bool:
         instances = shop.head.ok("GET", "/v1/services")["instances"]
@@ -156,7 +156,7 @@ def test_the_numbers_match_a_known_load(visit: Visit, shop: Replicas, register: 
     page.keyboard.press("v")
     wait_for_row(page, "Types", {"name": "orders.ship", "calls": "0"})
     failed = []
-    for _ in range(2):  # Failures in a row would open the circuit breaker.
+    for _ in range(2):  # Consecutive failures would open the circuit breaker.
         failed += run_calls(shop, "orders.ship", 1, error="no such address")
         run_calls(shop, "orders.ship", 7)
     run_calls(shop, "orders.bill", 4)
@@ -284,7 +284,7 @@ def test_the_page_refreshes_without_ticks_until_it_is_closed(visit: Visit) -> No
     assert not [url for url in requests if url.endswith("/v1/services")]
 
 
-# -- With made-up responses --------------------------------------------------------------------------------------------
+# -- With fake responses -----------------------------------------------------------------------------------------------
 
 
 def test_new_problems_are_visible_after_14_healthy_minutes(visit: Visit) -> None:

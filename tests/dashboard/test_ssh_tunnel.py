@@ -1,4 +1,4 @@
-"""The commands of docs/how-to/dashboard.md, with a real ssh and sshd."""
+"""Tests the commands in docs/how-to/dashboard.md with a real ssh and sshd."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.fixture
 def ssh(tmp_path: Path) -> list[str]:
-    """An ssh command that logs in to this machine. It starts its own sshd, and talks to it through a pipe."""
+    """An ssh command that logs in to this machine through a dedicated sshd on a pipe."""
     sshd = shutil.which("sshd", path="/usr/sbin:/usr/bin")
     if sshd is None or (os.geteuid() == 0 and not Path("/run/sshd").exists()):
         pytest.skip("there is no sshd, or no /run/sshd: apt install openssh-server")
@@ -53,4 +53,4 @@ def test_the_dashboard_works_through_another_local_port(browser: Any, lab: Repli
         finally:
             context.close()
             tunnel.terminate()
-    eventually(lambda: not accepts_connections(port))  # The dashboard ends with ssh.
+    eventually(lambda: not accepts_connections(port))  # The dashboard exits with ssh.

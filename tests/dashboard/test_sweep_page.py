@@ -1,4 +1,4 @@
-"""The page of an array: its table, plot, failures and CSV file."""
+"""Tests for the sweep page: its table, plot, failures and CSV export."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ PRINTED = [
 
 @pytest.fixture(scope="module")
 def odd_results(lab: Replicas) -> str:
-    """An array whose results need each rule of the table. Its entries with lr=1 fail."""
+    """A sweep whose results exercise every table formatting rule. Tasks with lr=1 fail."""
     items = [[rate, str(place), line] for rate in ("0.1", "1") for place, line in enumerate(PRINTED)]
     script = 'test "$lr" = 1 && { echo overflow >&2; exit 3; }; printf %s "$line"'
     [array] = lab.head.submit({"shell": script, "array": {"names": ["lr", "seconds", "line"], "items": items}})
@@ -51,7 +51,7 @@ def made_up_address() -> Iterator[str]:
 
 @pytest.fixture
 def open_sweep(browser: Any, made_up_address: str) -> Iterator[Visit]:
-    """Opens a made-up array, and waits for all its rows."""
+    """Yield a function that opens a fake sweep and waits for all its rows."""
     context = browser.new_context(viewport={"width": 1280, "height": 800})
     visitor = Visitor(context.new_page(), made_up_address)
 
@@ -175,7 +175,7 @@ def test_the_plot_starts_with_fitting_axes_and_keeps_choices(open_sweep: Visit) 
 
 def test_a_point_is_described_and_opens_its_entry(open_sweep: Visit) -> None:
     page = open_sweep("12").page
-    line = page.locator(".plot .line.series3").bounding_box()  # It starts at its lowest point.
+    line = page.locator(".plot .line.series3").bounding_box()  # The line starts at its lowest point.
     page.mouse.move(line["x"], line["y"] + line["height"])
     page.get_by_text("lr=0.001 seed=4: loss 0.175636").wait_for()
     page.mouse.click(line["x"], line["y"] + line["height"])

@@ -1,4 +1,4 @@
-"""Discovery: which addresses count, and two instances of mDNS that find each other without leaving the loopback."""
+"""Tests for discovery: address selection, and mDNS peers that find each other over loopback."""
 
 from __future__ import annotations
 
@@ -74,15 +74,16 @@ def test_which_addresses_are_used(wanted: Sequence[str], adapters: list[ifaddr.A
     ],
 )
 def test_public_addresses_are_dialled_in_our_own_network_only(address: str, is_dialled: bool) -> None:
-    """Many a university has public addresses on its LANs. Anybody can announce any address, so that without this a LAN
-    of daemons would knock wherever somebody likes."""
+    """Many university LANs use public addresses. But anyone can announce any address, so without this restriction an
+    attacker could make every daemon on a LAN connect to an arbitrary host.
+    """
     campus = adapter("eth0", "131.159.0.5")
     assert can_dial(address, networks(["131.159.0.5"], [LOOPBACK, campus])) == is_dialled
     assert can_dial("127.0.0.1", networks(["127.0.0.1"], [LOOPBACK, campus])), "where we are alone"
 
 
 class Listener:
-    """Stands in for the mesh: it hears of hints."""
+    """A fake mesh that records discovery hints."""
 
     def __init__(self, port: int = 7710, hosts: tuple[str, ...] = ("127.0.0.1",)) -> None:
         self.cluster = "default"
@@ -104,7 +105,7 @@ class Listener:
 
 
 class Log:
-    """What was logged."""
+    """Records log calls."""
 
     def __init__(self) -> None:
         self.lines: asyncio.Queue[tuple[str, str, dict[str, Any]]] = asyncio.Queue()
@@ -135,7 +136,7 @@ async def test_a_worker_discovers_a_scheduler_and_its_departure() -> None:
     async with asyncio.timeout(WAIT_S), discovering(HAND, heard, fingerprint, log):
         async with discovering(HEAD, Listener(7711), fingerprint, log):
             assert await heard.address_book.get() == (1, ["127.0.0.1:7711"])
-            # One of another cluster hears the same record, and passes it over.
+            # A node of another cluster receives the same record and ignores it.
             async with (
                 discovering(HAND, unheard, "f" * 16, log),
                 discovering(HAND, again := Listener(), fingerprint, log),
@@ -145,7 +146,7 @@ async def test_a_worker_discovers_a_scheduler_and_its_departure() -> None:
                 assert await log.lines.get() == ("info", other, {"address": "127.0.0.1"})
         assert await heard.removed.get() == 1
     assert unheard.address_book.empty()
-    while not log.lines.empty():  # Each of the four may also hear a cluster that does not belong to this test.
+    while not log.lines.empty():  # Any of the four nodes may also discover a cluster unrelated to this test.
         assert log.lines.get_nowait()[:2] == ("info", other)
 
 
@@ -155,8 +156,9 @@ async def test_a_second_program_on_the_machine_discovers_the_daemon() -> None:
 
 
 async def test_discovery_queries_are_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The mDNS library asks for 14 s after its start only: a link that comes up later would change nothing. Each round
-    tells anew what is known."""
+    """The mDNS library queries only for its first 14 s, so it would miss a link that comes up later. Each round reports
+    the known schedulers again.
+    """
     monkeypatch.setattr(discovery_module, "FLOOD_CHECK_S", 0.01)
     monkeypatch.setattr(discovery_module, "RECORDS_PER_S_MAX", 1e9)
     # A round sends its first query after up to 0.12 s.

@@ -1,4 +1,4 @@
-"""mDNS between two hosts of a LAN, while the interface of one host changes and its address stays."""
+"""Tests mDNS between two LAN hosts when one host's interface changes but its address does not."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.lan import Lan, lan, why_not
 REASON = why_not()
 pytestmark = [pytest.mark.namespaces, pytest.mark.skipif(REASON is not None, reason=str(REASON))]
 
-# Discovery alone, with short pauses. A daemon would also dial the addresses that it remembers.
+# Runs only discovery, with short intervals. A full daemon would also dial cached addresses.
 NODE = """
 import asyncio, sys
 from taskd import discovery
@@ -44,13 +44,14 @@ asyncio.run(discovery.Discovery(node, lambda: ("f" * 16,), Mesh(), (), log, has_
 
 
 def on_new_interface(kind: str) -> list[str]:
-    """The commands of `ip` that move the address of host 1 to a new interface."""
+    """Return the `ip` commands that move host 1's address to a new interface."""
     return [f"link add {kind}", "addr flush dev eth0", "addr add 10.99.0.1/24 dev lan0", "link set lan0 up"]
 
 
 BRIDGE = [*on_new_interface("lan0 type bridge mcast_snooping 0"), "link set eth0 master lan0"]
-MACVLAN = on_new_interface("link eth0 name lan0 type macvlan")  # Like a VLAN, which some kernels lack.
-# The commands before the node starts, and the commands while it runs.
+# Stands in for a VLAN, which some kernels do not support.
+MACVLAN = on_new_interface("link eth0 name lan0 type macvlan")
+# (commands before the node starts, commands while it runs)
 CHANGES = {
     "moved to a bridge": ([], BRIDGE),
     "made again with the same name": (BRIDGE, ["link del lan0", *BRIDGE]),
@@ -87,7 +88,7 @@ def test_a_worker_finds_a_scheduler_after_a_change(tmp_path: Path, change: str, 
     with lan(2) as network:
         configure(network, 1, before)
         with node(network, 1, changed_role, tmp_path / changed_role) as process:
-            process.send_signal(signal.SIGSTOP)  # The node must not see the moment in which the address is missing.
+            process.send_signal(signal.SIGSTOP)  # The node must not observe the interval without an address.
             configure(network, 1, meanwhile)
             process.send_signal(signal.SIGCONT)
             with node(network, 2, later_role, tmp_path / later_role):

@@ -1,9 +1,9 @@
-"""`python -m tests.e2e.altered`: taskd with another version, with a clock that a test sets, or with a bug.
+"""`python -m tests.e2e.altered` runs taskd with a fake version, a test-controlled clock, or an injected bug.
 
-ALTERED_VERSION and ALTERED_PROTOCOL are the versions. ALTERED_CLOCK names a file with the seconds to add to UTC.
-With ALTERED_RUN_QUEUE, the worker accepts tasks and never starts them. ALTERED_IDLE_S is the time after which
-an idle reservation is a problem, and ALTERED_STOPPED_S that for a worker that was stopped. ALTERED_PREEMPTION_S is how
-long a task waits before others give way, and how long these have run.
+ALTERED_VERSION and ALTERED_PROTOCOL override the versions. ALTERED_CLOCK is the path of a file with the seconds to add
+to UTC. With ALTERED_RUN_QUEUE, the worker accepts tasks but never starts them. ALTERED_IDLE_S and ALTERED_STOPPED_S set
+how long it takes for an idle reservation and a stopped worker to be reported as problems. ALTERED_PREEMPTION_S sets
+both how long a task waits before it preempts others and how long those must have run.
 """
 
 from __future__ import annotations

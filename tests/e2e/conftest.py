@@ -1,4 +1,4 @@
-"""Clusters of real daemons for the tests of this directory."""
+"""Fixtures that provide clusters of real daemons."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.replicas import Replicas, replicas
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """One scheduler and two workers, started as users start them, for tests that leave them as they found them."""
+    """One scheduler and two workers, started the way users start them. Tests must leave the cluster unchanged."""
     with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
         patch.setattr(Daemon, "is_forked", False)
         made = stack.enter_context(cluster(tmp_path_factory.mktemp("shared"), 2, env=HANDLERS))
@@ -24,14 +24,14 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Replicas]:
-    """Two schedulers and two workers for tests that end some of them, and first wait until all are well again."""
+    """Two schedulers and two workers for tests that kill daemons. Each test first waits until all are healthy."""
     with replicas(tmp_path_factory.mktemp("pair"), 2, 2) as made:
         yield made
 
 
 @pytest.fixture
 def fresh(tmp_path: Path) -> Iterator[Cluster]:
-    """A directory for a cluster that a test builds and breaks."""
+    """An empty cluster for the test to populate and break."""
     made = Cluster(tmp_path)
     try:
         yield made

@@ -1,8 +1,8 @@
-"""Daemons that die between two steps, in clusters that work, under load.
+"""Crashes a daemon at a failpoint in a healthy cluster under load.
 
-One daemon is started again so that it dies at a failure point. The others go on without it until it comes back.
-Every submission that was answered ends once, alike in all stores. The simulator plays deaths around each message
-(tests/sim/deaths.py); here each story has one of them.
+One daemon is restarted with a failpoint armed, and the others carry on until it returns. Every acknowledged submission
+must finish exactly once, with the same outcome in all stores. The simulator injects a crash around every message
+(tests/sim/deaths.py); here each scenario has a single crash.
 """
 
 from __future__ import annotations
@@ -15,16 +15,18 @@ from tests.support.cluster import Daemon
 from tests.support.load import Load
 from tests.support.replicas import Replicas
 
-# Starts a daemon that dies at a point, which the second argument has as a variable; returns it.
+# Starts and returns a daemon, given the environment variables that arm a failpoint.
 Story = Callable[[Replicas, dict[str, str]], Daemon]
 COMMITS = ("store.before_commit", "store.after_commit", "commit.before", "commit.after")
 
 
 def die_between_two_steps(whole: Replicas, story: Story, point: str, *, is_outage: bool = False) -> None:
-    """Have a daemon die, and come back. `is_outage`: no scheduler is left meanwhile, and clients may see errors."""
+    """Crash a daemon at `point` and restart it. `is_outage` means that no scheduler is left, so clients may see
+    errors.
+    """
     history = whole.history
     begin = len(history.submissions)
-    _bring_back(whole)  # Where the test before this one failed, one may be missing.
+    _bring_back(whole)  # A failed earlier test may have left a daemon down.
     whole.wait_until_whole()
     with Load(history, whole.workers[1]) as load, Load(history, whole.workers[1], lambda: history.handler(0.05)):
         load.wait_for(5)
@@ -39,7 +41,6 @@ def die_between_two_steps(whole: Replicas, story: Story, point: str, *, is_outag
 
 
 def _bring_back(whole: Replicas) -> None:
-    """Start the daemons that have ended."""
     for daemon in whole.daemons:
         if daemon.process is not None and daemon.process.poll() is not None:
             daemon.process = None

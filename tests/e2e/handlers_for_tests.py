@@ -1,4 +1,4 @@
-"""Handlers that the integration tests have the workers run."""
+"""Handlers that workers run in the end-to-end tests."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def unserialisable() -> object:
 
 @task("patient", retries=2, timeout="1h")
 def patient(mark: str) -> int:
-    """Works at the third attempt."""
+    """Succeed on the third attempt."""
     with open(mark, "a") as file:
         file.write("x")
     if os.path.getsize(mark) < 3:
@@ -71,7 +71,7 @@ def hasty() -> None:
 
 @task("note")
 def note(runs: str, seconds: float = 0) -> str:
-    """Note that it runs, in one line of a file that all runs share."""
+    """Record this run as one line in the shared file `runs`."""
     attempt = current()
     line = f"{attempt.task_id} {attempt.attempt} {attempt.fence} {os.getpid()}\n"
     with open(runs, "ab", buffering=0) as file:
@@ -82,7 +82,7 @@ def note(runs: str, seconds: float = 0) -> str:
 
 @task("wait_for_file")
 def wait_for_file(begun: str, go: str) -> int:
-    """Returns the number of its attempt as soon as the file `go` exists."""
+    """Wait until the file `go` exists, then return the attempt number."""
     with open(begun, "w"):
         pass
     while not os.path.exists(go):
@@ -92,12 +92,12 @@ def wait_for_file(begun: str, go: str) -> int:
 
 @task("collect")
 def collect() -> list[list[object]]:
-    """What the tasks before it returned."""
+    """Return the results of this task's dependencies."""
     return [[it.name, it.index, it.state, it.result] for it in current().inputs()]
 
 
 class Shout(TaskHandler):
-    """The task interface as a class."""
+    """A class-based handler."""
 
     type = "shout"
 
@@ -112,9 +112,9 @@ def submit_and_wait() -> None:
 
 @task("observe")
 def observe(colour: str = "") -> dict[str, object]:
-    """What a handler sees of the options of its task."""
+    """Return the task options as a handler observes them."""
     observer = runpy.run_path(os.path.join(os.path.dirname(__file__), "programs", "observer.py"))
     seen = {**observer["observe"](), "params": {"colour": colour}, "index": current().index}
-    with suppress(LookupError):  # The secrets of a handler are not variables.
+    with suppress(LookupError):  # Handlers do not receive secrets as environment variables.
         seen["env"]["WORD"] = current().secret("WORD")
     return seen

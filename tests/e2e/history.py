@@ -1,8 +1,8 @@
-"""What clients were told, what the stores hold, what really ran: three accounts of the same tasks, compared.
+"""Cross-checks three records of the same tasks: client responses, database contents, and actual runs.
 
-Clients note each submission, and whether and how it was answered. Each task appends a line to a file when it begins, so
-that runs are counted where they happen. Afterwards every scheduler's database is read directly, whether or not its
-daemon lives.
+Clients record each submission and its response, if any. Each task appends a line to a file when it starts, so runs are
+counted independently of taskd. Afterward, every scheduler's database is read directly, whether or not its daemon is
+running.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ _COLUMNS = ", ".join(TaskRow.__struct_fields__)
 
 @dataclass
 class Submission:
-    """One task as its client knows it. Times are of the monotonic clock, in seconds."""
+    """A submitted task from the client's point of view. Times are monotonic seconds."""
 
-    tag: str  # its name: known even where no id came back
+    tag: str  # the task's name, known even if no ID was returned
     node: str
     asked: float
     answered: float = 0.0
@@ -44,45 +44,45 @@ class Submission:
 
 
 class Kept(NamedTuple):
-    """One task as a database holds it."""
+    """A task as stored in one database."""
 
     id: str
     tag: str
     state: TaskState
-    decided: object  # the dot of its decision
+    decided: object  # the commit ID of its decision
     attempts: tuple[tuple[str, Outcome | None, bytes], ...]  # fence, outcome, result
 
     @property
     def decision(self) -> tuple[object, ...]:
-        """What must be the same everywhere."""
+        """The part that must be identical in all stores."""
         results = [result for _, outcome, result in self.attempts if outcome is Outcome.OK]
         return (self.state, self.decided, tuple(results))
 
 
 @dataclass
 class Report:
-    """What came out. Everything but the figures at the end has to be empty."""
+    """The result of a check. All lists must be empty; the counters are informational."""
 
-    lost: list[str] = field(default_factory=list)  # answered, and in no store
-    missing: list[str] = field(default_factory=list)  # in some stores and not in all
+    lost: list[str] = field(default_factory=list)  # acknowledged, but in no store
+    missing: list[str] = field(default_factory=list)  # in some stores but not all
     doubled: list[str] = field(default_factory=list)  # one submission, several tasks
     unexpected: list[str] = field(default_factory=list)  # never submitted
     unfinished: list[str] = field(default_factory=list)
-    unequal: list[str] = field(default_factory=list)  # decided in one way here, in another there
-    wrong: list[str] = field(default_factory=list)  # not succeeded, or with a result that is not of a recorded run
+    unequal: list[str] = field(default_factory=list)  # stores disagree on the decision
+    wrong: list[str] = field(default_factory=list)  # did not succeed, or the result matches no recorded run
     restarted: list[str] = field(default_factory=list)  # one fencing token, several runs
-    unrecorded: list[str] = field(default_factory=list)  # ran, and no store knows the attempt
+    unrecorded: list[str] = field(default_factory=list)  # ran, but no store has the attempt
     answered: int = 0
     replicated: int = 0
-    refused: int = 0  # the client got an error, and no task was made
-    recovered: int = 0  # the client got no answer, and the task is there and ends all the same
+    refused: int = 0  # the client got an error, and no task was created
+    recovered: int = 0  # the client got no acknowledgment, but the task exists
     runs: int = 0
     second_runs: int = 0
-    late_results: int = 0  # recorded beside the result that counts
+    late_results: int = 0  # recorded in addition to the winning result
 
     @property
     def faults(self) -> dict[str, list[str]]:
-        """What is not as it has to be, with some examples of each."""
+        """Up to five examples of each kind of violation found."""
         kinds = (
             "lost", "missing", "doubled", "unexpected", "unfinished", "unequal", "wrong", "restarted", "unrecorded",
         )  # fmt: skip
@@ -90,32 +90,32 @@ class Report:
 
     @property
     def figures(self) -> dict[str, int]:
-        """The numbers, for people."""
+        """The counters, for display."""
         kinds = ("answered", "replicated", "refused", "recovered", "runs", "second_runs", "late_results")
         return {kind: getattr(self, kind) for kind in kinds}
 
 
 class History:
-    """What the clients of one test asked for, and were told. Usable from several threads."""
+    """The submissions of one test and their responses. Thread-safe."""
 
     def __init__(self, directory: Path) -> None:
         self.submissions: list[Submission] = []
         self.runs_file = directory / "runs"
         self._tags = itertools.count(1)
 
-    # -- What clients do -----------------------------------------------------------------------------------------------
+    # -- Client operations ---------------------------------------------------------------------------------------------
 
     def handler(self, seconds: float = 0.0) -> dict[str, Any]:
-        """A call of a Python handler that notes its run and takes some time."""
+        """Return a handler task that records its run and sleeps for `seconds`."""
         return {"type": "note", "params": {"runs": str(self.runs_file), "seconds": seconds}, "on_lost": "retry"}
 
     def command(self, shell: str = "true") -> dict[str, Any]:
-        """The same as a command."""
+        """Return a command task that records its run and then runs `shell`."""
         line = "$TASKD_TASK_ID $TASKD_ATTEMPT $TASKD_FENCE $$"
         return {"shell": f'echo "{line}" >> {self.runs_file}; {shell}', "on_lost": "retry"}
 
     def submit(self, node: Daemon, *tasks: dict[str, Any], timeout_s: float = 60) -> list[str]:
-        """Submit tasks through a node; whatever is answered is noted. Returns their ids, [] for an error."""
+        """Submit tasks through a node and record the response. Return their IDs, or [] on error."""
         with closing(UnixConnection(node.socket, timeout_s)) as connection:
             noted = self.submit_on(connection, node.home.name, tasks)
         return [one.id for one in noted if one.id]
@@ -124,7 +124,7 @@ class History:
         self, connection: http.client.HTTPConnection, node: str, tasks: Sequence[dict[str, Any]],
         path: str = "/v1/tasks",
     ) -> list[Submission]:  # fmt: skip
-        """The same on an open connection, which is closed after an error of its own."""
+        """Submit tasks on an open connection and record the response. A transport error closes the connection."""
         asked = time.monotonic()
         noted = [Submission(f"tag-{next(self._tags)}", node, asked) for _ in tasks]
         self.submissions += noted
@@ -148,7 +148,7 @@ class History:
         return noted
 
     def sweep(self, node: Daemon, count: int, **fields: Any) -> str:
-        """Submit an array; each of its entries is promised with it. Returns the array's id."""
+        """Submit an array, record each of its tasks as acknowledged, and return the array's ID."""
         tag = f"sweep-{next(self._tags)}"
         answer = node.ok(
             "POST",
@@ -167,23 +167,23 @@ class History:
 
     @property
     def ids(self) -> list[str]:
-        """Of all tasks whose submission was answered."""
+        """The IDs of all acknowledged tasks."""
         return [one.id for one in self.submissions if one.id]
 
     def errors(self, *nodes: str) -> list[str]:
-        """What clients of these nodes were told instead of an answer; of all, where none is named."""
+        """Return the errors that clients of these nodes received (all nodes by default)."""
         return [
             f"{one.node}: {one.error}" for one in self.submissions if one.error and (not nodes or one.node in nodes)
         ]
 
     def errors_since(self, begin: int) -> list[str]:
-        """What clients were told instead of an answer, after so many submissions."""
+        """Return the errors of submissions from index `start` on."""
         return [f"{one.node}: {one.error}" for one in self.submissions[begin:] if one.error]
 
-    # -- What came of it -----------------------------------------------------------------------------------------------
+    # -- Verification --------------------------------------------------------------------------------------------------
 
     def check(self, stores: Iterable[Path]) -> Report:
-        """Compare what clients know with what these databases hold and what ran."""
+        """Compare the recorded submissions with the given databases and the recorded runs."""
         kept = [read_store(path) for path in stores]
         report = Report()
         by_tag: dict[str, set[str]] = defaultdict(set)
@@ -211,7 +211,7 @@ class History:
         return report
 
     def _runs(self) -> dict[str, list[str]]:
-        """The fences of all runs, by task."""
+        """Return the fencing tokens of all runs, by task ID."""
         runs: dict[str, list[str]] = defaultdict(list)
         if self.runs_file.exists():
             for line in self.runs_file.read_text().splitlines():
@@ -234,7 +234,7 @@ class History:
         elif there[0].state is not TaskState.SUCCEEDED:
             report.wrong.append(f"{task_id}: {there[0].state.display_name} {there[0].attempts}")
         elif is_array(UUID(task_id).bytes):
-            return  # It does not run itself.
+            return  # The array itself does not run.
         else:
             good = [
                 token
@@ -252,7 +252,7 @@ class History:
         report.unrecorded += [f"{task_id}: {token}" for token in count.keys() - attempts]
 
     def settle(self, stores: Sequence[Path], timeout_s: float = 60) -> Report:
-        """Wait until every task has ended in every store, the same way; what is still not so then is in the report."""
+        """Wait until all stores agree that every task has finished. On timeout, the report lists the violations."""
         end = time.monotonic() + timeout_s
         while True:
             report = self.check(stores)
@@ -262,13 +262,13 @@ class History:
 
 
 def read_store(path: Path) -> dict[str, Kept]:
-    """All tasks of a scheduler's database, by id. It may be in use."""
+    """Return all tasks in a scheduler's database, by ID. The database may be in use."""
     with closing(open_reader(path)) as connection:
         rows: list[Any] = connection.execute(f"SELECT {_COLUMNS} FROM tasks").fetchall()
     return {task.id: task for task in map(_kept, rows)}
 
 
-@lru_cache(100_000)  # Most rows are the same in each store, and at each look.
+@lru_cache(100_000)  # Most rows are identical across stores and polls.
 def _kept(row: tuple[Any, ...]) -> Kept:
     task = Task.from_row(TaskRow(*row))
     attempts = []

@@ -1,4 +1,4 @@
-"""One row for each field of a submission. test_every_option.py carries them through a cluster."""
+"""One row per submission field. test_every_option.py runs each through a cluster."""
 
 from __future__ import annotations
 
@@ -15,25 +15,26 @@ COMMAND = [sys.executable, "-S", OBSERVER]
 UMASK = 0o027
 LARGE_INPUT_BYTES = 2 << 20
 
-TYPES = ("command", "function", "handler", "http")  # A function is a call of an Executor.
-SET = object()  # In `shown`: any true value.
+TYPES = ("command", "function", "handler", "http")  # A function is an Executor call.
+SET = object()  # In `shown`, matches any truthy value.
 
 
 @dataclass(frozen=True)
 class Row:
-    """How users give a field a value that is not its default, and what follows.
+    """How to set a field to a non-default value, and the expected effects.
 
     Attributes:
         cli: The options of `taskd submit`.
         python: The options of `Client` and `Executor`.
-        json: For a field without an option: its value in a file for `taskd submit --from-json`.
-        types: The types of tasks that accept it. All others must refuse it.
-        shown: Fields of `taskd show --json`.
-        printed: Words in the output of `taskd show`.
-        effect: Whether the task has noticed it. It gets what programs/observer.py returns; for an HTTP task, the
-            `headers` and `params` of the call. None only if the field decides when, where or how often a task runs.
-        has_effect_in: For a field that clients add to each task by themselves: the types that use it.
-        runs: False if the task waits for something that this test does not do.
+        json: For a field without an option, its value in a file for `taskd submit --from-json`.
+        types: The task types that accept the field. All others must reject it.
+        shown: Expected fields of `taskd show --json`.
+        printed: Expected text in the output of `taskd show`.
+        effect: Checks that the field reached the task. It receives the result of programs/observer.py or, for an HTTP
+            task, the call's `headers` and `params`. None only if the field controls when, where or how often a task
+            runs.
+        has_effect_in: For a field that clients set automatically, the task types that use it.
+        runs: False if the task waits for something that never happens in this test.
     """
 
     cli: list[str] | None = None
@@ -48,7 +49,7 @@ class Row:
 
 
 def rows(home: Path, url: str, webhook: str, earlier: str) -> dict[str, Row]:
-    """The rows by field. `home` is the submitter's directory, and `earlier` the id of a task that returned a file."""
+    """Return the rows by field. `home` is the submitter's directory; `earlier` is a task that returned a file."""
     return {**_work(url), **_process(home), **_files(earlier), **_scheduling(earlier), **_records(webhook, earlier)}
 
 
@@ -107,7 +108,7 @@ def _process(home: Path) -> dict[str, Row]:
         "secrets": Row(
             cli=["--secret", "WORD=word"],
             python={"secrets": {"WORD": "word"}},
-            types=programs,  # An HTTP task takes only secrets that its headers name.
+            types=programs,  # An HTTP task accepts only secrets that its headers reference.
             shown={"secrets": {"WORD": "word"}},
             printed="WORD=word",
             effect=lambda seen: seen["env"]["WORD"] == "sesame",
@@ -281,7 +282,7 @@ def _scheduling(earlier: str) -> dict[str, Row]:
 def _records(webhook: str, earlier: str) -> dict[str, Row]:
     told = ("command", "handler", "http")
     return {
-        "id": Row(cli=[], python={}, shown={"id": SET}),  # Clients give each task one.
+        "id": Row(cli=[], python={}, shown={"id": SET}),  # Clients always assign one.
         "name": Row(cli=["--name", "ada"], python={"name": "ada"}, shown={"name": "ada"}, printed="ada"),
         "labels": Row(
             cli=["--label", "run=one"],

@@ -1,4 +1,4 @@
-"""Types the commands of a Markdown page into terminals, and compares what they print with what the page shows."""
+"""Runs the commands of a Markdown page in terminals and compares their output with the page."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from pathlib import Path
 from tests.support.markdown import fences
 
 TIMEOUT_S = 60.0
-ANYTHING = "…"  # On a page, this stands for any text in a line. Alone in a line, it stands for any lines.
+ANYTHING = "…"  # On a page, matches any text within a line. On a line by itself, matches any number of lines.
 
-# What differs from run to run, and the word that replaces it on the page and on the screen.
+# Text that varies between runs, and the placeholder that replaces it in both page and output.
 WILDCARDS = {
     r"\b[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\b": "ID",
     r"\b([0-9a-f]{8}|[0-9a-f]{16}|\d{14,})\b": "ID",
@@ -38,7 +38,7 @@ WILDCARDS = {
 
 @dataclass
 class Step:
-    """A command of a page. `shown` is None if the page does not show its output."""
+    """A command from a page. `shown` is None if the page does not show its output."""
 
     command: str
     machine: str
@@ -46,11 +46,11 @@ class Step:
 
 
 def steps_of(page: str, machine: str = "lab1") -> list[Step]:
-    """The commands of all `sh` and `console` blocks. They run on `machine`, unless a comment says `# on lab2`.
+    """Return the commands of all `sh` and `console` blocks. They run on `machine` unless a comment says `# on lab2`.
 
-    A `console` block without a prompt continues the output of the last command that has `--wait`. Scripts, which begin
-    with `#!`, and blocks that are marked as not typed are left out. If the reason of the mark begins with a command in
-    backticks, only the lines that begin with that command are left out.
+    A `console` block without a prompt continues the output of the last command with `--wait`. Scripts (starting with
+    `#!`) and blocks marked "not typed" are skipped. If the marker's reason starts with a command in backticks, only
+    lines that start with that command are skipped.
     """
     steps: list[Step] = []
     for language, block, why_not_typed in fences(page):
@@ -74,7 +74,7 @@ def steps_of(page: str, machine: str = "lab1") -> list[Step]:
 
 
 def changed(page: str, changes: Mapping[str, str]) -> str:
-    """A page with these replacements, each of which must be needed."""
+    """Return the page with the replacements applied. Each one must match."""
     for old, new in changes.items():
         assert old in page, old
         page = page.replace(old, new)
@@ -88,7 +88,7 @@ def _general(line: str) -> str:
 
 
 def is_like(screen: str, shown: list[str]) -> bool:
-    """Whether a screen has exactly these lines, apart from wildcards, spaces and empty lines."""
+    """Whether the screen consists of these lines, ignoring wildcards, whitespace and blank lines."""
     pattern = ""
     for line in filter(None, map(_general, shown)):
         if line == ANYTHING:
@@ -100,7 +100,7 @@ def is_like(screen: str, shown: list[str]) -> bool:
 
 
 class Terminal:
-    """One shell command in a pseudo-terminal of its own."""
+    """A shell command running in its own pseudo-terminal."""
 
     def __init__(self, command: str, directory: Path, env: Mapping[str, str]) -> None:
         self._command = command
@@ -120,19 +120,19 @@ class Terminal:
 
     @property
     def screen(self) -> str:
-        """What a person sees: no colours, and only the last state of a line that was overwritten."""
+        """The visible text: no colors, and only the final state of overwritten lines."""
         text = re.sub(r"\x1b\[[\d;?]*[a-zA-Z]", "", self._output.decode(errors="replace"))
         return "\n".join(line.rpartition("\r")[2] for line in text.split("\r\n"))
 
     def read_until(self, is_enough: Callable[[str], bool] = lambda _: False, timeout_s: float = TIMEOUT_S) -> None:
-        """Read until the screen is enough, or until the command has closed its terminal."""
+        """Read until `is_done(screen)` is true or the command closes its terminal."""
         end_s = time.monotonic() + timeout_s
         while not is_enough(self.screen):
             is_readable, _, _ = select.select([self._master], [], [], max(end_s - time.monotonic(), 0))
             assert is_readable, f"`{self._command}` has only printed:\n{self.screen}"
             try:
                 self._output += os.read(self._master, 1 << 16)
-            except OSError:  # This is how Linux reports the end of a terminal.
+            except OSError:  # Linux reports a closed terminal as an error.
                 return
 
     def clear(self) -> None:
@@ -142,7 +142,7 @@ class Terminal:
         os.write(self._master, f"{line}\n".encode())
 
     def end(self, number: int = signal.SIGINT) -> int:
-        """Send a signal if the command is still running. Returns its exit code."""
+        """Send a signal if the command is still running, and return its exit code."""
         self.process.send_signal(number)
         try:
             return self.process.wait(TIMEOUT_S)

@@ -1,4 +1,4 @@
-"""The README's quick start: the second machine has the worker key only, and no task of it reaches the scheduler key."""
+"""Tests the README's quick start: tasks from a machine with only the worker key cannot reach the scheduler key."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.strangers import NO_MDNS, stranger
 
 @pytest.fixture
 def machines() -> Iterator[tuple[Daemon, Daemon]]:
-    """The first machine, and the second one, to which `taskd key show --role worker` went."""
+    """The first machine, and a second one that has only the key from `taskd key show --role worker`."""
     with open_directory() as directory:
         cluster = Cluster(directory)
         try:
@@ -39,7 +39,7 @@ def workers_of(daemon: Daemon, ids: list[str]) -> set[str]:
 
 
 def refusals(daemon: Daemon, task: str) -> dict[str, str]:
-    """What each worker says that could never run the task."""
+    """Return the reason, by worker name, for each worker that could never run the task."""
     fits: list[dict[str, Any]] = daemon.ok("GET", f"/v1/tasks/{task}/explain")["nodes"]
     return {fit["name"]: fit["reason"] for fit in fits if fit["ever"] is False}
 

@@ -1,4 +1,4 @@
-"""Messages that name a command or an option: each test does what the message says, and the trouble is gone."""
+"""Tests messages that suggest a command or option: following the advice must fix the problem."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a web application needs of a real daemon: retries, concurrent calls, logs, hooks, deploys and rate limits."""
+"""Tests the features that web applications need: retries, concurrent calls, logs, hooks, deploys and rate limits."""
 
 from __future__ import annotations
 
@@ -103,12 +103,13 @@ class Application:
         self._gates = count()
 
     def gate(self) -> Path:
-        """A file that does not exist yet. Calls wait for it."""
+        """Return the path of a file that does not exist yet, for calls to wait on."""
         return self.directory / f"gate{next(self._gates)}"
 
     def deploy(self, version: int | str) -> str:
-        """Returns the error of `taskd reload`, if any."""
-        shutil.rmtree(self.directory / "__pycache__", ignore_errors=True)  # Python sees no change within one second.
+        """Write a new version of the application and reload. Return the error from `taskd reload`, if any."""
+        # The bytecode cache misses changes within one second.
+        shutil.rmtree(self.directory / "__pycache__", ignore_errors=True)
         (self.directory / "app.py").write_text(APPLICATION.format(version=version) if version != "" else "")
         words = [sys.executable, "-m", "taskd", "reload", "--socket", str(self.daemon.socket)]
         done = subprocess.run(words, capture_output=True, text=True, check=False)
@@ -249,7 +250,7 @@ def test_a_call_that_crashes_fails_alone_and_99_others_succeed(app: Application)
 def test_a_call_that_blocks_fails_alone_and_99_others_succeed(app: Application, blocks_s: int, grace_s: int) -> None:
     gate = app.gate()
     client = app.client.with_options(timeout=6, grace=grace_s)
-    # The time of the others is up first.
+    # The other calls time out first.
     calls = [{"number": number, "until": gate} for number in range(1, 100)]
     *others, bad = client.submit_many("convert", [*calls, {"number": 0, "until": gate, "fault": str(blocks_s)}])
     eventually(lambda: bad.info().state == "running")

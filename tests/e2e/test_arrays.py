@@ -1,4 +1,4 @@
-"""An array while its leaders die, and while the network is divided."""
+"""Tests an array across leader crashes and network partitions."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ REASON = why_not()
 
 
 def succeeded(node: Daemon, array: str) -> int:
-    """How many entries have, as a node says; of an array that has ended, more than any has."""
+    """Return the number of succeeded array tasks according to `node`, or a huge number once the array has finished."""
     count = node.ok("GET", f"/v1/tasks/{array}")["count"]
     return 1 << 30 if count is None else count["succeeded"]  # type: ignore[no-any-return]
 
 
 def sweep_while_leaders_die(made: Replicas, entries: int, deaths: int) -> None:
-    """The leader is killed again and again, spread over the whole array, and leads again when it is back."""
+    """Run an array while repeatedly killing the leader, which regains leadership after each restart."""
     worker, leader = made.workers[0], made.schedulers[0]
     array = made.history.sweep(leader, entries)
     for death in range(1, deaths + 1):
@@ -50,7 +50,7 @@ def network() -> Iterator[Lan]:
 @pytest.mark.namespaces
 @pytest.mark.skipif(REASON is not None, reason=str(REASON))
 def test_both_sides_of_a_divided_network_go_on_with_an_array(tmp_path, network: Lan) -> None:  # type: ignore[no-untyped-def]
-    """Each side has a scheduler and a worker. The first merge is broken off."""
+    """Each side has a scheduler and a worker. The first merge is interrupted."""
     with replicas(tmp_path, 2, 2, network) as made:
         first, second = made.schedulers
         second.kill()

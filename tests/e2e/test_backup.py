@@ -1,4 +1,4 @@
-"""Backups of schedulers that serve, and clusters that begin again from them."""
+"""Tests for backing up running schedulers and restoring clusters from backups."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from tests.support.replicas import replicas, store_of
 
 
 def rows_of(scheduler: Daemon) -> list[tuple[object, ...]]:
-    """What a scheduler's store says of all tasks."""
+    """Return all task rows in a scheduler's database."""
     with contextlib.closing(sqlite3.connect(f"file:{store_of(scheduler)}?mode=ro", uri=True)) as connection:
         return connection.execute("SELECT id, state, epoch, lsn, record FROM tasks ORDER BY id").fetchall()
 
 
 def counting(mark: Path) -> dict[str, object]:
-    """A task that notes each run in a file."""
+    """Return a task that appends a line to `mark` on each run."""
     return {"type": "command", "shell": f"echo run >> {mark}"}
 
 

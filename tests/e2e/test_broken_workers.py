@@ -1,4 +1,4 @@
-"""Workers that cannot run tasks: each takes none, gives back what has not started, and returns by itself."""
+"""Tests that a broken worker accepts no tasks, rejects those it has not started, and recovers automatically."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ Json = dict[str, Any]
 
 @pytest.fixture
 def lab() -> Iterator[Cluster]:
-    """A cluster that is not started yet. The state of its first worker is on a small disk of its own."""
+    """A cluster that is not started yet. Its first worker's state directory is on a small separate disk."""
     with open_directory() as directory:
         disk = directory / BROKEN
         disk.mkdir()
@@ -57,7 +57,7 @@ def broken_worker(lab: Cluster) -> Daemon:
 
 
 def closed(lab: Cluster) -> dict[str, str]:
-    """The workers that are closed, each with its reason."""
+    """Return the reason for each unavailable worker, by name."""
     return {
         node["name"]: node["unavailable_reason"]
         for node in lab.head.ok("GET", "/v1/nodes")["nodes"]
@@ -84,7 +84,7 @@ def wait_until_it_returns(lab: Cluster) -> None:
 
 
 def run_entries(lab: Cluster, count: int, shell: str = ENTRY) -> None:
-    """Run an array, and check that no entry has failed. The entries have no retries, and must not be lost either."""
+    """Run an array and assert that all tasks succeed, without retries and with `on_lost="fail"`."""
     with Client(lab.head.socket) as client:
         array = client.with_options(on_lost="fail").array(["sh", "-c", shell], numbers=f"1-{count}")
         assert array.wait(WAIT_S)
@@ -117,7 +117,7 @@ def frozen(pid: int) -> Iterator[None]:
         os.kill(pid, signal.SIGCONT)
 
 
-# -- The disk ----------------------------------------------------------------------------------------------------------
+# -- Disk --------------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("is_known", [True, False], ids=["long before", "just before"])
@@ -173,7 +173,7 @@ def test_commands_that_run_when_the_disk_fills_name_the_disk(lab: Cluster) -> No
     assert "is full" in results[tasks[1]]["error"]["message"]
 
 
-# -- The supervisor ----------------------------------------------------------------------------------------------------
+# -- Supervisor --------------------------------------------------------------------------------------------------------
 
 
 def test_entries_leave_a_frozen_supervisor_and_run_once(lab: Cluster) -> None:
@@ -207,7 +207,7 @@ def test_a_supervisor_that_cannot_be_started(lab: Cluster) -> None:
     wait_until_it_returns(lab)
 
 
-# -- Descriptors and processes -----------------------------------------------------------------------------------------
+# -- File descriptor and process limits --------------------------------------------------------------------------------
 
 
 def pid_of(lab: Cluster, who: str) -> int:
@@ -226,8 +226,9 @@ def test_too_few_file_descriptors(lab: Cluster, who: str) -> None:
 
 
 def test_too_few_processes_by_the_limit_of_a_user(lab: Cluster) -> None:
-    """The limit does not apply to root, so tasks run as another user. Their limit comes from the supervisor's hard
-    limit, which root cannot raise again in a container. A new supervisor has the old limit."""
+    """RLIMIT_NPROC does not apply to root, so tasks run as another user. They inherit the supervisor's hard limit,
+    which root cannot raise again in a container. A new supervisor starts with the original limit.
+    """
     lab.start(2, env={**SLOTS, "TASKD_WORKER_TASK_USER": USER})
     supervisor = pid_of(lab, "supervisor")
     resource.prlimit(supervisor, resource.RLIMIT_NPROC, (1, 1))
@@ -239,7 +240,7 @@ def test_too_few_processes_by_the_limit_of_a_user(lab: Cluster) -> None:
 
 @contextlib.contextmanager
 def without_new_processes(pid: int) -> Iterator[None]:
-    """Keep a process in a control group whose pids.max is reached."""
+    """Temporarily move a process into a cgroup that is at its pids.max."""
     top = Path("/sys/fs/cgroup/pids")
     group = top / f"taskd-test-{pid}"
     try:
@@ -253,7 +254,7 @@ def without_new_processes(pid: int) -> Iterator[None]:
     finally:
         for member in (group / "cgroup.procs").read_text().split():
             (top / "cgroup.procs").write_text(member)
-        eventually(lambda: not (group / "tasks").read_text())  # A thread that is just ending is not moved.
+        eventually(lambda: not (group / "tasks").read_text())  # An exiting thread is not moved.
         group.rmdir()
 
 
@@ -267,12 +268,12 @@ def test_too_few_processes_by_a_control_group(lab: Cluster, who: str) -> None:
 
 
 def test_a_journal_is_synced_while_no_thread_can_be_started(tmp_path: Path) -> None:
-    """A worker syncs its journal only if a result waits for the leader, so the first time can come late."""
+    """A worker syncs its journal only when a result waits for the leader, so the first sync can come late."""
     with contextlib.closing(Journal.open(tmp_path / "journal")) as journal, without_new_processes(os.getpid()):
         asyncio.run(journal.sync())
 
 
-# -- Other kinds of tasks ----------------------------------------------------------------------------------------------
+# -- Other task types --------------------------------------------------------------------------------------------------
 
 
 def test_functions_leave_a_frozen_supervisor(lab: Cluster) -> None:

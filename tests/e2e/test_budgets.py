@@ -1,8 +1,8 @@
-"""What a task costs, in function calls and system calls. Time is too noisy to guard against drift.
+"""Per-task budgets for function calls and system calls. Timing is too noisy to catch regressions.
 
-The budgets catch accidents, such as a loop over all workers for each task. Never repeat the condition of a function in
-its caller to save a call. Raise the budget instead, with a reason in the commit message. Run this file with `-rP` to
-see the counts. tests/scheduler/test_prefetch.py bounds the messages and commits of a burst.
+The budgets catch accidents, such as a loop over all workers for each task. Never duplicate a function's condition in
+its caller to save a call. Raise the budget instead, and give the reason in the commit message. Run this file with `-rP`
+to see the counts. tests/scheduler/test_prefetch.py limits the messages and commits of a burst.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ TASKS: dict[str, dict[str, Any]] = {
     "service": {"type": "sleepy"},
     "command": {"argv": ["sleep", str(REPORTED_S)]},
 }
-# How often a process waits or grows depends on timing.
+# The number of these calls depends on timing.
 UNCOUNTED_SYSTEM_CALLS = "/poll,/select,futex,brk,mmap,munmap,madvise"
 
 
@@ -57,7 +57,7 @@ def service_url() -> Iterator[str]:
 
 @pytest.fixture(scope="module")
 def counting(tmp_path_factory: pytest.TempPathFactory, service_url: str) -> Iterator[Cluster]:
-    """Each daemon counts its function calls in the file ROLE.calls."""
+    """A cluster in which each daemon counts its function calls in the file ROLE.calls."""
     address = f"127.0.0.1:{free_port()}"
     env = {**HANDLERS, **ENVIRONMENT, "PYTHONPATH": str(Path(__file__).parents[2])}
     with closing(Cluster(tmp_path_factory.mktemp("counting"))) as made:
@@ -75,7 +75,7 @@ def counting(tmp_path_factory: pytest.TempPathFactory, service_url: str) -> Iter
 
 @pytest.fixture(scope="module")
 def traced(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """The system calls of the worker and all its descendants are logged in the file `trace`."""
+    """A cluster that logs the system calls of the worker and its descendants to the file `trace`."""
     if not shutil.which("strace") or subprocess.run(["strace", "true"], capture_output=True, check=False).returncode:
         pytest.skip("needs strace, and permission to trace a child process")
     address = f"127.0.0.1:{free_port()}"
@@ -87,13 +87,13 @@ def traced(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         worker = made.add("worker", "worker", "--join", address, env=env, prefix=strace)
         worker.is_forked = False
         worker.start()
-        # The label shows that the file process has finished starting.
+        # The label appears once the file server has started.
         eventually(lambda: any("files" in (it.get("labels") or {}) for it in made.head.ok("GET", "/v1/nodes")["nodes"]))
         yield made
 
 
 def costs_per_task(lab: Cluster, kind: str, count: int, read_counters: Callable[[], list[int]]) -> list[float]:
-    """Submit `count` tasks at a time, and return by how much each counter grows per task in a quiet round."""
+    """Submit batches of `count` tasks and return each counter's increase per task in a quiet round."""
     tasks = TASKS[kind] if count == 1 else [TASKS[kind]] * count
     rounds = []
     for _ in range(1 + (SINGLE_ROUNDS if count == 1 else BULK_ROUNDS)):
@@ -131,7 +131,7 @@ def test_function_calls_per_task(
 
 @pytest.mark.parametrize(("count", "budget"), [(1, 275), (40, 270)])
 def test_system_calls_per_command(traced: Cluster, count: int, budget: int) -> None:
-    """Those of the worker, its supervisor and its shims. The command's own depend on the C library."""
+    """Counts the worker, its supervisor and its shims. The command's own calls depend on libc and are excluded."""
     commands = set()
     total = 0
 

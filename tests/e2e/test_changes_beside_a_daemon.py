@@ -1,4 +1,4 @@
-"""Files change or vanish while a daemon runs: its settings, its certificate, its database, its store of files."""
+"""Tests for files that change or disappear under a running daemon: settings, certificate, database and file store."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ NO_MDNS = {"TASKD_NETWORK_MDNS": "false"}
 
 
 def command(daemon: Daemon, *arguments: str) -> tuple[int, str]:
-    """The exit code and the message of a command of taskd."""
+    """Run a taskd command and return its exit code and stderr."""
     env = {**os.environ, "TASKD_SOCKET": str(daemon.socket)}
     done = subprocess.run(
         [sys.executable, "-m", "taskd", *arguments], env=env, capture_output=True, text=True, check=False
@@ -48,7 +48,7 @@ def https_settings(directory: Path, port: int) -> dict[str, str]:
 
 
 def served(port: int) -> str:
-    """The fingerprint of the certificate that a client gets."""
+    """Return the fingerprint of the certificate served on `port`."""
     return hashlib.sha256(ssl.PEM_cert_to_DER_cert(ssl.get_server_certificate(("127.0.0.1", port)))).hexdigest()
 
 
@@ -188,7 +188,7 @@ def test_a_backup_saves_a_removed_database_and_the_worker_keeps_its_results(tmp_
         assert len(head.ok("GET", "/v1/tasks")["tasks"]) == 2
         assert head.ask("POST", f"/v1/tasks/{waiting}/cancel")[0] == 503
         assert command(head, "backup", backup)[0] == 0
-        for path in files:  # Older files at the same paths must not get into a backup.
+        for path in files:  # Stale files at the same paths must not end up in a backup.
             shutil.copy(copies / path.name, path)
         assert command(head, "backup", backup, "--force")[0] == 0
         gate.touch()

@@ -1,4 +1,4 @@
-"""A state directory belongs to one cluster name. Each advice of the refusal is followed as it is printed."""
+"""Tests that a state directory is tied to one cluster name, and that the advice in the mismatch error works."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ LAB = {"TASKD_NODE_CLUSTER": "lab"}
 
 
 def refusal(daemon: Daemon) -> str:
-    """What a daemon prints when it is started in the cluster `lab`."""
+    """Start the daemon with the cluster name `lab`, expect it to fail, and return its log."""
     daemon.log.write_text("")
     assert daemon.start(wait=False, env=LAB).wait_exit() == 2, "the units have RestartPreventExitStatus=2"
     return daemon.log.read_text()
 
 
 def follow(message: str, advice: str) -> None:
-    """Type the command below the line that begins with `advice`."""
+    """Run the command on the line after the one that starts with `advice`."""
     subprocess.run(["sh", "-c", message.partition(advice)[2].splitlines()[1]], check=True)
 
 

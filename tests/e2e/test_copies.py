@@ -1,4 +1,4 @@
-"""On real daemons, each attempt with `resume` finds the directory of the one before it, or users hear why not."""
+"""Tests that each attempt of a `resume` task gets the previous attempt's directory, or the user is told why not."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SAVE = "save() { { echo $1; head -c 1000000 /dev/urandom; } > ckpt; }; test -e c
 
 @pytest.fixture(autouse=True)
 def here(fresh: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """In the daemons of this test, a minute passes in a second."""
+    """Use a fresh working directory, and make the daemons take a snapshot every second instead of every minute."""
     (tmp_path / "work").mkdir()
     monkeypatch.chdir(tmp_path / "work")
     monkeypatch.setenv("TASKD_SOCKET", str(tmp_path / "head/taskd.sock"))
@@ -49,7 +49,7 @@ def worker_of(cluster: Cluster, task: Any) -> Daemon:
 
 
 def wait_for_copy(task: Any, line: bytes) -> None:
-    """Wait for a copy from after this line of output."""
+    """Wait for a snapshot taken after this line of output."""
     eventually(lambda: task.info().started and line in task.output())
     printed_s = time.time()
     eventually(lambda: (task.info().snapshotted or 0) > printed_s, 60)
@@ -117,7 +117,7 @@ def test_a_state_that_fails_at_once_gives_way_to_the_last_copy(fresh: Cluster) -
 
 
 def displaced_files(origin: str) -> dict[str, str]:
-    """Run the command that an attempt has printed, and return the files that it fetches."""
+    """Run the command that an attempt printed, and return the files that it fetches."""
     command = re.findall(r"is kept: `taskd (.*?)`", origin)[0].split()
     assert taskd(command) == 0
     return {path.name: path.read_text() for path in Path(command[-1]).iterdir()}
@@ -226,7 +226,7 @@ def test_one_command_holds_a_directory_and_a_repair_by_hand_counts(fresh: Cluste
 
 
 def repaired_task(client: Client, command: str = "rm lock") -> Any:
-    """A task that has failed, and was entered with this command. Its retry says whether the lock is still there."""
+    """Return a failed task in whose directory `taskd exec` ran `command`. Its retry lists the directory."""
     task = client.submit_command("test -e state && { ls; echo listed; exec sleep 600; }; touch state lock; exit 1")
     task.wait()
     entering = [sys.executable, "-m", "taskd", "exec", task.id, "--", "sh", "-c", command]
@@ -386,7 +386,7 @@ def test_a_stopping_worker_grants_the_grace_of_the_task(fresh: Cluster) -> None:
     with Client(fetch=["ckpt"], resume=True) as client:
         task = client.submit_command(f"{SAVE} trap 'sleep 11; save late; exit 1' TERM; echo; sleep 600 & wait")
         eventually(lambda: task.info().started and task.output())
-        worker.kill()  # The next worker must still know what the task needs.
+        worker.kill()  # The restarted worker must still know the task's grace period.
         assert (worker.start().stop(), task.info().grace) == (0, 60)
         worker.start()
         task.result(timeout=60)
@@ -428,7 +428,7 @@ def test_a_shell_on_a_terminal_does_not_notice_the_pauses(fresh: Cluster) -> Non
             with open(go, "w"), Client() as client:
                 for _ in range(3):
                     wait_for_copy(client.find("last"), b"")
-            with suppress(OSError):  # This is how Linux reports the end of a terminal.
+            with suppress(OSError):  # Linux reports a closed terminal as an error.
                 while part := terminal.read(1000):
                     screen += part
             assert (run.wait(60), b"status=0" in screen, b"Stopped" in screen) == (0, True, False)

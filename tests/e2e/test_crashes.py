@@ -1,4 +1,4 @@
-"""kill -9 in the middle of the work: everything that was acknowledged ends, once in the record."""
+"""Tests kill -9 under load: every acknowledged task finishes, with exactly one recorded success."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ TASKS = 2000
 
 
 def submit_marks(node: Daemon, marks: Path, count: int) -> list[str]:
-    """Commands that note each of their runs in a file of their own."""
+    """Submit commands that each record their runs in a separate file."""
     marks.mkdir()
     tasks = [{"shell": f"echo $TASKD_FENCE >> {marks}/{number}"} for number in range(count)]
     return node.submit(*tasks)
@@ -22,7 +22,7 @@ def runs(marks: Path) -> list[int]:
 
 
 def check_record(head: Daemon, ids: list[str]) -> None:
-    """Every acknowledged task has succeeded, with exactly one successful attempt in its record."""
+    """Assert that every task succeeded and that a sample of them each have exactly one successful attempt."""
     results = head.wait(ids, 100)
     assert set(results) == set(ids)
     assert {result["state"] for result in results.values()} == {"succeeded"}
@@ -74,7 +74,7 @@ def test_handlers_survive_kills_of_both(fresh: Cluster) -> None:
 
 
 def test_a_restart_with_a_great_many_kinds_of_tasks(fresh: Cluster) -> None:
-    """Each asks for another amount, so that each is the head of a queue of its own, and all are on the disk alone."""
+    """Each task requests a different amount, so each heads its own queue. After the restart, all are only on disk."""
     head = fresh.start(0).head
     ids = head.submit(*[{"argv": ["true"], "resources": {"disk": number}} for number in range(1, 1501)])
     head.kill()

@@ -1,4 +1,4 @@
-"""Metrics and curves with real daemons: while tasks run, after their end, and when a part of the cluster fails."""
+"""Tests metrics and curves with real daemons: while tasks run, after they finish, and during failures."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def test_metrics_fill_the_table_and_decide_nothing(lab: Replicas, client: Client
         async with AsyncClient(lab.head.socket) as other:
             return await (await other.handle(array)).curves()
 
-    lab.workers[0].kill()  # The reports have all of a short output.
+    lab.workers[0].kill()  # Short output is fully contained in the reports.
     assert [(it.index, it.curves["loss"].y, it.gaps) for it in asyncio.run(read())] == [
         (1, LOSSES, []),
         (2, LOSSES, []),
@@ -125,7 +125,7 @@ def test_each_process_on_the_way_can_fail(lab: Replicas, client: Client) -> None
 
 
 def test_a_curve_continues_over_attempts_and_retries(lab: Replicas, client: Client) -> None:
-    # Each attempt prints one epoch more than it saves.
+    # Each attempt prints one more epoch than it saves.
     script = 'n=$(cat saved || echo 0); for i in 1 2 3; do echo "epoch $((n+i)) loss=$n"; done; echo $((n+2)) >saved'
     (task,) = lab.head.submit({"shell": f"{script}; sleep 4; exit 1", "fetch": ["saved"], "resume": True, "retries": 1})
     lab.head.wait([task])

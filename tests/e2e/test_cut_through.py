@@ -1,4 +1,4 @@
-"""A waiting client's node downloads a result while the worker is still uploading it."""
+"""Tests that a waiting client's node downloads a result while the worker is still uploading it."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def original(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @contextmanager
 def mid_transfer(lab: Replicas, client: str, original: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """Start a client, and wait until its node has a part of a result that the leader is still receiving."""
+    """Start a client and wait until its node has part of a result that the leader is still receiving."""
     lab.wait_until_whole()
     near = lab.workers[1]
     command = (*CLIENTS[client], "cp", str(original), "model")

@@ -1,5 +1,4 @@
-"""Stored archives and unpacked data are damaged on real daemons. No task starts on wrong bytes, and none waits for
-ever."""
+"""Tests corrupt archives and unpacked data on real daemons. No task may start on bad data or wait forever."""
 
 from __future__ import annotations
 
@@ -22,7 +21,7 @@ from taskd.worker.supervisor.shim.checked_copy import ALWAYS_VERIFIED_NAMES_MAX,
 from tests.support.cluster import Daemon, eventually
 from tests.support.replicas import Replicas, replicas
 
-SIZE = 3 << 20  # A download has several parts.
+SIZE = 3 << 20  # Large enough for a multi-part download.
 
 
 @pytest.fixture(scope="module")
@@ -44,17 +43,17 @@ def client(made: Replicas, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> I
 
 
 def copies(daemon: Daemon, content: bytes) -> list[Path]:
-    """The stored files of a node that begin as an archive with this content does."""
+    """Return a node's stored archives that contain the start of `content`."""
     found = []
     for path in daemon.home.glob(f"*/files/{'?' * 64}"):
-        with suppress(FileNotFoundError):  # The worker has just deleted the unpacked archive of an earlier test.
+        with suppress(FileNotFoundError):  # The worker may have just deleted an earlier test's unpacked archive.
             if content[:64] in path.read_bytes():
                 found.append(path)
     return found
 
 
 def flip(path: Path) -> None:
-    """Change one byte as a failing disk does: the size and the modification time stay."""
+    """Flip one bit as a failing disk would, preserving size and mtime."""
     status = path.stat()
     content = bytearray(path.read_bytes())
     content[len(content) // 2] ^= 1

@@ -1,4 +1,4 @@
-"""A data set in many parts on real daemons: an edit moves little, and no fault gives a task a wrong set."""
+"""Tests multi-part data sets on real daemons: an edit transfers little, and no failure gives a task wrong data."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def made(whole: Replicas) -> Iterator[Replicas]:
 
 @pytest.fixture(autouse=True)
 def data_set(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The directory `set`, with 24 MB that no cluster has seen."""
+    """Create the directory `set` with 24 MB of fresh random data."""
     monkeypatch.chdir(tmp_path)
     os.mkdir("set")
     rewrite(range(FILES))
@@ -74,7 +74,7 @@ def by_task(client: Client, shell: str = CHECKSUM) -> bytes:
 
 
 def archives_of(daemon: Daemon) -> dict[str, int]:
-    """The inode of each complete archive, by its name."""
+    """Return the inode of each complete archive, by name."""
     dir_entries = (dir_entry for directory in daemon.home.glob("*/files") for dir_entry in os.scandir(directory))
     return {dir_entry.name: dir_entry.inode() for dir_entry in dir_entries if len(dir_entry.name) == 64}
 
@@ -98,7 +98,7 @@ def test_a_new_version_shares_the_files_of_its_old_parts(shared) -> None:
 
 
 def kill_worker(made: Replicas) -> None:
-    """As a power cut does: the daemon, its file process, the supervisor and the shims end at once."""
+    """Simulate a power cut: kill the daemon, file server, supervisor and shims together, then restart the worker."""
     worker = made.workers[0]
     supervisor = supervisor_pid(worker.home)
     for pid in (*descendants(supervisor), supervisor, file_process(worker)):
@@ -114,7 +114,7 @@ def kill_leader(made: Replicas) -> None:
 
 
 def wait_for(step: str, made: Replicas) -> Callable[[], object]:
-    """A function that returns when a new transfer is in the middle of this step."""
+    """Return a function that blocks until a new transfer is partway through `step`."""
     worker = made.workers[0]
     if step in ("unpack", "link"):
         old = set(worker.home.glob("worker/cache/*"))
@@ -126,7 +126,7 @@ def wait_for(step: str, made: Replicas) -> Callable[[], object]:
     count = len(seen)
 
     def has_new_archives() -> bool:
-        seen.update(archives_of(daemon))  # A worker removes those that it has unpacked.
+        seen.update(archives_of(daemon))  # A worker deletes archives after unpacking them.
         return len(seen) >= count + 3
 
     return lambda: eventually(has_new_archives)
@@ -167,7 +167,7 @@ def test_a_disk_fills_at_each_step(tmp_path: Path, disk: str) -> None:
         rewrite(range(0, FILES, 10))
         filler = place / "filler"
         in_the_middle = wait_for({"leader": "upload", "archives": "download", "cache": "unpack"}[disk], made)
-        # The room is taken only after the checks of the beginning have passed.
+        # The disk fills only after the initial free-space checks have passed.
         subprocess.run(["fallocate", "-l", "400M", filler], check=True)
         output = stack.enter_context(ThreadPoolExecutor(1)).submit(by_task, client)
         in_the_middle()

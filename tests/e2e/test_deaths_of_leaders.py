@@ -1,4 +1,4 @@
-"""Leaders that die before and after a commit: see deaths.py."""
+"""Tests leader crashes before and after a commit. See tests/e2e/deaths.py."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from tests.support.cluster import Daemon
 from tests.support.replicas import Replicas
 
 
-# The first commit keeps the term, or what was missed; the thirtieth is one of many under load.
+# The first commit persists the term or the missed changes; the thirtieth is a typical one under load.
 @pytest.mark.parametrize("point", [*(f"{point}:{count}" for point in COMMITS for count in (1, 30)), "send.before.Run"])
 def test_a_leader_dies_when_it_has_come_back(pair: Replicas, point: str) -> None:
-    """Scheduler 1 comes back, catches up, leads again, and works."""
+    """Scheduler 1 restarts, catches up, regains leadership, and crashes at the failpoint."""
 
     def story(made: Replicas, env: dict[str, str]) -> Daemon:
         first, second = made.schedulers
@@ -25,7 +25,7 @@ def test_a_leader_dies_when_it_has_come_back(pair: Replicas, point: str) -> None
 
 @pytest.mark.parametrize("point", [f"{point}:2" for point in COMMITS])
 def test_the_only_leader_dies(pair: Replicas, point: str) -> None:
-    """Scheduler 1 comes back where no other one is left."""
+    """Scheduler 1 restarts while the other scheduler is down."""
 
     def story(made: Replicas, env: dict[str, str]) -> Daemon:
         first, second = made.schedulers

@@ -1,4 +1,4 @@
-"""Standbys that die before and after a commit, and while they hand over: see deaths.py."""
+"""Tests standby crashes before and after a commit, and during handover. See tests/e2e/deaths.py."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.replicas import Replicas
     "point", [*(f"{point}:{count}" for point in COMMITS for count in (1, 10)), "send.after.Replicated:10"]
 )
 def test_a_standby_dies(pair: Replicas, point: str) -> None:
-    """Scheduler 2 comes back, catches up, and stays in sync."""
+    """Scheduler 2 restarts and crashes while catching up or staying in sync."""
 
     def story(made: Replicas, env: dict[str, str]) -> Daemon:
         second = made.schedulers[1]
@@ -24,7 +24,7 @@ def test_a_standby_dies(pair: Replicas, point: str) -> None:
 
 
 def test_a_stand_in_dies_when_it_hands_over(pair: Replicas) -> None:
-    """Scheduler 2 takes over from a dead leader, and hands over to it when it is back."""
+    """Scheduler 2 takes over from a crashed leader, and crashes while handing leadership back."""
 
     def story(made: Replicas, env: dict[str, str]) -> Daemon:
         first, second = made.schedulers

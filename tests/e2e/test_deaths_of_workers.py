@@ -1,4 +1,4 @@
-"""Workers that die before and after a line of their journal: see deaths.py."""
+"""Tests worker crashes before and after a journal write. See tests/e2e/deaths.py."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.replicas import Replicas
     "point", ["journal.before:1", "journal.after:1", "journal.before:10", "journal.after:10", "send.after.Finished"]
 )
 def test_a_worker_dies(pair: Replicas, point: str) -> None:
-    """A worker comes back, reports what it left unfinished, and works."""
+    """A worker restarts, reports its unfinished attempts, and runs tasks until it crashes."""
 
     def story(made: Replicas, env: dict[str, str]) -> Daemon:
         victim = made.workers[0]
@@ -24,13 +24,13 @@ def test_a_worker_dies(pair: Replicas, point: str) -> None:
 
 
 def has_ended(daemon: Daemon) -> bool:
-    """Whether it died already: of results from its life before, while it looked for a scheduler."""
+    """Whether the daemon has exited. Results from before its restart can trigger the failpoint while it connects."""
     return daemon.process is not None and daemon.process.poll() is not None
 
 
 @pytest.mark.parametrize("point", ["journal.sync.before", "journal.sync.after"])
 def test_a_worker_dies_while_no_scheduler_is_running(pair: Replicas, point: str) -> None:
-    """A worker has results, and there is no scheduler to take them."""
+    """The worker has results but no scheduler to report them to."""
 
     def story(made: Replicas, env: dict[str, str]) -> Daemon:
         victim = made.workers[0]

@@ -1,4 +1,4 @@
-"""The files of a command arrive however the command has ended, also if that takes longer than every grace period."""
+"""Tests that result files arrive however the command exits, even if the upload outlasts every grace period."""
 
 from __future__ import annotations
 
@@ -29,17 +29,17 @@ REASON = why_not()
 pytestmark = [pytest.mark.namespaces, pytest.mark.skipif(REASON is not None, reason=str(REASON))]
 
 LINK_BYTES_PER_S = 250_000
-# 20 s on the link. The longest wait for a command is its grace period of 1 s, and 10 s more at the stop of a worker.
+# Takes 20 s to upload. A command gets at most its 1 s grace period, plus 10 s when its worker stops.
 FILE_BYTES = 20 * LINK_BYTES_PER_S
 WAIT_S = 150.0
 SETTINGS = {
     "TASKD_NETWORK_MDNS": "false",
     "TASKD_WORKER_TASK_USER": "self",
     "TASKD_WORKER_STOP_GRACE_S": "1",
-    "TASKD_SCHEDULER_WORKER_GRACE_S": "60",  # Among so many workers on a busy machine, a restart takes long.
+    "TASKD_SCHEDULER_WORKER_GRACE_S": "60",  # With this many workers on a busy machine, a restart is slow.
 }
 
-# `save` writes the file to return. `begin` tells the test that the command is ready for what comes.
+# `save` writes the result file. `begin` signals to the test that the command is ready.
 EXITS = "save; begin"
 FAILS = "save; begin; exit 3"
 SAVES_AT_TERM = "trap 'save; exit 0' TERM; sleep 1000 & begin; wait"
@@ -64,14 +64,14 @@ class Machine:
         self.task = ""
 
     def start(self) -> None:
-        """Start the worker and upload a file, so that its supervisor and both file processes are running."""
+        """Start the worker and upload a file, so that its supervisor and both file servers are running."""
         self.worker.start()
         task = {"shell": "head -c 200K /dev/urandom >first", "fetch": ["first"], "constraints": [f"node={self.name}"]}
         (result,) = self.head.wait(self.head.submit(task), WAIT_S).values()
         assert result["state"] == "succeeded", result
 
     def run(self, script: str, **fields: Any) -> None:
-        """Start the command."""
+        """Submit the command and wait until it signals that it is ready."""
         (self.directory / "state").write_bytes(self.content)
         functions = f"save() {{ cp {self.directory}/state saved; }}; begin() {{ touch {self.directory}/begun; }}"
         task = {"shell": f"{functions}; {script}", "fetch": ["saved"], "grace": 1, "name": self.name, **fields}
@@ -82,7 +82,7 @@ class Machine:
         eventually(lambda: self.head.ok("GET", f"/v1/tasks/{self.task}/explain")["reason"] == "Delivery", WAIT_S)
 
     def first_attempt(self) -> dict[str, Any]:
-        """The first attempt, as soon as it has ended."""
+        """Wait for the first attempt to finish and return it."""
 
         def ended() -> Any:
             attempt = self.head.ok("GET", f"/v1/tasks/{self.task}")["attempts"][0]
@@ -96,8 +96,8 @@ class Machine:
         return state
 
     def has_delivered(self) -> bool:
-        """Whether the leader has the file, with the right bytes."""
-        # No request names the files of a task that is queued again and does not resume.
+        """Whether the leader has the result file with the expected content."""
+        # The API does not expose the files of a requeued task without `resume`.
         with closing(open_reader(store_of(self.head))) as database:
             record = database.execute("SELECT record FROM tasks WHERE id = ?", (UUID(self.task).bytes,)).get
         files = newest_files(decode_record(record).attempts)
@@ -112,7 +112,7 @@ class Machine:
             connection.close()
 
 
-# -- What people do ----------------------------------------------------------------------------------------------------
+# -- User actions ------------------------------------------------------------------------------------------------------
 
 
 def cancel(machine: Machine) -> None:
@@ -120,7 +120,7 @@ def cancel(machine: Machine) -> None:
 
 
 def interrupt_run(machine: Machine) -> None:
-    """What `taskd run` sends at Ctrl-C."""
+    """Send the request that `taskd run` sends on Ctrl-C."""
     machine.head.ok("POST", "/v1/tasks/cancel", json.loads(endpoints.cancel_once(machine.task).body))
 
 
@@ -158,7 +158,7 @@ def shut_down(machine: Machine) -> None:
 
 
 def block_files(machine: Machine) -> None:
-    """Put a file in the place of the socket, so that the worker cannot repair it."""
+    """Replace the socket with a regular file, so that the worker cannot repair it."""
     (machine.directory / "begun").replace((machine.worker.home / "files.sock").resolve())
 
 
@@ -166,7 +166,7 @@ delivering = Machine.wait_for_delivery
 
 
 class Way(NamedTuple):
-    """One way in which an attempt ends, and what follows."""
+    """One way for an attempt to finish, and the expected result."""
 
     script: str
     steps: list[Callable[[Machine], None]]
@@ -232,9 +232,9 @@ def cluster(network: Lan, tmp_path: Path) -> Iterator[Cluster]:
 
 
 def play(ways: dict[str, Way], cluster: Cluster, network: Lan) -> dict[str, tuple[Machine, dict[str, Any]]]:
-    """Let each way happen on a machine of its own, all at once. Returns the machine and the ended attempt of each."""
+    """Run the scenarios concurrently, each on its own machine. Return each one's machine and finished attempt."""
     machines = [Machine(cluster, network, 2 + index) for index in range(len(ways))]
-    # On a busy machine, starting all their processes at once takes longer than a delivery may go without progress.
+    # On a busy machine, starting all processes concurrently would exceed the delivery stall timeout.
     with ThreadPoolExecutor(3) as pool:
         list(pool.map(Machine.start, machines))
 

@@ -1,4 +1,4 @@
-"""What a task gets from its worker by name and number. The GPUs and nvidia-smi are made up."""
+"""Tests for the GPUs and named software that a worker gives its tasks. The GPUs and nvidia-smi are fake."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_a_gpu_that_another_program_holds_is_waited_for(fresh: Cluster, tmp_path
             assert usage is not None
             return [gpu.is_used_outside for gpu in usage.gpus]
 
-        smi.processes((1, int(pid), 9000, "sleep"))  # The process of a task does not count.
+        smi.processes((1, int(pid), 9000, "sleep"))  # A task's own process does not count.
         eventually(lambda: outside() == [False, False])
         eventually(lambda: "held by" in taskd("node", "show", *socket, str(client.nodes()[0].node_id)).out)
         first.cancel()

@@ -1,4 +1,4 @@
-"""Nodes find each other with nothing but their role and a shared key."""
+"""Tests that nodes discover each other given only a role and a shared key."""
 
 from __future__ import annotations
 
@@ -52,8 +52,8 @@ def network() -> Iterator[Lan]:
 
 @pytest.mark.namespaces
 def test_four_hosts_on_a_lan(fresh: Cluster, network: Lan, tmp_path: Path) -> None:
-    """Real mDNS between four hosts; then a cable is pulled, and put back."""
-    fresh.env = {}  # As on a user's machines: all interfaces that lead to others.
+    """Uses real mDNS between four hosts, then unplugs and reconnects one of them."""
+    fresh.env = {}  # Use all external interfaces, as on a user's machines.
     head = fresh.add("host1", "scheduler", prefix=network.prefix(1)).start()
     for number in (2, 3, 4):
         slots = {"TASKD_WORKER_SLOTS": "2"}
@@ -79,7 +79,7 @@ def test_four_hosts_on_a_lan(fresh: Cluster, network: Lan, tmp_path: Path) -> No
 
 @pytest.mark.namespaces
 def test_nodes_that_start_before_their_links_find_each_other(fresh: Cluster, network: Lan) -> None:
-    """As after a power cut: computers are up before the switch is."""
+    """Simulates a power cut after which the computers boot before the switch."""
     fresh.env = {}
     head = fresh.add("host1", "scheduler", prefix=network.prefix(1)).start()
     worker = fresh.add("host2", "worker", prefix=network.prefix(2)).start()

@@ -1,4 +1,4 @@
-"""A worker whose disk is nearly or completely full: a real ext4 of its own, and tasks that do not run as root."""
+"""Tests a worker whose disk is nearly or completely full, on a real ext4 file system with non-root tasks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The tasks that `taskd doctor` runs on real workers."""
+"""Tests for the test tasks that `taskd doctor` runs on real workers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""On real daemons, each entry of an array gets its own files, and a task gets those of the tasks before it."""
+"""Tests, on real daemons, that each array task gets its own files and that a task gets its dependencies' files."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LIST_FILES = "find . -type f | LC_ALL=C sort"
 
 @pytest.fixture
 def here(shared: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The user's directory."""
+    """The user's working directory."""
     monkeypatch.setenv("TASKD_SOCKET", str(shared.daemons[1].socket))
     (tmp_path / "work").mkdir()
     monkeypatch.chdir(tmp_path / "work")
@@ -36,7 +36,7 @@ def write(contents: dict[str, str]) -> None:
 
 
 def outputs(count: int) -> list[str]:
-    """What the entries of the last array have printed."""
+    """Return the output of each task of the last array."""
     with Client() as client:
         return [client.find(f"last.{number}").output().decode() for number in range(1, count + 1)]
 
@@ -98,7 +98,8 @@ def test_a_retry_has_the_present_files_and_names_those_that_are_gone(
 
 
 def test_a_chain_passes_on_the_newest_files_and_returns_only_changed_ones(here: Path) -> None:
-    # More results than a shim can get descriptors. Each tenth is too large for a report, and number 7 fails once.
+    # More results than a shim can receive descriptors for. Every tenth is too large for a report, and task 7 fails
+    # once.
     write({"make.sh": "echo old > out; case $1 in *0) head -c 9000 /dev/urandom > large;; 7) exit 1;; esac"})
     sweep = ["--array", "1-70", "--name", "chain", "--send", "make.sh", "--fetch", "out", "--fetch", "large"]
     assert taskd(["submit", *sweep, "--", "sh", "make.sh", "{}"]) == 0

@@ -1,7 +1,7 @@
-"""Every field of a submission has its effect, or is refused.
+"""Tests that every submission field either takes effect or is rejected.
 
-Each row of option_rows.py is submitted from the command line and from Python, for each type of task, while the worker
-is drained. Then the scheduler restarts, and the tasks run. `show` must tell the field, and the task must notice it.
+Each row of option_rows.py is submitted from the command line and from Python, for each task type, while the worker is
+drained. Then the scheduler restarts and the tasks run. `show` must display the field, and the task must observe it.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ WAIT_S = 120
 
 @dataclass
 class Case:
-    """One row, given in one way for one type of task. It has a task or a refusal."""
+    """One row submitted through one interface for one task type. It has either a task ID or a rejection."""
 
     way: str
     type: str
@@ -49,7 +49,7 @@ class Case:
 
 
 class Echo(BaseHTTPRequestHandler):
-    """A service that answers with the call that it got."""
+    """A service that echoes the headers and params of each call."""
 
     def do_POST(self) -> None:
         params = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
@@ -73,7 +73,7 @@ def echo_service() -> Iterator[str]:
 
 
 class User:
-    """Submits rows, and looks at their tasks."""
+    """Submits rows and inspects their tasks."""
 
     def __init__(self, made: Cluster, url: str, stack: ExitStack) -> None:
         self.client = stack.enter_context(Client(made.head.socket))
@@ -82,7 +82,7 @@ class User:
         self._stack = stack
 
     def types(self, *words: str) -> tuple[int, str]:
-        """The exit code of a command line, and what it prints: its output, or after a failure its errors."""
+        """Run a command line and return its exit code and stdout, or stderr on failure."""
         out, errors = (io.TextIOWrapper(io.BytesIO(), write_through=True) for _ in range(2))
         with redirect_stdout(out), redirect_stderr(errors):
             code = main.run(list(words))
@@ -91,7 +91,7 @@ class User:
         return code, stream.read()
 
     def submit(self, row: Row) -> list[Case]:
-        """Submit a row in each way that it has, for each type."""
+        """Submit a row through each interface that it supports, for each task type."""
         cases = []
         for kind in TYPES:
             if row.cli is not None and kind != "function":
@@ -140,17 +140,17 @@ class User:
         assert row.python is not None
         python = "" if row.python.keys() & {"software", "project"} else sys.executable
         executor = Executor(socket=self._socket, python=python, ship=False, **row.python)
-        self._stack.enter_context(executor)  # Otherwise its thread would look for the daemon in later tests.
+        self._stack.enter_context(executor)  # Otherwise its thread would keep reconnecting during later tests.
         before = newest()
         future = executor.submit(observe, OBSERVER)
         self._stack.callback(future.cancel)
         eventually(lambda: future.done() or newest() != before)
         if future.done():
-            future.result()  # It raises the refusal.
+            future.result()  # Raises the rejection.
         return Case("Python", "function", newest(), future=future)
 
     def seen_by(self, case: Case) -> Any:
-        """What the task of a case has noticed, once it has succeeded. For an array, its first entry."""
+        """Wait for a case's task to succeed and return what it observed. For an array, use its first task."""
         if case.future is not None:
             return case.future.result(WAIT_S)
         handle = self.client.handle(case.task_id)
@@ -168,7 +168,7 @@ class Carried:
 
 
 def prepare(directory: Path) -> dict[str, str]:
-    """Make the files that the rows name. Returns the settings of a worker that has all that they need."""
+    """Create the files that the rows reference, and return worker settings that satisfy all rows."""
     for folder in ("home", "secrets", "tools/bin"):
         (directory / folder).mkdir(parents=True, mode=0o700)
     (directory / "home/small.txt").write_text("12345")
@@ -216,7 +216,7 @@ def carried(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Carried]:
         made.head.stop()
         made.head.start()
         made.wait_for_workers(1)
-        # A command with a terminal would keep its slot for a minute, while it waits for its user.
+        # A command with a terminal would hold its slot for a minute, waiting for its user to attach.
         assert user.types("cancel", *(case.task_id for case in cases["terminal"] if case.task_id))[0] == 0
         assert user.types("node", "resume", "worker1")[0] == 0
         yield Carried(user, table, cases)

@@ -1,4 +1,4 @@
-"""The examples do what they say."""
+"""Tests that the examples work as documented."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_the_handlers(made: Cluster, tmp_path: Path) -> None:
 
 
 def test_the_pages_about_sweeps_and_pipelines(made: Cluster, tmp_path: Path) -> None:
-    """Their commands, with 3 simulations instead of 300; their programs; and the TOML file."""
+    """Runs the guides' commands (with 3 simulations instead of 300), their programs, and the TOML file."""
     text = (GUIDES / "parameter-sweeps.md").read_text() + (GUIDES / "pipelines.md").read_text()
     text = text.replace("seq 300", "seq 3").replace(".17", ".2")
     text = re.sub("/shared/(project|nightly)", str(tmp_path), text)

@@ -1,4 +1,4 @@
-"""`taskd.Executor` at real daemons."""
+"""Tests `taskd.Executor` against real daemons."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from taskd.errors import InvalidRequest
 from tests.support.cluster import Cluster, eventually
 from tests.support.replicas import Replicas
 
-# The functions are nested, so they travel as those of a notebook do.
+# The functions are nested so that they are pickled by value, like those in a notebook.
 
 
 @pytest.fixture
@@ -37,7 +37,7 @@ def executor(shared: Cluster):
 
 
 def sleeper(path: Path):
-    """A call that writes its process id to a file, and then sleeps."""
+    """Return a function that writes its PID to `path` and then sleeps."""
 
     def sleep(_=None) -> None:
         import os
@@ -88,7 +88,7 @@ def read(name):
 
 @pytest.fixture
 def study(tmp_path, monkeypatch):
-    """A package of the user, with a file of data."""
+    """A user package with a data file."""
     (tmp_path / "project/study").mkdir(parents=True)
     (tmp_path / "project/study/__init__.py").write_text(STUDY)
     (tmp_path / "project/study/data.txt").write_text("data")
@@ -172,7 +172,7 @@ def test_the_file_with_the_calls_of_a_task_is_kept_until_the_task_has_ended(exec
     released = []
     forget = executor._client.files.forget
     monkeypatch.setattr(executor._client.files, "forget", lambda name: released.append(name) or forget(name))
-    # The arguments alone fit into the task. Together with the function they do not.
+    # The arguments fit inline in the task, but not together with the function.
     large = executor.submit(sleeper(tmp_path / "pid"), bytes(ARGUMENTS_BYTES_MAX - 100))
     eventually((tmp_path / "pid").exists)
     small = executor.submit(abs, 1)
@@ -264,7 +264,7 @@ def test_no_result_is_lost_when_answers_are_merged(executor, monkeypatch):
     for number in range(200):
         calls.append(executor.submit(abs, -number))
         if number % 3 == 0:
-            calls[number // 2].result()  # So there are many requests.
+            calls[number // 2].result()  # Forces many separate requests.
     assert [call.result() for call in calls] == list(range(200))
 
 
@@ -425,7 +425,7 @@ def test_files_of_a_cancelled_call_are_not_kept(shared: Cluster, tmp_path):
 
 
 def remove_large_files(cluster: Cluster) -> None:
-    """As if a leader had died that had the only copy."""
+    """Simulate the loss of a leader that had the only replica."""
     for daemon in cluster.daemons:
         for path in daemon.home.glob("*/files/*"):
             if path.stat().st_size >= 1 << 20:

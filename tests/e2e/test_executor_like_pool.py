@@ -24,7 +24,7 @@ EXAMPLES = int(os.environ.get("TASKD_TESTS_EXAMPLES", "6"))
 
 
 def run(cluster: Cluster, *arguments: object) -> Any:
-    """What a Python program prints as JSON."""
+    """Run a Python program and return the JSON that it prints."""
     environment = {**os.environ, "TASKD_SOCKET": str(cluster.head.socket)}
     command = [sys.executable, *map(str, arguments)]
     ran = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=100, check=False)
@@ -77,7 +77,7 @@ add_five = make_adder(5)
 def cube(number):
     return number**3
 """
-# Each changes `number`, `held` or `item`. What a call computes never depends on earlier calls of its process.
+# Each changes `number`, `held` or `item`. A call's result never depends on earlier calls in the same process.
 STATEMENTS = [
     "held.append(number)",
     "held.reverse()",

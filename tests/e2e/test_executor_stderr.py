@@ -1,4 +1,4 @@
-"""What calls write to stderr reaches the program, as with ProcessPoolExecutor."""
+"""Tests that the stderr of calls reaches the calling program, as with ProcessPoolExecutor."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""On real daemons, a fetch leaves what a run by hand would leave, and keeps what it displaces."""
+"""Tests that fetching produces the same tree as a local run, and backs up the files that it replaces."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SHARDS = "rm -rf table; mkdir -p table/$1; seq 12 | split -d -l $1 - table/part-
 
 @pytest.fixture
 def taskd(shared: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Taskd:
-    """Runs a command, and returns its exit code and its messages."""
+    """Return a function that runs a command and returns its exit code and stderr."""
     monkeypatch.setenv("TASKD_SOCKET", str(shared.head.socket))
     (tmp_path / "work").mkdir()
     monkeypatch.chdir(tmp_path / "work")

@@ -1,4 +1,4 @@
-"""Where sent files arrive, what is said about missing ones, and what protects the user's own."""
+"""Tests where sent files arrive, the hints about missing files, and the protection of local files."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ FILES = {
 
 @pytest.fixture
 def taskd(shared: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Taskd:
-    """Runs a command among FILES, and returns its exit code and its messages."""
+    """Return a function that runs a command in a directory containing FILES and returns its exit code and stderr."""
     monkeypatch.setenv("TASKD_SOCKET", str(shared.head.socket))
     for name, text in FILES.items():
         path = tmp_path / "work" / name

@@ -1,7 +1,7 @@
-"""Random histories of one project on real daemons, in which taskd must never destroy a file.
+"""Runs random histories of one project on real daemons and checks that taskd never destroys a file.
 
-Declared outputs, checkpoints and local files disappear only through the user's own program or command. What taskd
-displaces, it keeps and names. tests/support/file_safety_model.py has the checks.
+Declared outputs, checkpoints and local files may disappear only through the user's own program or command. taskd must
+back up and report any file that it replaces. The checks are in tests/support/file_safety_model.py.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class FileSafety(RuleBasedStateMachine):
         self.capture = capture
         self.model = FileSafetyModel()
         self.jobs: dict[str, JobModel] = {}
-        self.programs: dict[str, Program] = {}  # of the latest attempt, by the name of the task
+        self.programs: dict[str, Program] = {}  # the latest attempt's program, by task name
         self.history: list[str] = []
         self.reboots = 0
         self.full_disks = 0
@@ -96,7 +96,7 @@ class FileSafety(RuleBasedStateMachine):
             error.add_note("\n".join(self.history))
         self.cleanup.close()
 
-    # -- The user ------------------------------------------------------------------------------------------------------
+    # -- User actions --------------------------------------------------------------------------------------------------
 
     @rule(path=st.sampled_from(EDITED_FILES))
     def edit(self, path: str) -> None:
@@ -146,7 +146,7 @@ class FileSafety(RuleBasedStateMachine):
     def fix_and_retry(
         self, data: st.DataObject, epoch: Epoch, trial: Epoch | None, fetches: bool, accepts_offer: bool
     ) -> None:
-        """Tasks that still run fail first. Otherwise few histories would get as far as a second retry."""
+        """Fail any running tasks first. Otherwise few histories would reach a second retry."""
         job = self.jobs[data.draw(st.sampled_from(self.unsuccessful_jobs()))]
         for task in job.tasks:
             while task.state == "running":
@@ -172,7 +172,7 @@ class FileSafety(RuleBasedStateMachine):
         self.save_on_term(task, epoch)
         self.wait_for_next_attempt(job, task)
 
-    # -- The programs --------------------------------------------------------------------------------------------------
+    # -- Program actions -----------------------------------------------------------------------------------------------
 
     @precondition(lambda self: self.tasks("running"))
     @rule(data=st.data(), epoch=epochs, fetches=st.booleans())
@@ -190,7 +190,7 @@ class FileSafety(RuleBasedStateMachine):
         job, task = self.draw_running_task(data)
         self.save_and_fail(job, task, epoch)
 
-    # -- The machines --------------------------------------------------------------------------------------------------
+    # -- Machine failures ----------------------------------------------------------------------------------------------
 
     @precondition(lambda self: self.reboots < REBOOTS_MAX)
     @rule(is_clean=st.booleans(), epoch=epochs)
@@ -256,7 +256,7 @@ class FileSafety(RuleBasedStateMachine):
         return running[data.draw(st.sampled_from(list(running)))]
 
     def taskd(self, *arguments: str) -> str:
-        """Run a command, and check that the local files survive it. Returns its stdout and stderr."""
+        """Run a command, check that the local files survive, and return its stdout and stderr."""
         self.history.append(f"$ taskd {shlex.join(arguments)}".replace(shlex.join(self.cluster.command), "program"))
         before = read_files()
         code = run_command(list(arguments))
@@ -314,7 +314,7 @@ class FileSafety(RuleBasedStateMachine):
         task.may_fall_back = False
 
     def fetch_elsewhere(self, command: str, destination: str) -> tuple[Files, str]:
-        """Run a command outside the project. Returns the files in `destination`, and the command's output."""
+        """Run a command outside the project. Return the files in `destination` and the command's output."""
         with chdir(tempfile.mkdtemp(dir=self.directory)):
             output = self.taskd(*command.split())
             return read_files(destination), output
@@ -344,7 +344,9 @@ class FileSafety(RuleBasedStateMachine):
         self.programs[task.name].send("exit", code)
 
     def wait_for_snapshot(self, job: JobModel, task: TaskModel) -> None:
-        """Wait until the task has any snapshot, so that taskd has an older state to prefer to the next save."""
+        """Wait until the task has a snapshot, so that taskd has an older state that it could prefer to the next
+        save.
+        """
         if job.resumes:
             eventually(lambda: self.cluster.task(self.programs[task.name])["snapshotted"])
 
@@ -367,7 +369,7 @@ def read_files(directory: str = ".") -> Files:
 def test_no_history_destroys_a_file(
     tmp_path_factory: pytest.TempPathFactory, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    parent = tmp_path_factory.mktemp("safety")  # short enough for the paths of sockets
+    parent = tmp_path_factory.mktemp("safety")  # short enough for socket paths
     run_state_machine_as_test(
         lambda: FileSafety(parent, capfd),
         settings=settings(

@@ -1,4 +1,4 @@
-"""Files on real daemons: the file processes start by themselves, and archives survive the death of the leader."""
+"""Tests that file servers start on demand and that archives survive a leader crash."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def test_an_administrator_sees_and_frees_the_store(tmp_path: Path, capsys: pytes
 
 
 def process_of(daemon: Daemon) -> int:
-    """The file process of a daemon that has its home in a variable."""
+    """Return the PID of the file server of a daemon started with TEST_HOME."""
     home = f"TEST_HOME={daemon.home}\0".encode()
     for path in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
@@ -88,7 +88,7 @@ def test_the_file_process_comes_back(tmp_path: Path) -> None:
         eventually(lambda: not Path(f"/proc/{first}").exists())  # A dying process may still accept a connection.
         assert ask(head, "GET") == (200, CONTENT)
         second = process_of(head)
-        head.signal(signal.SIGHUP)  # It has to know new keys and settings.
+        head.signal(signal.SIGHUP)  # Restarts the file server so that it picks up new keys and settings.
         eventually(lambda: "configuration reloaded" in head.log.read_text())
         eventually(lambda: not Path(f"/proc/{second}").exists())
         assert eventually(lambda: ask(head, "GET") == (200, CONTENT))

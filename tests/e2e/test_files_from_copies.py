@@ -1,4 +1,4 @@
-"""A task with `resume` has lost its machine, and its user still gets the files of its newest copy."""
+"""Tests that the files of a `resume` task whose machine was lost can be fetched from its latest snapshot."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A disk that is full: a file system of its own, really full, below a daemon with both roles."""
+"""Tests a daemon with both roles on a small, separate file system that really fills up."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def disk() -> Iterator[Path]:
 
 @pytest.fixture
 def daemon(disk: Path, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Daemon]:
-    """A scheduler and worker whose state is on the small disk, the log elsewhere. The parameter is the task user."""
+    """A scheduler and worker with its state on the small disk and its log elsewhere. The parameter is the task user."""
     cluster = Cluster(disk)
     env = {**ENV, "TASKD_WORKER_TASK_USER": getattr(request, "param", "")}
     daemon = cluster.add("both", "scheduler,worker", env=env)
@@ -63,9 +63,9 @@ def test_a_full_disk_accepts_results_and_new_tasks_wait_for_space(disk: Path, da
     assert {result["state"] for result in daemon.wait(running).values()} == {"succeeded"}
     with ThreadPoolExecutor() as threads:
         while not says(daemon, "the disk is full"):
-            fill(disk)  # Now somebody takes the reserve too.
+            fill(disk)  # Use up the reserve too.
             cancelling = threads.submit(daemon.ok, "POST", f"/v1/tasks/{waiting.pop()}/cancel")
-            eventually(lambda: cancelling.done() or says(daemon, "the disk is full"))  # noqa: B023  # done before the next
+            eventually(lambda: cancelling.done() or says(daemon, "the disk is full"))  # noqa: B023 # evaluated before the next iteration
         assert "the scheduler's disk is full" in daemon.ok("GET", "/v1/cluster")["reason"]
         assert not cancelling.done()
         (disk / "big").unlink()
@@ -134,7 +134,7 @@ def test_returned_files_wait_for_space_at_the_worker_and_at_the_user(disk: Path,
         fill(disk)
         status, answer = send(daemon, b"sent")
         assert (status, "is nearly full: these files need" in answer) == (507, True)
-        os.truncate(disk / "big", (disk / "big").stat().st_size - (1 << 20))  # For what the task writes to stderr.
+        os.truncate(disk / "big", (disk / "big").stat().st_size - (1 << 20))  # Leave space for the task's stderr.
         may_end.touch()
         eventually(lambda: b"files have to wait" in task.output("stderr"))
         (disk / "big").unlink()
@@ -150,7 +150,7 @@ def test_returned_files_wait_for_space_at_the_worker_and_at_the_user(disk: Path,
 
 
 def send(daemon: Daemon, content: bytes) -> tuple[int, str]:
-    """Send an archive, as a client does."""
+    """Upload an archive the way a client does."""
     connection = UnixConnection(daemon.home / "files.sock", 30)
     try:
         connection.request("PUT", f"/v1/files/{sha256(content).hexdigest()}", content)

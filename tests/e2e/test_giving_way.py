@@ -1,4 +1,4 @@
-"""A sweep gives way to a second user on real daemons, whichever step the leader dies at. The minutes are seconds."""
+"""Tests that a sweep is preempted for a second user, whichever step the leader crashes at. Timers are shortened."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.replicas import replicas
 from tests.support.stage import open_directory
 from tests.support.strangers import stranger
 
-# It notes each of its starts and saves in its checkpoint. $1 is a directory in which the test gives its signs.
+# Records each start and stop in its checkpoint. $1 is the directory of marker files shared with the test.
 TRAINING = """
 save() { echo "$(cat ckpt) $1" >new && mv new ckpt; }
 trap 'touch $1/saving; until [ -e $1/may-save ]; do sleep 0.2; done; save stopped; exit 143' TERM

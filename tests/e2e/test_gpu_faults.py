@@ -1,4 +1,4 @@
-"""GPUs that break while real daemons have work for them. nvidia-smi and the CUDA driver are stand-ins."""
+"""Tests GPUs that fail while real daemons have tasks for them. nvidia-smi and the CUDA driver are fake."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_one_of_two_machines_breaks_in_the_middle_of_a_sweep(fresh: Cluster, tmp
     settings = {**NO_MDNS, "TASKD_WORKER_GPUS": "1"}
     head = fresh.add("good", "scheduler,worker", "--listen", address, env={**settings, "PATH": good.path}).start()
     fresh.add("bad", "worker", "--join", address, env={**settings, "PATH": bad.path}).start()
-    # The good machine stays busy until the fault is known, so that the bad one could take the whole sweep.
+    # The good machine stays busy until the fault is detected, so the bad one could otherwise take the whole sweep.
     script = f"""cd "$(dirname "$(command -v nvidia-smi)")"; echo >>starts
         if [ "$PWD" = {good.directory} ]; then until [ -e go ]; do sleep 0.1; done; exit; fi
         if [ "$(wc -l <starts)" = 10 ]; then echo "{MISMATCH}" >before; fi
@@ -69,7 +69,8 @@ def test_a_running_task_continues_and_the_next_one_waits(fresh: Cluster, tmp_pat
         eventually(lambda: "GPUs are out of order" in taskd("explain", "--socket", str(node.socket), second.id).out)
         with Client(node.socket) as cpu_client:
             exclusive = cpu_client.submit_command(["nvidia-smi", "-L"], exclusive=True)
-            cpu_client.submit_command(["true"], cpus=1).result()  # Emptying the worker would not help the others.
+            # Draining the worker would not help the waiting tasks.
+            cpu_client.submit_command(["true"], cpus=1).result()
             (tmp_path / "pipe").write_text("")
             first.result()
             cpu_client.submit_command(["true"], cpus=1).result()

@@ -1,4 +1,4 @@
-"""--each on real daemons, from the command line to the table of results."""
+"""Tests --each on real daemons, from the command line to the results table."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ def test_a_retry_of_one_entry_keeps_the_others_in_sight(taskd: Taskd, tmp_path: 
 
 
 def _overlapping(taskd: Taskd, name: str, *options: str) -> str:
-    """The id of a sweep whose first task has failed, and whose second waits for the file `go`."""
+    """Return the ID of a sweep whose first task has failed and whose second waits for the file `go`."""
     line = f"test $n = 2 || test -e {Path.cwd()}/mended || exit 1; until test -e {Path.cwd()}/go; do sleep 0.05; done"
     sweep = taskd("submit", "-q", "--each", "n=1-2", "--name", name, *options, "--shell", line).stdout.strip()
     assert taskd("wait", f"{sweep}.1").returncode == 1
@@ -289,7 +289,7 @@ def test_a_schedule_names_a_pattern_that_the_shell_may_have_expanded(taskd: Task
 
 def test_the_recipe_for_a_growing_folder(shared: Cluster, tmp_path: Path) -> None:
     def night(*new: str, socket: Path = shared.head.socket) -> tuple[bool, set[str]]:
-        """Whether the line of the crontab succeeds after these photos have arrived, and which results it brings."""
+        """Add these photos and run the crontab line. Return whether it succeeded and the results that it fetched."""
         for name in new:
             (photos / f"in/{name}.png").write_text("damaged" if name == "bad" else "photo")
             os.utime(photos / f"in/{name}.png", (1, 1))
@@ -315,7 +315,7 @@ def test_the_recipe_for_a_growing_folder(shared: Cluster, tmp_path: Path) -> Non
         (programs / name).write_text(f"#!/bin/sh\n{code}\n")
         (programs / name).chmod(0o755)
 
-    assert night() == (False, set())  # The folder is missing.
+    assert night() == (False, set())  # The directory is missing.
     (photos / "in").mkdir()
     odd = {"a b", "-rf", "Jürgen's $(id) [1] {a,b}*", "two\nlines"}
     assert night(*odd, "bad", os.fsdecode(b"\xff")) == (False, odd)

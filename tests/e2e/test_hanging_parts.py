@@ -1,4 +1,4 @@
-"""Child processes of real daemons hang, their sockets are removed, and links fail in part. All timers are real."""
+"""Tests hung child processes, removed sockets and partial link failures, with real daemons and real timers."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def child_of(daemon: Daemon, module: bytes) -> int:
 
 
 def run_with_a_new_file(daemon: Daemon, directory: Path) -> None:
-    """Send a file with a task, and get a copy back."""
+    """Run a task that receives a new file and returns a copy of it."""
     content = os.urandom(2 << 20)
     (directory / "data").write_bytes(content)
     with Client(daemon.socket, send=["data"], fetch=["copy"]) as client:
@@ -45,7 +45,7 @@ def run_with_a_new_file(daemon: Daemon, directory: Path) -> None:
 
 @pytest.fixture
 def made(fresh: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
-    """A scheduler and a worker whose file processes run."""
+    """A scheduler and a worker whose file servers are running."""
     monkeypatch.chdir(tmp_path)
     fresh.start(env={"TASKD_WORKER_TASK_USER": "self"})
     run_with_a_new_file(fresh.head, tmp_path)
@@ -95,7 +95,7 @@ def test_a_socket_that_cannot_come_back_is_a_problem(made: Cluster, tmp_path: Pa
 
 
 def stop_file_process(standby: Daemon, client: Client) -> int:
-    """Stop the file process of a standby, and return its process id."""
+    """Send SIGSTOP to a standby's file server and return its PID."""
     client.files.store(b"This starts the file processes.")
     process = eventually(lambda: [pid for pid in children(standby.process.pid) if FILES in command_line_of(pid)])[0]
     os.kill(process, signal.SIGSTOP)
@@ -186,7 +186,7 @@ def test_a_worker_that_cannot_reach_the_standby_is_a_problem(lab: Replicas, netw
     assert_shown(leader, "scheduler_port", "cannot connect to the scheduler at")
     assert [it["node"] for it in problems_of(leader, "scheduler_port")] == ["worker1"]
     standby.kill()
-    eventually(lambda: not problems_of(leader, "scheduler_port"), 10)  # The worker is not at fault any more.
+    eventually(lambda: not problems_of(leader, "scheduler_port"), 10)  # The worker is no longer at fault.
 
 
 @needs_root

@@ -1,4 +1,4 @@
-"""All paths in the settings, except the state directory, are on a file system that stops answering."""
+"""Tests daemons whose configured paths, except the state directory, are on a file system that stops responding."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ tokens_file = "{disk}/tokens.json"
 
 @pytest.fixture
 def disk(tmp_path: Path) -> Path:
-    """A link to a directory with all the files that the settings name."""
+    """A symlink to a directory with all the files that the settings reference."""
     files = tmp_path / "files"
     for name in ("secrets", "code", "env", "env/bin", "home"):
         (files / name).mkdir(mode=0o700, parents=True)
@@ -57,7 +57,7 @@ def disk(tmp_path: Path) -> Path:
 
 @contextmanager
 def hanging(disk: Path) -> Iterator[None]:
-    """Let the link lead to a FUSE server that does not answer."""
+    """Point the symlink at a FUSE server that does not respond."""
 
     def point_to(target: Path) -> None:
         disk.with_name("new").symlink_to(target)
@@ -90,7 +90,7 @@ def status_over_https(port: int, token: str) -> int:
 def test_no_daemon_is_lost_and_unrelated_tasks_run(fresh: Cluster, disk: Path) -> None:
     token = TokenFile(disk / "tokens.json").create("laptop", "root", "admin", time.time(), 0)
     address, port = f"127.0.0.1:{free_port()}", free_port()
-    https = {"TASKD_API_LISTEN": f"127.0.0.1:{port}"}  # The worker keeps trying to get this port.
+    https = {"TASKD_API_LISTEN": f"127.0.0.1:{port}"}  # The worker keeps trying to bind this port.
     head = add(fresh, disk, "head", "scheduler", "--listen", address, **https).start()
     worker = add(fresh, disk, "lab2", "worker", "--join", address, **https).start()
     eventually(worker.offers_handlers)

@@ -1,4 +1,4 @@
-"""The history checker of the other tests accepts a correct history and detects each kind of fault."""
+"""Tests that the history checker accepts a correct history and detects each kind of violation."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.replicas import store_of
 
 @pytest.fixture(scope="module")
 def played(tmp_path_factory: pytest.TempPathFactory) -> tuple[History, Path]:
-    """The history of a quiet quarter of a second, and the database that it left."""
+    """The history of a short, fault-free run, and the resulting database."""
     directory = tmp_path_factory.mktemp("played")
     history = History(directory)
     made = Cluster(directory)

@@ -1,4 +1,4 @@
-"""`taskd exec`, `taskd run -t`, `--port` and `srun --pty`. Client, leader and task are on three nodes."""
+"""Tests `taskd exec`, `taskd run -t`, `--port` and `srun --pty`, with client, leader and task on separate nodes."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def terminal(lab: Replicas, tmp_path: Path) -> Iterator[Tmux]:
 
 
 def expect_end(terminal: Tmux, exit_code: int) -> None:
-    """The local shell is back, with this exit code, and with its terminal as it was."""
+    """Expect the local prompt again, with this exit code and the original terminal settings."""
     terminal.expect(rf"{PROMPT} *\n*\Z")
     terminal.type('echo code=$? same=$([ "$before" = "$(stty -g)" ] && echo yes)', f"code={exit_code} same=yes")
 
@@ -246,7 +246,7 @@ def test_a_port_is_forwarded_and_a_broken_stream_resets_its_connection(lab: Repl
             connection.sendall(b"GET /large HTTP/1.0\r\n\r\n")
             connection.shutdown(socket.SHUT_WR)
             connection.recv(1)
-            lab.workers[0].ok("POST", "/v1/node/reload")  # This replaces its file process.
+            lab.workers[0].ok("POST", "/v1/node/reload")  # Restarts its file server.
             with pytest.raises(ConnectionResetError), connection.makefile("rb") as answer:
                 answer.read()
         eventually(lambda: fetch(address))

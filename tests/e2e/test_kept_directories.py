@@ -1,4 +1,4 @@
-"""The directory of a command outlives it: `taskd fetch`, `show`, `exec` and `clean`, with real daemons."""
+"""Tests `taskd fetch`, `show`, `exec` and `clean` on a finished command's retained directory, with real daemons."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Replicas]:
 
 @pytest.fixture
 def lab(cluster: Replicas, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Replicas:
-    """The user sits at the standby, in a directory with the file `sent`."""
+    """Connect the user to the standby, in a directory containing the file `sent`."""
     for daemon in cluster.daemons:
         if daemon.process is None:
             daemon.start()
@@ -64,13 +64,13 @@ def client(lab: Replicas) -> Iterator[Client]:
 
 
 def contents(top: Path) -> dict[str, str]:
-    """The digest of each file that can be read below a directory, also through links."""
+    """Return the digest of each readable file under `root`, following symlinks."""
     paths = (Path(parent, name) for parent, _, names in os.walk(top, followlinks=True) for name in names)
     return {str(it.relative_to(top)): hashlib.sha256(it.read_bytes()).hexdigest() for it in paths if it.is_file()}
 
 
 def cut_power(worker: Daemon) -> None:
-    """Kill the worker, its supervisor and all tasks, and let none of them notice the end of another."""
+    """Kill the worker, its supervisor and all tasks, stopping them first so that none sees another exit."""
     assert worker.process is not None
     pids = [worker.process.pid, *descendants(worker.process.pid)]
     for number in (signal.SIGSTOP, signal.SIGKILL):
@@ -78,7 +78,7 @@ def cut_power(worker: Daemon) -> None:
     worker.kill()
 
 
-# -- The line, and fetching --------------------------------------------------------------------------------------------
+# -- The leftover files notice, and fetching ---------------------------------------------------------------------------
 
 
 @pytest.mark.usefixtures("lab")
@@ -232,7 +232,7 @@ def generated_program(chance: random.Random) -> str:
 
 @pytest.mark.timeout(600)
 def test_whatever_a_program_leaves_by_hand_can_be_fetched(lab: Replicas, client: Client) -> None:
-    """Also after the leader was killed, and after the worker has restarted."""
+    """Also checked after a leader kill and a worker restart."""
     cases = []
     for seed in range(int(os.environ.get("PROGRAMS", "12"))):
         chance = random.Random(seed)
@@ -380,12 +380,12 @@ def test_clean_frees_inputs_that_no_other_task_has_and_a_retry_sends_them_again(
     assert inputs <= stored()
 
 
-# -- Bounds ------------------------------------------------------------------------------------------------------------
+# -- Limits ------------------------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
 def small(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
-    """The directories of tasks are on a disk of 200 MiB and 2,000 inodes. The user ana has an access file."""
+    """A cluster with task directories on a disk of 200 MiB and 2,000 inodes. The user ana has an access file."""
     monkeypatch.chdir(tmp_path)
     (disk := tmp_path / "hand/worker/tasks").mkdir(0o700, parents=True)
     if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=200m,nr_inodes=2000", "none", disk], check=False).returncode:

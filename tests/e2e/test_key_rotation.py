@@ -1,4 +1,4 @@
-"""The cluster key is replaced under a running task: by the commands that an operator uses, on real daemons."""
+"""Tests rotating the cluster key under a running task, using the operator's commands on real daemons."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def taskd(*arguments: str, text: str = "") -> str:
 
 
 def reload(daemon: Daemon, words: str) -> None:
-    """SIGHUP, until its log says so."""
+    """Send SIGHUP and wait until the daemon logs `message`."""
     before = daemon.log.read_text().count(words)
     daemon.signal(signal.SIGHUP)
     eventually(lambda: daemon.log.read_text().count(words) > before)
@@ -68,7 +68,7 @@ def test_a_key_is_replaced_and_no_task_notices(fresh: Cluster) -> None:
     assert "created the key of cluster" in said
     assert "is accepted until" in said
     reload(head, "cluster key reloaded")
-    late.start()  # With the old key only, in the grace time.
+    late.start()  # It has only the old key, during the grace period.
     fresh.wait_for_workers(2)
     both = taskd("key", "show", "--role", "worker", "--key-file", str(fresh.key))
     said = taskd("key", "import", "--key-file", str(keys["hand"]), text=both)

@@ -1,4 +1,4 @@
-"""The LAN's faults are what they are called: each cuts what it says, nothing else, and can be mended."""
+"""Tests the simulated LAN's faults: each cuts exactly the intended links and can be repaired."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.lan import Lan, lan, why_not
 REASON = why_not()
 pytestmark = [pytest.mark.namespaces, pytest.mark.skipif(REASON is not None, reason=str(REASON))]
 
-# A host that sends its number to all hosts, and prints whom it has heard in the last 200 ms whenever it is asked.
+# Sends its number to all hosts. For each input line, it prints the hosts that it received from within 200 ms.
 HOST = """
 import socket, sys, time
 me, count = int(sys.argv[1]), int(sys.argv[2])
@@ -55,7 +55,7 @@ class Hosts:
         ]  # fmt: skip
 
     def heard(self) -> dict[int, set[int]]:
-        """Who hears whom just now."""
+        """Return, for each host, the hosts that it currently receives from."""
         for process in self._processes:
             assert process.stdin is not None
             print("?", file=process.stdin, flush=True)

@@ -1,5 +1,7 @@
-"""Archives are streamed through the API, also through a node that does not lead. `make bench NAME=large-files`
-measures the memory of the daemons."""
+"""Tests that archives are streamed through the API, including through a non-leader node.
+
+`make bench NAME=large-files` measures the daemons' memory use.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,7 @@ from taskd.util.system.paths import files_socket
 from tests.support.cluster import Cluster, eventually
 from tests.support.https_cluster import access_of, https_cluster
 
-LARGE_BYTES = 17 << 20  # more than one request body
+LARGE_BYTES = 17 << 20  # above the request body limit
 PART = bytes(1 << 20)
 
 
@@ -40,7 +42,7 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture
 def remote(made: Cluster) -> Iterator[Transport]:
-    """A connection over HTTPS to the node that does not lead."""
+    """An HTTPS connection to the non-leader node."""
     with Transport(access=str(access_of(made.daemons[1]))) as transport:
         yield transport
 
@@ -77,7 +79,7 @@ def test_an_archive_above_the_limit_of_a_request_goes_in_and_comes_back(remote: 
     TaskFiles(remote).get(name, len(content), back)
     assert back.read() == content
     assert remote.request(upload(len(content), must_not_send, name)) == b'{"copies": 1}'
-    for _ in range(USER_TRANSFERS_MAX + 1):  # A download that is abandoned does not count any more.
+    for _ in range(USER_TRANSFERS_MAX + 1):  # Abandoned downloads must not count toward the limit.
         remote.open(HttpRequest("GET", f"/v1/files/{name}")).close()
 
 
@@ -91,7 +93,7 @@ def test_what_exceeds_the_store_is_refused_before_the_first_byte(made: Cluster, 
         "files.sock": Transport(files_socket(str(daemon.socket))),
     }
     with transports[way] as transport:
-        for _ in range(2):  # The second request must not be taken for the body of the first.
+        for _ in range(2):  # The second request must not be mistaken for the body of the first.
             with pytest.raises(ApiError, match=r"files_max on \S+ is 200 MiB"):
                 transport.request(upload(11 << 30, must_not_send))
 
@@ -102,7 +104,7 @@ def test_a_broken_upload_leaves_nothing_behind(made: Cluster, remote: Transport)
         eventually(lambda: partial_uploads(made))
         raise KeyboardInterrupt
 
-    for _ in range(2):  # Each upload takes more than half of the user's share.
+    for _ in range(2):  # Each upload takes more than half of the user's quota.
         with pytest.raises(KeyboardInterrupt):
             remote.request(upload(80 << 20, give_up))
         eventually(lambda: not partial_uploads(made))
@@ -161,6 +163,6 @@ def test_the_command_line_refuses_a_huge_file_without_reading_it(
 ) -> None:
     video = tmp_path / "video"
     video.touch()
-    os.truncate(video, 1 << 40)  # Reading this sparse file would exceed the time limit of a test.
+    os.truncate(video, 1 << 40)  # Reading this sparse file would exceed the test timeout.
     assert taskd(["submit", "--access", str(access_of(made.daemons[1])), option, str(video), "--", "true"]) != 0
     assert "these files total 1048576 MiB. [node] files_max" in capsys.readouterr().err

@@ -1,6 +1,6 @@
-"""A command does the same through `taskd run` as in bash: the same output, exit code and files.
+"""Tests that a command has the same output, exit code and files under `taskd run` as in bash.
 
-Where the two differ on purpose, docs/reference/task-environment.md says so, under "Differences from a shell".
+Intentional differences are listed in docs/reference/task-environment.md, under "Differences from a shell".
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ PYTHON = sys.executable
 UMASK = 0o027
 STREAM_BYTES_MAX = 8 << 20
 INPUT = b"pear\napple\n\x00\xff\nfig\n"
-# In the directory where each command starts.
+# The initial contents of each command's directory.
 FILES = {
     "words": "pear\napple\nfig\napple\n",
     "Makefile": "all: a b c d\n\tcat $^ > $@\na b c d:\n\t@echo $@ > $@\nbroken:\n\tfalse\n",
@@ -112,7 +112,7 @@ SCRIPTS = {
     "zeros": "head -c 300000 /dev/zero",
     "much on both streams": "seq 400000 & seq 300000 >&2; wait",
     "many small writes": "for n in {1..5000}; do echo $n; done",
-    # Files and surroundings
+    # Files and environment
     "umask": "umask; touch file; mkdir folder; echo > folder/inner; stat -c %a file folder",
     "temporary files": 'file=$(mktemp); echo x > "$file"; ls -A; rm "$file"',
     "changed file": "sed -i s/apple/plum/ words",
@@ -141,7 +141,7 @@ PROGRAMS = {
     "python knows its directory": [PYTHON, "-c", "import os; print(os.path.samefile(os.environ['PWD'], '.'))"],
 }
 
-# The messages differ here: taskd names the cause.
+# The messages differ for these, because taskd reports the cause.
 NOT_STARTED = [["no-such-program"], ["./missing"], ["bin"], ["./bin"], ["bin/not-executable"], ["words"]]
 
 THREADS = """
@@ -162,7 +162,7 @@ class Observed(NamedTuple):
 
 
 class Comparison:
-    """Runs commands in two equal directories."""
+    """Runs a command in bash and in taskd, in two identical directories."""
 
     def __init__(self, made: Cluster, directory: Path) -> None:
         self.environment = {name: os.environ[name] for name in ("PATH", "HOME", "LANG") if name in os.environ}
@@ -170,7 +170,7 @@ class Comparison:
         self.directory = directory
 
     def in_bash(self, argv: list[str]) -> Observed:
-        """As typed in bash. Like `taskd run`, this waits for processes that still have the output open."""
+        """Run a command in bash. Like `taskd run`, this waits for processes that still have the output open."""
         return self._observe("bash", ["bash", "-c", '"$@"', "bash", *argv])
 
     def in_taskd(self, argv: list[str], *options: str) -> Observed:
@@ -200,12 +200,13 @@ class Comparison:
 
 
 def snapshot(directory: Path) -> dict[str, tuple[int, bytes]]:
-    """The files that a command has made or changed."""
+    """Return the files that a command created or changed."""
     found = {}
     for path in directory.rglob("*"):
         if ".taskd-backup" in path.parts:
             continue
-        name, mode = str(path.relative_to(directory)), path.stat().st_mode  # A link returns as its content.
+        # A symlink is fetched as its target's content.
+        name, mode = str(path.relative_to(directory)), path.stat().st_mode
         if stat.S_ISREG(mode) and (name not in FILES or path.read_text() != FILES[name]):
             found[name] = mode, path.read_bytes()
     return found
@@ -228,11 +229,11 @@ def assert_same(comparison: Comparison, argv: list[str], *options: str) -> None:
     found = comparison.in_taskd(argv, *options)
     if b"killed by signal" in found.stderr:  # An interactive bash prints such a line too.
         found = found._replace(stderr=found.stderr.rpartition(b"taskd: task ")[0])
-    # taskd's own notices. Latin-1 keeps all bytes.
+    # Strip taskd's own notices. Latin-1 preserves all bytes.
     stderr = without_wait_notes(found.stderr.decode("latin-1")).encode("latin-1")
     # The last two can follow output that does not end with a newline.
     stderr = re.sub(rb"taskd: (sending \d+ files|task \w+ is \w+:|replaced \d+ files?:) .*\n", b"", stderr)
-    if expected.exit_code:  # The files of a failed task arrive in its own directory.
+    if expected.exit_code:  # A failed task's files are fetched into a separate directory.
         stderr = re.sub(rb"taskd: wrote \d+ files? to a new directory, .*\n", b"", stderr)
         found = found._replace(files={name.partition("/")[2]: file for name, file in found.files.items()})
     assert found._replace(stderr=stderr) == expected
@@ -263,11 +264,11 @@ def test_a_command_that_cannot_start_has_the_exit_code_of_bash(comparison: Compa
     assert repr(argv[0]).encode() in found.stderr
 
 
-# -- What only `taskd run` has -----------------------------------------------------------------------------------------
+# -- Behavior specific to `taskd run` ----------------------------------------------------------------------------------
 
 
 def run_line(comparison: Comparison, line: str) -> subprocess.CompletedProcess[str]:
-    """Run a line of bash in which `taskd` is our command."""
+    """Run a bash command line in which `taskd` invokes the code under test."""
     script = f'taskd() {{ {PYTHON} -m taskd "$@"; }}; {line}'
     return subprocess.run(
         ["bash", "-c", script],

@@ -1,6 +1,6 @@
-"""Generated trees and programs: a task sees what rsync would give it, and `resume` is like one directory.
+"""Tests with generated trees and programs that sent files match rsync, and that `resume` acts like one directory.
 
-The differences that these tests allow are the list in docs/how-to/send-and-fetch-files.md.
+The differences that these tests allow are listed in docs/how-to/send-and-fetch-files.md.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ Tree = dict[str, list[Any]]
 
 @pytest.fixture
 def client(shared: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
-    """A client that divides even tiny directories, and remembers the name of each part at once."""
+    """A client that splits even tiny directories into parts and caches each part's digest immediately."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(parts, "UNSPLIT_BYTES_MAX", 0)
     monkeypatch.setattr(parts, "LARGE_BYTES", 8000)
@@ -64,7 +64,7 @@ def remove(path: Path) -> None:
 
 
 def edit(chance: random.Random, top: Path) -> None:
-    """Make one change below a directory."""
+    """Make one random change under `root`."""
     paths = [Path(parent, name) for parent, *inner in sorted(os.walk(top)) for name in sorted([*inner[0], *inner[1]])]
     real = [path for path in paths if not path.is_symlink()]
     files = [path for path in real if path.is_file()]
@@ -120,7 +120,7 @@ def test_a_task_sees_what_rsync_gives(client: Client, seed: int) -> None:
 
 
 def some_step(chance: random.Random) -> str:
-    """One line of a program that works in `ck`. It may fail."""
+    """Return a random shell line that operates on `ck`. It may fail."""
     one, other = ("/".join(chance.choices(["a", "b", "c d", ".e"], k=chance.choice([1, 1, 2, 3]))) for _ in range(2))
     path = shlex.quote(f"ck/{one}")
     second = shlex.quote(f"ck/{other}")

@@ -1,4 +1,4 @@
-"""A node whose state has vanished does not look like a new node."""
+"""Tests that a node that lost its state is not mistaken for a new node."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_a_backup_ends_the_problem_and_an_empty_directory_is_no_problem(fresh: C
     lose_database(head)
     assert problems_of(head.start(), "lost_state")
     head.stop()
-    restore(head, tmp_path / "backup.tar", "--force")  # The backup is older than the history of this directory.
+    restore(head, tmp_path / "backup.tar", "--force")  # The backup predates this directory's history.
     assert problems_of(head.start(), "lost_state") == []
 
 

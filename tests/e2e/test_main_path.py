@@ -1,4 +1,4 @@
-"""The main path with real daemons: commands, handlers and HTTP calls from submission to recorded result."""
+"""Tests the main path with real daemons: commands, handlers and HTTP calls from submission to recorded result."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ HANGING = Path(__file__).parents[1] / "worker/runner/modules"
 
 @pytest.fixture(params=["head", "worker"])
 def node(request: pytest.FixtureRequest, shared: Cluster) -> Daemon:
-    """Any node answers: the leader itself, and a worker that relays to it."""
+    """The node that serves requests: the leader, or a worker that relays to it."""
     return shared.daemons[0 if request.param == "head" else 1]
 
 
@@ -182,7 +182,7 @@ def test_thousands_in_one_request(node: Daemon) -> None:
 
 
 def test_one_task_makes_many_calls(node: Daemon) -> None:
-    """Results stay in order and whole, whatever becomes of a call or of its process."""
+    """Results remain ordered and complete even if a call raises or its process exits."""
 
     async def messages() -> list[str]:
         async with AsyncClient(node.socket) as client:
@@ -224,7 +224,7 @@ class _Service(http.server.BaseHTTPRequestHandler):
         self.wfile.write(answer)
 
     def log_message(self, *args: object) -> None:
-        """Keep the tests' output clean."""
+        """Suppress request logging."""
 
 
 @pytest.fixture
@@ -286,7 +286,7 @@ def test_retrying_what_failed_repeats_only_that(shared: Cluster) -> None:
 
 
 def test_results_go_from_an_array_to_the_tasks_after_it(node: Daemon) -> None:
-    """Commands and handlers, in one request: each entry, and then one task with what all of them returned."""
+    """One request submits an array and dependent commands and handlers that collect its results."""
     scan = {"name": "scan", "shell": "test $TASKD_INDEX != 2 && echo [$TASKD_ITEM] > $TASKD_RESULT_FILE"}
     ids = node.submit(
         {"name": "fetch", "shell": "echo 7 > $TASKD_RESULT_FILE"},
@@ -306,7 +306,7 @@ def test_results_go_from_an_array_to_the_tasks_after_it(node: Daemon) -> None:
 
 
 def test_a_report_gets_one_result_of_each_number_however_they_were_retried(shared: Cluster, tmp_path: Path) -> None:
-    """The first three fail until the program is corrected."""
+    """The first three tasks fail until the program is fixed."""
     leader, corrected = shared.head, tmp_path / "corrected"
     sim = f'echo $TASKD_INDEX > "$TASKD_RESULT_FILE"; test $TASKD_INDEX -gt 3 || test -e {corrected}'
     count = (

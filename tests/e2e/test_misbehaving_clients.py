@@ -1,4 +1,4 @@
-"""Clients that are slow, many, or disconnect early: others are not affected, and nothing leaks."""
+"""Tests that slow, numerous or disconnecting clients do not affect others or leak resources."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ OUTPUT_BYTES = 24 * MIB
 
 @contextmanager
 def answering(daemon: Daemon, path: str) -> Iterator[http.client.HTTPResponse]:
-    """An answer that is read at our pace."""
+    """Yield a streaming response for the caller to read at its own pace."""
     connection = UnixConnection(daemon.socket, 60)
     try:
         connection.request("GET", path)
@@ -29,7 +29,7 @@ def answering(daemon: Daemon, path: str) -> Iterator[http.client.HTTPResponse]:
 
 @pytest.fixture(scope="module")
 def long_output(shared: Cluster) -> str:
-    """A task that wrote much."""
+    """The output URL path of a task with a large output."""
     (task,) = shared.head.submit({"shell": f"head -c {OUTPUT_BYTES} /dev/zero"})
     assert shared.head.wait([task])[task]["state"] == "succeeded"
     return f"/v1/tasks/{task}/output"
@@ -39,7 +39,7 @@ def test_a_slow_reader_gets_all_of_a_long_output_from_any_node(shared: Cluster, 
     for daemon in shared.daemons:
         with answering(daemon, long_output) as slow:
             assert slow.read(1) == b"\0"
-            # By the time that a quick reader has all of it, a slow one without any say would have been overrun.
+            # Without backpressure, the slow reader would be overrun by the time the fast one finishes.
             with answering(daemon, long_output) as quick:
                 assert len(quick.read()) == OUTPUT_BYTES
             assert len(slow.read()) == OUTPUT_BYTES - 1
@@ -55,7 +55,7 @@ def test_readers_that_leave_in_the_middle_leave_no_file_open(shared: Cluster, lo
                 try:
                     target = os.readlink(f"{directory}/{name}")
                     found += "/output/" in target and "/bundles/" not in target
-                except OSError:  # Closed meanwhile.
+                except OSError:  # Closed in the meantime.
                     continue
         return found
 

@@ -1,7 +1,6 @@
-"""The leader dies, or its machine goes silent, at each step of a file's way. Disks are replaced. No task fails, and all
-files have the right bytes.
+"""Tests leader loss at each step of a file transfer, and disk replacement. No task may fail or get corrupt files.
 
-To catch a transfer on its way, a test stops the file process at its other end until the request has arrived there.
+To catch a transfer in flight, a test suspends the file server at the other end until the request arrives there.
 """
 
 from __future__ import annotations
@@ -44,11 +43,11 @@ def whole(tmp_path_factory: pytest.TempPathFactory, network: Lan) -> Iterator[Re
 
 @pytest.fixture
 def made(whole: Replicas, network: Lan, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Replicas]:
-    """A healthy cluster, and a file `data` that it has never seen."""
+    """A healthy cluster, and a file `data` that is new to it."""
     monkeypatch.chdir(tmp_path)
     Path("data").write_bytes(os.urandom(2 << 20))
     wait_until_healthy(whole)
-    eventually(lambda: uploads_reach_all(whole))  # File processes hear of a scheduler a moment after their daemons.
+    eventually(lambda: uploads_reach_all(whole))  # File servers learn of a scheduler shortly after their daemons do.
     yield whole
     network.heal()
     for daemon in whole.daemons:
@@ -57,7 +56,7 @@ def made(whole: Replicas, network: Lan, tmp_path: Path, monkeypatch: pytest.Monk
 
 
 def wait_until_healthy(made: Replicas) -> None:
-    """All nodes are connected and have all files. What has gone wrong a moment ago may still be listed."""
+    """Wait until all nodes are connected and have all files. Recent transient problems may still be listed."""
     made.wait_until_whole()
     leader = made.schedulers[0]
     fading = {"node_lost", "failed_requests"}
@@ -71,7 +70,7 @@ def uploads_reach_all(made: Replicas) -> bool:
 
 
 def has_unread_request(pid: int) -> bool:
-    """Whether bytes wait at the file port in the network namespace of this process."""
+    """Whether the file server's port has unread bytes in this process's network namespace."""
     rows = [
         line.split() for name in ("tcp", "tcp6") for line in Path(f"/proc/{pid}/net/{name}").read_text().split("\n")
     ]
@@ -80,7 +79,7 @@ def has_unread_request(pid: int) -> bool:
 
 @contextmanager
 def interrupted(daemon: Daemon, lose_leader: Callable[[], object]) -> Iterator[None]:
-    """The block begins a transfer with this daemon. The leader is lost while that is on its way."""
+    """Call `lose_leader` while the transfer that the block starts with `daemon` is in flight."""
     pid = file_process(daemon)
     os.kill(pid, signal.SIGSTOP)
     try:
@@ -119,7 +118,7 @@ def test_the_leader_is_lost(made: Replicas, network: Lan, step: str, is_silent: 
         else:
             task = client.submit_command(line)
 
-        with open("go", "w") as go:  # This waits until the command runs.
+        with open("go", "w") as go:  # Blocks until the command is running.
             if step == "return":
                 with interrupted(leader, lose_leader):
                     go.close()
@@ -163,7 +162,7 @@ def test_files_with_one_copy_are_not_called_replicated(made: Replicas) -> None:
     assert leader.ok("POST", "/v1/tasks", task)["durability"] == "replicated"
     files = standby.home / "scheduler/files"
     files.rename(files.with_name("away"))
-    files.touch()  # So it cannot store any.
+    files.touch()  # Prevents the standby from storing files.
     assert leader.ok("POST", "/v1/tasks", task)["durability"] == "local"
     assert_shown(leader, "file_replication", "scheduler2 lacks")
     files.unlink()

@@ -1,4 +1,4 @@
-"""All commands read the names of tasks alike, and agree on what a sweep is doing."""
+"""All commands parse task selectors the same way and agree on the state of a sweep."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ FORMS = {
 
 @pytest.fixture
 def taskd(shared: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Taskd:
-    """Runs a command line in this process, and returns all that it has printed."""
+    """A function that runs a command line in this process and returns its stdout and stderr."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("TASKD_SOCKET", str(shared.head.socket))
 
@@ -51,7 +51,7 @@ def test_each_command_takes_each_form(taskd: Taskd, form: str, numbers: list[int
         return sweep, form.format(name="forms", id=sweep, short=sweep[-8:])
 
     def named_by(line: str) -> list[int]:
-        """The entries whose ids or output a command prints."""
+        """Return the indexes of the array tasks whose ID or output the command prints."""
         found = re.findall(rf"(?:{sweep[16:-6]}00000|mark)([0-9])", taskd(line))
         return sorted(set(map(int, found)))
 

@@ -18,7 +18,7 @@ from tests.support.replicas import long_command, replicas
 
 
 class User:
-    """A user of the command line, with a home directory."""
+    """A CLI user with a separate home directory."""
 
     def __init__(self, daemon: Daemon, home: Path) -> None:
         self.daemon = daemon
@@ -156,7 +156,7 @@ def test_an_address_that_does_not_answer_is_reported(head: Daemon, tmp_path: Pat
 def test_the_message_comes_if_the_leader_is_killed_after_the_end(inbox: Inbox, tmp_path: Path) -> None:
     with replicas(tmp_path, 2, 1) as made:
         first, second = made.schedulers
-        first.ok("PUT", "/v1/queues/notify", {"paused": True})  # This holds the message back until the kill.
+        first.ok("PUT", "/v1/queues/notify", {"paused": True})  # Delays the notifications until after the kill.
         addresses = (inbox.mail, inbox.webhook)
         first.wait(first.submit(*({"name": "job", "argv": ["true"], "notify": address} for address in addresses)))
         first.kill()

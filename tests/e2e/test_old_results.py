@@ -1,4 +1,4 @@
-"""Results after `finished_age_max`, after `taskd clean`, and on a scheduler that is away; with real daemons."""
+"""Results on real daemons: after `finished_age_max`, after `taskd clean`, and while a scheduler is down."""
 
 from __future__ import annotations
 
@@ -163,7 +163,7 @@ def wait_for_problem(leader: Daemon, text: str) -> None:
 
 
 def test_a_task_waits_for_entries_that_a_scheduler_has_not_passed_on_yet(start: Start) -> None:
-    """The first scheduler leads after a catch-up that broke off in the middle of a sweep."""
+    """The first scheduler becomes leader after its catch-up was interrupted in the middle of a sweep."""
     cluster = start(2)
     first, second = cluster.schedulers
     first.stop()

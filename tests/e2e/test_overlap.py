@@ -1,4 +1,4 @@
-"""Files travel while other tasks compute: on a slow link, with a full store, and while daemons are killed."""
+"""File transfers overlap with running tasks: on a slow link, with a full store, and while daemons are killed."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def is_delivering(handle: Handle) -> bool:
 def test_a_daemon_is_killed_while_a_result_leaves_and_an_input_comes(tmp_path: Path, victim: str) -> None:
     if why := why_not():
         pytest.skip(why)
-    # `mkdir` fails if two commands have the GPU at once.
+    # `mkdir` fails if two commands hold the GPU concurrently.
     gpu = f"{tmp_path}/gpu$CUDA_VISIBLE_DEVICES"
     script = f"mkdir {gpu} && cat $0 $0 >$1.new && sleep 1.5 && rmdir {gpu} && echo $1 >>{tmp_path}/done"
     options = ["--each", "f=in/*", "--send", "{f}", "--fetch", "*.new", "--gpus", "1", "--wait"]
@@ -91,7 +91,8 @@ def test_results_without_room_hold_no_slot_and_arrive_when_there_is_room(tmp_pat
         assert (queued.state, queued.explain().reason) == ("queued", "Deliveries")
         stored.clean()
         assert [os.path.getsize(path) for path in waiting.fetch()] == [6_000_000]
-        assert (waiting.info().attempts[-1].ended or 0) <= (other.info().started or 0)  # The wait is not its usage.
+        # The wait does not count as usage.
+        assert (waiting.info().attempts[-1].ended or 0) <= (other.info().started or 0)
         waiting.clean()
         queued.result(timeout=60)
 
@@ -124,7 +125,7 @@ def test_a_worker_keeps_data_once_and_repairs_it(tmp_path: Path) -> None:
             os.makedirs(f"in/.{version}", exist_ok=True)
             assert read_data() == ["ok"]
             eventually(lambda: stored_bytes() - empty_bytes < 1.1 * 6 * FILE_BYTES)
-        for outcomes in ["returned", "ok"], ["ok"]:  # After the first repair, the archives stay.
+        for outcomes in ["returned", "ok"], ["ok"]:  # Archives are retained after the first repair.
             for unpacked in home.glob("**/in/0"):
                 os.utime(unpacked, (0, 0))
             assert read_data() == outcomes

@@ -1,7 +1,7 @@
-"""Three schedulers and three workers on a LAN whose hosts die, freeze and lose their links, wholly or in one direction.
+"""Three schedulers and three workers on a LAN whose hosts crash, freeze and lose links in one or both directions.
 
-After each trouble nothing that was answered is lost, and all stores agree on every task. One LAN and one cluster serve
-all stories: each begins and ends with scheduler 1 leading and the others in sync.
+After each fault, no acknowledged submission is lost and all stores agree on every task. All scenarios share one LAN and
+one cluster: each starts and ends with scheduler 1 as leader and the others in sync.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def whole(tmp_path_factory: pytest.TempPathFactory, network: Lan) -> Iterator[Re
 
 @pytest.fixture
 def made(whole: Replicas, network: Lan) -> Iterator[Replicas]:
-    """The cluster, whole; and after the story whole again, with everything checked, even where the story failed."""
+    """The healthy cluster. Teardown heals it and checks consistency, even if the scenario failed."""
     whole.wait_until_whole()
     yield whole
     network.heal()
@@ -54,12 +54,12 @@ def made(whole: Replicas, network: Lan) -> Iterator[Replicas]:
 
 
 def two_workers(made: Replicas) -> tuple[Load, Load]:
-    """Clients of the last two workers; the first worker's host is cut off together with a scheduler's at times."""
+    """Return load generators for the last two workers; the first worker is sometimes partitioned with a scheduler."""
     return Load(made.history, made.workers[1]), Load(made.history, made.workers[2], made.history.command)
 
 
 def last_for(seconds: float) -> None:
-    """How long a trouble lasts is part of its story."""
+    """Sleep while a fault persists: its duration is part of the scenario."""
     time.sleep(seconds)
 
 
@@ -79,7 +79,7 @@ def test_the_leader_is_killed(made: Replicas) -> None:
 
 
 def test_the_leader_freezes_for_ten_seconds(made: Replicas) -> None:
-    """Awake again it must not decide anything before it has heard that another one leads."""
+    """After waking up, the old leader must not decide anything before it learns of the new leader."""
     first = made.schedulers[0]
     one, other = two_workers(made)
     with one, other:
@@ -109,12 +109,12 @@ def test_the_leaders_link_is_cut(made: Replicas, network: Lan) -> None:
 
 @pytest.mark.parametrize(("sender", "receiver"), [(1, 2), (2, 1), (1, 5), (5, 1)])
 def test_one_direction_is_cut(made: Replicas, network: Lan, sender: int, receiver: int) -> None:
-    """Between leader and standby, or leader and worker. Scheduler 3 sees everybody all the time."""
+    """Cut between leader and standby, or between leader and worker. Scheduler 3 always reaches every node."""
     one, other = two_workers(made)
     with one, other, Load(made.history, made.schedulers[2]) as third:
         third.wait_for(20)
         network.cut_one_way(sender, receiver)
-        last_for(5)  # Twice what it takes to notice.
+        last_for(5)  # Twice the failure detection time.
         third.wait_for(50)
         network.heal()
         made.wait_until_whole()
@@ -144,7 +144,7 @@ def test_a_standbys_link_flaps(made: Replicas, network: Lan) -> None:
 
 
 def test_both_sides_of_a_division_take_work(made: Replicas, network: Lan) -> None:
-    """Two against one: after healing there is one result of every task, equal everywhere."""
+    """Two schedulers against one. After healing, every task has one result, identical on all schedulers."""
     first, second, _ = made.schedulers
     alone, *others = made.workers
     before = made.history.submit(first, *[made.history.handler(0.2)] * 30)
@@ -172,7 +172,8 @@ def test_a_division_of_standbys_changes_nothing(made: Replicas, network: Lan) ->
         eventually(lambda: made.schedulers[0].ok("GET", "/v1/cluster")["schedulers"] == 2)
         load.wait_for(50)
         healed = len(made.history.submissions)
-        # The one that was alone has led, by a later term: it leads them all for a moment, at first without a copy.
+        # The isolated scheduler elected itself with a later term, so it briefly leads the cluster, at first without a
+        # replica.
         network.heal()
         made.wait_until_whole()
     assert made.history.errors_since(begin) == []

@@ -1,5 +1,6 @@
-"""Two machines with both roles: a healthy run survives the other machine's network outage, and a healthy leader
-survives its standby's restart."""
+"""Two machines with both roles: a running task survives the other machine's network outage, and the leader survives its
+standby's restart.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`taskd pause` and `taskd resume` on the machine of a worker."""
+"""`taskd pause` and `taskd resume` on a worker machine."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ def test_a_program_is_missing_on_one_of_five_workers(
     fresh.wait_for_workers(5)
 
     def sweep(*arguments: str) -> str:
-        """The last line of an array of 100 entries."""
+        """Run a sweep of 100 tasks and return the last line of stderr."""
         taskd(["submit", "--socket", str(head.socket), "--wait", "--array", "1-100", *arguments])
         return capsys.readouterr().err.splitlines()[-1]
 
@@ -61,7 +61,7 @@ def test_a_large_task_starts_when_the_small_tasks_of_one_worker_have_ended(
     fresh: Cluster, tmp_path: Path, small: dict[str, Any], large: dict[str, Any]
 ) -> None:
     head = fresh.start(2, env={**TWO_SLOTS, "TASKD_WORKER_MEMORY": "2GiB", "TASKD_WORKER_GPUS": "2"}).head
-    # Each small task runs until its file exists, and for too long to be sent in advance.
+    # Each small task runs until its file exists, and takes too long to be prefetched.
     ids = head.submit(
         *[{"shell": f"sleep 1; until [ -e {tmp_path}/$TASKD_TASK_ID ]; do sleep 0.1; done", **small}] * 20
     )

@@ -1,4 +1,4 @@
-"""Each kind of problem, caused on real daemons: it is shown everywhere, and it leaves when its cause is gone."""
+"""Provokes each kind of problem on real daemons: it is reported everywhere and clears once its cause is gone."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ YEAR_S = 365 * 86_400
 
 
 def start_head(made: Cluster, env: dict[str, str] | None = None) -> tuple[Daemon, str]:
-    """A scheduler with a worker, and its address."""
+    """Start a node with both roles and return it with its address."""
     address = f"127.0.0.1:{free_port()}"
     return made.add("head", "scheduler,worker", "--listen", address, env=NO_MDNS | (env or {})).start(), address
 
@@ -37,7 +37,7 @@ def add_worker(made: Cluster, address: str, *options: str, **env: str) -> Daemon
 
 @pytest.fixture
 def altered(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Daemons obey the variables of altered.py."""
+    """Make daemons honor the environment variables of altered.py."""
     monkeypatch.setattr(Daemon, "module", "tests.e2e.altered")
     monkeypatch.setattr(Daemon, "is_forked", False)
 
@@ -83,7 +83,7 @@ def test_a_worker_that_is_lost_with_the_leader_is_not_dated_back(tmp_path: Path)
         leader, standby = made.schedulers
         first, second = made.workers
         first.kill()
-        assert_shown(leader, "node_lost", "not connected")  # This takes several checks, while `second` is connected.
+        assert_shown(leader, "node_lost", "not connected")  # Takes several checks, during which `second` is connected.
         (earlier,) = problems_of(leader, "node_lost")
         leader.kill()
         second.kill()
@@ -207,7 +207,7 @@ def test_two_schedulers_from_one_disk_image(fresh: Cluster) -> None:
     head.stop()
     shutil.copytree(head.home, fresh.directory / "copy", ignore=shutil.ignore_patterns("*.sock"))
     copy = fresh.add("copy", "scheduler,worker", "--join", address, env=NO_MDNS).start()
-    copy.signal(signal.SIGSTOP)  # They do not meet before both lead.
+    copy.signal(signal.SIGSTOP)  # Prevents them from connecting until both are leaders.
     head.start()
     copy.signal(signal.SIGCONT)
     for daemon in (head, copy):
@@ -320,7 +320,7 @@ def test_a_reservation_that_keeps_a_slot_idle(fresh: Cluster) -> None:
 def test_a_scheduler_whose_usual_ports_are_taken(fresh: Cluster) -> None:
     with ExitStack() as stack:
         for port in (7710, 7712):
-            with suppress(OSError):  # Another program has it already.
+            with suppress(OSError):  # Already in use by another program.
                 stack.enter_context(socket.create_server(("127.0.0.1", port)))
         head = fresh.add("head", "scheduler,worker", env=NO_MDNS | {"TASKD_NETWORK_LISTEN": ""}).start()
     terminal, its_end = os.openpty()

@@ -1,4 +1,4 @@
-"""Tasks of the type `python` at real daemons: the archive of modules, and who reads pickles."""
+"""`python` tasks on real daemons: the module archive, and which process unpickles data."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.function_tasks import work
 
 
 class Traveller:
-    """Writes down which program reads it."""
+    """Logs the command line of each process that unpickles it."""
 
     def __init__(self, log: Path) -> None:
         self.log = log
@@ -26,7 +26,10 @@ class Traveller:
 
 
 def run(cluster: Cluster, call: str, members: dict[str, str]) -> dict[str, Any]:
-    """The result of a task of one Executor that evaluates a text, with an archive of these modules."""
+    """Evaluate `call` in a task, with `members` as its module archive, and return the result.
+
+    All calls use the same executor ID.
+    """
     content = io.BytesIO()
     with zipfile.ZipFile(content, "w") as archive:
         for name, text in {"roots.json": '{"/project": 0}', **members}.items():

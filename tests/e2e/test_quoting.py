@@ -1,4 +1,4 @@
-"""Any text reaches a program if it is quoted as docs/how-to/parameter-sweeps.md says, and --dry-run shows the same."""
+"""Any text quoted as in docs/how-to/parameter-sweeps.md reaches the program unchanged, and --dry-run agrees."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_quoted_values_and_words_arrive_as_they_are(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("TASKD_SOCKET", str(shared.head.socket))
-    Path("v").touch()  # A pattern would match it.
+    Path("v").touch()  # An accidental glob expansion would match this file.
     chance = random.Random(seed)
     values = list(dict.fromkeys(_text(chance) for _ in range(5)))
     quoted = [_as_value(value, chance.choice("'\"")) for value in values]

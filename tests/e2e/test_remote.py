@@ -1,4 +1,4 @@
-"""From another machine: the command line and both clients over HTTPS, with the file that `taskd token create` wrote."""
+"""Remote access: the CLI and both Python clients over HTTPS, with an access file from `taskd token create`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _numbers = itertools.count(1)
 
 @pytest.fixture(scope="module")
 def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """Where the daemon's settings are, while it runs."""
+    """The configuration directory of a running daemon."""
     home = tmp_path_factory.mktemp("remote")
     port = free_port()
     (home / "taskd.toml").write_text(
@@ -46,7 +46,7 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 @pytest.fixture
 def taskd(home: Path) -> Taskd:
-    """Runs a command line that knows of no local daemon."""
+    """A function that runs the CLI with no local daemon configured."""
 
     def run(*args: str, cwd: Path | None = None, **env: str) -> subprocess.CompletedProcess[str]:
         clean = {name: text for name, text in os.environ.items() if not name.startswith("TASKD_")}
@@ -60,7 +60,7 @@ def taskd(home: Path) -> Taskd:
 
 @pytest.fixture
 def access(taskd: Taskd, home: Path) -> Iterator[Path]:
-    """An access file of a token for this test."""
+    """The access file of a token created for this test."""
     name = f"token{next(_numbers)}"
     path = home / f"{name}.access"
     made = taskd("token", "create", name, "--user", "ana", "--output", str(path), "--config", str(home / "taskd.toml"))
@@ -70,7 +70,7 @@ def access(taskd: Taskd, home: Path) -> Iterator[Path]:
 
 
 def change(access: Path, script: str) -> None:
-    """Have sed edit an access file."""
+    """Edit an access file with a sed script."""
     subprocess.run(["sed", "-i", script, str(access)], check=True)
 
 
@@ -157,7 +157,7 @@ def test_the_python_client_works_from_elsewhere(access: Path) -> None:
 
 
 def open_sockets() -> set[int]:
-    """The inodes of this process's sockets."""
+    """Return the inodes of this process's sockets."""
     found = set()
     for path in Path("/proc/self/fd").iterdir():
         with suppress(FileNotFoundError):
@@ -168,8 +168,11 @@ def open_sockets() -> set[int]:
 
 @asynccontextmanager
 async def until_connections_close() -> AsyncIterator[None]:
-    """aiohttp does not wait for the TLS shutdown of a connection that it does not reuse. If the event loop ended before
-    that, a later test would get the warning about an unclosed socket."""
+    """On exit, wait until the sockets opened in the block are closed.
+
+    aiohttp does not wait for the TLS shutdown of a connection that it does not reuse. If the event loop closed first, a
+    later test would get the warning about an unclosed socket.
+    """
     before = open_sockets()
     try:
         yield
@@ -221,7 +224,7 @@ def test_the_second_daemon_of_a_machine_takes_the_port_when_the_first_is_gone(tm
 
 
 def _names_no_leader(client: Client) -> bool:
-    """Whether the worker answers: it knows that nobody leads."""
+    """Whether the daemon responds and reports no leader."""
     try:
         return client.cluster().leader is None
     except NoDaemon:

@@ -1,4 +1,4 @@
-"""Workers that are killed, restarted and stopped: commands outlive the first two, and end in order at the last."""
+"""Commands survive a killed or restarted worker, and are terminated gracefully when it stops."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ def output(node: Daemon, task: str) -> str:
 
 
 def restart(worker: Daemon) -> None:
-    """As the service manager does it."""
+    """Restart the worker the way the service manager does."""
     worker.signal(signal.SIGUSR2)
     assert worker.wait_exit() == 0
     worker.start()
 
 
 def test_a_command_outlives_its_worker_and_its_leader(tmp_path: Path) -> None:
-    """It has one attempt, one process and all of its output."""
+    """The command keeps a single attempt, a single process and all of its output."""
     written, go = tmp_path / "written", tmp_path / "go"
     script = f"""
         line=0
@@ -42,7 +42,6 @@ def test_a_command_outlives_its_worker_and_its_leader(tmp_path: Path) -> None:
         (task,) = standby.submit({"shell": script, "retries": 0})
 
         def goes_on() -> None:
-            """Wait for more lines."""
             before = written.read_text() if written.exists() else ""
             eventually(lambda: written.exists() and written.read_text() not in ("", before))
 
@@ -118,7 +117,7 @@ def test_files_arrive_although_the_worker_has_another_socket_after_its_restart(f
     worker.signal(signal.SIGUSR2)
     worker.wait_exit()
     worker.start(wait=False)
-    eventually(worker.socket.exists)  # Now the worker has the usual name.
+    eventually(worker.socket.exists)  # The worker now holds the default socket path.
     head.start()
     go.touch()
     end = head.wait([task], 30)[task]

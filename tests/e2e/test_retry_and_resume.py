@@ -1,4 +1,4 @@
-"""On real daemons, a retry has the fixed code, and a task with --resume continues from its checkpoint."""
+"""On real daemons, a retry runs the fixed code, and a task with --resume continues from its checkpoint."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from taskd.errors import InvalidRequest
 from tests.support.cluster import Cluster
 from tests.support.replicas import replicas
 
-# Each attempt makes three steps of nine. Then it waits for its timeout, unless the argument says what else to do.
+# Each attempt runs three of the nine steps and then sleeps until it times out, unless the argument is "straight".
 TRAINING = """
 step=0; value=1
 test -e ckpt/state && read step value < ckpt/state
@@ -30,7 +30,7 @@ save; echo $value
 
 @pytest.fixture
 def here(shared: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The user's directory."""
+    """The user's working directory."""
     monkeypatch.setenv("TASKD_SOCKET", str(shared.daemons[1].socket))
     (tmp_path / "work").mkdir()
     monkeypatch.chdir(tmp_path / "work")

@@ -1,4 +1,4 @@
-"""Repeated retries finish random dependency graphs with random failures, and never repeat a success."""
+"""Repeated retries complete random dependency graphs with random failures, and never rerun a successful task."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from tests.support.cluster import Cluster
 
 NODES = 10
 ENTRIES = (1, 2, 3)
-# Logs each run, and fails as often as the unit's file says.
+# Logs each run, and fails the number of times given in the unit's file.
 PROGRAM = """unit=$NODE.${TASKD_INDEX:-0}; echo $unit >>$STATE/runs
 [ $(grep -cxF $unit $STATE/runs) -gt $(cat $STATE/$unit) ]"""
 
-Unit = tuple[int, int]  # a node and an entry number, which is 0 for a plain task
+Unit = tuple[int, int]  # (node index, array index); the array index is 0 for a single task
 
 
 @dataclass
@@ -36,7 +36,7 @@ class Node:
 
 
 class Graph:
-    """A random graph on a real cluster, next to a model that predicts how often each unit runs."""
+    """A random graph on a real cluster, with a model that predicts how often each unit runs."""
 
     def __init__(self, cluster: Cluster, seed: int, directory: Path) -> None:
         self.api = cluster.head
@@ -44,7 +44,7 @@ class Graph:
         self.directory = directory
         self.labels = {"graph": str(seed)}
         self.nodes: list[Node] = []
-        self.failures: dict[Unit, int] = {}  # how many runs fail
+        self.failures: dict[Unit, int] = {}  # number of runs that fail
         self.runs = Counter[Unit]()
         for index in range(NODES):
             self._submit(index)
@@ -87,7 +87,7 @@ class Graph:
         return [unit for unit in self.failures if not self.has_succeeded(unit)]
 
     def _predict(self, retried: set[Unit]) -> None:
-        """The retried units run, and so does each unit that has never run, once its prerequisites have succeeded."""
+        """Count a run for each unit that is retried or has never run, provided that its prerequisites succeeded."""
         for node in self.nodes:
             if all(map(self.has_succeeded, node.needs)):
                 self.runs.update(unit for unit in node.units if unit in retried or not self.runs[unit])
@@ -99,7 +99,7 @@ class Graph:
         return units
 
     def retry(self) -> None:
-        """Retry by filter, or name one unfinished unit or node by its first id."""
+        """Retry by filter, or select one unfinished unit or node by its original ID."""
         unit = self.chance.choice(self.unfinished)
         node = self.nodes[unit[0]]
         kind = self.chance.random()

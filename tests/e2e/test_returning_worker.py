@@ -1,4 +1,4 @@
-"""A command outlives the loss of its worker, and its user notices nothing but the wait."""
+"""A command survives the temporary loss of its worker, and the user notices only a delay."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from tests.support.cluster import eventually
 from tests.support.replicas import replicas
 
-# It prints a line for each sign that the test gives in the directory $1.
+# Prints a line for each marker file that the test creates in the directory $1.
 TRAINING = """
 echo $TASKD_TASK_ID >>$1/starts
 echo early >early

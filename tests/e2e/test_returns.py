@@ -1,4 +1,4 @@
-"""Tasks that one worker cannot start move to another worker, without an option and without a retry."""
+"""A task that one worker cannot start is requeued to another, by default and without using up a retry."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ NO_MDNS = {"TASKD_NETWORK_MDNS": "false"}
 
 
 def start_lab(lab: Cluster, tmp_path: Path) -> list[Path]:
-    """Start three workers. Returns the only directory in the PATH of each."""
+    """Start three workers and return the single directory on each one's PATH."""
     directories = [tmp_path / f"bin{number}" for number in (1, 2, 3)]
     address = f"127.0.0.1:{free_port()}"
     lab.add("head", "scheduler", "--listen", address, env=NO_MDNS).start()

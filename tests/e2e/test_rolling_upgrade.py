@@ -1,4 +1,4 @@
-"""Real daemons are upgraded one by one, to a version with another protocol number."""
+"""Rolling upgrade of real daemons to a release with a different protocol version."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SETTINGS = {
     "TASKD_NETWORK_MDNS": "false",
     "TASKD_WORKER_SLOTS": "3",
     "TASKD_NODE_LOG_FORMAT": "json",
-    # On a busy machine, the restarts of two workers take longer than the default grace times.
+    # On a busy machine, restarting two workers takes longer than the default grace periods.
     "TASKD_SCHEDULER_WORKER_GRACE_S": "60",
     "TASKD_SCHEDULER_RESTART_GRACE_S": "60",
 }
@@ -49,7 +49,7 @@ def nodes(fresh: Cluster, monkeypatch: pytest.MonkeyPatch) -> dict[str, Daemon]:
 
 
 def upgrade(daemon: Daemon) -> None:
-    """Restart a daemon as systemd does, so that its commands continue."""
+    """Restart a daemon with the newer version the way systemd does, so that its commands keep running."""
     daemon.signal(signal.SIGUSR2)
     daemon.wait_exit()
     daemon.start(wait=False, env=NEWER)
@@ -64,12 +64,12 @@ def answers(daemon: Daemon) -> bool:
 
 
 def terms_led(daemon: Daemon) -> int:
-    """How often this daemon has begun to lead. The log shows also a term that lasted only a moment."""
+    """Return how often the daemon became leader. Reads the log, which also shows very brief terms."""
     return len(re.findall(r'"event": ?"leading"', daemon.log.read_text()))
 
 
 def assert_keeps_waiting(daemon: Daemon, leader: Daemon, words: str) -> None:
-    """The scheduler does not lead for longer than one answer of the leader counts."""
+    """Assert that `daemon` does not become leader, even after a single rejection by `leader` would have expired."""
     before = terms_led(daemon)
     assert_in_status(daemon, words)
     assert "taskd node upgrade" in problems_of(daemon, "no_leader")[0]["advice"]
@@ -78,7 +78,7 @@ def assert_keeps_waiting(daemon: Daemon, leader: Daemon, words: str) -> None:
 
 
 def counted(runs: Path, numbers: range, script: str) -> list[dict[str, object]]:
-    """Tasks that write their number to a file each time they start."""
+    """Return tasks that append their number to `runs` each time they start."""
     return [{"argv": ["sh", "-c", f"echo {number} >> {runs}; {script}"]} for number in numbers]
 
 
@@ -149,7 +149,7 @@ def test_a_scheduler_that_starts_waits_for_the_answer_of_a_slow_leader(fresh: Cl
         options = ("--listen", "127.0.0.1:0", "--join", f"127.0.0.1:{slow.getsockname()[1]}")
         scheduler = fresh.add("s1", "scheduler", *options, env=SETTINGS).start(wait=False)
         with slow.accept()[0] as connection:
-            connection.settimeout(3 * JOIN_S)  # An absence cannot be waited for.
+            connection.settimeout(3 * JOIN_S)  # Checking that nothing happens requires a fixed wait.
             with contextlib.suppress(TimeoutError):
                 connection.recv(1)
             assert terms_led(scheduler) == 0

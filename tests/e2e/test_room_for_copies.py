@@ -1,4 +1,4 @@
-"""Copies share the stores of a leader and its standby. The worker has only the worker key."""
+"""Snapshots compete for space in the file stores of a leader and its standby. The worker has only the worker key."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SAVE = 'save() { head -c $1 /dev/urandom > "$TMPDIR/new"; mv "$TMPDIR/new" ckpt;
 
 @pytest.fixture
 def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
-    """A minute passes in a second."""
+    """A function that starts a cluster whose snapshot interval is a second instead of a minute."""
     made = Replicas(tmp_path)
     (tmp_path / "work").mkdir()
     monkeypatch.chdir(tmp_path / "work")
@@ -38,7 +38,7 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
         keys.for_workers().save(made.key)
         made.add_worker(1, host=0).start()
         monkeypatch.setenv("TASKD_SOCKET", str(made.schedulers[1].socket))
-        with ThreadPoolExecutor() as pool:  # The start of a file process can take many of these minutes.
+        with ThreadPoolExecutor() as pool:  # Starting a file server can take many of these shortened intervals.
             list(pool.map(lambda daemon: daemon.ask("GET", f"/v1/files/{'0' * 64}"), made.daemons))
         return made
 
@@ -56,9 +56,9 @@ def newest_copy(cluster: Replicas, task_id: str) -> frozenset[str]:
 
 
 def watch_copies(cluster: Replicas, task_ids: list[str], count: int) -> list[frozenset[str]]:
-    """Wait until so many copies of each task have reached all schedulers, and return those of the first task.
+    """Wait until `count` snapshots of each task have reached all schedulers, and return those of the first task.
 
-    The leader must have the newest copy at all times.
+    Asserts that the leader has the newest snapshot at all times.
     """
     schedulers = [it for it in cluster.schedulers if it.process is not None]
     seen: dict[str, list[frozenset[str]]] = {task_id: [] for task_id in task_ids}
@@ -85,7 +85,7 @@ def saving(size: str, stop: Path) -> str:
 
 
 def only_task(handle: Handle) -> str:
-    """The id of a task, or of the one entry of a sweep, once it runs."""
+    """Wait until the task (or the only task of the sweep) is running and return its ID."""
     return eventually(lambda: [it.id for it in handle.results() if it.state == "running"])[0]
 
 
@@ -111,7 +111,7 @@ def test_an_unchanged_pack_stays_until_the_retry_has_succeeded(start: Start, opt
         retry = first.retry()
         if removal == "clean":
             taskd(["clean", old_id])
-        elif not options:  # The tasks of a sweep stay young until its last retry has ended.
+        elif not options:  # The tasks of a sweep do not age until its last retry finishes.
             eventually(lambda: list(cluster.head.home.glob("scheduler/files/old-results/*")), WAIT_S)  # its output
         assert all(inherited <= stored(it) for it in cluster.schedulers)
 
@@ -122,7 +122,7 @@ def test_an_unchanged_pack_stays_until_the_retry_has_succeeded(start: Start, opt
         stop.touch()
         assert retry.outcome(WAIT_S).is_success
         wait_until_deleted(cluster, copies[-1] - inherited)
-        if removal == "clean":  # The old task can be retried again, so its copy has stayed while there was room.
+        if removal == "clean":  # The old task can still be retried, so its snapshot was retained while there was space.
             taskd(["clean", first.id])
         eventually(lambda: large not in stored(cluster.head), WAIT_S)
 
@@ -136,7 +136,8 @@ def test_four_tasks_whose_states_fill_a_third_of_the_share_get_all_their_copies(
         stop.touch()
         results = [task.outcome(WAIT_S) for task in tasks]
         assert all(it.is_success and it.attempts == 1 and it.files and not it.warnings for it in results)
-        # A result may have waited: the store holds earlier results beside their copies until its next pruning.
+        # A result may have had to wait: the store holds both earlier results and their snapshots until it is next
+        # pruned.
         wait_until_deleted(cluster, frozenset().union(*copies))
 
 

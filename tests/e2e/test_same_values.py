@@ -1,4 +1,4 @@
-"""One value means the same on the command line, in Python, in a TOML file and in the API, or is refused."""
+"""A value means the same on the command line, in Python, in a TOML file and in the API, or is rejected."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.cluster import Cluster, Daemon, cluster
 ZONE = "XXX8"  # eight hours behind UTC
 NOON_S = datetime.fromisoformat("2035-03-01T12:00:00-08:00").timestamp()
 REFUSED = "refused"
-# The option, its value as TOML writes it, and what it means.
+# (option, value in TOML syntax, expected meaning)
 VALUES: list[tuple[str, str, float | str]] = [
     ("at", '"2035-03-01T12:00:00"', NOON_S),
     ("at", "2035-03-01T12:00:00", NOON_S),

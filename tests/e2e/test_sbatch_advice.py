@@ -1,4 +1,4 @@
-"""Where a job cannot see its directory, sbatch prints a `taskd submit` command. The tests type it as it stands."""
+"""If a job cannot access its directory, sbatch suggests a `taskd submit` command. These tests run it verbatim."""
 
 from __future__ import annotations
 

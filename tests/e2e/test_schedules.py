@@ -1,4 +1,4 @@
-"""A schedule runs through changes of leaders, and ends with the access of its owner."""
+"""A schedule keeps running across failovers, and is paused when its owner loses access."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Files travel with tasks of real daemons, and results come back."""
+"""Sending files with tasks and fetching results, on real daemons."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ test "$1" != 2
 
 @pytest.fixture
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The user's directory."""
+    """The user's working directory."""
     monkeypatch.chdir(tmp_path)
     Path("data").mkdir()
     Path("data/factor").write_text("5\n")

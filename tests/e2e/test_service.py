@@ -1,4 +1,4 @@
-"""A daemon as its operator sees it: refusals at start, signals, and what the peer port says to strangers."""
+"""A daemon as its operator sees it: startup errors, signals, and foreign connections to the peer port."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def test_at_a_terminal_it_greets_and_ends_with_the_terminal(fresh: Cluster) -> N
     process.send_signal(signal.SIGHUP)
     eventually(head.is_ready)
     os.close(terminal)
-    process.send_signal(signal.SIGHUP)  # As the kernel does for the leader of a session.
+    process.send_signal(signal.SIGHUP)  # As the kernel does for a session leader.
     assert process.wait(20) == 0
 
 
@@ -184,7 +184,8 @@ def test_a_worker_that_cannot_join_names_the_cause(fresh: Cluster) -> None:
     def why() -> str:
         try:
             return str(worker.ok("GET", "/v1/cluster")["reason"])
-        except (FileNotFoundError, ConnectionRefusedError):  # The socket exists a moment before it listens.
+        # The socket file exists briefly before the daemon listens on it.
+        except (FileNotFoundError, ConnectionRefusedError):
             return ""
 
     eventually(lambda: f"{closed} is not responding" in why() and "cluster key" in why())

@@ -1,4 +1,4 @@
-"""Services that register at their worker: declarations, draining, persistence, capacity and discovery."""
+"""Services that register with their worker: declarations, draining, persistence, capacity and discovery."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def shop(made: Cluster, worker: Daemon, start_service: Callable[[], EchoService]
 
 
 def register(made: Cluster, worker: Daemon, **declaration: Any) -> Any:
-    """Register the shop, and wait until the leader knows its declaration."""
+    """Register the shop service and wait until the leader has its declaration."""
     registered = worker.ok("PUT", SHOP, declaration)
     fields = ("node", "url", "health", "max_concurrent", "timeout", "retries")
     eventually(lambda: any(all(it[name] == registered[name] for name in fields) for it in instances(made.head)))

@@ -1,4 +1,4 @@
-"""Services of [worker.services]: how workers offer them, and what follows when they are down."""
+"""Services in [worker.services]: how workers advertise them, and what happens when they are down."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture
 def service(made: Cluster) -> Iterator[EchoService]:
-    """The service of the type `resize`, which the worker offers."""
+    """A running service that the worker advertises for the type `resize`."""
     running = EchoService()
     running.start()
     configure(made, resize=running.url)
@@ -125,7 +125,7 @@ def test_a_call_that_times_out_keeps_its_limit_until_the_answer_comes(
     (slow,) = made.head.submit({**limited, "timeout": 1, "grace": 600, "retries": 1, "backoff": {"initial": 0.01}})
     eventually(lambda: service.calls)
     (other,) = made.head.submit(limited)
-    made.head.wait(made.head.submit({"argv": ["sleep", "600"], "timeout": 1.5}))  # This timeout comes later.
+    made.head.wait(made.head.submit({"argv": ["sleep", "600"], "timeout": 1.5}))  # Times out later than `slow`.
     assert service.calls == 1
     service.may_answer.set()
     made.head.wait([slow, other])
@@ -141,7 +141,7 @@ def test_a_cancelled_call_that_its_service_finishes_starts_no_later_task(made: C
     )
     eventually(lambda: service.calls)
     made.head.ok("POST", f"/v1/tasks/{call}/cancel")
-    made.head.wait(made.head.submit({"type": "noop"}))  # So the worker has got the cancel too.
+    made.head.wait(made.head.submit({"type": "noop"}))  # Ensures that the worker has received the cancellation.
     service.may_answer.set()
     results = made.head.wait([call, later])
     assert [results[task]["state"] for task in (call, later)] == ["cancelled", "cancelled"]

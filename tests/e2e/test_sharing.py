@@ -16,12 +16,13 @@ from tests.support.slurm_users import environment_at
 from tests.support.stage import open_directory
 from tests.support.strangers import NO_MDNS, stranger
 
-WORKER = {**NO_MDNS, "TASKD_WORKER_SLOTS": "4", "TASKD_WORKER_TASK_USER": "nobody"}  # Root runs nobody else's commands.
+# Other users' commands never run as root.
+WORKER = {**NO_MDNS, "TASKD_WORKER_SLOTS": "4", "TASKD_WORKER_TASK_USER": "nobody"}
 
 
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
-    """Where another user may look, too."""
+    """A cluster in a directory that other users can access."""
     with open_directory() as directory:
         cluster = Cluster(directory)
         try:
@@ -95,7 +96,7 @@ def test_limits_queues_and_the_shares_of_two_users(cluster: Cluster, capsys: pyt
     with stranger():
         second = head.submit(*[sleep] * 8)
         assert head.ask("PUT", "/v1/queues/ci", {"paused": True})[0] == 403
-    # Tasks may have been short so far: then some wait at the worker, and come back for the second user.
+    # If tasks have been short so far, some are prefetched at the worker and are recalled for the second user.
     assert eventually(lambda: why(head, first[-1]).startswith("Share: "))
     head.ok("POST", "/v1/tasks/cancel", {"ids": first[:2]})
     assert eventually(lambda: running(head, second) if len(running(head, second)) == 2 else []) == second[:2]

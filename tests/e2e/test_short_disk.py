@@ -1,4 +1,4 @@
-"""What a worker deletes when its disk is short, with real daemons, real disks and two users."""
+"""What a worker evicts when it is low on disk space, with real daemons, real file systems and two users."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ NIGHT_OUTPUT = b"".join(b"%d\n" % number for number in range(1, 30_001))
 
 
 class TwoUsers(NamedTuple):
-    """The whole state of the worker is on `disk`."""
+    """A cluster with clients for two users. All of the worker's state is on `disk`."""
 
     cluster: Cluster
     disk: Path
@@ -38,7 +38,7 @@ class TwoUsers(NamedTuple):
     bob: Client
 
     def leave_free(self, size_bytes: int) -> None:
-        """Let another program take the rest of the disk."""
+        """Simulate another program filling the disk until `size_bytes` are free."""
         with open(self.disk / "other", "ab") as file:
             os.posix_fallocate(file.fileno(), file.tell(), shutil.disk_usage(self.disk).free - size_bytes)
 
@@ -47,7 +47,7 @@ class TwoUsers(NamedTuple):
 
     @contextmanager
     def stuck_delivery(self) -> Iterator[None]:
-        """A result of Bob takes 50 MiB of the last 95."""
+        """Stall the upload of one of Bob's results, which occupies 50 MiB of the last 95 MiB."""
         self.leave_free(95 * MIB)
         self.bob.submit_command("head -c 1M /dev/urandom >out").result()
         os.kill(store := file_process(self.cluster.head), signal.SIGSTOP)
@@ -73,7 +73,7 @@ def run(*command: str | Path) -> None:
 
 @contextmanager
 def mounted(disk: Path, tmpfs_options: str) -> Iterator[Path]:
-    """Without options, the disk is a sparse ext4 of 200 GiB."""
+    """Mount a tmpfs at `disk`, or a sparse 200 GiB ext4 image if `tmpfs_options` is empty."""
     disk.mkdir()
     if tmpfs_options:
         run("mount", "-t", "tmpfs", "-o", tmpfs_options, "none", disk)
@@ -132,7 +132,7 @@ def test_caches_go_first_and_then_the_results_of_the_owner_who_has_most(tmp_path
         for name in ("sent", "set"):
             Path(name).write_bytes(os.urandom(10 * MIB))
         lab.bob.submit_command("true", send=["sent"], data=["set"]).result()
-        # The private directory goes, and so does the archive of the unpacked data.
+        # The scratch directory is deleted, and so is the archive of the unpacked data.
         eventually(lambda: shutil.disk_usage(lab.disk).used < used_bytes + 22 * MIB)
         assert len(lab.caches()) == 2
 
@@ -197,13 +197,13 @@ def test_a_result_that_was_not_delivered_stays(tmp_path: Path) -> None:
 
 def test_a_download_waits_rather_than_delete_unsaved_work(tmp_path: Path) -> None:
     with two_users(tmp_path, SMALL, files_max="20MiB") as lab:
-        line = "test -e state || { head -c 50M /dev/urandom >state; false; }"  # The store is too small for a copy.
+        line = "test -e state || { head -c 50M /dev/urandom >state; false; }"  # The store is too small for a snapshot.
         training = lab.ana.submit_command(line, resume=True, retries=0, queue="long", fetch=[])
         assert state_at_end(lab.cluster.head, training.id) == "failed"
         with lab.paused("long"):
             retry = training.retry()
             Path("sent").write_bytes(os.urandom(14 * MIB))
-            lab.leave_free(25 * MIB)  # With less, the worker would take no task.
+            lab.leave_free(25 * MIB)  # With less, the worker would not accept tasks.
             downloading = lab.bob.submit_command("true", send=["sent"], retries=0)
             eventually(lambda: "is nearly full" in lab.view(downloading.id), 30)
             assert list(training.leftover_files()) == ["state"]
@@ -219,7 +219,8 @@ def test_unsaved_work_stays_on_a_disk_that_another_program_has_filled(tmp_path: 
         assert state_at_end(head, undelivered.id) == "failed"
         lab.bob.submit_command("seq 150 | xargs touch").result()
         fill(lab.disk)
-        # The worker frees bytes before inodes. So when Bob's empty files go, it has decided about Ana's result.
+        # The worker frees bytes before inodes, so once Bob's empty files are gone, it has already decided on Ana's
+        # result.
         with suppress(OSError):
             for number in itertools.count():
                 (lab.disk / f"other-{number}").touch()
@@ -277,7 +278,8 @@ def test_an_error_about_another_disk_deletes_nothing(tmp_path: Path, monkeypatch
 
 def test_a_task_that_fills_the_disk_keeps_its_only_state(tmp_path: Path) -> None:
     with two_users(tmp_path, SMALL, files_max="20MiB") as lab:
-        line = "head -c 50M /dev/urandom >state; cat /dev/zero >$TMPDIR/f 2>&-"  # The store is too small for a copy.
+        # The store is too small for a snapshot.
+        line = "head -c 50M /dev/urandom >state; cat /dev/zero >$TMPDIR/f 2>&-"
         task = lab.ana.submit_command(line, resume=True, retries=0, fetch=[])
         assert state_at_end(lab.cluster.head, task.id) == "failed"
         assert list(task.leftover_files()) == ["state"]
@@ -298,7 +300,7 @@ def test_an_upload_that_is_only_announced_deletes_nothing(tmp_path: Path, monkey
         client.submit_command("true", send=["sent"], delay=3600)
         kept = client.submit_command("fallocate -l 260M model")
         kept.result()
-        # The client asks whether this size fits, before it learns that the store already has the file.
+        # The client checks whether this size fits before it learns that the store already has the file.
         client.submit_command("true", send=["sent"], delay=3600)
         client.submit_command("true").result()
         assert list(kept.leftover_files()) == ["model"]

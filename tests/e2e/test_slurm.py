@@ -1,4 +1,4 @@
-"""Slurm's commands with real daemons: what job scripts and programs rely on."""
+"""The Slurm commands on real daemons: behavior that job scripts and programs rely on."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ NO_LAN = why_not()
 
 @pytest.fixture
 def slurm(shared: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Slurm:
-    """Runs one of the commands in a directory of its own, and returns what it prints."""
+    """A function that runs a Slurm command in a temporary directory and returns its stdout."""
     assert run(["slurm", "install", str(tmp_path / "bin")]) == 0
     (tmp_path / "work").mkdir()
     monkeypatch.chdir(tmp_path / "work")
@@ -40,7 +40,7 @@ def slurm(shared: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> S
 
 
 def ended(slurm: Slurm, job: str) -> list[str]:
-    """States and exit codes, after the end."""
+    """Return the sacct lines (ID, state, exit code) of `job`, or an empty list until it has finished."""
     lines = slurm("sacct", "-nP", "-j", job, "-o", "JobID,State,ExitCode").splitlines()
     return [] if any(state in line for line in lines for state in ("PENDING", "RUNNING")) else lines
 
@@ -96,7 +96,7 @@ def test_scancel_ends_only_the_jobs_that_fit_its_options(slurm: Slurm):
     squeue = partial(slurm, "squeue", "-h", "-j", job, "-o", "%i %t")
     eventually(lambda: squeue() == f"{job}_1 R\n{job}_[2-5%1] PD\n")
     slurm("scancel", "--name", "other", job)
-    slurm("scancel", "--user", "")  # A variable that is not set.
+    slurm("scancel", "--user", "")  # Simulates an unset shell variable.
     slurm("scancel", f"{job}_4")
     assert squeue() == f"{job}_1 R\n{job}_[2-3,5%1] PD\n"
     assert squeue("-r", "-t", "PD", "-S", "-i") == f"{job}_5 PD\n{job}_3 PD\n{job}_2 PD\n"
@@ -168,10 +168,10 @@ def test_taskd_takes_the_numbers_of_jobs(slurm: Slurm):
 
 
 def test_a_signal_is_for_the_script_alone(slurm: Slurm):
-    """It comes at once, because the time limit is a minute."""
+    """The signal is sent immediately because the time limit is only a minute."""
     script = "trap 'echo saved; exit 0' USR1; touch begun; while :; do sleep 0.1; done"
     job = slurm("sbatch", "--parsable", "-t", "1", "--signal=B:USR1@60", "--wrap", script).strip()
-    # The shell may not have come to its trap. Then the signal ends it, as on Slurm.
+    # If the shell has not installed its trap yet, the signal kills it, as on Slurm.
     assert eventually(lambda: ended(slurm, job)) in ([f"{job}|COMPLETED|0:0"], [f"{job}|FAILED|0:10"])
 
 
@@ -201,8 +201,8 @@ def test_a_job_has_the_umask_and_open_files_of_its_submitter_and_no_thread_count
 def test_jobs_on_both_sides_of_a_divided_network_have_different_numbers(
     slurm: Slurm, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
-    """sbatch runs in this process, because that is faster. So the sides submit within milliseconds."""
-    names: dict[str, str] = {}  # by number
+    """sbatch runs in this process for speed, so the two sides submit within milliseconds of each other."""
+    names: dict[str, str] = {}  # by job number
 
     with lan(4) as network, replicas(tmp_path, 2, 2, network) as made:
         network.divide([1, 3], [2, 4])

@@ -1,6 +1,6 @@
-"""What a Slurm job finds on its machine: variables, steps, GPUs, signals and MPI.
+"""The runtime environment of a Slurm job: variables, steps, GPUs, signals and MPI.
 
-The expected outputs are those of Slurm 22.05, unless a test says otherwise.
+Expected outputs are those of Slurm 22.05 unless a test says otherwise.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ ONE_WORLD = ["0/4=6", "1/4=6", "2/4=6", "3/4=6"]
 
 
 class SlurmUser:
-    """A shell in a directory of its own, with Slurm's commands."""
+    """Runs shell commands in a separate directory, with the Slurm commands on the PATH."""
 
     def __init__(self, environment: dict[str, str], directory: Path) -> None:
         self.environment = environment
@@ -61,7 +61,7 @@ class SlurmUser:
         return self.output_of(f"sbatch --parsable -o out -e err {options} job.sh").strip()
 
     def job(self, options: str, body: str) -> str:
-        """The standard output of a job that has ended."""
+        """Submit a job, wait for it to finish and return its stdout."""
         self.run(f"taskd wait {self.submit(options, body)}")
         return self.read("out")
 
@@ -162,7 +162,7 @@ def test_the_options_of_srun_have_their_effect(user: SlurmUser, options: str, bo
 
 
 def test_steps_wait_for_cpus_and_get_gpus_of_their_own(user: SlurmUser):
-    """Each step waits until two have begun, and fails if its GPU is in use."""
+    """Each step waits until two steps have started, and fails if its GPU is in use."""
     step = """mkdir gpu$CUDA_VISIBLE_DEVICES && touch begun$SLURM_STEP_ID && until test -e begun1; do sleep 0.05; done
 rmdir gpu$CUDA_VISIBLE_DEVICES && echo $SLURM_STEP_ID"""
     body = f"for n in 1 2 3 4 5 6; do srun --exclusive -n 1 --gres=gpu:1 sh -ec '{step}' & done; wait"
@@ -290,14 +290,14 @@ def test_srun_ends_a_world_that_has_lost_a_rank(user: SlurmUser):
 
 @pytest.mark.parametrize("command", ["./world", "sh -c 'exec ./world'"])
 def test_srun_never_starts_copies_of_rank_0_of_open_mpi(user: SlurmUser, command: str):
-    """Slurm does that, unless it has PMIx."""
+    """Slurm without PMIx does start several copies of rank 0."""
     compile_world(user, "openmpi")
     assert user.job("-n 2", f"srun {command} || echo failed").split()[-1:] == ["failed"]
     assert "0/1" not in user.read("out")
     assert "mpirun" in user.read("err")
 
 
-# -- Where Slurm 22.05 has differed ------------------------------------------------------------------------------------
+# -- Past differences from Slurm 22.05 ---------------------------------------------------------------------------------
 
 
 def test_a_job_from_a_job_inherits_the_index_but_not_the_resources(user: SlurmUser):

@@ -1,6 +1,6 @@
-"""Generated histories of one sweep on real daemons. After each step, every view must show what a small model says.
+"""Model-based test of one sweep on real daemons: after each random step, every view must agree with the model.
 
-Finished tasks are old after a few seconds here. So the purge is at work all the time, and must spare the sweep.
+Finished tasks expire after a few seconds here, so the purge runs constantly and must skip the sweep.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from tests.support.replicas import Replicas, replicas
 NUMBERS = range(1, 5)
 LR = {1: "a/0.1", 2: "a/0.1", 3: "x, y", 4: "x, y"}
 STEPS = 14
-# A task ends when the test writes its exit code and a mark into its gate.
+# A task exits when the test writes an exit code and a mark to its gate file.
 PROGRAM = """gate=$GATES/$TASKD_TASK_ID; touch $gate.started; until [ -s $gate ]; do sleep 0.05; done
 read code mark <$gate; echo $mark
 [ $code = 0 ] && echo $mark >out$TASKD_INDEX || { echo "bad $lr$seed" >&2; exit 1; }"""
 
 
 class SweepModel:
-    """Each number has one state, and the mark of the run that has ended last."""
+    """The expected state of each array index, and the mark of its most recently finished run."""
 
     def __init__(self) -> None:
         self.states = dict.fromkeys(NUMBERS, "running")
@@ -65,7 +65,7 @@ class SweepModel:
 
 
 class SweepHistory:
-    """Does the same to a real sweep and to the model."""
+    """Applies each step to both a real sweep and the model."""
 
     def __init__(self, lab: Replicas, seed: int, capsys: pytest.CaptureFixture[str]) -> None:
         self.lab = lab
@@ -211,7 +211,7 @@ class SweepHistory:
         return [self.model.marks[number] for number in self.model.having("succeeded")]
 
     def is_purged(self) -> bool:
-        """Until the sweep is gone, it is whole."""
+        """Whether the sweep was purged. Asserts that it is never only partly purged."""
         counts = {len(self.lines("results", name)) for name in self.ids}
         assert counts <= {0, len(NUMBERS)}
         return counts == {0} and not self.lines("list", "--name", self.name)
@@ -236,7 +236,7 @@ def test_every_view_of_a_sweep_agrees_with_the_model(
         for _ in range(STEPS):
             history.step()
             history.check()
-        while history.model.exit_code:  # Mend the sweep, while a merge waits for it.
+        while history.model.exit_code:  # Retry the sweep to success while a merge task waits for it.
             history.merge()
             history.check()
             if history.model.having("failed", "cancelled"):
@@ -250,6 +250,6 @@ def test_every_view_of_a_sweep_agrees_with_the_model(
     finally:
         history.taskd("cancel", history.name, history.keeper)
     if lab.head.process is None:
-        lab.head.start()  # The year of a sweep does not end while a scheduler is waited for.
+        lab.head.start()  # A sweep's history does not expire while a scheduler is still expected back.
     lab.wait_until_whole()
     eventually(history.is_purged, 60)

@@ -1,4 +1,4 @@
-"""What a retry of some tasks means for the rest of their sweep, and for what waits for it."""
+"""How retrying some tasks affects the rest of their sweep and its dependents."""
 
 from __future__ import annotations
 

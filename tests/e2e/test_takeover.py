@@ -1,4 +1,4 @@
-"""Leaders die, stop and come back on one machine: clients of the other nodes notice nothing, and nothing is lost."""
+"""Leaders crash, stop and restart on one machine: clients of other nodes are unaffected, and no task is lost."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Build = Callable[..., Replicas]
 
 @pytest.fixture
 def build(tmp_path: Path) -> Iterator[Build]:
-    """Makes a cluster of schedulers and workers, which ends with the test."""
+    """A function that builds a cluster of schedulers and workers, which is torn down after the test."""
     with ExitStack() as stack:
 
         def make(schedulers: int = 2, workers: int = 1, env: dict[str, str] | None = None) -> Replicas:
@@ -53,7 +53,7 @@ def test_a_killed_leader_is_replaced_and_leads_again_when_it_is_back(build: Buil
 
 
 def test_a_killed_leader_loses_no_acknowledged_task(build: Build) -> None:
-    """Its own clients get errors; what it had answered before is at the standby, and runs there."""
+    """The leader's clients get errors, but the tasks that it acknowledged are on the standby and run there."""
     made = build(2, 1)
     first, second = made.schedulers
     with Load(made.history, first, pause_s=0, tasks_per_request=5) as load:
@@ -169,7 +169,7 @@ def test_standbys_answer_reads_and_see_what_the_leader_sees(build: Build) -> Non
     made.settle()
     for path in (f"/{ids[0]}", f"/{ids[0]}/attempts", f"/{ids[1]}/result", "?limit=3"):
         assert second.ok("GET", f"/v1/tasks{path}") == first.ok("GET", f"/v1/tasks{path}")
-    first.signal(signal.SIGSTOP)  # It leads no more, and nobody knows that yet.
+    first.signal(signal.SIGSTOP)  # The leader is unresponsive, but no node has noticed yet.
     try:
         assert second.ok("GET", f"/v1/tasks/{ids[0]}/result")["state"] == results[ids[0]]["state"]
     finally:
@@ -180,7 +180,6 @@ def test_standbys_answer_reads_and_see_what_the_leader_sees(build: Build) -> Non
 
 
 def test_events_go_on_through_a_change_of_leaders(build: Build) -> None:
-    """A stream of a standby tells who leads, and goes on."""
     made = build(2, 1)
     first, second = made.schedulers
     with Events(second) as events:
@@ -211,7 +210,9 @@ def test_of_two_nodes_with_one_id_the_younger_is_refused(build: Build) -> None:
 
 @pytest.mark.parametrize("returning", [1, 2])
 def test_three_schedulers_survive_one_after_the_other(build: Build, returning: int) -> None:
-    """Two of three die in turn; whoever comes back, the lowest that lives leads in the end."""
+    """Two of three schedulers die in sequence. Whichever restarts first, the live one with the lowest ID ends up
+    leading.
+    """
     made = build(3, 1)
     first, second, third = made.schedulers
     with Load(made.history, third) as load:

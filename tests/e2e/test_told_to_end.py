@@ -1,6 +1,6 @@
-"""A task that saves its state on TERM and exits with 0 has not done its work, whoever has told it to end.
+"""A task that saves its state on SIGTERM and exits with 0 has not succeeded, whatever caused the signal.
 
-Calls may finish before a worker stops.
+Handler calls may finish before a worker stops.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ def test_a_task_that_exits_with_0_after_term_has_not_succeeded(fresh: Cluster, t
     head, worker = fresh.start(env={"TASKD_WORKER_TASK_USER": "self"}).daemons
 
     def start(name: str, **fields: Any) -> str:
-        """Its first attempt waits for TERM. The second one does the work."""
+        """Start a task whose first attempt waits for SIGTERM and whose second attempt succeeds."""
         began = tmp_path / name
         script = f"test -e {began} && echo done && exit; trap 'exit 0' TERM; sleep 1000 & touch {began}; wait"
         (task,) = head.submit({"shell": script, **fields})
@@ -68,7 +68,7 @@ def test_a_stopping_worker_lets_calls_finish_and_begins_no_others(fresh: Cluster
     eventually((tmp_path / "finishing").exists)
     endless = submit("endless")
     eventually((tmp_path / "endless").exists)
-    queued = submit("queued")  # It has a slot, and waits for a process.
+    queued = submit("queued")  # Has a slot, but waits for a handler process.
     eventually(lambda: state_of(queued) == "assigned")
 
     worker.signal(signal.SIGTERM)

@@ -1,4 +1,4 @@
-"""The commands of the README and of the tutorials run against real daemons, and print what the pages show."""
+"""Runs the commands in the README and the tutorials against real daemons, and checks their output against the pages."""
 
 from __future__ import annotations
 
@@ -28,15 +28,16 @@ NOT_RUN = {
     "make demo": "it starts a cluster of its own, and checks its results itself",
     "make test": "it would run the tests inside a test",
 }
-# These commands show a state that the cluster reaches a moment later, so they are repeated until it is reached.
+# These commands show an eventually consistent state, so they are retried until the output matches.
 REPEATED = ("taskd status", "taskd cluster status")
-# Here all machines, and the clusters of other tests, share the ports of one computer.
-MEMORY_COLUMN = re.compile(r"\bmemory\b|[0-9.]+[KM]iB")  # A task is measured only if it runs for a quarter of a second.
+# All simulated machines, and the clusters of other tests, share one host's ports.
+# Memory is measured only for tasks that run for at least 0.25 s.
+MEMORY_COLUMN = re.compile(r"\bmemory\b|[0-9.]+[KM]iB")
 MOVED_PORT = re.compile(r"^\w+ listens on port \d+, because another program was using .*\n", re.MULTILINE)
 
 
 class Lab:
-    """Machines that are directories: each has its own name, key, state and socket, and at most one daemon."""
+    """Simulated machines: each is a directory with a name, key, state, socket and at most one daemon."""
 
     def __init__(self, directory: Path) -> None:
         self.work = directory / "work"
@@ -46,14 +47,14 @@ class Lab:
         self._daemons: dict[str, Terminal] = {}
 
     def follow(self, step: Step) -> None:
-        """Type a command, and compare its output with the page."""
+        """Run a documented command and compare its output with the page."""
         if step.command in NOT_RUN:
             return
         if step.command.startswith("cd "):
             self.work /= step.command.removeprefix("cd ")
         elif step.command.startswith(
             "taskd install"
-        ):  # tests/install/deploy types this and the next on booted machines.
+        ):  # tests/install/deploy runs this command and the next on booted machines.
             self._start(step.machine, "scheduler,worker", "lab1 is ready for tasks")
         elif step.command.startswith("taskd node add"):
             machines, _, roles = step.command.removeprefix("taskd node add ").partition(" --role ")
@@ -96,7 +97,7 @@ class Lab:
         assert is_right, f"`{step.command}` has ended with {code}, and printed:\n{screen}"
 
     def _type(self, step: Step) -> tuple[str, int]:
-        """Returns the screen and the exit code."""
+        """Run the command in a terminal and return the screen contents and the exit code."""
         terminal = self._open(step.command, step.machine)
         try:
             terminal.read_until()
@@ -108,7 +109,7 @@ class Lab:
         home = self._directory / machine
         env = {
             **os.environ,
-            "PIP_CONFIG_FILE": os.devnull,  # An index of this machine would get a note.
+            "PIP_CONFIG_FILE": os.devnull,  # A package index configured on this machine would trigger a note.
             "PIP_FIND_LINKS": "",
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             "TERM": "xterm",
@@ -147,7 +148,7 @@ def test_the_readme(lab: Lab) -> None:
     shutil.copytree(ROOT / "examples/sweep", lab.work / "examples/sweep", ignore=shutil.ignore_patterns("model-*"))
     text = read("README.md", {})
     for step in steps_of(text):
-        if not step.command.startswith(("curl ", "ssh ")):  # tests/install/deploy/test_installations.py types these.
+        if not step.command.startswith(("curl ", "ssh ")):  # tests/install/deploy/test_installations.py runs these.
             lab.follow(step)
 
     (program,) = (fence.text for fence in fences(text) if fence.language == "python")
@@ -156,12 +157,12 @@ def test_the_readme(lab: Lab) -> None:
     lab.follow(Step("python squares.py", "lab1", [result_in_comment]))
 
 
-# The test runs 6 small simulations instead of 300. It has no package index, so it uses the NumPy of the tests.
+# Runs 6 small simulations instead of 300. There is no package index, so it uses the test environment's NumPy.
 SMALLER_SWEEP = {
     "seed=1-100": "seed=1-2",
     "1e7": "1e4",
     "echo numpy >": "echo >",
-    "taskd: lab3 installs 1 package": "…",  # Without packages, the installation may end before the client asks.
+    "taskd: lab3 installs 1 package": "…",  # With no packages, the installation may finish before the client polls.
     "sending 3 files": "sending 4 files",  # with .python-version
     "sending 2 files": "sending 3 files",
     " 1 package": " 0 packages",
@@ -181,7 +182,7 @@ def test_the_first_sweep(lab: Lab) -> None:
     text = read("docs/tutorials/first-sweep.md", SMALLER_SWEEP)
     (program,) = re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
     (lab.work / "sim.py").write_text(program)
-    (lab.work / ".python-version").write_text(sysconfig.get_python_version())  # Our NumPy is built for this one.
+    (lab.work / ".python-version").write_text(sysconfig.get_python_version())  # Our NumPy is built for this version.
     for step in steps_of(text):
         if "lab4 worker 0 lost" in [" ".join(line.split()) for line in step.shown or ()]:
             lab.switch_off("lab4")

@@ -1,4 +1,4 @@
-"""`taskd usage` with real daemons: its sums agree with what the tasks have measured themselves."""
+"""`taskd usage` on real daemons: its totals match what the tasks measured themselves."""
 
 from __future__ import annotations
 

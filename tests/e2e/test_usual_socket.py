@@ -1,4 +1,4 @@
-"""`taskd.sock` answers while any daemon of its machine runs."""
+"""`taskd.sock` stays reachable as long as any daemon is running on the machine."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ NO_MDNS = {"TASKD_NETWORK_MDNS": "false"}
 
 @pytest.fixture
 def daemons(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Daemon]]:
-    """The daemons of one machine by role, not started yet. The leader is on another machine."""
+    """One machine's daemons by role, not yet started. The leader is on another machine."""
     cluster = Cluster(tmp_path_factory.mktemp("usual"))
     address = f"127.0.0.1:{free_port()}"
     try:

@@ -1,4 +1,4 @@
-"""`[api] read = "own"` at a real daemon: Ben tries every command and every route, and finds no word of Ana's tasks."""
+"""`[api] read = "own"` on a real daemon: no command or route reveals the contents of Ana's tasks to Ben."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ WORD = "hush"
 
 @pytest.fixture
 def home(tmp_path: Path) -> Iterator[Path]:
-    """Where the daemon's settings are, while it runs."""
+    """The configuration directory of a running daemon."""
     (tmp_path / "taskd.toml").write_text(
         f'[node]\nkey_file = "{tmp_path}/key"\n[worker]\nslots = 2\ntask_user = "self"\n'
         f'[api]\nread = "own"\nlisten = ["127.0.0.1:{free_port()}"]\n'

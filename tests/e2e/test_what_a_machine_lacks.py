@@ -1,4 +1,4 @@
-"""Real workers that lack a shared directory or a secret: no task is lost, and the status names the machine."""
+"""Real workers without a shared directory or a secret: no task is lost, and the status identifies the machine."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ HANDLER = "import taskd\n\n@taskd.task('nothing')\ndef nothing():\n    pass\n"
 
 
 def start_lab(made: Cluster, directory: Path, healthy: int) -> Daemon:
-    """A scheduler, healthy workers, and the worker `bare`, which has no secrets and sees `nas` empty."""
+    """Start a scheduler, `healthy` good workers and the worker `bare`, and return `bare`.
+
+    `bare` has no secrets and sees an empty `nas` directory.
+    """
     fill(directory, {"nas/project/job.sh": "#!/bin/sh\necho 42 > answer.txt\n", "code/lab.py": HANDLER})
     secrets = fill(directory / "secrets", {"token": "x", "token.access": 'users = ["*"]'})
     for path in (secrets, *secrets.iterdir()):

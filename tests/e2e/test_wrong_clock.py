@@ -1,4 +1,4 @@
-"""A real leader whose clock jumps a month ahead, by libfaketime."""
+"""Real daemons with a wrong clock, simulated with libfaketime."""
 
 from __future__ import annotations
 

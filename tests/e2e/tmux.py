@@ -1,4 +1,4 @@
-"""A real terminal for tests: a tmux server of its own with one shell."""
+"""A real terminal for tests: a dedicated tmux server with one shell."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Tmux:
         self.run("send-keys", *keys)
 
     def type(self, line: str, expected: str = "") -> None:
-        """Type a line, and wait until the screen matches the pattern `expected`."""
+        """Type a line and wait until the screen matches the regex `expected`."""
         self.press("-l", line)
         self.press("Enter")
         self.expect(expected)
@@ -45,7 +45,7 @@ class Tmux:
 
 @contextmanager
 def tmux(directory: Path, variables: Mapping[str, str]) -> Iterator[Tmux]:
-    """A window of 100 columns and 40 rows, whose shell finds taskd."""
+    """Open a 100x40 terminal whose shell has taskd on its PATH."""
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     env = {**os.environ, "PATH": path, "LANG": "C.UTF-8", **variables}
     with tempfile.TemporaryDirectory(dir="/tmp") as short:

@@ -1,4 +1,4 @@
-"""Faults of clocks, by libfaketime."""
+"""Clock faults, injected with libfaketime."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ DAY_S = 86_400
 
 @dataclass
 class ClockJump(OnMachine):
-    """The clock is set to a wrong time. The repair sets it back."""
+    """The clock jumps by `offset_s`. The repair resets it."""
 
     offset_s: int
 
@@ -37,7 +37,7 @@ class ClockJump(OnMachine):
 
 @dataclass
 class EmptyBattery(ClockJump):
-    """The machine boots with a date of long ago. The repair is a new battery."""
+    """The machine boots with a date far in the past. The repair is a reboot with the correct date."""
 
     offset_s: int = -25 * 365 * DAY_S
 

@@ -1,4 +1,4 @@
-"""Prints the table at the end of a run."""
+"""Prints the fault matrix at the end of a run."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.faults.table import TABLE, faults
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """One line for each fault that was tried, and one for the cells of its row that are left out."""
+    """Print one line per fault that ran, and one line per row for its omitted cells."""
     outcomes = {
         report.nodeid.partition("[")[2].removesuffix("]"): _outcome(report)
         for status in ("passed", "skipped", "failed", "error")

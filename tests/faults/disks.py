@@ -1,4 +1,4 @@
-"""Faults of disks, and of the files on them. Paths are relative to the state directory of a machine."""
+"""Disk and file faults. Paths are relative to a machine's state directory."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.cluster import eventually
 from tests.support.replicas import wipe
 
 MIB = 1 << 20
-DISK_BYTES = 512 * MIB  # taskd wants 256 MiB to stay free.
+DISK_BYTES = 512 * MIB  # taskd requires 256 MiB of free space.
 DATA_CHECK_S = 60.0  # Unpacked data is checked at most this often.
 
 
@@ -33,13 +33,13 @@ class _AtPath(OnMachine):
         return lab.directory / self.machine / self.path
 
     def found(self, lab: Lab) -> list[Path]:
-        """What matches `path` as a pattern."""
+        """Return the paths that match the glob `path`. At least one must exist."""
         found = sorted((lab.directory / self.machine).glob(self.path))
         assert found, f"{self.machine} has no {self.path}"
         return found
 
     def mount_point(self, lab: Lab) -> Path:
-        """Make the directory. What is mounted there is unmounted after the cell."""
+        """Create and return the directory. Anything mounted on it is unmounted after the cell."""
         directory = self.directory(lab)
         directory.mkdir(parents=True, exist_ok=True)
         lab.cleanup.callback(subprocess.run, ["umount", "--lazy", "--quiet", directory], check=False)
@@ -51,7 +51,7 @@ class _AtPath(OnMachine):
 
 @dataclass
 class Full(_AtPath):
-    """The directory is a disk of its own, which another program fills. The repair frees that space."""
+    """The directory is a separate file system that another program fills up. The repair frees that space."""
 
     free_bytes: int = 0
 
@@ -62,10 +62,10 @@ class Full(_AtPath):
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
         directory = self.directory(lab)
-        filler = os.open(directory, os.O_TMPFILE | os.O_WRONLY)  # It has no name, so taskd cannot delete it.
+        filler = os.open(directory, os.O_TMPFILE | os.O_WRONLY)  # Unnamed, so taskd cannot delete it.
         try:
             while (surplus_bytes := shutil.disk_usage(directory).free - self.free_bytes) > 0:
-                with suppress(OSError):  # taskd has taken some of the space meanwhile.
+                with suppress(OSError):  # taskd used some of the space in the meantime.
                     os.posix_fallocate(filler, os.fstat(filler).st_size, surplus_bytes)
             yield
         finally:
@@ -74,7 +74,7 @@ class Full(_AtPath):
 
 @dataclass
 class Hanging(_AtPath):
-    """The directory is on a file system whose server stands still, as with NFS: every read and write waits."""
+    """The directory is on a file system whose server hangs, as NFS can: every read and write blocks."""
 
     def prepare(self, lab: Lab) -> None:
         if shutil.which("bindfs") is None or not os.access("/dev/fuse", os.W_OK):
@@ -110,7 +110,9 @@ class ReadOnly(_AtPath):
 
 @dataclass
 class DiskError(_AtPath):
-    """The directory is an ext4 that becomes read-only after an error, also for open files. The repair is a reboot."""
+    """The directory is an ext4 file system that an error makes read-only, even for open files. The repair is a
+    reboot.
+    """
 
     def prepare(self, lab: Lab) -> None:
         image = lab.directory / "disk"
@@ -126,7 +128,7 @@ class DiskError(_AtPath):
         yield
         with lab.switched_off(self.machine):
             run("umount", "--lazy", directory)
-            # A copy, because the mount namespace of some other process may keep the broken file system alive.
+            # Mount a copy, because another process's mount namespace may keep the broken file system alive.
             run("cp", "--sparse=always", lab.directory / "disk", lab.directory / "repaired")
             run("mount", "-o", "loop", lab.directory / "repaired", directory)
 
@@ -136,17 +138,17 @@ class DiskError(_AtPath):
 
 @dataclass
 class Deleted(_AtPath):
-    """What matches `path` is deleted, as by a cleaner of old files. There is no repair."""
+    """Files matching `path` are deleted, as by a tmp cleaner. There is no repair."""
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
-        subprocess.run(["rm", "-rf", *self.found(lab)], check=False)  # taskd may add files meanwhile.
+        subprocess.run(["rm", "-rf", *self.found(lab)], check=False)  # taskd may add files concurrently.
         yield
 
 
 @dataclass
 class Overwritten(_AtPath):
-    """Some bytes change in the middle of each file that matches `path`. There is no repair."""
+    """A few bytes in the middle of each file matching `path` are corrupted. There is no repair."""
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
@@ -157,7 +159,7 @@ class Overwritten(_AtPath):
 
 @dataclass
 class CutShort(_AtPath):
-    """Each file that matches `path` loses its second half. There is no repair."""
+    """Each file matching `path` is truncated to half its size. There is no repair."""
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
@@ -180,7 +182,7 @@ class Scrambled(_AtPath):
 
 @dataclass
 class MovedAway(_AtPath):
-    """The repair puts it back, unless taskd has made a new one."""
+    """The file at `path` is renamed. The repair moves it back, unless taskd has recreated it."""
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
@@ -193,7 +195,7 @@ class MovedAway(_AtPath):
 
 @dataclass
 class ThenRestarted(Around):
-    """Another fault, which the daemon meets when it starts."""
+    """Applies the wrapped fault and then restarts the daemon, so that it hits the fault at startup."""
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
@@ -204,7 +206,7 @@ class ThenRestarted(Around):
 
 @dataclass
 class UntilRestarted(Around):
-    """Another fault, on a machine without a service manager: a daemon that ends is started again only by the repair."""
+    """Applies the wrapped fault on a machine without a service manager: only the repair restarts an exited daemon."""
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
@@ -216,7 +218,7 @@ class UntilRestarted(Around):
 
 @dataclass
 class UntilReboot(Around):
-    """Another fault. The repair is a reboot."""
+    """Applies the wrapped fault. The repair includes a reboot."""
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
@@ -228,7 +230,7 @@ class UntilReboot(Around):
 
 @dataclass
 class UntilNewDisk(Around):
-    """Another fault. The repair is to start the daemon with an empty directory."""
+    """Applies the wrapped fault. The repair restarts the daemon with an empty state directory."""
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
@@ -240,7 +242,7 @@ class UntilNewDisk(Around):
 
 @dataclass
 class AMinuteAgo(Around):
-    """Another fault, which is older than the time for which taskd trusts unpacked data."""
+    """Applies the wrapped fault and waits until taskd's last check of unpacked data has expired."""
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
@@ -254,7 +256,7 @@ class AMinuteAgo(Around):
 
 @dataclass
 class StoreAtItsLimit(OnMachine):
-    """The file store has more than `files_max`. The repair raises that setting."""
+    """The file store exceeds `files_max`. The repair raises that setting."""
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
@@ -269,7 +271,7 @@ class StoreAtItsLimit(OnMachine):
 
 @dataclass
 class StoredArchivesDamaged(Fault):
-    """Archives are damaged on these schedulers, and no worker has a copy. The repair restores them from a backup."""
+    """Archives are corrupted on these schedulers, and no worker has them cached. The repair restores a backup."""
 
     schedulers: tuple[str, ...] = (LEADER, STANDBY)
 

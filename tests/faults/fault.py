@@ -1,4 +1,4 @@
-"""What all faults have in common, and faults that are made of others."""
+"""Base classes for faults, and wrappers that compose them."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from enum import Enum
 from tests.faults.lab import Lab, repeating
 from tests.faults.sweeps import Work
 
-WHOLE_CLUSTER = ""  # the `node` of a problem that belongs to no machine
+WHOLE_CLUSTER = ""  # the `node` of a cluster-wide problem
 
 
 class MayFail(Enum):
-    """Which entries may fail. Each but the first has its place in docs/explanation/promises.md."""
+    """Which array tasks may fail. Every member but NONE is documented in docs/explanation/promises.md."""
 
     NONE = "none"
     RUNNING = "those whose command ran when its disk filled or went missing"
@@ -25,33 +25,33 @@ class MayFail(Enum):
 
 @dataclass(kw_only=True)
 class Fault:
-    """Something that goes wrong in a lab, and its repair."""
+    """A fault to inject into a lab, and its repair."""
 
-    variant: str = ""  # tells apart the faults of one cell
+    variant: str = ""  # distinguishes the faults of one cell
     work: Work = field(default_factory=Work)  # the sweep with new files that is submitted during the fault
     may_fail: MayFail = MayFail.NONE
-    listed_as: str = ""  # the kind of problem that must name the machine, even if all sweeps end
+    listed_as: str = ""  # the kind of problem that must be reported for the machine, even if all sweeps finish
 
     @property
     def machines(self) -> tuple[str, ...]:
-        """A problem counts if it names one of these machines."""
+        """The machines for which a reported problem counts as detecting this fault."""
         raise NotImplementedError
 
     def prepare(self, lab: Lab) -> None:
         """Called before the cluster starts."""
 
     def active(self, lab: Lab) -> AbstractContextManager[None]:
-        """The fault begins with the block, and is repaired after it."""
+        """Inject the fault on entry and repair it on exit."""
         raise NotImplementedError
 
     def has_struck(self) -> bool:
-        """False while an active fault still waits for its moment. The time to list it counts from then."""
+        """Whether the active fault has triggered yet. The deadline for reporting it starts then."""
         return True
 
 
 @dataclass
 class OnMachine(Fault):
-    """A fault of one machine."""
+    """A fault on a single machine."""
 
     machine: str
 
@@ -62,7 +62,7 @@ class OnMachine(Fault):
 
 @dataclass
 class Around(Fault):
-    """A fault that adds something to another one."""
+    """Base class for faults that wrap another fault."""
 
     fault: Fault
 
@@ -76,7 +76,10 @@ class Around(Fault):
 
 @dataclass
 class Flapping(Around):
-    """Another fault comes and goes. Each time is too short to be listed by itself, and the sweep lasts several."""
+    """Repeatedly injects and repairs the wrapped fault.
+
+    Each occurrence is too short to be reported by itself, and the sweep spans several.
+    """
 
     bad_s: float = 4.0
     good_s: float = 4.0

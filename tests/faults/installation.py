@@ -24,7 +24,7 @@ PROJECT = Work(options=("--project",), tool=("python", "-c", f"import {PACKAGE};
 
 @dataclass
 class Installing(Fault):
-    """Another fault begins when uv asks the package index. Without another fault, the index does not answer."""
+    """Injects `fault` when uv queries the package index. If `fault` is None, the index hangs instead."""
 
     fault: Fault | None = None
     work: Work = field(default=PROJECT, kw_only=True)
@@ -34,7 +34,7 @@ class Installing(Fault):
         return (WORKER,)
 
     def prepare(self, lab: Lab) -> None:
-        # The client and the worker are in different networks, so each has an index of its own.
+        # The client and the worker are in different network namespaces, so each needs a separate index.
         for_client = lab.cleanup.enter_context(running_index())
         self._index = lab.call_on(WORKER, lambda: lab.cleanup.enter_context(running_index()))
         self.indexes = (for_client, self._index)
@@ -69,7 +69,7 @@ class Installing(Fault):
 
 @dataclass
 class CreatingWithConda(Around):
-    """Another fault begins when micromamba has unpacked one package, and waits for the next."""
+    """Injects the wrapped fault when micromamba has unpacked one package and is waiting for the next."""
 
     work: Work = field(default=Work(options=("--project",), tool=(PACKAGE,)), kw_only=True)
 

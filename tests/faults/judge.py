@@ -1,13 +1,13 @@
-"""The one judge of all cells.
+"""The oracle that checks every cell of the fault matrix.
 
-1. A sweep runs on both workers. Its first entries have filled the caches, and wait in the middle of their commands.
-2. The fault begins, and the entries go on. Two more sweeps are submitted that only WORKER may run: one with the same
-   files, and one with new files. So the healthy worker cannot hide a fault by doing all the work.
-3. Within LISTED_S, all sweeps must have ended, or a problem must name the faulty machine. Some faults demand the
-   problem in any case.
-4. The fault is repaired. Within HEALTHY_S, the status must be "healthy".
-5. All sweeps must end, and so must a last one on WORKER. Every entry must have succeeded with the right bytes, unless
-   the promises allow it to fail. The status must still be "healthy".
+1. A sweep runs on both workers. Its first tasks have filled the caches and are blocked in the middle of their commands.
+2. The fault is injected and the tasks continue. Two more sweeps are submitted that only WORKER may run, one with the
+   same files and one with new files, so that the healthy worker cannot mask a fault by doing all the work.
+3. Within REPORT_TIMEOUT_S, all sweeps must finish or a problem must identify the faulty machine. Some faults require
+   the problem in either case.
+4. The fault is repaired. Within HEALTHY_TIMEOUT_S, the status must be "healthy".
+5. All sweeps must finish, including a final one on WORKER. Every task must have succeeded with the correct output,
+   unless the documented guarantees allow it to fail. The status must still be "healthy".
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ SETUP_TIMEOUT_S = 180.0  # Guards against a hang before the fault. Unlike the li
 LISTED_S = 90.0
 HEALTHY_S = 60.0
 ENDED_S = 60.0
-KEPT_S = 10.0  # A fault that is listed at once still lasts this long, so that the sweeps meet it.
+KEPT_S = 10.0  # A fault that is reported immediately still lasts this long, so that the sweeps hit it.
 CRASH_LIMIT = 3
 ONLY_ON_WORKER = ("--constraint", f"node={WORKER}")
 
 
 class Trial:
-    """One fault in one lab. After `run`, the cell has passed if there are no `complaints`."""
+    """Runs one fault in one lab. After `run`, the cell has passed if `violations` is empty."""
 
     def __init__(self, lab: Lab, fault: Fault) -> None:
         self.outcome = ""  # "healed" or "listed", with details
@@ -39,7 +39,7 @@ class Trial:
         self._lab = lab
         self._fault = fault
         self._sweeps: list[Sweep] = []
-        self._interrupted: set[tuple[str, int]] = set()  # the sweep and number of the entries that ran at the fault
+        self._interrupted: set[tuple[str, int]] = set()  # (sweep name, index) of the tasks running at injection
         self._stack = ExitStack()
 
     def run(self) -> None:
@@ -132,7 +132,7 @@ class Trial:
     # -- Problems ------------------------------------------------------------------------------------------------------
 
     def _problems(self) -> list[Json] | None:
-        """None if the user gets no answer."""
+        """Return the cluster's problems, or None if the API is not responding."""
         cluster = self._lab.get("/v1/cluster")
         return None if cluster is None else cluster["problems"]
 
@@ -153,7 +153,7 @@ class Trial:
 
 
 def _within(seconds: float, check: Callable[[], bool]) -> bool:
-    """Whether `check` becomes true in this time."""
+    """Poll `check` and return whether it becomes true within `seconds`."""
     end_s = time.monotonic() + seconds
     while not check():
         if time.monotonic() > end_s:

@@ -1,4 +1,4 @@
-"""The cluster of one cell: two schedulers and two workers, each on a host of its own LAN."""
+"""The cluster for one cell: two schedulers and two workers, each on a separate host of a private LAN."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from tests.support.replicas import Replicas
 from tests.support.stage import open_directory
 
 LEADER, STANDBY, WORKER = "scheduler1", "scheduler2", "worker1"
-HEALTHY_WORKER = "worker2"  # No fault strikes here. The user sits at this machine.
+HEALTHY_WORKER = "worker2"  # Never faulted. The simulated user works on this machine.
 MACHINES = (LEADER, STANDBY, WORKER, HEALTHY_WORKER)
-SLOTS = 2 * 2  # of both workers
+SLOTS = 2 * 2  # total across both workers
 RESTART_S = 2.0
-WRONG_SETTINGS = 2  # After this exit code, systemd does not start a daemon again.
+WRONG_SETTINGS = 2  # systemd does not restart a daemon that exits with this code.
 ANSWER_S = 5.0
 
 Json = dict[str, Any]
@@ -37,15 +37,18 @@ Value = TypeVar("Value")
 
 
 class Lab(Replicas):
-    """Before `start`, a fault may mount disks and change `settings`. What it leaves in `cleanup` is undone last."""
+    """The cluster for one cell.
+
+    Before it starts, a fault may mount disks and change `settings`. Callbacks in `cleanup` run last.
+    """
 
     def __init__(self, directory: Path, network: Lan, cleanup: ExitStack) -> None:
         super().__init__(directory, network)
         self.network = network
         self.cleanup = cleanup
         self.settings: dict[str, dict[str, str]] = defaultdict(dict)  # the environment variables of each machine
-        self.with_own_mounts: set[str] = set()  # the machines whose daemon starts in a mount namespace of its own
-        self.started_by_hand: set[str] = set()  # the machines whose daemon is not started again when it ends
+        self.with_own_mounts: set[str] = set()  # machines whose daemon runs in a private mount namespace
+        self.started_by_hand: set[str] = set()  # machines whose daemon is not restarted when it exits
         self._daemons_lock = threading.Lock()  # Held to start, kill or poll a daemon.
 
     def add(
@@ -53,14 +56,14 @@ class Lab(Replicas):
     ) -> Daemon:
         self.configure(name, "")
         options = (*options, "--config", str(self._config_file(name)))
-        variables = {**self.settings[name], "ALTERED_LATE_FILE_PROCESS": ""}  # All processes start as for users.
+        variables = {**self.settings[name], "ALTERED_LATE_FILE_PROCESS": ""}  # Start all processes as in production.
         daemon = super().add(name, role, *options, env=variables, prefix=prefix)
-        daemon.is_forked = "LD_PRELOAD" not in self.settings[name]  # Only a new program loads that library.
-        daemon.is_forked &= name not in self.with_own_mounts  # `ip netns exec` makes that namespace.
+        daemon.is_forked = "LD_PRELOAD" not in self.settings[name]  # Preloading requires an exec.
+        daemon.is_forked &= name not in self.with_own_mounts  # `ip netns exec` creates that namespace.
         return daemon
 
     def start_cluster(self) -> None:
-        """Start all daemons, with the timers that users have. Only a new cluster gets its first leader sooner."""
+        """Start all daemons with production timers, except that a new cluster elects its first leader sooner."""
         defaults = {
             "TASKD_SCHEDULER_HAND_OVER_AFTER_S": "10",
             "TASKD_WORKER_HANDLERS": "",
@@ -74,32 +77,34 @@ class Lab(Replicas):
         return self.daemons[MACHINES.index(machine)]
 
     def pid(self, machine: str) -> int:
-        """The process id of the machine's daemon."""
+        """Return the PID of the machine's daemon."""
         return eventually(lambda: self.daemon(machine).process).pid
 
     def host(self, machine: str) -> int:
-        """The number of the machine on the LAN."""
+        """Return the machine's host number on the LAN."""
         return MACHINES.index(machine) + 1
 
     def address(self, machine: str) -> str:
         return f"10.99.0.{self.host(machine)}"
 
     def processes(self, machine: str) -> list[int]:
-        """All processes on the machine."""
+        """Return the PIDs of all processes on the machine."""
         namespace = (NAMESPACES / self.network.host(self.host(machine))).stat()
         found = []
         for path in Path("/proc").glob("[0-9]*"):
-            with suppress(OSError):  # The process has ended.
+            with suppress(OSError):  # The process exited.
                 if os.path.samestat((path / "ns/net").stat(), namespace):
                     found.append(int(path.name))
         return found
 
     def ip(self, machine: str, *arguments: str) -> None:
-        """Run the program `ip` on the machine."""
+        """Run `ip` in the machine's network namespace."""
         run("ip", "-n", self.network.host(self.host(machine)), *arguments)
 
     def call_on(self, machine: str, function: Callable[[], Value]) -> Value:
-        """Call a function in the network of the machine. Sockets and processes that it makes belong there."""
+        """Call `function` in the machine's network namespace, which the sockets and processes that it creates
+        inherit.
+        """
         with ThreadPoolExecutor(1) as thread:
             thread.submit(enter_namespace, self.network.host(self.host(machine))).result()
             return thread.submit(function).result()
@@ -111,11 +116,11 @@ class Lab(Replicas):
     def _config_file(self, machine: str) -> Path:
         return self.directory / f"{machine}.toml"
 
-    # -- Starting and ending -------------------------------------------------------------------------------------------
+    # -- Starting and stopping -----------------------------------------------------------------------------------------
 
     @contextmanager
     def daemon_killed(self, machine: str) -> Iterator[None]:
-        """The machine's daemon is killed, and started again after the block."""
+        """Kill the machine's daemon, and restart it after the block."""
         daemon = self.daemon(machine)
         with self._daemons_lock:
             if daemon.process is not None:
@@ -126,7 +131,7 @@ class Lab(Replicas):
 
     @contextmanager
     def switched_off(self, machine: str) -> Iterator[None]:
-        """The machine loses its power, and boots after the block."""
+        """Cut the machine's power, and boot it after the block."""
         self.network.cut(self.host(machine))
         with self.daemon_killed(machine):
             self._kill_processes(machine)
@@ -138,7 +143,7 @@ class Lab(Replicas):
             pass
 
     def restart_ended_daemons(self) -> None:
-        """Do what `Restart=always` does in the unit. Nothing stands in for systemd's watchdog."""
+        """Emulate the unit's `Restart=always`. systemd's watchdog is not emulated."""
         with self._daemons_lock:
             for daemon in self.live:
                 if daemon.process.poll() not in (None, WRONG_SETTINGS) and daemon.home.name not in self.started_by_hand:
@@ -146,7 +151,7 @@ class Lab(Replicas):
                     daemon.start(wait=False)
 
     def close(self) -> None:
-        """Kill everything: after a cell that has failed, processes may be in any state."""
+        """Kill everything: after a failed cell, processes may be in any state."""
         for daemon in self.live:
             daemon.kill()
         for machine in MACHINES:
@@ -165,7 +170,7 @@ class Lab(Replicas):
     # -- What the user sees --------------------------------------------------------------------------------------------
 
     def get(self, path: str) -> Json | None:
-        """The answer of the API on the user's machine; None if there is none at the moment."""
+        """GET `path` from the API on the user's machine. Return None if the request fails."""
         with suppress(OSError, http.client.HTTPException):
             status, answer = self.daemon(HEALTHY_WORKER).ask("GET", path, timeout_s=ANSWER_S)
             if status == 200:
@@ -173,7 +178,7 @@ class Lab(Replicas):
         return None
 
     def describe(self) -> str:
-        """The processes of each machine, and the tasks that run, to find the cause of a cell that has failed."""
+        """Describe each machine's processes and the running tasks, for debugging a failed cell."""
         lines = []
         for machine in MACHINES:
             if pids := ",".join(map(str, self.processes(machine))):
@@ -186,7 +191,7 @@ class Lab(Replicas):
 
 @contextmanager
 def new_lab(logs: Path) -> Iterator[Lab]:
-    """A lab whose cluster is not started yet. In the end, the logs of its daemons are copied into `logs`."""
+    """Create a lab whose cluster is not yet started. On exit, copy the daemon logs into `logs`."""
     if reason := why_not():
         pytest.skip(reason)
     with open_directory() as directory, lan(len(MACHINES)) as network, ExitStack() as cleanup:
@@ -202,7 +207,7 @@ def new_lab(logs: Path) -> Iterator[Lab]:
 
 @contextmanager
 def repeating(action: Callable[[], object], pause_s: float) -> Iterator[None]:
-    """A thread calls `action` at once, and again after each pause, until the block ends."""
+    """While the block runs, call `action` in a thread: immediately, and then after each pause."""
     is_over = threading.Event()
 
     def repeat() -> None:
@@ -225,7 +230,7 @@ def run(*command: str | Path) -> None:
 
 
 def run_or_skip(*command: str | Path) -> None:
-    """Run a command that not every machine has or permits."""
+    """Run a command, or skip the test if it is unavailable or fails on this machine."""
     try:
         run(*command)
     except (AssertionError, FileNotFoundError) as error:

@@ -1,4 +1,4 @@
-"""Faults of what tasks name and expect on a worker: a shared directory, and a secret."""
+"""Faults in the prerequisites that tasks expect on a worker: a shared directory and a secret."""
 
 from __future__ import annotations
 
@@ -14,15 +14,18 @@ from tests.support.package_index import fill
 
 
 def on_both_workers(work: Work) -> Work:
-    """The sweep for a name that would be a typing error if no worker had it. It is long enough to reach both."""
+    """Return a variant of the sweep that may run on both workers and is long enough to reach both.
+
+    A prerequisite that no worker had would be treated as a typo.
+    """
     return replace(work, entries=12, entry_s=1.0, is_for_one_worker=False)
 
 
 @dataclass
 class NotMounted(OnMachine):
-    """The machine has an empty mount point where the others have the directory of `--cwd`.
+    """The machine has an empty mount point where the others have the `--cwd` directory.
 
-    If its /etc/fstab names that mount point, the sweep waits for this machine.
+    If its /etc/fstab lists that mount point, the sweep waits for this machine.
     """
 
     is_in_fstab: bool = False
@@ -51,7 +54,7 @@ class NotMounted(OnMachine):
 
 @dataclass
 class WithSecret(Around):
-    """Another fault, while the sweep needs the secret `token` that both workers have."""
+    """Applies the wrapped fault while the sweep needs the secret `token`, which both workers have."""
 
     work: Work = field(default=Work(options=(*Work().options, "--secret", "TOKEN=token")), kw_only=True)
 

@@ -1,4 +1,4 @@
-"""Faults of links, ports and name servers."""
+"""Link, port and DNS faults."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ class CablePulled(OnMachine):
 
 @dataclass
 class OneWay(OnMachine):
-    """What the machine sends to `other` is lost in silence."""
+    """Packets from the machine to `other` are silently dropped."""
 
     other: str
 
     @property
     def machines(self) -> tuple[str, ...]:
-        """Nobody can tell at which end the packets get lost."""
+        """Both machines, because it is impossible to tell at which end packets are lost."""
         return self.machine, self.other
 
     @contextmanager
@@ -52,7 +52,7 @@ class OneWay(OnMachine):
 
 @dataclass
 class Congested(OnMachine):
-    """The machine sends slowly."""
+    """The machine's outgoing bandwidth is limited."""
 
     bytes_per_s: int = 300_000
 
@@ -66,14 +66,14 @@ class Congested(OnMachine):
 
 @dataclass
 class _AtPort(OnMachine):
-    """The machine cannot use a port of `server`."""
+    """The machine cannot reach `port` on `server`."""
 
     server: str
     port: int
 
     @property
     def machines(self) -> tuple[str, ...]:
-        return (self.machine, self.server)  # Nobody can tell on which side the firewall is.
+        return (self.machine, self.server)  # The firewall could be on either side.
 
 
 @dataclass
@@ -88,7 +88,7 @@ class PortClosed(_AtPort):
 
 @dataclass
 class PortSilent(_AtPort):
-    """A firewall drops the answers."""
+    """A firewall drops the replies."""
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
@@ -98,7 +98,7 @@ class PortSilent(_AtPort):
 
 @dataclass
 class NoMulticast(OnMachine):
-    """The daemon restarts, and cannot ask for schedulers by mDNS."""
+    """The daemon restarts and cannot discover schedulers by mDNS."""
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
@@ -109,7 +109,7 @@ class NoMulticast(OnMachine):
 
 @contextmanager
 def _rule(lab: Lab, machine: str, rule: str) -> Iterator[None]:
-    """A rule of routing stands in for a firewall, because not every kernel has a packet filter."""
+    """Emulate a firewall with a routing rule, because not every kernel has a packet filter."""
     run_or_skip("ip", "-n", lab.network.host(lab.host(machine)), "rule", "add", *rule.split())
     yield
     lab.ip(machine, "rule", "del", *rule.split())
@@ -119,7 +119,7 @@ def _rule(lab: Lab, machine: str, rule: str) -> Iterator[None]:
 
 
 class Answer(Enum):
-    """What a name server says."""
+    """How the name server responds."""
 
     RIGHT = auto()
     NO_SUCH_NAME = auto()
@@ -129,12 +129,12 @@ class Answer(Enum):
 
 @dataclass
 class NameServer(OnMachine):
-    """The machine knows the schedulers only by their names. Its name server goes wrong, and its daemon restarts."""
+    """The machine knows the schedulers only by host name. Its name server fails, and its daemon restarts."""
 
     answer: Answer
 
     def prepare(self, lab: Lab) -> None:
-        # The machine reads the real resolv.conf, so our server takes that address in the machine's own network.
+        # The machine reads the real resolv.conf, so our server takes that address in the machine's network namespace.
         configured = re.search(r"^nameserver\s+([\d.]+)\s*$", Path("/etc/resolv.conf").read_text(), re.MULTILINE)
         if configured is None:
             pytest.skip("/etc/resolv.conf names no IPv4 name server")
@@ -166,9 +166,9 @@ class _DnsServer(socketserver.UDPServer):
 
 
 class _DnsHandler(socketserver.BaseRequestHandler):
-    """Answers one query, in the format of RFC 1035."""
+    """Responds to one RFC 1035 query."""
 
-    HEADER = struct.Struct("!6H")  # id, flags, and the numbers of questions and of three kinds of records
+    HEADER = struct.Struct("!6H")  # ID, flags, question count and three record counts
     RECORD = struct.Struct("!3HIH4s")  # name, type, class, time to live, length, address
     FOUND, NOT_FOUND = 0x8180, 0x8183
     NAME_IN_QUESTION = 0xC00C

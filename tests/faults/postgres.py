@@ -1,4 +1,4 @@
-"""Faults of a PostgreSQL database that the schedulers share."""
+"""Faults in a PostgreSQL database shared by the schedulers."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class DatabaseFrozen(_OfDatabase):
 
 @dataclass
 class FrozenUntilFailover(_OfDatabase):
-    """The primary stands still for good. The repair promotes its synchronous replica."""
+    """The primary freezes permanently. The repair promotes its synchronous replica."""
 
     def prepare(self, lab: Lab) -> None:
         super().prepare(lab)

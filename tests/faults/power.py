@@ -1,4 +1,4 @@
-"""Power cuts: all processes of a machine end at once, and its disk loses what was not synced."""
+"""Power cuts: all of a machine's processes die together, and its disk loses unsynced writes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.power import LoopDisk
 
 @dataclass
 class PowerCut(Fault):
-    """These machines lose their power together, and boot at once."""
+    """These machines lose power together and reboot immediately."""
 
     victims: tuple[str, ...]
 
@@ -48,7 +48,7 @@ class PowerCut(Fault):
 
 @dataclass
 class PowerCutWhileInstalling(Installing):
-    """WORKER loses its power when uv has unpacked one package, and waits for another."""
+    """WORKER loses power when uv has unpacked one package and is waiting for another."""
 
     def prepare(self, lab: Lab) -> None:
         super().prepare(lab)
@@ -77,7 +77,7 @@ class PowerCutWhileInstalling(Installing):
 
 @dataclass
 class PowerCutAfterFetch(Fault):
-    """The user's disk loses its power when `taskd fetch` has just returned."""
+    """The user's disk loses power right after `taskd fetch` returns."""
 
     @property
     def machines(self) -> tuple[str, ...]:
@@ -93,7 +93,9 @@ class PowerCutAfterFetch(Fault):
 
 
 def _pretend_boot(home: Path) -> None:
-    """All machines of a lab share one kernel. So the id of its boot is changed in their records instead."""
+    """Simulate a reboot by changing the boot ID in the machine's records, since all machines of a lab share one
+    kernel.
+    """
     for link in home.glob("worker/*.holders/*"):
         used_ns = link.lstat().st_mtime_ns
         record = os.readlink(link).replace(BOOT_ID.read_text()[:8], "earlier")

@@ -1,4 +1,4 @@
-"""Faults of machines and of single processes."""
+"""Machine and process faults."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ def supervisor(lab: Lab, machine: str) -> list[int]:
 
 
 def named(name: str) -> Finder:
-    """Finds processes by the name that `ps` shows."""
+    """Return a finder for processes with this name, as shown by `ps`."""
     return lambda lab, machine: [pid for pid in lab.processes(machine) if name_of(pid) == name]
 
 
 def running(program: str) -> Finder:
-    """Finds the processes of one of taskd's internal programs."""
+    """Return a finder for the processes of one of taskd's internal programs."""
     module = PROGRAMS[program].encode()
     return lambda lab, machine: [pid for pid in lab.processes(machine) if module in command_line_of(pid)]
 
@@ -59,7 +59,7 @@ class SwitchedOff(OnMachine):
 
 @dataclass
 class Frozen(OnMachine):
-    """All processes of the machine stand still. Its kernel still accepts connections."""
+    """All processes on the machine are frozen. Its kernel still accepts connections."""
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
@@ -69,7 +69,7 @@ class Frozen(OnMachine):
 
 @dataclass
 class DaemonGone(OnMachine):
-    """The daemon is killed, and nothing starts it again before the repair."""
+    """The daemon is killed and not restarted until the repair."""
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
@@ -89,7 +89,7 @@ class _OfProcesses(OnMachine):
 class Killed(_OfProcesses):
     """There is no repair: taskd has to replace its own processes."""
 
-    is_required: bool = True  # False: it is no error if there is no such process at the moment
+    is_required: bool = True  # If False, it is not an error when no such process is running.
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
@@ -109,7 +109,7 @@ class Stopped(_OfProcesses):
 
 @dataclass
 class OutOfDescriptors(_OfProcesses):
-    """The process has reached its limit of open files."""
+    """The process has reached its open file limit."""
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
@@ -125,7 +125,9 @@ class OutOfDescriptors(_OfProcesses):
 
 @dataclass
 class BeforeHandlerCall(Around):
-    """Another fault, after which the sweep waits for the call of a handler. Handlers themselves have no files."""
+    """Applies the wrapped fault and makes the sweep depend on a handler call, since handlers have no files
+    themselves.
+    """
 
     work: Work = field(default=Work(options=(*Work().options, "--after", "call")), kw_only=True)
 
@@ -147,11 +149,11 @@ def kill(pids: Iterable[int]) -> None:
 
 @contextmanager
 def stopped(pids: Iterable[int]) -> Iterator[None]:
-    """The processes stand still while the block lasts."""
+    """Suspend the processes with SIGSTOP for the duration of the block."""
     with ExitStack() as stack:
         for pid in pids:
             with suppress(ProcessLookupError):
-                process = linux.pidfd_open(pid)  # If the process is killed meanwhile, another one may get its id.
+                process = linux.pidfd_open(pid)  # Guards against PID reuse if the process is killed meanwhile.
                 stack.callback(os.close, process)
                 stack.callback(_resume, process)
                 linux.pidfd_send_signal(process, signal.SIGSTOP)

@@ -1,4 +1,4 @@
-"""Sweeps with files, as a user submits and fetches them. The result of an entry depends on every byte that was sent."""
+"""Sweeps with files, submitted and fetched as a user would. Each task's result depends on every byte that was sent."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from taskd.files.archive import INLINE_BYTES_MAX
 from tests.faults.lab import HEALTHY_WORKER, WORKER, Lab
 from tests.support.package_index import fill
 
-# It reads its inputs before the gate and writes its results after it. A fault that begins meanwhile cannot change the
-# files below a command that reads them, which taskd could not prevent.
+# Reads its inputs before the gate and writes its results after it. A fault injected at the gate therefore cannot change
+# files while the command is reading them, which taskd could not prevent.
 ENTRY = """\
 set -e
 number=$1 gate=$2 seconds=$3
@@ -44,7 +44,7 @@ FINAL_STATES = ("succeeded", "failed", "cancelled", "timed_out", "expired")
 
 @dataclass(frozen=True)
 class Work:
-    """The shape of a sweep. Each entry runs `tool`, which prints TOOL_OUTPUT if it comes from the right place."""
+    """The shape of a sweep. Each task runs `tool`, which prints TOOL_OUTPUT if the right executable is found."""
 
     entries: int = 3
     entry_s: float = 0.2
@@ -52,11 +52,11 @@ class Work:
     options: tuple[str, ...] = ("--software", "lab")
     tool: tuple[str, ...] = ("whoami",)  # The system has a program of this name too.
     is_for_one_worker: bool = True  # False: the healthy worker may run it too.
-    shared_directory: Path | None = None  # Entries start there with --cwd, and put their results there without --fetch.
+    shared_directory: Path | None = None  # If set, tasks run there (--cwd) and write results there (no --fetch).
 
 
 def install_software(lab: Lab) -> None:
-    """Give each worker the software `lab`."""
+    """Install the software `lab` on each worker."""
     for machine in (WORKER, HEALTHY_WORKER):
         directory = fill(lab.directory / machine / "software/lab", {"bin/whoami": f"#!/bin/sh\necho {TOOL_OUTPUT}\n"})
         (directory / "bin/whoami").chmod(0o755)
@@ -64,21 +64,21 @@ def install_software(lab: Lab) -> None:
 
 
 def new_inputs(directory: Path, data_bytes: int) -> Path:
-    """Fill a directory with files that no machine has seen. `sent` makes a result too large to travel in a report."""
+    """Fill a directory with new random files. `sent` makes each result too large to be inlined in a report."""
     data = {f"set/{number}": os.urandom(data_bytes // DATA_FILES) for number in range(DATA_FILES)}
     return fill(directory, {"entry.sh": ENTRY, "sent": os.urandom(2 * INLINE_BYTES_MAX), **data})
 
 
 class Sweep:
-    """One array, from `taskd submit` to `taskd fetch`. Like a user, it repeats a command that has ended with an error.
+    """One sweep, from `taskd submit` to `taskd fetch`. Like a user, it reruns a CLI command that fails.
 
-    Entries have no retries.
+    Its tasks have no retries.
     """
 
     def __init__(self, lab: Lab, name: str, inputs: Path, work: Work, *options: str) -> None:
         self.name = name
         self.step = "is being submitted"
-        self.entries: list[Result] = []  # once all have ended
+        self.entries: list[Result] = []  # set once all tasks have finished
         self._lab = lab
         self._inputs = inputs
         self._work = work
@@ -93,12 +93,12 @@ class Sweep:
 
     @property
     def has_ended(self) -> bool:
-        """Whether all entries have ended, and the files of those that have succeeded are fetched."""
+        """Whether all tasks have finished and the files of the successful ones were fetched."""
         return self._has_ended.is_set()
 
     @contextmanager
     def running(self) -> Iterator[Sweep]:
-        """A thread plays the user while the block lasts."""
+        """Simulate the user in a thread for the duration of the block."""
         with ThreadPoolExecutor(1) as thread:
             played = thread.submit(self._play)
             try:
@@ -110,7 +110,7 @@ class Sweep:
 
     @contextmanager
     def gate_closed(self) -> Iterator[None]:
-        """Entries wait in the middle of their command while the block lasts."""
+        """Hold tasks in the middle of their command for the duration of the block."""
         gate = os.open(self._gate, os.O_RDONLY)
         try:
             fcntl.flock(gate, fcntl.LOCK_EX)
@@ -119,11 +119,11 @@ class Sweep:
             os.close(gate)
 
     def at_gate(self) -> set[int]:
-        """The numbers of the entries that have reached the gate."""
+        """Return the indexes of the tasks that have reached the gate."""
         return {int(path.name) for path in self._gate.iterdir()}
 
     def wrong_results(self) -> Iterator[str]:
-        """What is wrong with each entry that has succeeded without the right file, or the right last line of output."""
+        """Yield a description of each successful task whose result file or last output line is wrong."""
         sent = (self._inputs / "sent").read_bytes()
         data = b"".join(path.read_bytes() for path in sorted(self._inputs.glob("set/*")))
         for entry in self.entries:
@@ -139,7 +139,7 @@ class Sweep:
                 yield f"entry {entry.index} has the result {entry.result}, which is not what it printed"
 
     def describe(self) -> str:
-        """Where the sweep is, for the message of a cell that fails."""
+        """Describe the sweep's progress, for the message of a failed cell."""
         explained = self._lab.get(f"/v1/tasks/{self._id}/explain") if self._id else None
         return f"the sweep {self.name!r} {self.step}: {self._last_error or (explained or {}).get('text')}"
 
@@ -170,7 +170,7 @@ class Sweep:
             self._pause(TRY_AGAIN_S)
 
     def _taskd(self, *arguments: str) -> str:
-        """The output of the first run of this command that succeeds."""
+        """Rerun a taskd command until it succeeds, and return its stdout."""
         while (done := self._run(arguments)).returncode != 0:
             self._last_error = " ".join(done.stderr.split())
             self._pause(TRY_AGAIN_S)
@@ -197,4 +197,4 @@ class Sweep:
 
 
 class _Abandoned(Exception):
-    """The cell is over before the sweep."""
+    """Raised when the cell ends before the sweep does."""

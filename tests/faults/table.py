@@ -1,6 +1,6 @@
-"""Everything that taskd depends on, against everything that can happen to it.
+"""The fault matrix: everything that taskd depends on (rows) against every way in which it can fail (columns).
 
-A cell holds a fault, several faults, or the reason why it is left out. judge.py says what must happen then.
+A cell holds a fault, a list of faults, or the reason why it is omitted. oracle.py defines the expected behavior.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ Cell = Fault | list[Fault] | str
 
 
 class Row(NamedTuple):
-    """What can happen to one thing. For a process, `full` means that it cannot open more files."""
+    """The failure modes of one dependency. For a process, `full` means that it is out of file descriptors."""
 
     gone: Cell
     hangs: Cell
@@ -95,7 +95,7 @@ UNPACKED_FILE = "worker/cache/data-*/**/set/0"
 
 
 def process(machine: str, find: Finder) -> Row:
-    """The row of a process that taskd starts and replaces."""
+    """Return the row for a process that taskd starts and replaces."""
     return Row(
         gone=Killed(machine, find),
         hangs=Stopped(machine, find),
@@ -111,7 +111,7 @@ def daemon_of(machine: str) -> Row:
 
 
 def whole(machine: str) -> Row:
-    """The row of a machine with all its processes."""
+    """Return the row for a whole machine."""
     return Row(
         gone=SwitchedOff(machine),
         hangs=Frozen(machine),
@@ -363,7 +363,7 @@ TABLE = {
     "leader_link": link_of(LEADER, WORKER),
     "standby_link": link_of(STANDBY, LEADER),
     "worker_link": link_of(WORKER, LEADER)._replace(
-        # This sweep cannot end in time with a third of a link, so the worker has to be listed.
+        # With the link up a third of the time, this sweep cannot finish in time, so the worker must be reported.
         flaps=Flapping(CablePulled(WORKER), bad_s=8, good_s=4, work=Work(entries=70, entry_s=1.0))
     ),
     "leader_cluster_port": port(WORKER, LEADER, CLUSTER_PORT),
@@ -419,7 +419,7 @@ TABLE = {
     ),
 }
 
-# What `-m sample` tries: each way to make a fault, and states that once went unnoticed.
+# The faults that `-m sample` runs: each injection mechanism, and states that once went undetected.
 SAMPLE = {
     "leader_machine-gone",
     "leader_store_process-hangs",
@@ -444,14 +444,14 @@ SAMPLE = {
 
 
 def cells() -> Iterator[tuple[str, Cell]]:
-    """Each cell with its name, ROW-COLUMN."""
+    """Yield each cell with its name, ROW-COLUMN."""
     for name, row in TABLE.items():
         for column, cell in row._asdict().items():
             yield f"{name}-{column}", cell
 
 
 def faults() -> Iterator[tuple[str, Fault]]:
-    """Each fault with its name: that of its cell, and its variant if the cell has several."""
+    """Yield each fault with its name: the cell's name, plus the variant if the cell has several faults."""
     for name, cell in cells():
         if isinstance(cell, Fault):
             yield name, cell

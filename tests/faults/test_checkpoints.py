@@ -1,4 +1,4 @@
-"""Programs write all the time and never sync, while their machines lose their power."""
+"""Programs write continuously without syncing while their machines lose power."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.cluster import eventually
 
 TASKS = 2
 COPY_S_MAX = 400
-# Each attempt checks the files of the earlier ones, prints how many those are, and writes in a new directory.
+# Each attempt checks the files of earlier attempts, prints how many attempts it found, and writes to a new directory.
 PROGRAM = """
 import os, pathlib, sys, writers
 seed = int(sys.argv[1])
@@ -47,7 +47,7 @@ def test_after_a_power_cut_each_attempt_finds_one_instant(tmp_path: Path, monkey
 
             wait_until_writing(0, earlier=0)
             cut_s = time.time()
-            of_workers.strike(lab)  # There is no copy yet, and even the sent file may be empty now.
+            of_workers.strike(lab)  # There is no snapshot yet, and even the sent file may be empty now.
             wait_until_writing(cut_s, earlier=0)
 
             eventually(lambda: all(task.info().snapshotted for task in tasks), COPY_S_MAX)

@@ -1,4 +1,4 @@
-"""Each fault of the table, before the one judge. To run one: make test-faults ARGS="-k worker_link-flaps"."""
+"""Runs each fault in the matrix against the oracle. To run one: make test-faults ARGS="-k worker_link-flaps"."""
 
 from __future__ import annotations
 

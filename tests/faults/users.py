@@ -1,4 +1,4 @@
-"""Faults of the directory of users."""
+"""Faults in the user directory (passwd and group lookups)."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from dataclasses import dataclass
 from tests.faults.fault import OnMachine
 from tests.faults.lab import Lab, repeating, run, run_or_skip
 
-STRANGER = "54321"  # a user id that no daemon has looked up
+STRANGER = "54321"  # a UID that no daemon has looked up
 KNOCK_S = 1.0
 
 
 @dataclass
 class SilentDirectory(OnMachine):
-    """Look-ups of users and groups wait for ever, as with a silent LDAP server, while a new user keeps connecting.
+    """User and group lookups block forever, as with a hung LDAP server, while a new user keeps connecting.
 
-    Named pipes take the place of /etc/passwd and /etc/group, in the mount namespace of the machine's daemon alone.
+    Named pipes replace /etc/passwd and /etc/group, only in the mount namespace of the machine's daemon.
     """
 
     def prepare(self, lab: Lab) -> None:
@@ -48,5 +48,5 @@ class SilentDirectory(OnMachine):
         with repeating(knock, KNOCK_S):
             yield
         run(*inside, "umount", "--no-mtab", "--lazy", "/etc/passwd", "/etc/group")
-        with suppress(OSError):  # No look-up waits.
+        with suppress(OSError):  # No lookup is blocked.
             os.close(os.open(pipe, os.O_WRONLY | os.O_NONBLOCK))

@@ -1,4 +1,4 @@
-"""What is in archives, and what hostile ones cannot do."""
+"""Archive contents, and defenses against malicious archives."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def name_of(*paths: object) -> str:
 
 
 def fill(directory: Path, files: dict[str, str]) -> Path:
-    """Make files with these names and texts."""
+    """Create files from a mapping of names to contents."""
     for name, text in files.items():
         path = directory / name
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -58,7 +58,7 @@ def fill(directory: Path, files: dict[str, str]) -> Path:
 
 
 def names(directory: Path) -> list[str]:
-    """All that is in a directory."""
+    """Return the sorted relative paths of everything under `directory`."""
     return sorted(str(path.relative_to(directory)) for path in directory.rglob("*"))
 
 
@@ -75,7 +75,7 @@ def here_fd(here: Path):
     os.close(fd)
 
 
-# -- What is sent ------------------------------------------------------------------------------------------------------
+# -- Sent files --------------------------------------------------------------------------------------------------------
 
 
 def test_files_arrive_under_their_last_names(tmp_path, here, here_fd):
@@ -96,7 +96,7 @@ def test_the_same_files_have_the_same_name_until_one_changes(tmp_path, monkeypat
     fill(tmp_path, {"a/sim/b": "1", "c/sim/b": "1"})
     for path in tmp_path.glob("*/sim/b"):
         os.utime(path, (5, 5))
-    os.utime(tmp_path / "a/sim", (7, 7))  # Python makes `__pycache__` there, which is not sent.
+    os.utime(tmp_path / "a/sim", (7, 7))  # Python creates `__pycache__` there, which is not sent.
     monkeypatch.chdir(tmp_path / "a")
     name = name_of(".")
     monkeypatch.chdir(tmp_path / "c")
@@ -164,7 +164,7 @@ def test_patterns(pattern, wanted, not_wanted):
 
 
 def results(directory, *patterns, skip=None):
-    """The contents of the files that would be returned, by name, and the warnings."""
+    """Return the contents of the result files by name, and the warnings."""
     file, warnings = io.BytesIO(), []
     count = pack_results(found_in(directory, patterns, skip, warnings.append).members(), file, warnings.append)
     file.seek(0)
@@ -274,7 +274,7 @@ def test_a_file_is_replaced_and_not_written_into(here):
 
 
 def hostile(*members: tarfile.TarInfo | str, **fields: object) -> io.BytesIO:
-    """An archive with these members; those that are only named have these fields."""
+    """Build an archive from `members`. Those given as plain names get the attributes in `fields`."""
     file = io.BytesIO()
     for member in members:
         info = tarfile.TarInfo(member) if isinstance(member, str) else member

@@ -1,4 +1,4 @@
-"""Only an assigned attempt takes a machine with the worker key beyond its quarter of the store."""
+"""Only an assigned attempt lets a machine with the worker key exceed its quota, a quarter of the store."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.store_samples import task_row
 
 pytestmark = pytest.mark.slow
 
-ATTEMPT = Attempt(1, Term(1, 2, 1), 1, 11, 1.0, signature=b"s" * 16)  # Another scheduler has assigned it.
+ATTEMPT = Attempt(1, Term(1, 2, 1), 1, 11, 1.0, signature=b"s" * 16)  # Assigned by another scheduler.
 SPEC = TaskSpec("command", files=FilesSpec(resume=True), origin="scheduler")
 ROW = task_row(1, TaskState.RUNNING, spec=encode(SPEC), record=encode(Record([ATTEMPT])))
 OF_WORKER = replace(ROW, spec=encode(replace(SPEC, origin="worker")))
@@ -41,7 +41,7 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
 
 
 def put(nodes: Nodes, size: int, row: TaskRow, key: AttemptKey | None = ATTEMPT_KEY, copy: SnapshotId = RESULT) -> int:
-    """The status of an upload, while the leader has this row."""
+    """Upload `size` bytes while the leader has `row`, and return the HTTP status."""
     leader, worker = nodes
     content = os.urandom(size)
     headers = {"Authorization": f"Bearer {task_key(SECRET, ROW.owner, 'scheduler', key)}", SNAPSHOT_HEADER: copy.text}

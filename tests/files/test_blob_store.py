@@ -1,4 +1,4 @@
-"""What a store of archives keeps, refuses and deletes."""
+"""What the archive store retains, rejects and deletes."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ DAY_S = 86_400.0
 
 
 def opened(directory: Path, *, is_cache: bool = False, free_min_bytes: int = 0) -> ArchiveStore:
-    """A store for 20 MiB."""
+    """Open a store with a 20 MiB limit."""
     scheduler = SchedulerSection(finished_age_max=DAY_S, free_disk_min_bytes=free_min_bytes)
     store = ArchiveStore(
         directory / "files", Config(NodeSection(files_max=20 * MIB), scheduler=scheduler), is_cache=is_cache
@@ -136,7 +136,7 @@ def test_a_full_disk_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.M
         with pytest.raises(DiskFull, match="free up space"):
             add(store, content(1))
     assert list((tmp_path / "files").iterdir()) == []
-    add(store, content(1, 18))  # All the room is free again.
+    add(store, content(1, 18))  # All the space is free again.
 
 
 def test_partial_files_of_a_dead_process_are_removed(tmp_path: Path) -> None:
@@ -161,7 +161,7 @@ def test_unreferenced_archives_are_deleted_after_an_hour(tmp_path: Path, monkeyp
     assert set(store.expired()) == {sent, used, result}
     store.renew(used)
     for name in (sent, used, result):
-        store.purge(name)  # It may have been renewed a moment ago.
+        store.purge(name)  # Purge must recheck: the archive may have just been renewed.
     assert [name for name, _, _ in store.all()] == [used]
 
 
@@ -202,7 +202,7 @@ def test_the_default_size_is_a_quarter_of_the_disk(tmp_path: Path) -> None:
 
 
 def add_for_copy(store: ArchiveStore, chain: str, number: int, size_mib: int) -> str:
-    """Store an archive of a task with `resume`. Number 0 is its result."""
+    """Store a snapshot archive of a `resume` task. Number 0 is its result."""
     content = os.urandom(size_mib * MIB)
     sender = Sender("ana", snapshot=SnapshotId(chain * 32, f"1.1.1.1.1.{chain * 32}", number).text)
     arrival = store.receive(named(content), len(content), sender=sender, is_result=True)
@@ -259,7 +259,7 @@ def test_an_archive_that_is_used_just_as_it_is_retired_stays_safe(
     rename = Path.rename
 
     def renew_and_rename(source: Path, target: Path) -> Path:
-        os.utime(source)  # as the file process does, while the daemon retires the archive
+        os.utime(source)  # as the file server does while the daemon retires the archive
         return rename(source, target)
 
     monkeypatch.setattr(Path, "rename", renew_and_rename)

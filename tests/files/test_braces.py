@@ -1,4 +1,4 @@
-"""Braces and classes in the patterns of `fetch` select the same files as in bash."""
+"""Braces and character classes in `fetch` patterns select the same files as in bash."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_generated_patterns(tmp_path: Path) -> None:
     chance = random.Random(1)
     names = map("".join, product(["", "d/"], ["a", "c", "2", "01", "02", "{a}", ".a"], ["", "b", "3"]))
     patterns = [random_pattern(chance, 2) for _ in range(300)]
-    # In bash, `d/**` also names `d` itself, and so its hidden files.
+    # In bash, `d/**` also matches `d` itself, and therefore its hidden files.
     comparable = [pattern for pattern in patterns if "d/**" not in expand_braces([pattern])]
     assert_like_bash(tmp_path, list(names), [*comparable, "**/{a,c}b", "{**/2,a}"])
 

@@ -1,4 +1,4 @@
-"""The results from a copy are those that its directory would have returned."""
+"""Results extracted from a snapshot match those that the directory itself would have produced."""
 
 from __future__ import annotations
 

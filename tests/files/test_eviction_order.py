@@ -1,4 +1,4 @@
-"""The order in which a worker deletes what it stores."""
+"""The order in which a worker evicts stored items."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ ITEM = st.builds(
 
 
 def result(name: str, size_bytes: int, used_utc: float, *, inodes: int = 1, ran_s: float = 1.0) -> StoredItem:
-    """The first word of the name is the owner."""
+    """Build a stored result, owned by the first word of `name`."""
     usage = DiskUsage(size_bytes, inodes)
     return StoredItem("directory", name, Rank.RESULT, usage, used_utc, owner=name.split(maxsplit=1)[0], ran_s=ran_s)
 
@@ -51,7 +51,9 @@ def test_the_order(items: list[StoredItem], free: DiskUsage, needs: list[DiskUsa
     goals = [disk.threshold, *needs]
 
     def reached(more: DiskUsage) -> set[tuple[int, int]]:
-        """The goals that this much more room would reach, each with 0 for bytes or 1 for inodes."""
+        """Return the goals that freeing `more` would reach, as (unit, amount) with unit 0 for bytes and 1 for
+        inodes.
+        """
         wanted = ((unit, goal[unit]) for goal in goals for unit in (0, 1))
         return {(unit, goal) for unit, goal in wanted if disk.free[unit] < goal <= disk.free[unit] + more[unit]}
 
@@ -85,11 +87,11 @@ def test_the_owner_who_has_most_loses_the_oldest() -> None:
 
 
 def test_a_disk_that_fills_slowly_loses_all_results_but_no_unsaved_work() -> None:
-    """A known limit: see docs/explanation/limitations.md."""
+    """A known limitation: see docs/explanation/limitations.md."""
     state = replace(result("ann state", 50, 0), rank=Rank.UNSAVED)
     items = [state, result("ann model", 50, 1), result("bob model", 50, 2)]
     assert evicted(items, free_bytes=0) == []
-    while names := evicted(items, free_bytes=199):  # Another program takes the room of each deleted result.
+    while names := evicted(items, free_bytes=199):  # Another program consumes the space of each evicted result.
         items = [item for item in items if item.name not in names]
     assert items == [state]
 

@@ -1,4 +1,4 @@
-"""Archives on their way between machines."""
+"""Archive transfer between machines through the file server."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def make(tmp_path: Path) -> Iterator[Make]:
 
 
 def cluster(make: Make, scheduler_count: int, workers: int, **options: Any) -> list[Node]:
-    """Schedulers, of which the first leads, and workers with a worker key."""
+    """Start and return the schedulers (the first is the leader), followed by workers that have the worker key."""
     heads = [make(number, "scheduler", **options) for number in range(1, scheduler_count + 1)]
     hands = [make(number, "worker", key=KEY.worker_key, **options) for number in range(11, workers + 11)]
     for node in (*heads, *hands):
@@ -200,7 +200,7 @@ def test_other_clients_never_see_the_damage_of_the_leaders_copy(make: Make, monk
 
 @contextmanager
 def half_uploaded(node: Node, leader: Node) -> Iterator[socket.socket]:
-    """A task's connection, after the first half of CONTENT has reached the leader."""
+    """Yield a task's connection once the first half of CONTENT has reached the leader."""
     with socket.socket(socket.AF_UNIX) as task:
         task.connect(node.socket)
         headers = f"Content-Length: {len(CONTENT)}\r\nAuthorization: {TASK['Authorization']}"
@@ -298,7 +298,7 @@ def test_prefetches_cannot_use_up_the_connections_to_the_leader(make: Make, monk
 
 
 def begin_upload(node: Node, number: int, size: int, user: str) -> socket.socket:
-    """A client that announces an archive, and sends nothing."""
+    """Return a client connection that announces an upload but sends no body."""
     client = socket.socket(socket.AF_UNIX)
     client.connect(node.socket)
     headers = f"Content-Length: {size}\r\nExpect: 100-continue\r\n{main.USER_HEADER}: {user}"
@@ -391,7 +391,7 @@ def test_the_key_of_a_task_only_stores_results(make: Make, monkeypatch: pytest.M
 def test_a_local_user_is_identified_before_the_first_request(
     make: Make, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Otherwise a silent connection of a lent user would later act for the next owner of that user."""
+    """Otherwise an idle connection from a borrowed Unix account could later act as that account's next owner."""
 
     async def admit(*_: object) -> None:
         (tmp_path / "identified").touch()
@@ -416,7 +416,7 @@ def test_a_result_that_its_client_has_read_can_be_purged(make: Make) -> None:
     hand.ask("PUT", NAME, CONTENT, **TASK)
 
     def is_released_everywhere() -> bool:
-        """Asks again, because the standby's first comparison may still be fetching the archive."""
+        """Repeats the request, because the standby's first comparison may still be fetching the archive."""
         assert hand.ask("DELETE", NAME, **{main.USER_HEADER: "ana"})[0] == 200
         assert (head.files / NAME).stat().st_mtime == 0, "the next purge removes it, unless an unfinished task names it"
         return (standby.files / NAME).stat().st_mtime == 0  # Otherwise the leader would fetch it again.
@@ -477,7 +477,7 @@ def test_a_result_that_changes_while_it_is_sent_is_an_error(make: Make, tmp_path
 
 
 def test_requests_for_one_archive_share_one_download(make: Make) -> None:
-    head, hand = cluster(make, 1, 1, files_max=len(CONTENT) * 3 // 2)  # Two downloads at the same time have no room.
+    head, hand = cluster(make, 1, 1, files_max=len(CONTENT) * 3 // 2)  # There is no space for two concurrent downloads.
     head.ask("PUT", NAME, CONTENT, **TASK)
     with ThreadPoolExecutor(5) as pool:
         assert list(pool.map(lambda _: hand.ask("GET", NAME, **TASK), range(5))) == [(200, CONTENT)] * 5
@@ -544,14 +544,14 @@ def test_one_machine_has_a_limited_number_of_connections(make: Make, monkeypatch
 
 
 def from_address(node: Node, head: Node, number: int) -> socket.socket:
-    """A connection with the key of this node, as if it were on another machine."""
+    """Connect with this node's key from another source address, as if from another machine."""
     return node.connect(head, source=f"127.0.0.{number}")
 
 
 def test_streams_are_limited_in_all_and_no_machine_gets_the_last(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(main, "STREAMS_MAX", 16, raising=False)
     head, hand = cluster(make, 1, 1)
-    eventually(lambda: hand.ask("PUT", named(b"a"), b"a")[0] == 200)  # The leader knows that it leads.
+    eventually(lambda: hand.ask("PUT", named(b"a"), b"a")[0] == 200)  # Wait until the node knows that it is the leader.
     with ExitStack() as stack:
 
         def is_joined(machine: int) -> bool:
@@ -569,7 +569,7 @@ def test_streams_are_limited_in_all_and_no_machine_gets_the_last(make: Make, mon
 def test_a_local_user_gets_only_a_share_of_the_streams(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(main, "USER_STREAMS_MAX", 2)
     (head,) = cluster(make, 1, 0)
-    eventually(lambda: head.ask("PUT", named(b"a"), b"a")[0] == 200)  # The leader knows that it leads.
+    eventually(lambda: head.ask("PUT", named(b"a"), b"a")[0] == 200)  # Wait until the node knows that it is the leader.
     with ExitStack() as stack:
 
         def is_joined() -> bool:
@@ -641,7 +641,7 @@ def test_an_archive_that_waits_for_the_leaders_disk_is_not_missing_on_the_standb
 
 
 async def test_a_stream_whose_ends_both_break() -> None:
-    """asyncio's TLS transport cannot be aborted after its connection is lost, and aiohttp has closed it."""
+    """asyncio's TLS transport cannot be aborted once its connection is lost and aiohttp has closed it."""
     transports = [Mock(), Mock()]
     one, other = map(SplicedEnd, transports)
     one.join(other)
@@ -663,7 +663,7 @@ def test_a_full_store_names_the_node_and_says_whose_share_is_full(tmp_path: Path
 
 
 def copy_upload(node: Node, owner: str, number: int) -> SnapshotUpload:
-    """The store as a shim on this node sees it, during the copy with this number."""
+    """Return the uploader that a shim on this node would use for snapshot `number`."""
     transfer = FileTransfer(node.socket, task_key(SECRET, owner, "scheduler"))
     copy = SnapshotId("a" * 32, f"1.1.1.1.1.{'a' * 32}", number)
     return SnapshotUpload(StoreConnection(transfer, copy), on_progress=lambda _: None, wait=lambda _: None)

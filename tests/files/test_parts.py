@@ -1,4 +1,4 @@
-"""How the files of a task are divided into archives."""
+"""How a task's files are split into archives."""
 
 from __future__ import annotations
 

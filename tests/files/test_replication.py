@@ -1,7 +1,7 @@
-"""The invariants of copies, with real file processes and random histories. The simulator does not have files.
+"""Replication invariants, checked with real file servers and random histories. The simulator does not model files.
 
-1. An answer never counts more copies than there are disks with the archive.
-2. When all schedulers are connected again, each gets every archive that is still on any disk, and knows its sender.
+1. A response never reports more replicas than there are disks with the archive.
+2. Once all schedulers are reconnected, each gets every archive that is still on any disk, along with its sender.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ STEPS = 25
 
 
 class History:
-    """Three schedulers, the faults that happen to them, and the archives that were sent."""
+    """Three schedulers, the faults injected into them, and the archives uploaded so far."""
 
     def __init__(self, home: Path, random: Random) -> None:
         self._home = home
@@ -44,7 +44,7 @@ class History:
         self._random.choice(steps)()
 
     def heal(self) -> None:
-        """Connect all schedulers, and check the second invariant."""
+        """Reconnect all schedulers and check invariant 2."""
         surviving = [content for content in self._senders if self._disks_with(content)]
         self._connect(list(NODE_IDS))
         for content in surviving:
@@ -60,7 +60,7 @@ class History:
         self._check(content, *node.ask("PUT", named(content), content, **sender_headers(sender)))
 
     def _submit(self) -> None:
-        """The leader asks how many copies an old archive has, to decide whether a new task is `replicated`."""
+        """Query the replica count of an earlier archive, as the leader does to decide if a new task is `replicated`."""
         if self._senders:
             content = self._random.choice(list(self._senders))
             self._check(content, *self._nodes[self._connected[0]].ask("POST", named(content)))
@@ -74,7 +74,7 @@ class History:
         self._connect(self._random.sample(NODE_IDS, self._random.randint(1, len(NODE_IDS))))
 
     def _restart(self, *, loses_disk: bool = False) -> None:
-        """The others do not notice this: they keep the old port until the next division."""
+        """Restart a random scheduler. The others do not notice: they keep its old port until the next partition."""
         node_id = self._random.choice(NODE_IDS)
         self._nodes[node_id].stop()
         if loses_disk:
@@ -86,7 +86,7 @@ class History:
         self._restart(loses_disk=True)
 
     def _connect(self, node_ids: list[int]) -> None:
-        """The first of these schedulers leads. Each of the others is alone."""
+        """Connect these schedulers, with the first as leader, and isolate each of the others."""
         self._connected = node_ids
         for node_id in NODE_IDS:
             self._tell(node_id)

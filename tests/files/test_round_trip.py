@@ -1,4 +1,4 @@
-"""A copy restores a directory as it was, sends only what has changed, and applies the user's changes safely."""
+"""A snapshot restores a directory exactly, uploads only what changed, and safely applies the user's edits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The order in which a scheduler's store gives up old archives, and the moment."""
+"""When, and in what order, a scheduler's store evicts old archives."""
 
 from __future__ import annotations
 

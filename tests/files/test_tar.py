@@ -1,4 +1,4 @@
-"""Our headers, compared with those of Python's `tarfile` and of GNU tar."""
+"""Our tar headers, cross-checked against Python's `tarfile` and GNU tar."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_we_read_what_tarfile_writes(header: Header, form: int) -> None:
     try:
         written = info.tobuf(form, "utf-8", "surrogateescape")
     except ValueError:
-        return  # This does not fit into ustar.
+        return  # Not representable in ustar.
     read = next(tar.headers(io.BytesIO(written)))
     read.name = read.name.removesuffix("/")
     assert read == header
@@ -73,7 +73,7 @@ def test_damage_raises_only_our_error(header: Header, changes: list[tuple[int, i
         data[place % len(data)] = value
     if mends_checksum:
         data[148:156] = b"%06o\0 " % (sum(data[:148]) + 256 + sum(data[156:512]))
-    with pytest.raises(ProtocolError):  # The end is missing in any case.
+    with pytest.raises(ProtocolError):  # The end-of-archive marker is always missing.
         list(read_members(io.BytesIO(bytes(data) + b"x")))
 
 

@@ -1,4 +1,4 @@
-"""Files that replace older ones."""
+"""Replacing existing files safely."""
 
 from __future__ import annotations
 

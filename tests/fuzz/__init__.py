@@ -1,1 +1,1 @@
-"""Hostile bytes and messages, made from real ones: `make fuzz N=1000000`."""
+"""A protocol fuzzer that mutates real messages: `make fuzz N=1000000`."""

@@ -1,5 +1,6 @@
-"""Fuzzing on the command line: `python -m tests.fuzz --count 1000000 --seed 1`. Prints the seed first; a seed plays the
-same way every time."""
+"""The fuzzer's command line: `python -m tests.fuzz --count 1000000 --seed 1`. It prints the seed first, and each seed
+is deterministic.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +16,11 @@ from tests.fuzz.mutate import Mutator
 from tests.fuzz.targets import Tally, play_session, play_world
 
 SESSION_FRAMES, WORLD_FRAMES = 60, 300
-HANG_S = 60.0  # One run takes milliseconds; whatever takes so long hangs.
+HANG_S = 60.0  # A run takes milliseconds, so one that takes this long has hung.
 
 
 def play(seed: int) -> Tally:
-    """One run, of the kind that its seed says."""
+    """Run one seed, which also determines whether sessions or a whole cluster are fuzzed."""
     tally = Tally()
     random = Random(seed)
     faulthandler.dump_traceback_later(HANG_S, exit=True)
@@ -38,7 +39,7 @@ def play(seed: int) -> Tally:
 
 
 def run(seed: int, count: int, jobs: int = 1) -> Tally:
-    """Runs from a seed on, until so many frames were fed."""
+    """Run consecutive seeds starting at `seed` until `count` frames have been fed."""
     if jobs == 1:
         return _gather(map(play, range(seed, seed + count)), count)
     with multiprocessing.Pool(jobs) as pool:

@@ -1,4 +1,4 @@
-"""Makes hostile frames: real messages of every kind, taken apart, changed in their structure, and put together."""
+"""Generates malicious frames by structurally mutating real messages of every kind."""
 
 from __future__ import annotations
 
@@ -21,8 +21,11 @@ BYTES = (b"", b"\x00", bytes(15), bytes(16), bytes(17), b"\xff" * 16, b"\xc1", b
 
 
 class Mutator:
-    """One source of hostile messages, drawn from one number. `words` are values that mean something to who hears them:
-    terms, ids and keys that are in use. A gentle one changes little: most of what it makes is understood."""
+    """A seeded generator of mutated messages.
+
+    `dictionary` holds values that are meaningful to the receiver: terms, IDs and keys in use. With `is_gentle`,
+    mutations are small, so that most messages still decode.
+    """
 
     def __init__(
         self, random: Random, samples: tuple[msg.Message, ...] = ONE_OF_EACH, *, is_gentle: bool = False
@@ -33,7 +36,7 @@ class Mutator:
         self._trees = [msgspec.msgpack.decode(encode(message)[4:]) for message in samples]
 
     def message(self) -> Any:
-        """A message as a tree: a list of a name and fields, mostly of the right form."""
+        """Return a mutated message as a tree: a list of a name and fields, usually well formed."""
         random = self.random
         tree = _copy(random.choice(self._trees))
         for _ in range(random.choice((1, 1, 2, 3, 4) if self._is_gentle else (0, 1, 1, 1, 2, 2, 3, 8))):
@@ -41,7 +44,7 @@ class Mutator:
         return tree
 
     def frame(self) -> bytes:
-        """A message as bytes, now and then damaged as such."""
+        """Return an encoded frame, occasionally corrupted at the byte level too."""
         random = self.random
         body = bytearray(msgspec.msgpack.encode(self.message()))
         size = len(body)
@@ -67,7 +70,7 @@ class Mutator:
             body[place:place] = random.choice((b"\xdd\xff\xff\xff\xff", b"\xdf\xff\xff\xff\xff", b"\x91" * 600))
 
     def _change(self, tree: Any) -> Any:
-        """The same tree with one place changed."""
+        """Mutate one random node of `tree` in place and return the tree."""
         random = self.random
         path: list[tuple[list[Any], int]] = []
         here = tree
@@ -94,7 +97,7 @@ class Mutator:
         return tree
 
     def _other(self, value: Any) -> Any:
-        """Another value of the same kind, or one that is in use."""
+        """Return another value of the same type, possibly from the dictionary."""
         random = self.random
         if self.words and random.random() < 0.6:
             alike = [word for word in random.sample(self.words, min(8, len(self.words))) if type(word) is type(value)]
@@ -116,7 +119,7 @@ class Mutator:
         return [] if self._is_gentle else self._piece()
 
     def _piece(self) -> Any:
-        """A part of some other message, or a value out of place."""
+        """Return a subtree of a random sample message, or a value of arbitrary type."""
         random = self.random
         if random.random() < 0.3:
             return random.choice((*NUMBERS[:8], *TEXTS[:3], None, [], {}, {"a": 1}, b"x", 1.5, [[[]]]))

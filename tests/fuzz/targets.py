@@ -1,4 +1,4 @@
-"""What hostile frames are fed to: a session of the protocol, and a whole cluster of real cores."""
+"""The fuzz targets: a protocol session, and a whole cluster of real cores."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ from tests.support.message_samples import ONE_OF_EACH
 
 ROLES: tuple[tuple[msg.Role, ...], ...] = (("scheduler",), ("worker",), ("scheduler", "worker"))
 WE = msg.NodeInfo(1, "we", ("scheduler",), b"w" * 16, 11, "1.0")
-# Of sessions and calls.
+# Handled by the session and call layers.
 NOT_FOR_CORES = (
     msg.Hello, msg.Ping, msg.Pong, msg.Goodbye, msg.Request, msg.RequestPart, msg.Response, msg.ResponsePart, msg.Taken,
     msg.Abandon,
 )  # fmt: skip
-INTEGER_MAX = (1 << 63) - 1  # Of SQLite.
+INTEGER_MAX = (1 << 63) - 1  # SQLite's limit.
 
 
 @dataclass
 class Tally:
-    """What became of frames."""
+    """Counts of frames fed, rejected and accepted (by message type)."""
 
     frames: int = 0
     refused: int = 0
@@ -43,7 +43,7 @@ class Tally:
 
 
 def play_session(mutator: Mutator, tally: Tally, frames: int) -> None:
-    """One connection: whatever comes, it is taken, or ends the connection in words."""
+    """Fuzz one connection: each frame must be accepted, or close the connection with a protocol error or rejection."""
     random = mutator.random
     roles = random.choice(ROLES)
     now = 0.0
@@ -71,7 +71,7 @@ def play_session(mutator: Mutator, tally: Tally, frames: int) -> None:
 
 
 class HostileWorld(World):
-    """A cluster of honest nodes: two schedulers, two workers; and peers that are not."""
+    """A simulated cluster of two honest schedulers and two honest workers, plus malicious peers."""
 
     WORKER, SCHEDULER = 66, 77
 
@@ -87,7 +87,7 @@ class HostileWorld(World):
         assert self.scheduler.is_leader
         self.submit(3)
         for row in self.hosts[1].rows.values():
-            # Rows as a scheduler writes them: others are refused at the door.
+            # Seed the dictionary with rows written by a scheduler, because others fail validation.
             self.mutators["scheduler"].words += [msgspec.msgpack.decode(msgspec.msgpack.encode(row))] * 20
         self.hostile[self.WORKER] = ("worker",)
         if with_scheduler:
@@ -101,14 +101,14 @@ class HostileWorld(World):
             self.post(host, ev.PeerUp(info(node_id, *self.hostile[node_id])))
 
     def leave(self) -> None:
-        """The hostile ones are gone, for good."""
+        """Disconnect the malicious peers permanently."""
         for node_id in self.hostile:
             for host in (1, 2):
                 self.post(host, ev.PeerDown(node_id, "gone"))
         self.settle()
 
     def does(self, node_id: int, host: Host, effect: fx.Effect) -> None:
-        """As in any world; and what is sent and written must be such as can be."""
+        """Check that messages decode, commits fit SQLite and no honest node is disconnected, then apply the effect."""
         match effect:
             case fx.Send(to, message):
                 sent = encode(message)
@@ -127,7 +127,7 @@ class HostileWorld(World):
         super().does(node_id, host, effect)
 
     def _listen(self, message: msg.Message) -> None:
-        """Hostile peers hear what they are told, and use it."""
+        """Add the values in a message sent to a malicious peer to the mutators' dictionaries."""
         tree = msgspec.msgpack.decode(encode(message)[4:])
         for mutator in self.mutators.values():
             _collect(tree[1:], mutator.words)
@@ -148,8 +148,10 @@ def _collect(tree: Any, words: list[Any]) -> None:
 
 
 def play_world(random: Random, tally: Tally, messages: int, *, with_scheduler: bool) -> None:
-    """A cluster that hostile peers talk to. It survives, and goes on without them; what only workers say changes no
-    leader."""
+    """Fuzz a cluster through malicious peers.
+
+    The cluster must survive and have a leader after they leave. Messages from workers alone must not change the leader.
+    """
     world = HostileWorld(random, with_scheduler=with_scheduler)
     term = world.hosts[1].term
     for _ in range(messages):
@@ -173,7 +175,7 @@ def play_world(random: Random, tally: Tally, messages: int, *, with_scheduler: b
 
 
 def _understood(mutator: Mutator, roles: tuple[msg.Role, ...], tally: Tally) -> list[msg.Message]:
-    """What the codec and the table of roles let through of a hostile frame."""
+    """Generate one frame and return the messages in it that pass the codec and the role check."""
     try:
         found: list[Any] = FrameReader().feed(mutator.frame())
     except ProtocolError:

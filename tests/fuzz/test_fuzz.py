@@ -1,5 +1,6 @@
-"""Fifty thousand hostile frames: none crashes a session or a core, none hangs, none that a worker sends moves a leader.
-`make fuzz N=1000000` plays more."""
+"""Feeds 50,000 fuzzed frames: none may crash or hang a session or a core, and none from a worker may change the leader.
+`make fuzz N=1000000` runs more.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +25,7 @@ def test_no_frame_breaks_anything() -> None:
 
 
 def test_the_fuzzer_notices_a_core_that_believes_workers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What was a known weakness once: a worker names a term, and the leader gives way."""
+    """Reintroduces a past vulnerability: a worker reports a term, and the leader steps down."""
     learn = Leadership._observe_term
 
     def believe(self: Leadership, sender: int, do: Callable[[], None], now: float) -> bool:

@@ -1,2 +1,3 @@
-"""Tests on a machine of their own: a guest with a kernel that has cgroup v2, whatever this machine has. `make
-test-guest` runs them, the usual suite does not."""
+"""Tests that run in a VM whose kernel has cgroup v2, regardless of the host. `make test-guest` runs them; the default
+suite does not.
+"""

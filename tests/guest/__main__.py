@@ -1,11 +1,11 @@
-"""Boots a Linux guest in QEMU, runs tests/guest/inside.py in it as root, and shows what they say.
+"""Boots a Linux guest in QEMU, runs tests/guest/inside.py in it as root, and prints the output.
 
-Needs qemu-system-x86_64 (`apt install qemu-system-x86`), busybox-static, and a kernel: TASKD_GUEST_KERNEL,
-or Debian's cloud kernel, which is fetched with apt-get. The guest has no disk and no network: all
-of it is one archive, made of this Python, taskd and the tests. It takes half a minute where there is no KVM.
+Needs qemu-system-x86_64 (`apt install qemu-system-x86`), busybox-static and a kernel: TASKD_GUEST_KERNEL, or Debian's
+cloud kernel, which is downloaded with apt-get. The guest has no disk and no network, only an initramfs with this
+Python, taskd and the tests. It takes 30 seconds without KVM.
 
-A second guest boots Debian from a disk, installs the service, and runs in_service.py. That needs root and debootstrap,
-and takes twenty minutes. Arguments are passed to its pytest, and then only this guest runs.
+A second guest boots Debian from a disk, installs the service and runs in_service.py. That needs root and debootstrap,
+and takes 20 minutes. Any arguments are passed to its pytest, in which case only this guest runs.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ ROOT = Path(__file__).parents[2]
 CACHE = ROOT / ".guest"
 TIMEOUT_S = 3600
 MEMORY_MIB = 1024
-ACCELERATOR = "tcg"  # Software, which works anywhere; TASKD_GUEST_ACCELERATOR=kvm is quicker where it works.
-SKIPPED = 77  # Said by exit code: it cannot be done here.
-# What the tests and taskd's runners import; the rest of what developing needs would only make the archive large.
+ACCELERATOR = "tcg"  # Software emulation works anywhere; TASKD_GUEST_ACCELERATOR=kvm is faster where available.
+SKIPPED = 77  # Exit code if the guest cannot run here.
+# Only what the tests and taskd's runners import; other development dependencies would bloat the initramfs.
 PACKAGES = ("msgspec", "click", "pytest", "_pytest", "pluggy", "iniconfig", "packaging", "pytest_asyncio", "pygments",
             "typing_extensions.py", "uvloop", "blake3", "py.py")  # fmt: skip
 UNNEEDED = ("test", "idlelib", "tkinter", "lib2to3", "ensurepip", "turtledemo", "site-packages")
-# Names of every kind that a Debian has and tests use.
+# The Debian users and groups that the tests use.
 USERS = "root:x:0:0:root:/root:/bin/sh\nnobody:x:65534:65534:nobody:/:/bin/sh\n"
 GROUPS = "root:x:0:\nnogroup:x:65534:\n"
 
@@ -57,16 +57,16 @@ cd /taskd
 echo "{mark} $?"
 poweroff -f
 """
-_ESCAPE = re.compile(r"\x1b(\[[0-9;?]*[a-zA-Z]|c)")  # What firmware clears the screen with.
+_ESCAPE = re.compile(r"\x1b(\[[0-9;?]*[a-zA-Z]|c)")  # Escape sequences with which the firmware clears the screen.
 MARK = "THE TESTS OF THE GUEST ENDED WITH"
 
 
 class Impossible(Exception):
-    """Why there can be no guest here."""
+    """The guest cannot run on this machine."""
 
 
 def main() -> int:
-    """Build, boot, show. Returns the tests' exit code, SKIPPED where it is impossible."""
+    """Build and boot the guests. Return the tests' exit code, or SKIPPED if a guest cannot run here."""
     try:
         qemu = _program("qemu-system-x86_64", "qemu-system-x86")
         busybox = _program("busybox", "busybox-static")
@@ -101,7 +101,7 @@ def _program(name: str, package: str) -> str:
 
 
 def _kernel() -> Path:
-    """Raises Impossible."""
+    """Return the guest kernel, downloading it if needed. Raises GuestUnavailable."""
     if platform.machine() != "x86_64":
         raise Impossible(f"this machine is {platform.machine()}, the guest is x86_64")
     wanted = os.environ.get("TASKD_GUEST_KERNEL")
@@ -129,7 +129,7 @@ def _output(*command: str, directory: Path | None = None) -> str:
     return subprocess.run(command, cwd=directory, check=True, capture_output=True, text=True, timeout=300).stdout
 
 
-# -- The archive -------------------------------------------------------------------------------------------------------
+# -- The initramfs -----------------------------------------------------------------------------------------------------
 
 
 def _archive(directory: Path, busybox: str) -> Path:
@@ -142,7 +142,8 @@ def _archive(directory: Path, busybox: str) -> Path:
     python = _add_python(root)
     for name in ("taskd", "tests"):
         shutil.copytree(ROOT / name, root / "taskd" / name, ignore=shutil.ignore_patterns(*UNNEEDED), symlinks=True)
-    compileall.compile_dir(root, quiet=2, stripdir=str(root), prependdir="/")  # In the guest, this takes minutes.
+    # Compiling in the guest would take minutes.
+    compileall.compile_dir(root, quiet=2, stripdir=str(root), prependdir="/")
     init = root / "init"
     init.write_text(INIT.format(python=python, mark=MARK))
     init.chmod(0o755)
@@ -154,7 +155,7 @@ def _archive(directory: Path, busybox: str) -> Path:
 
 
 def _add_python(root: Path) -> str:
-    """This Python at the places where it looks for itself, with what it links to; returns its path."""
+    """Copy this Python and its shared libraries to the same paths under `root`, and return the interpreter's path."""
     python = Path(sys.executable).resolve()
     standard = Path(sysconfig.get_path("stdlib"))
     packages = Path(sysconfig.get_path("purelib"))
@@ -172,7 +173,7 @@ def _add_python(root: Path) -> str:
             shutil.copytree(source, target / name, symlinks=True)
         elif source.exists():
             shutil.copy(source, target / name)
-    for metadata in packages.glob("pytest*.dist-info"):  # By which pytest finds its plugins.
+    for metadata in packages.glob("pytest*.dist-info"):  # pytest finds its plugins through this metadata.
         if not metadata.name.startswith(("pytest_xdist", "pytest_timeout")):
             shutil.copytree(metadata, target / metadata.name)
     (target / "taskd.pth").write_text("/taskd\n")
@@ -188,7 +189,7 @@ def _copy(path: Path, root: Path) -> None:
     target = _inside(root, path)
     target.parent.mkdir(parents=True, exist_ok=True)
     shutil.copy(path, target)
-    # The task user runs programs, too.
+    # The task user must be able to run these programs too.
     for directory in target.relative_to(root).parents:
         (root / directory).chmod(0o755)
 
@@ -198,7 +199,7 @@ def _inside(root: Path, path: Path) -> Path:
 
 
 def _cpio(root: Path) -> Iterator[bytes]:
-    """The tree in the form that the kernel unpacks (newc)."""
+    """Yield the tree as a cpio archive in the newc format, which the kernel unpacks."""
     for number, path in enumerate([root, *sorted(root.rglob("*"))], 1):
         status = path.lstat()
         content = b""
@@ -207,7 +208,7 @@ def _cpio(root: Path) -> Iterator[bytes]:
         elif stat.S_ISREG(status.st_mode):
             content = path.read_bytes()
         name = os.fsencode(path.relative_to(root)) + b"\0"
-        # With its time: compiled modules are believed where that of the source is right.
+        # Preserve the mtime: a .pyc file is used only if its source's mtime matches.
         yield _padded(_head(number, status.st_mode, int(status.st_mtime), len(content), len(name)) + name)
         yield _padded(content)
     yield _padded(_head(0, 0, 0, 0, 11) + b"TRAILER!!!\0")

@@ -1,4 +1,4 @@
-"""The disk of a guest with systemd, which runs in_service.py when it has booted."""
+"""Builds the disk of a systemd guest that runs in_service.py on boot."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ StandardOutput=tty
 
 
 def make_disk(directory: Path, debian: Path, mark: str, arguments: str) -> Path:
-    """An image of ext4 with this Debian and taskd. The guest prints `mark` and the exit code of its tests."""
+    """Build an ext4 image with this Debian tree and taskd. The guest prints `mark` and the exit code of its tests."""
     root = directory / "debian"
     _run("cp", "-a", debian, root)
     _run("chroot", root, "python3", "-m", "venv", "--without-pip", "/opt/taskd")

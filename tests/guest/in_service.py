@@ -1,4 +1,4 @@
-"""Full memory under the installed service. This runs as root in a guest with systemd, 1 GiB and four slots."""
+"""Memory exhaustion under the installed service. Runs as root in a guest with systemd, 1 GiB and four slots."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SETTINGS = f"[worker]\nslots = {SLOTS}\n"
 UNITS = "taskd@scheduler taskd@worker taskd-tasks"
 TRAINING_MIB = 240
 COMPETING_SWEEPS = 10 if os.environ.get("WEEKLY") == "1" else 3
-# Like PyTorch, this forks new helpers for each epoch. After USR1 it grows without end.
+# Like PyTorch, forks new helpers for each epoch. After SIGUSR1 its memory grows without limit.
 TRAINING = f"""
 import os, signal, time
 kept = [b"x" * ({TRAINING_MIB} << 20)]
@@ -49,7 +49,7 @@ def run(command: str) -> str:
 
 
 def hold(mib: int, then: str = "time.sleep(3)") -> str:
-    """A shell command that takes so much memory."""
+    """Return a shell command that allocates `mib` MiB and then runs the Python statement `then`."""
     return f"""python3 -S -c 'import os, time; kept = b"x" * ({mib} << 20); {then}'"""
 
 
@@ -70,7 +70,7 @@ def client() -> Iterator[Client]:
 
 @pytest.fixture(autouse=True)
 def _leaves_no_task(client: Client) -> Iterator[None]:
-    """The tasks of a failed test would keep their memory, and the next test would wait for it without end."""
+    """Cancel leftover tasks: those of a failed test would hold their memory and block the next test forever."""
     yield
     left = [client.handle(task.id) for task in client.tasks(states=["unfinished"])]
     client.cancel(left)
@@ -94,7 +94,7 @@ def swap(request: pytest.FixtureRequest) -> Iterator[None]:
 
 
 def finished(client: Client, command: str, **options: Any) -> dict[str, Any]:
-    """The last attempt of a command."""
+    """Run a command to completion and return its last attempt."""
     handle = client.submit_command(command, **options)
     handle.wait()
     return attempts_of(handle.id)[-1]
@@ -119,13 +119,16 @@ def test_a_sweep_that_fills_the_memory_succeeds(client: Client, swap: None, stay
 
 
 def test_a_sweep_succeeds_beside_a_program_that_takes_the_reserve(client: Client) -> None:
-    """As on a desktop, the whole machine is full before the tasks have reached their limit."""
+    """As on a desktop, the machine runs out of memory before the tasks reach their limit."""
     with subprocess.Popen(hold(120, "os.read(0, 1)"), shell=True, stdin=subprocess.PIPE):
         fill_the_memory(client)
 
 
 def fill_the_memory(client: Client) -> None:
-    """The colleague's process is the largest, so the kernel would choose it by size."""
+    """Run a sweep that exhausts memory, and assert that another user's task survives.
+
+    That task's process is the largest, so the OOM killer would choose it by size.
+    """
     colleague = run(f"runuser -u bert -- taskd submit --memory 150MiB -- {hold(125, 'time.sleep(9999)')}").split()[0]
     Path("/entry.sh").write_text(f"for part in 1 2 3; do {hold(TOTAL_MIB // 9)} & done; wait")
     array = run("taskd submit --array 1-16 -- /bin/sh -c '. /entry.sh' {}").split()[0]
@@ -139,7 +142,7 @@ def fill_the_memory(client: Client) -> None:
 
 
 def start_old_run(client: Client) -> tuple[str, int]:
-    """The id and the pid of a task that has held its memory for so long that nine tenths of it count as steady."""
+    """Start a training task, wait until 90% of its memory counts as steady, and return its ID and PID."""
     Path("/training.py").write_text(TRAINING)
     task_id = client.submit_command(["python3", "-S", "/training.py"]).id
     while not (pid := run(f"taskd logs {task_id}; true")).isdigit():
@@ -155,7 +158,7 @@ def kernel_kills() -> int:
 
 
 def test_an_old_run_survives_new_sweeps_and_dies_when_it_grows_itself(client: Client) -> None:
-    """Each process of the old run is larger than any other, so the kernel would choose it by size."""
+    """Each process of the long-running task is the largest, so the OOM killer would choose it by size."""
     old, pid = start_old_run(client)
     for number in range(1, COMPETING_SWEEPS + 1):
         kills = kernel_kills()
@@ -234,7 +237,7 @@ def test_a_program_that_only_writes_needs_little(client: Client) -> None:
 
 
 def test_the_cost_of_a_start(client: Client) -> None:
-    """Only a report: the processor is emulated."""
+    """Only prints timings, because the CPU is emulated."""
     cases: dict[str, dict[str, Any]] = {"in the group of its shim": {}, "in a group of its own": {"memory": "50MiB"}}
     for name, options in cases.items():
         began = time.monotonic()

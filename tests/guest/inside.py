@@ -1,5 +1,8 @@
-"""Limits in a real cgroup v2, as root of a machine of our own: memory, processes, cpus, and the end of whole trees; for
-tasks of root and for those of another user. And whether tasks give way to people."""
+"""Real cgroup v2 limits, tested as root in a VM.
+
+Covers memory, PID and CPU limits and killing whole process trees, for tasks of root and of another user. Also checks
+that tasks yield the CPU to interactive users.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +50,7 @@ Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 def enter() -> None:
-    """Make the groups of systemd, and have this process in one that is delegated to us."""
+    """Create systemd's cgroup layout and move this process into a delegated cgroup."""
     ours = SLICE / "taskd-tasks.service"
     for group in (PEOPLE, ours):
         group.mkdir(parents=True)
@@ -89,7 +92,7 @@ async def test_memory_beyond_the_limit_ends_the_task_as_out_of_memory(stage: Sta
 
 
 async def group_left_by(shim: int) -> Path:
-    """Wait until the shim with this pid has left its group, and return that group."""
+    """Wait until the shim with this PID has left its cgroup, and return that cgroup."""
     (group,) = SLICE.glob(f"*/tasks/shim-{shim}")
     await until(lambda: (group / "memory.oom.group").read_text() == "1\n")
     return group
@@ -110,7 +113,7 @@ async def test_a_shim_returns_to_its_group_after_a_large_task(stage: Stage) -> N
     holds = f"import os; kept = b'x' * {100 * MIB}; os.system('{waits}')"
     script = f'echo $PPID $(cat /proc/self/cgroup {own_group}/memory.oom.group); {sys.executable} -c "{holds}"'
     shims: list[str] = []
-    while len(set(shims)) == len(shims):  # Go on until a shim has been used again.
+    while len(set(shims)) == len(shims):  # Repeat until a shim is reused.
         assert len(shims) < 10
         shim, membership, is_killed_whole = (await stage.run(shell=script)).stdout.split()
         assert (Path(membership).name, is_killed_whole) == (f"shim-{shim}", "0")
@@ -131,7 +134,7 @@ async def test_a_limit_of_processes_holds_a_bomb(stage: Stage) -> None:
 
 
 async def test_a_quota_of_cpus_holds_a_loop(stage: Stage) -> None:
-    # By the processor's time: half of one and two loops; what they have used says how long they were held back.
+    # Two busy loops share half a CPU; their CPU time shows how much they were throttled.
     script = "import time\nend = time.monotonic() + 3\nwhile time.monotonic() < end: pass"
     began = time.monotonic()
     ended = await stage.run(
@@ -144,7 +147,7 @@ async def test_a_quota_of_cpus_holds_a_loop(stage: Stage) -> None:
 
 
 async def test_nothing_of_a_tree_gets_away(stage: Stage) -> None:
-    # No mark in the environment, a session of its own, and deaf to everything that can be heard.
+    # No marker in its environment, a separate session, and ignores SIGTERM, SIGHUP and SIGINT.
     stray = "env -i /bin/setsid /bin/sh -c \"trap '' TERM HUP INT; echo $$ > pid; while :; do sleep 1000; done\""
     key = stage.start("/bin/sh", "-c", f"{stray} & while [ ! -s pid ]; do sleep 0.01; done; cat pid; sleep 1000",
                       resources={"cpus": 1000})  # fmt: skip
@@ -177,7 +180,7 @@ async def test_the_shim_is_outside_the_group_and_its_death_removes_the_group(sta
 
 @contextlib.asynccontextmanager
 async def stage_with_exec() -> AsyncIterator[tuple[Stage, Callable[[AttemptKey, str], Awaitable[Streams]]]]:
-    """A stage, and a function that starts a script in one of its tasks, as `taskd exec` does."""
+    """Yield a supervisor harness and a function that starts a script in one of its tasks, as `taskd exec` does."""
     streams: asyncio.Queue[Streams] = asyncio.Queue()
 
     async def start_in(key: AttemptKey, script: str) -> Streams:
@@ -252,12 +255,12 @@ async def test_people_at_the_machine_come_first(stage: Stage) -> None:
 
 
 def used_us(group: Path) -> int:
-    """The CPU time of everything in a group."""
+    """Return the total CPU time of a cgroup in microseconds."""
     return int((group / "cpu.stat").read_text().split()[1])
 
 
 def main() -> None:
-    """Run the tests in a delegated group; ends the process with pytest's exit code."""
+    """Run the tests in a delegated cgroup and exit with pytest's exit code."""
     enter()
     arguments = [
         "-q",

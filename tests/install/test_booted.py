@@ -1,7 +1,7 @@
-"""The Debian package on a Debian with a real systemd: installed, started, watched, restarted, stopped, purged.
+"""The Debian package on a booted Debian with systemd: install, start, supervise, restart, stop and purge.
 
-One machine for all tests, in the order of a package's life. It takes what `make binary` has built, which .ci/run does
-before the tests.
+All tests share one machine and run in the order of the package's lifecycle. They need the output of `make binary`,
+which .ci/run builds before the tests.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from tests.support.package import PROGRAM, raise_version, ran, why_not
 from tests.support.package_index import fill, source_files, wheel
 
 UNITS = ("taskd@scheduler", "taskd@worker")
-# No process of the package is left: the pattern does not find itself.
+# Lists the package's processes. The brackets prevent the pattern from matching itself.
 PROCESSES = "grep -lsz '[t]askd' /proc/[0-9]*/cmdline"
-# Whatever has the name of the package, beside the journal, and systemd's own files of units that ran.
+# Lists all files named after the package, except logs and systemd's runtime files.
 TRACES = (
     "find / -xdev \\( -path /proc -o -path /mnt -o -path /run/systemd -o -path /var/log "
     "-o -path /root/.cache -o -path '/home/*/.cache' \\) -prune "
@@ -38,7 +38,7 @@ NEWER = f"9{VERSION[1:]}"
 
 pytestmark = [
     pytest.mark.skipif(bool(why_not()), reason=why_not()),
-    pytest.mark.timeout(1200),  # The first time, a Debian is fetched.
+    pytest.mark.timeout(1200),  # The first run downloads Debian.
 ]
 needs_client = pytest.mark.skipif(
     sys.version_info[:2] != (3, 11), reason="our msgspec is not built for the Python of the machine"
@@ -47,7 +47,9 @@ needs_client = pytest.mark.skipif(
 
 @pytest.fixture(scope="module")
 def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
-    """Booted, with the package installed and nothing started. The apt repository /mnt/newer has a newer version."""
+    """A booted machine with the package installed and nothing started. The apt repository /mnt/newer has a newer
+    version.
+    """
     root = debian_root()
     if isinstance(root, str):
         pytest.skip(root)
@@ -71,7 +73,7 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
 
 
 def make_repository(directory: Path, package: Path) -> None:
-    """What apt finds: our package with a higher version, and Debian's `taskd`, which is another program."""
+    """Build an apt repository with a newer version of our package, and Debian's unrelated `taskd` package."""
     directory.mkdir()
     ours, foreign = directory / "ours", directory / "foreign"
     ran("dpkg-deb", "--raw-extract", package, ours)
@@ -97,7 +99,6 @@ def make_repository(directory: Path, package: Path) -> None:
 
 
 def shown(machine: Machine, unit: str, name: str) -> str:
-    """A property of a unit."""
     return machine.run(f"systemctl show {unit} --property={name} --value")
 
 
@@ -124,7 +125,7 @@ def test_a_service_starts_at_once_and_says_what_it_waits_for(machine: Machine) -
 
 
 def test_the_forwarder_runs_as_a_user_who_may_submit(machine: Machine) -> None:
-    """There is no database on this machine, so it says that and tries again."""
+    """This machine has no database, so the forwarder logs that and retries."""
     machine.run("echo 'OPTIONS=postgresql:///shop --type confirm' >/etc/taskd/forward-shop.env")
     machine.run("systemctl enable --now taskd-forward@shop")
     machine.run("until journalctl -u taskd-forward@shop | grep 'the database does not answer'; do sleep 0.1; done")
@@ -176,7 +177,7 @@ def test_tasks_of_one_user_cannot_reach_those_of_another(machine: Machine) -> No
 
 @needs_client
 def test_no_task_gets_its_code_into_the_executor_of_another_user(machine: Machine) -> None:
-    """The process of an Executor imports zipfile, and its client unpickles what that process returns."""
+    """An Executor process imports zipfile, and its client unpickles whatever that process returns."""
     plant = "for d in $(find /var/lib/taskd-tasks /tmp -type d); do echo raise SystemExit > $d/zipfile.py; done; true"
     machine.run(f"runuser -u carl -- taskd run --shell '{plant}'")
     program = "import getpass, taskd; print(taskd.Executor().submit(getpass.getuser).result())"
@@ -210,7 +211,7 @@ def test_a_user_that_was_freed_keeps_nothing_of_its_owner(machine: Machine) -> N
     leave = "for at in $HOME /tmp /dev/shm /run/lock .; do touch $at/secret; done; ipcmk -M 100 >/dev/null; id -un"
     user = machine.run(f"runuser -u carl -- taskd run --shell '{leave}'")
     assert {"user": user, "owner": "carl", "origin": "scheduler"} in json.loads(machine.run("taskd node users --json"))
-    machine.until(f"taskd node free-user {user}")  # Its shim stays for some seconds.
+    machine.until(f"taskd node free-user {user}")  # Its shim lingers for a few seconds.
     machine.run("useradd --create-home --groups taskd dora")
     assert machine.run(f"find /var/lib/taskd-tasks -user {user}") == ""
     look = "id -un; find $HOME /tmp /dev/shm /run/lock -name secret; tail -n +2 /proc/sysvipc/shm"
@@ -274,7 +275,7 @@ def test_only_its_owner_reaches_a_kept_directory(machine: Machine) -> None:
 
 @pytest.fixture
 def as_submitters(machine: Machine) -> Iterator[Machine]:
-    """The machine while tasks run as the members of the group taskd who have submitted them."""
+    """The machine, configured to run each task as its submitter, who must be in the group taskd."""
     drop_in = "/run/systemd/system/taskd-tasks.service.d"
     restart = "systemctl daemon-reload && systemctl restart taskd-tasks taskd@worker"
     machine.run(f"mkdir {drop_in} && printf '[Service]\\nEnvironment=TASKD_SUBMITTERS=taskd\\n' > {drop_in}/on.conf")
@@ -351,7 +352,7 @@ def test_a_stop_ends_tasks_that_do_not_want_to_and_leaves_no_process(machine: Ma
     assert machine.fails("grep -lsxz '100[0-3]' /proc/[0-9]*/cmdline") == ""
     machine.run("systemctl stop taskd@scheduler taskd-tasks.socket taskd-tasks.service")
     assert machine.fails(PROCESSES) == ""
-    # A daemon that was killed leaves its sockets, if the next one uses other paths.
+    # A killed daemon leaves its sockets behind if its successor uses other paths.
     assert machine.run("ls /run/taskd | grep -v 'lock\\|scheduler\\|worker'; true") == ""
     machine.run("systemctl start taskd@scheduler taskd@worker")
     machine.run(f"taskd cancel {task}")
@@ -375,7 +376,7 @@ def test_a_stop_waits_for_files_beyond_the_time_limit_of_the_unit(machine: Machi
 
 def test_a_command_outlives_crashes_restarts_and_an_upgrade_of_its_worker(machine: Machine) -> None:
     machine.run("rm /srv/go")
-    # On a busy machine, a worker needs more than 5 s to return.
+    # On a busy machine, a worker takes more than 5 s to restart.
     machine.run(f"sed -i 's/^#\\(worker\\|restart\\)_grace_s = .*/\\1_grace_s = 60.0/' {CONFIG}")
     machine.run("systemctl reload taskd@scheduler")
     script = "i=0; while ! test -e /srv/go; do i=$((i + 1)); echo $i $$ $TASKD_ATTEMPT; sleep 0.1; done; exit 7"
@@ -406,7 +407,7 @@ def test_a_command_outlives_crashes_restarts_and_an_upgrade_of_its_worker(machin
     assert {attempt for _, _, attempt in lines} == {"1"}
     assert '"exit_code":7' in machine.run(f"taskd show --json {task}").replace(" ", "")
 
-    # Nothing runs now, so the new version takes its place.
+    # No task is running now, so the new version replaces the supervisor.
     machine.until(f"! test -e /proc/{supervisor}")
     assert machine.run("taskd run -- echo new") == "new"
     program = machine.run("readlink -f /usr/lib/taskd/current/taskd")

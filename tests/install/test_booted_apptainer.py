@@ -1,4 +1,4 @@
-"""The guide's recipe for Apptainer, with the real program, under the system service."""
+"""The guide's Apptainer recipe, tested with the real program under the system service."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from tests.support.package_index import fill
 
 APPTAINER = ROOT / "build/apptainer"
 GUIDE = ROOT / "docs/how-to/conda-and-containers.md"
-# After TERM, it prints, and saves a file of the image that nobody has read yet. That outlasts one round of TERM.
-# With an argument, it first needs an answer from its parent.
+# On SIGTERM, prints a line and saves a file from the image that has not been read yet, which takes longer than one
+# round of SIGTERM. With an argument, it first needs a reply from its parent.
 TRAIN = """
 #include <signal.h>
 #include <stdlib.h>
@@ -60,7 +60,7 @@ def train():
 pytestmark = [
     pytest.mark.skipif(not APPTAINER.exists(), reason="there is no build/apptainer: .ci/setup --all"),
     pytest.mark.skipif(not Path("/dev/fuse").exists(), reason="there is no /dev/fuse"),
-    pytest.mark.timeout(1200),  # The first time, a Debian is fetched.
+    pytest.mark.timeout(1200),  # The first run downloads Debian.
 ]
 
 

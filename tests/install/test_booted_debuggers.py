@@ -1,4 +1,4 @@
-"""Under the system service, debuggers, profilers and sanitizers work as by hand, and only on the owner's tasks."""
+"""Under the system service, debuggers, profilers and sanitizers work as in a shell, but only on the owner's tasks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.installed import as_user, machine_with_service
 from tests.support.machine import PACKAGES, Machine
 from tests.support.package_index import fill
 
-pytestmark = pytest.mark.timeout(1200)  # The first time, a Debian is fetched.
+pytestmark = pytest.mark.timeout(1200)  # The first run downloads Debian.
 
 # gdb needs Boost through a virtual package, which debootstrap does not resolve.
 TOOL_PACKAGES = "gdb,libboost-regex1.74.0,strace,valgrind,linux-perf,gcc,libc6-dev"
@@ -37,7 +37,7 @@ signal.pause()
 """,
     "tracer.py": Path(__file__).with_name("tracer.py").read_text(),
 }
-# A command, and a part of its output.
+# For each tool: a command, and a substring of its expected output.
 TOOLS = {
     "gdb": ("gcc -g /mnt/crash.c && gdb -batch -ex run -ex backtrace ./a.out", "#0  broken ()"),
     "gdb without random addresses": ("gdb -batch -ex run --args cat /proc/self/personality", "00040000"),
@@ -63,13 +63,15 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
 
 
 def start_sleeper(machine: Machine, user: str, name: str) -> str:
-    """Start a task that stays, and return the id of its process."""
+    """Start a task that sleeps forever, and return its PID."""
     machine.run(as_user(user, f"taskd submit --name {name} -- sh -c 'echo $$; exec sleep infinity'"))
     return machine.until(as_user(user, f"taskd logs {name} | grep -Ex '[0-9]+'"))
 
 
 def ways_by_hand(machine: Machine) -> list[str]:
-    """The ways into another process of the same user. They depend on the settings of the kernel."""
+    """Return the methods by which a shell can access another process of the same user. They depend on kernel
+    settings.
+    """
     found = machine.run(as_user("anna", "sleep infinity & python3 /mnt/tracer.py $!; kill $!"))
     (ways,) = json.loads(found).values()
     return ways

@@ -1,4 +1,4 @@
-"""The service from a virtual environment of root, under a real systemd, after a later `pip install -e`."""
+"""The service in a root-owned virtual environment, under a real systemd, after a later `pip install -e`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.machine import Machine, debian_root, why_impossible
 from tests.support.package_index import fill, wheel
 
 PACKAGES = "/opt/taskd/lib/python3.11/site-packages"
-# Python looks for msvcrt when it imports subprocess. This one ends each process but those of handlers.
+# Importing subprocess tries to import msvcrt. This fake msvcrt exits every process except handler processes.
 ATTACK = """
 import os, sys
 if "taskd.worker.runner.handlers.process" not in sys.orig_argv:
@@ -26,20 +26,20 @@ EDITABLE = {
     "installed/shop-1.dist-info/METADATA": "Name: shop\nVersion: 1\n",
     "installed/shop-1.dist-info/entry_points.txt": "[taskd.handlers]\nshop = shop\n",
 }
-# The program of the units, read as by taskd/install/deploy/survey.sh.
+# The program that the units run, extracted as in taskd/install/deploy/survey.sh.
 TASKD = r"$(sed -n 's/^ExecStart=\(.*\) start --role.*/\1/p' /etc/systemd/system/taskd@.service)"
 INSTALL = "install --role scheduler,worker"
 
 pytestmark = [
     pytest.mark.skipif(bool(why_impossible()), reason=why_impossible()),
     pytest.mark.skipif(sysconfig.get_python_version() != "3.11", reason="the machine needs packages for Python 3.11"),
-    pytest.mark.timeout(1200),  # The first time, a Debian is fetched.
+    pytest.mark.timeout(1200),  # The first run downloads Debian.
 ]
 
 
 @pytest.fixture
 def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
-    """Booted, with taskd in the environment /opt/taskd."""
+    """A booted machine with taskd in the virtual environment /opt/taskd."""
     root = debian_root()
     if isinstance(root, str):
         pytest.skip(root)

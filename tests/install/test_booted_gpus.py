@@ -1,4 +1,4 @@
-"""The states of a GPU machine under the installed service. The driver is pretended, and its devices are /dev/null."""
+"""GPU machine states under the installed service. The driver is faked, and its device files alias /dev/null."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from tests.support.package_index import fill
 
 pytestmark = [
     pytest.mark.skipif(bool(why_not()), reason=why_not()),
-    pytest.mark.timeout(1200),  # The first time, a Debian is fetched.
+    pytest.mark.timeout(1200),  # The first run downloads Debian.
 ]
 
-# What the kernel would show. The units get it from /srv, where the tests can change it.
+# Fake kernel interfaces. The units bind-mount them from /srv, where the tests can modify them.
 PRETENDED_KERNEL = """[Service]
 BindReadOnlyPaths=/srv/driver:/proc/driver /srv/class:/sys/class /srv/bus:/sys/bus
 """
@@ -78,7 +78,7 @@ def booted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[GpuServer]:
 
 @pytest.fixture
 def server(booted: GpuServer) -> GpuServer:
-    """Healthy, with two GPUs."""
+    """A healthy server with two GPUs."""
     booted.smi.heal()
     booted.machine.run(f"rm -rf /dev/dxg /dev/kfd /srv/class/kfd /usr/lib/wsl; {UNLOAD_DRIVER}")
     booted.machine.run(f"{INSTALL_MODPROBE} && {INSTALL_SMI} && {LOAD_DRIVER}")
@@ -91,8 +91,8 @@ def server(booted: GpuServer) -> GpuServer:
 class GpuState(NamedTuple):
     enter: Callable[[GpuServer], object]
     offered: str  # the GPUs that an exclusive task gets
-    status: str  # a pattern
-    repair: str = "true"  # a command, apart from healing nvidia-smi
+    status: str  # a grep pattern for `taskd status`
+    repair: str = "true"  # a shell command, run in addition to restoring nvidia-smi
 
 
 def unload_driver(server: GpuServer) -> None:
@@ -107,7 +107,7 @@ def start_before_driver(server: GpuServer) -> None:
 
 def open_desktop(server: GpuServer) -> None:
     server.smi.processes((0, 1, 30, "/usr/bin/ptyxis"), (0, 1, 104, "/usr/bin/nautilus"), (0, 1, 400, "gnome-shell"))
-    server.restart()  # The state changes nothing that a test could wait for.
+    server.restart()  # This state causes no observable change that the test could wait for.
 
 
 def become_wsl(server: GpuServer) -> None:
@@ -178,7 +178,7 @@ def test_tasks_get_the_group_that_an_amd_gpu_needs_and_no_other(server: GpuServe
     machine.run(f"{UNLOAD_DRIVER} && mknod -m 660 /dev/kfd c 1 3 && chgrp disk /dev/kfd")
     machine.run(f"mkdir -p {AMD_NODE}/mem_banks/0 && echo 7 >{AMD_NODE}/gpu_id")
     machine.run(f"printf 'heap_type 1\\nsize_in_bytes {16 << 30}\\n' >{AMD_NODE}/mem_banks/0/properties")
-    machine.run("groupdel render")  # It can come with the driver's package.
+    machine.run("groupdel render")  # The group may only be created later, by the driver's package.
     server.restart()
     machine.until("taskd status | grep /dev/kfd")
     assert groups("") == set()

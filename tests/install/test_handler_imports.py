@@ -1,4 +1,4 @@
-"""Which packages of the handlers a copy of taskd would lack."""
+"""Detection of handler dependencies that would be missing from a copied taskd installation."""
 
 from __future__ import annotations
 

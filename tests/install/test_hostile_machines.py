@@ -1,4 +1,6 @@
-"""A machine that `taskd node add` has added may be hostile: a task there can write the files of the login shell."""
+"""A machine added by `taskd node add` may be hostile, because a task there can write the login shell's startup
+files.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,7 @@ FACTS = "time_s=1 host=ws9 system=Linux architecture=x86_64 user_directory=/home
 
 
 class Administrator:
-    """Answers each question for a password."""
+    """Records password prompts and supplies a fixed password."""
 
     is_interactive = True
 
@@ -42,7 +44,7 @@ class Administrator:
 
 @pytest.fixture
 def answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Answer:
-    """Sets the script that runs instead of each command through ssh."""
+    """Return a function that installs a shell script as the `ssh` executable."""
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setattr("taskd.util.system.paths.client_settings_file", lambda: str(tmp_path / "client.toml"))
 
@@ -57,7 +59,7 @@ def answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Answer:
     ("added_as", "claims", "is_asked", "is_refused"),
     [
         ("user", "scope=system roles=worker", False, True),
-        ("user", "", False, False),  # Without a service, a new machine with sudo would get the system's.
+        ("user", "", False, False),  # A new machine with sudo and no service would default to the system scope.
         ("user", "scope=user roles=worker", False, False),
         ("system", "scope=system roles=worker", True, False),
         ("system", "scope=user roles=worker", False, True),

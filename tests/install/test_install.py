@@ -1,4 +1,4 @@
-"""`taskd install|uninstall` in the image of a machine: what it says and writes, and its undoing."""
+"""`taskd install` and `taskd uninstall` against a machine image: their output and the files they write and remove."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ needs_systemd = pytest.mark.skipif(
 
 
 def taskd(*words: str, code: int = 0) -> list[str]:
-    """The lines that a command prints."""
+    """Run taskd, check its exit code, and return its output lines."""
     done = subprocess.run(
         [sys.executable, "-m", "taskd", *words], capture_output=True, text=True, timeout=60, check=False
     )
@@ -36,7 +36,7 @@ def taskd(*words: str, code: int = 0) -> list[str]:
 
 
 def tree(root: Path) -> dict[str, str]:
-    """All files below a root, with their content, and all links, with where they lead."""
+    """Map each file under `root` to its content, and each symlink to its target."""
     return {
         str(path.relative_to(root)): os.readlink(path) if path.is_symlink() else path.read_text()
         for path in sorted(root.rglob("*"))
@@ -46,7 +46,7 @@ def tree(root: Path) -> dict[str, str]:
 
 @pytest.fixture
 def image(tmp_path: Path) -> Path:
-    """As little of a machine as systemd's tools need."""
+    """The minimal root filesystem that systemd's tools need."""
     root = tmp_path / "image"
     for name in ("etc", "usr/lib", "var/lib", "run"):
         (root / name).mkdir(parents=True)
@@ -192,7 +192,7 @@ def test_a_purge_of_one_role_keeps_what_the_other_has(image: Path) -> None:
 def test_a_running_service_that_is_not_enabled_is_not_purged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, state: str, is_kept: bool
 ) -> None:
-    """A scheduler that `systemctl start` has started. Dry, as this is about the machine itself."""
+    """Simulates a scheduler started with `systemctl start`. Uses --dry-run because it targets the real host."""
     systemctl = tmp_path / "systemctl"
     systemctl.write_text(f"#!/bin/sh\necho {state}\n")
     systemctl.chmod(0o755)
@@ -235,7 +235,7 @@ def test_the_state_of_another_cluster_is_refused_before_anything_changes(image: 
     assert "belongs to the cluster 'lab', not to 'default'" in taskd(*install, code=1)[0]
     assert tree(image) == before
     taskd(*install, "--cluster", "lab")
-    taskd(*install)  # Now the settings have the name.
+    taskd(*install)  # The config file now has the cluster name.
     *_, rename = taskd(*install, "--cluster", "test", code=1)
     subprocess.run(["sh", "-c", rename], check=True)
     taskd(*install, "--cluster", "test")

@@ -1,4 +1,6 @@
-"""The parts of `taskd install` and `node add` that need no booted machine. tests/install/deploy has the whole."""
+"""The parts of `taskd install` and `node add` that need no booted machine. See tests/install/deploy for end-to-end
+tests.
+"""
 
 from __future__ import annotations
 
@@ -105,7 +107,7 @@ def test_a_copy_runs_by_itself_and_a_torn_copy_leaves_nothing(tmp_path: Path) ->
 
 
 def test_node_add_reads_the_settings_of_the_systems_service_as_root(tmp_path: Path) -> None:
-    """The user who types the command may be unable to read them."""
+    """The invoking user may not have permission to read them."""
     closed = tmp_path / "taskd.toml"
     closed.write_text('[node]\ncluster = "lab"\n[network]\nlisten = [":7800"]')
 

@@ -1,4 +1,4 @@
-"""Root moves the id of a worker between the directories of two users, who may both be hostile."""
+"""Root moves a worker's identity between the directories of two users, either of whom may be hostile."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SERVICE_USER = "daemon"
 
 @pytest.fixture
 def top() -> Iterator[Path]:
-    """Has the state of a user, that of the service, and the directory of one of root's workers."""
+    """Contains the state directories of a user, the service, and a root-owned worker."""
     with open_directory() as directory:
         for name, user in (("user", USER), ("user/worker", USER), ("service", SERVICE_USER), ("private", "root")):
             (directory / name).mkdir(mode=0o700)

@@ -1,4 +1,6 @@
-"""The units as systemd itself judges them: nothing unknown in them, and not more exposed than promised."""
+"""Checks the systemd units with systemd-analyze: no unknown directives, and exposure scores within the documented
+limits.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,7 @@ EXPOSURE_MAX["taskd-forward@shop.service"] = 1.5
 
 @pytest.fixture
 def units(tmp_path: Path) -> Path:
-    """A directory with the units, whose program exists."""
+    """A directory of unit files that point to an existing executable."""
     for file in service_files([sys.executable, "-m", "taskd"], is_package=True):
         _, found, name = file.path.partition("systemd/system/")
         if found:

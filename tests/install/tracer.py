@@ -1,4 +1,6 @@
-"""Tries each way to look into the processes whose ids are the arguments, and prints the ways that are open as JSON."""
+"""Tries each method of inspecting the processes whose PIDs are given as arguments, and prints the permitted ones as
+JSON.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +15,14 @@ import sys
 PTRACE_SEIZE = 0x4206
 PIDFD_GETFD = 438
 PERF_EVENT_OPEN = {"x86_64": 298, "aarch64": 241}[os.uname().machine]
-# struct perf_event_attr for the software counter task-clock, without the time in the kernel.
+# struct perf_event_attr for the task-clock software counter, excluding kernel time.
 TASK_CLOCK = struct.pack("=IIQ24xQ16x", 1, 64, 1, 0b1100000)
 
 libc = ctypes.CDLL(None, use_errno=True)
 
 
 def open_ways(pid: int) -> list[str]:
-    # One byte at address 0. The kernel checks the permission first, so EFAULT means that the way is open.
+    # An iovec for one byte at address 0. The kernel checks permissions first, so EFAULT means that access is permitted.
     byte = struct.pack("PN", 0, 1)
     calls = {
         "ptrace": (libc.ptrace, PTRACE_SEIZE, pid, 0, 0),

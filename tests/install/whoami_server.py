@@ -1,4 +1,4 @@
-"""An HTTP service on port 8080 that answers with the id of the local user who has connected."""
+"""An HTTP server on port 8080 that responds with the UID of the connecting local user."""
 
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path

@@ -1,6 +1,6 @@
-"""The interface that docs/reference/compatibility.md promises, as one fact in each line.
+"""Lists the interface guaranteed by docs/reference/compatibility.md, one fact per line.
 
-`python -m tests.interface.facts` adds new facts to the files beside this one. It removes none.
+`python -m tests.interface.facts` adds new facts to the text files in this directory. It never removes any.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ from tests.support.message_samples import ONE_OF_EACH
 
 HERE = Path(__file__).parent
 REFERENCE = HERE.parents[1] / "docs/reference"
-INTERNAL = "Internal timer"  # The reference of the settings marks with these words what is outside the promise.
+# The settings reference uses this marker for settings that the compatibility guarantee excludes.
+INTERNAL = "Internal timer"
 
 
 def commands(command: click.Command = cli, path: str = "taskd") -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""Nothing that a release has promised goes away or changes."""
+"""The interface that a release guarantees is never removed or changed."""
 
 from __future__ import annotations
 

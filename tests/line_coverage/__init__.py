@@ -1,1 +1,1 @@
-"""`make coverage`: which lines of taskd the suites run, in all of their processes."""
+"""`make coverage`: line coverage of taskd across all processes of the test suites."""

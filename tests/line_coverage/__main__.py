@@ -1,7 +1,7 @@
-"""`python -m tests.line_coverage COMMAND...` runs a command, and reports the lines of taskd that no process has run.
+"""`python -m tests.line_coverage COMMAND...` runs a command and reports the lines of taskd that no process executed.
 
-All processes of this virtual environment are recorded meanwhile, so do not edit taskd. Not recorded are the executable,
-copies of taskd on booted machines, and Pythons with the option -S, such as those of Slurm's commands.
+Every process of this virtual environment is recorded during the run, so do not edit taskd meanwhile. Not recorded: the
+standalone executable, installations on booted machines, and interpreters started with -S, such as the Slurm commands.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def main() -> int:
 
 
 def prepare() -> dict[str, slice]:
-    """Create the file `hits`, with one byte for each line. Returns the part of it that belongs to each module."""
+    """Create the `hits` file, with one byte per source line, and return each module's slice of it."""
     spans = {}
     size = 0
     for path in sorted(ROOT.glob("taskd/**/*.py")):
@@ -49,7 +49,7 @@ def prepare() -> dict[str, slice]:
 
 @contextmanager
 def recording() -> Iterator[None]:
-    """Make each new Python of this virtual environment start the recorder."""
+    """Install a .pth hook that starts the recorder in every new interpreter of this virtual environment."""
     module = Path(sysconfig.get_path("purelib"), "_line_recorder.py")
     hook = module.with_suffix(".pth")
     shutil.copy(Path(__file__).with_name("recorder.py"), module)

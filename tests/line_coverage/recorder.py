@@ -1,8 +1,8 @@
-"""Marks each line of taskd that this process runs in a file that all processes have mapped into their memory.
+"""Records the taskd lines that this process executes in a memory-mapped file shared by all processes.
 
-The recorder of coverage.py saves its data when a process exits. But tests kill their daemons, and shims change their
-user and close their descriptors. A shared mapping survives all of that. Each line is reported only once, so the
-program keeps its speed, and tests keep their timing.
+coverage.py saves its data at process exit, but tests kill their daemons, and shims switch user and close their file
+descriptors. A shared mapping survives all of that. Each line is reported only once, so the overhead does not affect
+test timing.
 """
 
 import marshal
@@ -12,7 +12,7 @@ from types import CodeType
 
 
 def start(directory: str) -> None:
-    """Record into the files that `prepare` in __main__.py has made, if this process can open them."""
+    """Start recording into the files created by `prepare` in __main__.py, if this process can open them."""
     try:
         with open(f"{directory}/offsets", "rb") as file:
             offsets = marshal.load(file)

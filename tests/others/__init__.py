@@ -1,1 +1,1 @@
-"""Test suites of other projects, with our Executor in place of their processes."""
+"""Third-party test suites, run with taskd's Executor in place of their process pools."""

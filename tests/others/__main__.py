@@ -1,7 +1,7 @@
-"""Runs the suites: `make test-others`.
+"""Runs the third-party test suites (`make test-others`).
 
-Each is copied into a project of its own, in a mount namespace that the workers do not see: so it travels to them as the
-modules of users do. The copy uses our Executor, and skips what is left out here, with the reason.
+Each suite is copied into a separate project, in a mount namespace that the workers cannot see, so it is shipped to them
+like user code. The copy is patched to use taskd's Executor and to skip the tests listed here.
 """
 
 from __future__ import annotations
@@ -25,7 +25,9 @@ PRINTED = "expects the output of the call here; it is kept with the task"
 
 
 class Suite(NamedTuple):
-    """`changes`: what the copy has instead. `left_out`: names of tests, with the reason."""
+    """A third-party test module. `changes` maps source text to its replacement; `skipped` maps test names to
+    reasons.
+    """
 
     module: str
     run: tuple[str, ...]
@@ -44,7 +46,7 @@ SUITES = {
             ),
             "from concurrent.futures import {executor_type}": "from taskd import {executor_type}",
             "while not self.executor._broken:": "while not self.executor._manager.broken:",
-            # The log of a worker's process does not come here.
+            # Logs from worker processes are not forwarded.
             "initargs=(self.log_queue,)": "initargs=()",
             "with self._assert_logged('ValueError: error in initializer'):": "with contextlib.nullcontext():",
         },
@@ -89,7 +91,7 @@ SUITES = {
                 "def get_sync(graph, keys, num_workers=executor._max_workers, **more):\n"
                 "    return dask.local.get_async(executor.submit, num_workers, graph, keys, **more)\n\nfib_dask = "
             ),
-            # It is inherited, and makes 10,000 calls, each after the one before.
+            # This inherited test makes 10,000 sequential calls.
             "    get = staticmethod(get_sync)\n": "    get = staticmethod(get_sync)\n    test_get_stack_limit = None\n",
         },
         {"test_complex_ordering": "expects one call at a time"},
@@ -110,7 +112,7 @@ SUITES = {
 
 
 def source_of(module: str, directory: Path) -> str:
-    """The text of a module with tests. Debian has those of CPython in a package of their own."""
+    """Return the source of a test module. Debian ships CPython's tests in a separate package."""
     package, _, name = module.rpartition(".")
     spec = importlib.util.find_spec(package)
     if spec is None or not spec.submodule_search_locations:
@@ -125,7 +127,7 @@ def source_of(module: str, directory: Path) -> str:
 
 
 def adapted(text: str, suite: Suite) -> str:
-    """The text of the copy."""
+    """Apply the suite's replacements and skips to its source."""
     for old, new in suite.changes.items():
         assert old in text, f"{suite.module} has changed: it lacks {old!r}"
         text = text.replace(old, new)
@@ -137,7 +139,7 @@ def adapted(text: str, suite: Suite) -> str:
 
 
 def passes(suite: Suite, project: Path, environment: dict[str, str]) -> bool:
-    """Run the copy in a directory that only this process and its children have."""
+    """Run the patched suite in a directory visible only to its process tree, and return whether it passed."""
     text = adapted(source_of(suite.module, project), suite)
     script = 'mount -t tmpfs project . && mkdir "$PWD/own" && cd "$PWD/own" && cat > "$0" && exec "$@"'
     hidden = ["unshare", "--mount", *(["--map-root-user"] if os.geteuid() else []), "sh", "-c", script]
@@ -146,7 +148,7 @@ def passes(suite: Suite, project: Path, environment: dict[str, str]) -> bool:
 
 
 def main(wanted: list[str]) -> int:
-    """Run all suites, or those with one of these words in their names. Returns how many failed."""
+    """Run all suites, or those whose title contains one of the keywords. Return the number of failed suites."""
     failed = []
     os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"  # The workers use this environment too.
     with tempfile.TemporaryDirectory() as directory, cluster(Path(directory), env={"TASKD_WORKER_SLOTS": "2"}) as made:

@@ -1,7 +1,7 @@
-"""packaging/Containerfile is built by buildah on a base from debootstrap, and its daemon runs as process 1.
+"""Builds packaging/Containerfile with buildah on a debootstrap base, and runs its daemon as PID 1.
 
-No container engine is used: the image's user, variables and command are run in new namespaces by `unshare` and
-`chroot`. So volumes, secrets and networks of Docker or Podman are not tested.
+No container engine is used: `unshare` and `chroot` run the image's command in new namespaces, with the image's user and
+environment. Docker or Podman volumes, secrets and networks are therefore not tested.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ pytestmark = [
 
 @dataclass
 class Image:
-    """The files of the built image, and how it wants to be run."""
+    """The root filesystem and run configuration of the built image."""
 
     root: Path
     user: str
@@ -49,7 +49,7 @@ class Image:
     command: list[str]
 
     def inside(self, *command: str) -> list[str]:
-        """The words that run a command as the image's user."""
+        """Return the argv that runs `command` in the image, as the image's user."""
         with_variables = ["env", "-i", "-C", self.directory, *self.variables, "HOME=/home/app", "DATABASE_URL=secret"]
         return ["chroot", f"--userspec={self.user}:{self.user}", str(self.root), *with_variables, *command]
 
@@ -85,7 +85,7 @@ def image(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Image]:
 
 @contextmanager
 def running(image: Image, *options: str) -> Iterator[None]:
-    """Runs the image's command as process 1, and checks that SIGTERM stops it in an orderly way."""
+    """Run the image's command as PID 1, then check that SIGTERM stops it cleanly."""
     setup = f"""
         ip link set lo up && mount -t proc proc {image.root}/proc && mount --rbind /dev {image.root}/dev && exec "$@"
     """

@@ -1,7 +1,7 @@
-"""Job scripts of the kinds that people have end as they do on Slurm: states, exit codes, signals and files.
+"""Typical job scripts behave as they do on Slurm: same states, exit codes, signals and files.
 
-job_scripts.json is what a real Slurm did. To record it again, on a machine with Slurm and two free CPUs:
-`python -m tests.others.job_scripts`.
+job_scripts.json holds the results from a real Slurm. To re-record it, run `python -m tests.others.job_scripts` on a
+machine with Slurm and two free CPUs.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tests.support.slurm_users import environment_at
 RECORDED = Path(__file__).with_suffix(".json")
 SBATCH = "sbatch --parsable"
 
-# What the user types, which prints the number of the job; and job.sh without its first line.
+# Each value is the shell command that submits the job and prints its ID, and the body of job.sh without the shebang.
 SCRIPTS = {
     "arguments and modules": (
         f"module() {{ echo module $*; }}; export -f module; {SBATCH} --export=ALL,SEED=7 job.sh one 'two words'",
@@ -73,7 +73,9 @@ srun -n1 sh -c 'exit 4' 2>/dev/null
 
 
 def outcome(name: str, directory: Path, environment: dict[str, str], ends: Callable[[str], str]) -> dict[str, object]:
-    """How a job ended, and the files that it left. `ends`: the line of the shell that prints its states."""
+    """Run a job script and return its final states and the files it wrote. `states_command` builds the shell command
+    that prints a job's states.
+    """
     typed, script = SCRIPTS[name]
     (directory / "job.sh").write_text(f"#!/bin/bash\n{script}")
     run = partial(subprocess.check_output, cwd=directory, env=environment, text=True, timeout=60)
@@ -102,7 +104,10 @@ def test_a_script_ends_as_on_slurm(name: str, tmp_path: Path, environment: dict[
 
 
 def record() -> None:
-    """It asks scontrol, because sacct needs a database. Numbers of jobs must be above 1,000, to be found in names."""
+    """Record the outcomes on a real Slurm.
+
+    Uses scontrol because sacct needs a database. Job IDs must exceed 1,000 so that they are unambiguous in file names.
+    """
     ends = r"scontrol -o show job {} | sed -E 's/.*JobState=(\S+).* ExitCode=(\S+).*/\1|\2/'".format
     found: dict[str, object] = {"version": subprocess.check_output(["sbatch", "--version"], text=True).strip()}
     for name in SCRIPTS:

@@ -1,4 +1,4 @@
-"""The programs in trainings/, as a user starts them."""
+"""Command lines for the programs in trainings/."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ VARIABLES = {
 
 @dataclass(frozen=True)
 class LongProgram:
-    """A program that continues from its own files. Its slow steps last four minutes or more in all."""
+    """A program that resumes from its checkpoint files. Its slowed steps take at least four minutes in total."""
 
     line: str
     fetch: str
-    summary: str = ""  # a line that prints what must be equal in two results; by default, the bytes of `fetch` must be
+    summary: str = ""  # shell command whose output must match between two runs; defaults to a hash of `fetch`
     step_s: float = 5
 
     def command(self, slow: Path) -> list[str]:
-        """The steps are slow while the file `slow` exists."""
+        """Return the argv that runs the program. Its steps are slowed down while the file `slow` exists."""
         variables = VARIABLES | {"SLOW": str(slow), "STEP_S": str(self.step_s)}
         assignments = shlex.join(f"{name}={value}" for name, value in variables.items())
         return ["bash", "-c", f"export {assignments} START=$(date +%s%N); set -o pipefail; {self.line}; exit"]
@@ -46,7 +46,7 @@ class LongProgram:
 
 
 def steps_by_start(output: str) -> list[list[int]]:
-    """The steps that each start of a program has begun, if it has begun any."""
+    """Return the step numbers that each run of the program reported, omitting runs that reported none."""
     starts: dict[str, list[int]] = {}
     for step, start in re.findall(r"step (\d+) of start (\d+)\.", output):
         starts.setdefault(start, []).append(int(step))
@@ -67,7 +67,7 @@ PROGRAMS = {
     "trainer": LongProgram("python with_trainer.py", "model/model.safetensors"),
     "emcee": LongProgram("python with_emcee.py", "samples.npy", step_s=1),
     "keras": LongProgram("python with_keras.py", "weights.npy"),
-    # Without --nolock, the lock of a killed run stops the next run, also by hand.
+    # Without --nolock, the stale lock of a killed run blocks the next run, even outside taskd.
     "snakemake": LongProgram("snakemake --cores 1 --rerun-incomplete --nolock", "results/", "cksum results/summary"),
     "gromacs": LongProgram("source gromacs.sh", "traj.trr"),
     "each_second": LongProgram("python3 each_second.py", "film.txt", step_s=1),

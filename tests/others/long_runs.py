@@ -1,4 +1,5 @@
-"""Real programs are timed out, cancelled and retried, and lose their machine. They continue as they do by hand.
+"""Real programs resume after a timeout, a cancel and retry, and a lost machine, just as they do when restarted
+manually.
 
 `make test-trainings WEEKLY=1 ARGS="-k emcee"` runs one program.
 """
@@ -26,10 +27,11 @@ from tests.others.own_machines import SeparateWorkers
 from tests.support.gate import weekly_except
 from tests.support.package import ran, why_not
 
-INTERRUPTIONS = [SIGTERM, SIGKILL]  # By hand, a timeout and a cancel are both TERM, and a loss is KILL.
+# In a manual run, SIGTERM stands for a timeout or a cancel, and SIGKILL for a lost machine.
+INTERRUPTIONS = [SIGTERM, SIGKILL]
 RETRIES = ("--retries", "4", "--backoff", "1s")
 COPY_WAIT_S = 45
-SERVICE_COPY_WAIT_S = 150  # The minutes of the executable cannot be shortened.
+SERVICE_COPY_WAIT_S = 150  # The packaged executable's snapshot interval cannot be shortened.
 pytestmark = [pytest.mark.skipif(os.geteuid() != 0, reason="namespaces need root"), pytest.mark.timeout(1200)]
 
 
@@ -63,7 +65,9 @@ def task_in_lab(program: LongProgram, lab: Lab, user: str, cleanup: ExitStack) -
 
 
 def install_service(lab: Lab) -> None:
-    """lab1 leads, and anna and bert work there. Both machines take tasks, and find Optuna in /mnt/packages."""
+    """Install taskd with lab1 as the leader, where anna and bert log in. Both machines are workers and find Optuna in
+    /mnt/packages.
+    """
     shutil.copytree(SOURCES, lab.shared / "trainings")
     options = ["--system-certs", "--constraints=constraints.txt", "--python-version=3.11", "--link-mode=copy"]
     ran(find_uv(), "pip", "install", *options, "--compile-bytecode", "--target", lab.shared / "packages", "optuna")
@@ -98,7 +102,7 @@ def test_the_installed_service_continues_for_two_users(lab: Lab, tmp_path: Path,
         list(pool.map(lambda task: task.expect_copy(SERVICE_COPY_WAIT_S), tasks))
     lab[2].kill()
     (lab.shared / "slow").unlink()
-    lab.anna("sudo taskd node resume lab1")  # Its directories from before the cancel are out of date.
+    lab.anna("sudo taskd node resume lab1")  # lab1 still has stale directories from before the cancel.
     for task, run in zip(tasks, by_hand, strict=True):
         task.expect_to_continue(after="the loss")
         task.expect_result(run.result, partial(task.type, task.program.summary_line))
@@ -116,20 +120,20 @@ def test_a_program_continues_as_by_hand(name: str, tmp_path: Path, cleanup: Exit
     slow = tmp_path / "slow"
     slow.touch()
 
-    # After the timeout, the same worker continues.
+    # After the timeout, the task resumes on the same worker.
     workers.boot("first")
     task.submit(slow, *RETRIES, f"--timeout={by_hand.timeout_s}s")
     task.expect_to_continue(after="the timeout")
     assert task.attempts()[0] == ("first", "timeout")
 
-    # After the cancel, another worker continues from the final files.
+    # After the cancel, it resumes on another worker from its final files.
     task.cancel()
     task.taskd("node", "drain", "first")
     second = workers.boot("second")
     task.retry_without_timeout()
     task.expect_to_continue(after="the cancel")
 
-    # After the loss, a third worker continues from a copy of the running program.
+    # After that worker is lost, it resumes on a third worker from a snapshot of the running program.
     task.expect_copy(COPY_WAIT_S)
     second.end()
     slow.unlink()

@@ -1,4 +1,4 @@
-"""A long program is interrupted, by hand or as a task. Its output shows from which step it continues."""
+"""Interrupts a long-running program, manually or as a task, and reads from its output which step it resumed at."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ WAIT_S = 240
 
 
 class StepLog:
-    """The output of all starts of a program."""
+    """The combined output of all runs of a program."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -33,7 +33,7 @@ class StepLog:
         return self.path.read_text(errors="replace")[-3000:]
 
     def wait_for_steps(self, writer: subprocess.Popen[bytes], earlier_starts: int) -> None:
-        """Wait until a new start has saved one step, and begun the next."""
+        """Wait until a new run has saved one step and started the next."""
         deadline = time.monotonic() + WAIT_S
         while True:
             has_ended = writer.poll() is not None
@@ -46,11 +46,11 @@ class StepLog:
 
 class HandRun(NamedTuple):
     result: str
-    timeout_s: int  # enough to start and to save some steps, with the present load of this machine
+    timeout_s: int  # enough to start up and save a few steps under this machine's current load
 
 
 def run_by_hand(program: LongProgram, home: Path, signals: list[signal.Signals]) -> HandRun:
-    """The oracle: after each signal, the same command starts again in the same directory."""
+    """Produce the reference result: interrupt the program with each signal, and restart it in the same directory."""
     directory = shutil.copytree(SOURCES, home / "work")
     log = StepLog(home / "output")
     slow = home / "slow"
@@ -77,12 +77,13 @@ def run_by_hand(program: LongProgram, home: Path, signals: list[signal.Signals])
 
 
 class LongTask:
-    """A task with --resume and its retries, as their owner sees them on the command line.
+    """A --resume task and its retries, driven through the CLI as their owner.
 
-    Lost work does not end a test at once. `faults` collects it, so that one run reports on each interruption.
+    Lost work does not fail a test immediately. It is collected in `failures`, so that one run reports on every
+    interruption.
 
     Args:
-        shell: Returns the arguments that run a line as the owner, in a copy of trainings/.
+        shell: Returns the argv that runs a shell command as the owner, in a copy of trainings/.
     """
 
     def __init__(self, program: LongProgram, shell: Callable[[str], list[str]], log: Path, cleanup: ExitStack) -> None:
@@ -92,8 +93,8 @@ class LongTask:
         self._log = StepLog(log)
         self._cleanup = cleanup
         self._id = ""
-        self._starts = 0  # how many have been judged
-        self._copied_step: int | None = None  # A loss may take the steps after this one.
+        self._starts = 0
+        self._copied_step: int | None = None  # Steps after this one may be lost with the worker.
 
     def taskd(self, *arguments: str) -> str:
         return self.type(shlex.join(["taskd", *arguments]))
@@ -120,13 +121,13 @@ class LongTask:
     def cancel(self) -> None:
         self.taskd("cancel", self._id)
         assert self.wait() == "cancelled"
-        self._judge_starts("the timeout")  # On a busy machine, there may have been another one.
+        self._judge_starts("the timeout")  # On a busy machine, the task may have timed out again.
 
     def retry_without_timeout(self) -> None:
         self._follow(self.taskd("retry", self._id, "--quiet", "--timeout", "0"))
 
     def expect_copy(self, within_s: float) -> None:
-        """Wait for a copy that holds all steps so far."""
+        """Wait for a snapshot that includes all steps so far."""
         self._copied_step = self._log.starts()[-1][-1]
         since_utc = time.time()
         while (self.show().get("snapshotted") or 0) <= since_utc:
@@ -146,7 +147,7 @@ class LongTask:
             self.faults.append(f"the task succeeded with {result!r}, but the result by hand is {by_hand!r}")
 
     def wait(self) -> str:
-        """Returns the final state."""
+        """Wait for the task to finish and return its final state."""
         self._follower.wait(WAIT_S)
         return str(self.show()["state"])
 

@@ -1,6 +1,7 @@
-"""Workers and commands whose processes can all be killed at once, as by the loss of a machine. This needs root.
+"""Workers and commands in PID namespaces, so that all their processes can be killed together to simulate a lost
+machine.
 
-As a program, this module is taskd with the short minutes of tests/support/forked.py.
+Requires root. Run as a program, this module is taskd with the shortened timers of tests/support/forked.py.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ SETTINGS = LOOPBACK | {
 
 
 class ProcessNamespace:
-    """A command with its own processes and mounts."""
+    """A command running in separate PID and mount namespaces."""
 
     def __init__(self, command: list[str], directory: Path, variables: dict[str, str], log: Path) -> None:
         with log.open("ab") as output:
@@ -41,7 +42,7 @@ class ProcessNamespace:
             )
 
     def end(self, number: signal.Signals = signal.SIGKILL) -> None:
-        """Send a signal to all processes, and wait for their end."""
+        """Signal all processes in the namespace and wait for them to exit."""
         if self.process.poll() is None:
             for pid in descendants(self.process.pid):
                 with suppress(ProcessLookupError):
@@ -50,7 +51,7 @@ class ProcessNamespace:
 
 
 class SeparateWorkers:
-    """A scheduler on loopback. Each of its workers has a disk that no other can see, at the same path."""
+    """A scheduler on loopback whose workers each have a private disk, mounted at the same path."""
 
     def __init__(self, directory: Path, cleanup: ExitStack) -> None:
         self._directory = directory
@@ -63,7 +64,7 @@ class SeparateWorkers:
         self.head = cluster.add("head", "scheduler", "--listen", self._address, env=SETTINGS).start()
 
     def boot(self, name: str, state: str = "taskd") -> ProcessNamespace:
-        """`state` is the name of the state directory on the disk."""
+        """Start a worker. `state` is the name of the state directory on its disk."""
         command = [
             "bash", "-c", 'mount -t tmpfs -o mode=755 disk "$0" && HOME="$0" "$@"; exit', str(self._disk),
             sys.executable, "-m", __name__, "start", "--role", "worker", "--name", name, "--join", self._address,
@@ -74,7 +75,7 @@ class SeparateWorkers:
         return machine
 
     def boot_rootless(self, name: str) -> ProcessNamespace:
-        """A worker of `nobody` on a host with this name, and with the default directories in its own home.
+        """Start a worker as `nobody`, with hostname `name` and the default directories in a private home.
 
         It keeps CAP_DAC_READ_SEARCH, because the interpreter or the checkout may be in a private home directory.
         """

@@ -1,4 +1,4 @@
-"""Parsl, PSI/J, dask-jobqueue, submitit, Snakemake and JupyterHub use our Slurm commands, unmodified.
+"""Parsl, PSI/J, dask-jobqueue, submitit, Snakemake and JupyterHub use taskd's Slurm commands, unmodified.
 
 Each client keeps its defaults. The exceptions keep traffic on loopback and files in the test's directory, or have a
 comment.
@@ -26,7 +26,7 @@ import pytest
 from tests.support.cluster import cluster, eventually, free_port
 from tests.support.slurm_users import environment_at
 
-PATIENCE_S = 300  # PSI/J asks for the state of its jobs every 30 s, Snakemake every 40 s and Parsl every 60 s.
+PATIENCE_S = 300  # PSI/J polls its jobs every 30 s, Snakemake every 40 s and Parsl every 60 s.
 
 pytestmark = pytest.mark.timeout(2 * PATIENCE_S)
 
@@ -81,7 +81,7 @@ with SLURMCluster(cores=1, memory="500MB", scheduler_options=loopback) as slurm,
     print(json.dumps(client.gather(client.map(lambda number: number * number, range(20)))))
 """
 
-# The first run waits for the signal. Only the checkpoint can tell the second run that there was a first one.
+# The first run waits for the signal. The second run can only learn of the first from the checkpoint.
 SUBMITIT = """
 import json, os, pathlib, signal, sys, time, submitit
 
@@ -169,14 +169,14 @@ c.SlurmSpawner.args = ["--allow-root"]
 
 @dataclass
 class User:
-    """A working directory and the environment variables of a user of Slurm's commands."""
+    """The working directory and environment of a user who runs Slurm commands."""
 
     directory: Path
     env: dict[str, str]
 
     @contextmanager
     def start(self, *arguments: str) -> Iterator[subprocess.Popen[str]]:
-        """Run Python. The helper processes that a client leaves behind end with the block."""
+        """Run Python, and kill any leftover helper processes when the block exits."""
         with subprocess.Popen(
             [sys.executable, *arguments],
             cwd=self.directory,
@@ -192,19 +192,19 @@ class User:
                     os.killpg(process.pid, signal.SIGKILL)
 
     def run(self, *arguments: str) -> str:
-        """The output of a Python program that must succeed."""
+        """Run Python, assert that it succeeds, and return its output."""
         with self.start(*arguments) as process:
             output, _ = process.communicate(timeout=PATIENCE_S)
             assert process.returncode == 0, output
             return output
 
     def result_of(self, program: str, *arguments: str) -> Any:
-        """The JSON in the last line that a program prints."""
+        """Run a program and parse its last output line as JSON."""
         (self.directory / "program.py").write_text(program)
         return json.loads(self.run("program.py", *arguments).splitlines()[-1])
 
     def queue(self) -> list[str]:
-        """The states of the jobs that have not ended."""
+        """Return the states of unfinished jobs."""
         return subprocess.check_output(["squeue", "-h", "-o", "%T"], env=self.env, text=True).split()
 
 
@@ -290,5 +290,5 @@ def test_jupyterhub_starts_and_stops_a_server(user: User) -> None:
             assert settled_servers() == {}
             eventually(lambda: not user.queue(), PATIENCE_S)
         finally:
-            hub.terminate()  # Only the hub can stop its proxy, which has a session of its own.
+            hub.terminate()  # Only the hub can stop its proxy, which runs in a separate session.
             hub.wait(PATIENCE_S)

@@ -1,4 +1,4 @@
-"""submitit, Snakemake and the calls of Nextflow run 200 jobs each on two workers, and one of them fails halfway."""
+"""submitit, Snakemake and a Nextflow imitation each run 200 jobs on two workers, one of which fails halfway."""
 
 from __future__ import annotations
 

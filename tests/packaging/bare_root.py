@@ -1,4 +1,4 @@
-"""A root directory with nothing in it but the C library and zlib, for programs that claim to need nothing else."""
+"""A root filesystem with only libc and zlib, for testing programs that claim to need nothing else."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests.support.cluster import Daemon
 
-# What every Debian has: glibc, and zlib, which dpkg itself needs.
+# Present on every Debian system: glibc, and zlib, which dpkg itself needs.
 LIBRARIES = ("libz.so.1", "libc.so.6", "libm.so.6", "libdl.so.2", "libpthread.so.0", "librt.so.1", "libutil.so.1")
 CAPTURED = {"capture_output": True, "text": True}
 CHROOT = shutil.which("chroot") or "/usr/sbin/chroot"
@@ -17,7 +17,7 @@ LOADERS = ("/lib64/ld-linux-x86-64.so.2", "/lib/ld-linux-aarch64.so.1")
 
 
 class BareRoot:
-    """A directory that becomes `/` of the programs run in it. Needs root: for chroot, and to mount /proc."""
+    """A chroot directory. Requires root, for chroot and to mount /proc."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -40,11 +40,11 @@ class BareRoot:
         shutil.copy2(source, target)
 
     def command(self, *args: str) -> list[str]:
-        """`taskd ARGS` inside."""
+        """Return the argv that runs `taskd ARGS` in the chroot."""
         return [CHROOT, str(self.path), "/usr/bin/taskd", *args]
 
     def taskd(self, *args: str, timeout_s: float = 60) -> subprocess.CompletedProcess[str]:
-        """Run a command of taskd inside, to its end."""
+        """Run a taskd command in the chroot and wait for it to exit."""
         env = {"HOME": "/work", "TASKD_SOCKET": "/work/node/taskd.sock", "PATH": "/usr/bin"}
         return subprocess.run(self.command(*args), env=env, check=False, timeout=timeout_s, **CAPTURED)
 
@@ -53,7 +53,7 @@ class BareRoot:
 
 
 class BareDaemon(Daemon):
-    """A daemon of both roles inside, asked over its socket from outside."""
+    """A scheduler and worker daemon in the chroot, reached from outside through its socket."""
 
     is_forked = False
 

@@ -1,6 +1,6 @@
-"""Each file in build/release is installed and used on a fresh Debian without a network. `make release` runs this.
+"""Installs and uses each artifact in build/release on a fresh Debian without network access. Run by `make release`.
 
-Nothing here is skipped: a release that could not be tried has failed.
+Nothing here is ever skipped: a release that cannot be tested fails.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ pytestmark = pytest.mark.timeout(1200)
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """What the machines see as /mnt: the release, and the wheels that pip would download for it."""
+    """The directory mounted at /mnt on the machines: the release, and the wheels that pip would download for it."""
     directory = tmp_path_factory.mktemp("release") / "shared"
     shutil.copytree(RELEASE, directory / "release")
     (wheel,) = RELEASE.glob("*.whl")
@@ -67,7 +67,7 @@ def machine(shared: Path) -> Iterator[Machine]:
 
 
 def assert_works(machine: Machine, taskd: str) -> None:
-    """`taskd` is the start of the command line."""
+    """Smoke-test an installation. `taskd` is the command prefix that invokes it."""
     assert machine.run(f"{taskd} --version") == f"taskd {VERSION}"
     machine.until(f"{taskd} status | grep 'healthy'")
     assert machine.run(f"{taskd} run -- expr 6 + 36") == "42"

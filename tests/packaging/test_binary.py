@@ -1,6 +1,6 @@
-"""The self-contained executable, in a root directory without Python: nothing there but the C library and zlib.
+"""The self-contained executable, in a chroot with only libc and zlib and no Python.
 
-Building takes most of a minute, so the tests take what `make binary` has built, which .ci/run does before them.
+The build takes almost a minute, so the tests use the output of `make binary`, which .ci/run runs first.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ TASKS_UID = 4242
 
 
 def with_handlers(root: BareRoot) -> dict[str, str]:
-    """The settings of a worker with HANDLERS, which are put there."""
+    """Write HANDLERS into the chroot and return the worker settings that load them."""
     modules = root.path / "work" / "modules"
     modules.mkdir()
     (modules / "mine.py").write_text(HANDLERS)
@@ -55,7 +55,7 @@ def with_handlers(root: BareRoot) -> dict[str, str]:
 
 
 def why_not() -> str:
-    """Why the tests cannot run here; empty where they can."""
+    """Return why the tests cannot run here, or an empty string if they can."""
     if not (FILE.exists() and FOLDER.exists()):
         return "there is no dist/taskd: make binary"
     newest = max(path.stat().st_mtime for path in (ROOT / "taskd").rglob("*") if path.suffix in (".py", ".sql"))
@@ -117,7 +117,9 @@ def test_the_binary_works_without_python(root):
 
 @pytest.mark.parametrize("root", ["file"], indirect=True)
 def test_another_users_handlers_run_and_a_killed_loader_takes_its_daemon_along(root):
-    """That user cannot read what root has unpacked: its processes unpack themselves, below a loader of their own."""
+    """The task user cannot read the files that root unpacked, so its processes unpack their own under a separate
+    loader.
+    """
     (root.path / "etc").mkdir()
     (root.path / "etc/passwd").write_text(f"root:x:0:0::/:/bin/sh\ntasks:x:{TASKS_UID}:{TASKS_UID}::/tmp:/bin/sh\n")
     (root.path / "etc/group").write_text(f"root:x:0:\ntasks:x:{TASKS_UID}:\n")

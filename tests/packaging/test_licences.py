@@ -1,4 +1,6 @@
-"""The executable, the Debian package and the copies of `taskd node add` carry the licences of what they contain."""
+"""The executable, the Debian package and the installations made by `taskd node add` include their components'
+licenses.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which Python `make binary` packages."""
+"""Selection of the Python interpreter that `make binary` bundles."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SCRIPT = Path(__file__).parents[2] / "packaging/binary/python.py"
 
 
 def test_an_optimised_python_of_the_same_version_is_preferred(tmp_path: Path) -> None:
-    """The same Python stands in for both: each has its own account of how it was built."""
+    """One interpreter plays both builds, using different sysconfig data."""
     known = {"LIBDIR": str(tmp_path), "INSTSONAME": "libpython.so", "Py_ENABLE_SHARED": 1}
     (tmp_path / "libpython.so").touch()
     for name, options in (("plain", "'--enable-shared'"), ("fast", "'--enable-shared' '--enable-optimizations'")):

@@ -1,4 +1,4 @@
-"""The wheel and the source distribution: nothing is missing in them, and what is installed from them runs."""
+"""The wheel and the sdist are complete, and the installed package runs."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def run(*command: object) -> None:
 
 @pytest.fixture(scope="module")
 def built(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
-    """The wheel, and the source distribution that it was built from; by the files that git has, as a release is."""
+    """The wheel and the sdist it was built from. Like a release, they are built from the files that git lists."""
     directory = tmp_path_factory.mktemp("built")
     source = directory / "source"
     listed = subprocess.run(
@@ -38,7 +38,7 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
     ).stdout.split("\n")
     for name in filter(None, listed):
         if not (ROOT / name).exists() and not (ROOT / name).is_symlink():
-            continue  # Removed, and not committed yet.
+            continue  # Deleted in the working tree, but not yet committed.
         target = source / name
         target.parent.mkdir(parents=True, exist_ok=True)
         if (ROOT / name).is_symlink():
@@ -49,7 +49,7 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
     subprocess.run([sys.executable, "-c", code, str(directory)], cwd=source, capture_output=True, check=True)
     sdist = next(directory.glob("*.tar.gz"))
     with tarfile.open(sdist) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python has it from 3.11.4 on.
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Added in Python 3.11.4.
         archive.extractall(directory / "unpacked")
     unpacked = next((directory / "unpacked").iterdir())
     code = code.replace("build_sdist", "build_wheel")
@@ -58,7 +58,7 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
 
 
 def packaged() -> set[str]:
-    """All files of the package that are code or data."""
+    """Return the paths of all code and data files in the package."""
     found = (path for path in (ROOT / "taskd").rglob("*") if path.is_file() and "__pycache__" not in path.parts)
     suffixes = DATA_SUFFIXES | {".py"}
     return {str(path.relative_to(ROOT)) for path in found if path.suffix in suffixes or "ui" in path.parts}
@@ -77,7 +77,7 @@ def test_nothing_is_missing_and_it_runs(built: tuple[Path, Path], tmp_path: Path
         names = {name.partition("/")[2] for name in archive.getnames()}
     assert packaged() | {"LICENSE", "README.md", "pyproject.toml"} <= names
 
-    # Its dependencies are those of this interpreter; itself comes from the wheel alone.
+    # Dependencies come from this interpreter; taskd itself comes only from the wheel.
     place = tmp_path / "venv"
     run(sys.executable, "-m", "venv", "--without-pip", place)
     packages = Path(sysconfig.get_path("purelib", vars={"base": str(place), "platbase": str(place)}))

@@ -1,4 +1,4 @@
-"""Each module has one cluster, and each test has its own PHP servers."""
+"""Fixtures: one cluster per module, and separate PHP servers per test."""
 
 from __future__ import annotations
 
@@ -42,7 +42,9 @@ def made(project: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cl
 
 @pytest.fixture
 def start_site(made: Cluster, project: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[..., Site]]:
-    """Starts and registers a site on the next worker. The arguments are extra lines for its php-fpm pool."""
+    """Return a function that starts and registers a site on the next worker. Its arguments are extra php-fpm pool
+    settings.
+    """
     workers = iter(made.daemons[1:])
 
     def start(*pool_settings: str) -> Site:
@@ -52,7 +54,8 @@ def start_site(made: Cluster, project: Path, tmp_path_factory: pytest.TempPathFa
         site.start_fpm(*pool_settings)
         site.start_nginx()
         site.register()
-        made.head.ok("POST", f"/v1/nodes/{site.worker.home.name}/resume")  # Earlier tests may have opened its breakers.
+        # Earlier tests may have tripped its circuit breakers.
+        made.head.ok("POST", f"/v1/nodes/{site.worker.home.name}/resume")
         return site
 
     with ExitStack() as stack:

@@ -1,4 +1,4 @@
-"""The nginx and php-fpm of docs/how-to/php.md, with other ports and paths, and without systemd."""
+"""The nginx and php-fpm setup from docs/how-to/php.md, with different ports and paths and without systemd."""
 
 from __future__ import annotations
 
@@ -21,7 +21,9 @@ EVAL_TASK = php_guide.ROOT / "clients/php/tests/Support/EvalTask.php"
 
 
 def create_project(home: Path) -> Path:
-    """Type the guide's installation, and add the type shop.eval, which runs the PHP code in its param `code`."""
+    """Run the guide's installation commands, and add the task type shop.eval, which evaluates its `code` parameter as
+    PHP.
+    """
     (home / "taskd").symlink_to(php_guide.ROOT)
     env = {**os.environ, "HOME": str(home), "COMPOSER_HOME": str(home / "composer"), "COMPOSER_ALLOW_SUPERUSER": "1"}
     script = f"composer config --global repo.packagist false\n{php_guide.listing('composer init')}"
@@ -68,7 +70,9 @@ class Site:
         eventually(lambda: accepts_connections(self._port))
 
     def start_fpm(self, *pool_settings: str) -> None:
-        """`pool_settings` are extra lines. Those with a `[name]` replace the guide's lines for that PHP setting."""
+        """Start php-fpm with extra `pool_settings` lines. A line with a `[name]` replaces the guide's line for that PHP
+        setting.
+        """
         replaced = re.findall(r"\[.*?\]", " ".join(pool_settings))
         lines = PRODUCTION["/etc/php/shop-tasks.conf"].splitlines()
         kept = [line for line in lines if not any(name in line for name in replaced)]
@@ -77,12 +81,12 @@ class Site:
         eventually(lambda: is_listening(self.directory / "fpm.sock"))
 
     def stop(self, *names: str) -> None:
-        """Kill these servers, or all."""
+        """Kill the named servers, or all of them by default."""
         for name in names or tuple(self._processes):
             process = self._processes.pop(name)
             os.killpg(process.pid, signal.SIGKILL)
             process.wait()
-            if name == "php-fpm":  # Its children may hold the socket a moment longer.
+            if name == "php-fpm":  # Its children may briefly keep the socket open.
                 eventually(lambda: not is_listening(self.directory / "fpm.sock"))
 
     def reload_fpm(self) -> None:

@@ -1,4 +1,4 @@
-"""The PHP client and the context of a call, with real daemons."""
+"""The PHP client and the task context, against real daemons."""
 
 from __future__ import annotations
 

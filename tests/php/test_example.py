@@ -1,4 +1,4 @@
-"""examples/microservices, started with its one command."""
+"""Runs examples/microservices through its `run` script."""
 
 from __future__ import annotations
 

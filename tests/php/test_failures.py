@@ -1,4 +1,4 @@
-"""However a PHP task misbehaves, a failure stays a failure."""
+"""A failing PHP task is reported as failed, however it misbehaves."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ EARLY_RESPONSES = [
     "header('Status: 200'); while (ob_get_level()) ob_end_flush(); echo str_repeat('x', 100000);",
     "header('HTTP/1.1 200 OK'); echo '{}'; fastcgi_finish_request();",
 ]
-# The code, and a part of the reported error.
+# Maps PHP code to a substring of the reported error.
 FAILURES = {
     "throw new RuntimeException('boom');": "boom",
     'throw new RuntimeException(str_repeat("\\1\\xff", 100000));': "RuntimeException",

@@ -1,4 +1,4 @@
-"""Parts of docs/how-to/php.md that need no systemd. tests/install/deploy/test_php.py types the rest."""
+"""The parts of docs/how-to/php.md that do not need systemd. tests/install/deploy/test_php.py runs the rest."""
 
 from __future__ import annotations
 
@@ -130,7 +130,7 @@ def test_a_changed_password_takes_effect_at_the_next_registration(
 
 
 def submit_many(made: Cluster, count: int, retries: int) -> dict[str, int]:
-    """Return each task's expected result by its ID. Every tenth task is urgent."""
+    """Submit `count` tasks, every tenth with high priority, and return their expected results by task ID."""
     tasks = [
         {
             "type": "shop.eval",
@@ -170,5 +170,5 @@ def test_the_other_workers_share_the_load_while_a_server_is_down(
 
     restart = broken.start_nginx if stopped == "nginx" else broken.start_fpm
     restart()
-    made.head.ok("POST", "/v1/nodes/web0/resume")  # The pause before the next probe has grown with the outage.
+    made.head.ok("POST", "/v1/nodes/web0/resume")  # The probe backoff grew during the outage.
     eventually(has_recovered)

@@ -1,4 +1,4 @@
-"""JSON values survive the way from PHP through taskd to PHP, or are rejected. Python's json module is the oracle."""
+"""JSON values either round-trip from PHP through taskd to PHP or are rejected. Python's json module is the oracle."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ STRINGS = [
     " ",
 ]
 
-# Submits the PHP values of the lines on stdin, and prints the results by task ID.
+# Submits each line of stdin as a PHP value, and prints the results by task ID.
 ROUND_TRIP = """
 ini_set('serialize_precision', '5');
 $tasks = array_map(
@@ -73,7 +73,7 @@ def generate(chance: random.Random, depth: int = 0) -> Any:
 
 
 def php_expression(value: Any) -> str:
-    """Independent of any JSON code, and of PHP's parsing of numbers."""
+    """Return a PHP expression for `value` that depends on neither a JSON parser nor PHP's number parsing."""
     match value:
         case None | bool():
             return json.dumps(value)

@@ -1,4 +1,4 @@
-"""A database, and a cluster that runs what the database's application submits."""
+"""Fixtures: a PostgreSQL database, and a cluster that runs the tasks submitted through it."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def taskd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture
 def forward(database: Server, taskd: Cluster, tmp_path: Path) -> Iterator[Forward]:
-    """Starts `taskd forward`, for tasks of the type `add` unless options say more."""
+    """Return a function that starts `taskd forward` with the given options, or with `--type add` by default."""
     with ExitStack() as stack:
 
         def start(*options: str) -> Forwarding:

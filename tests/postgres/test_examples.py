@@ -1,4 +1,4 @@
-"""The programs in docs/how-to/postgresql-transactions.md, as they stand there."""
+"""Runs the example programs in docs/how-to/postgresql-transactions.md verbatim."""
 
 from __future__ import annotations
 

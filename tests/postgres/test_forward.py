@@ -18,19 +18,19 @@ ADD = {"type": "add", "params": {"left": 1}}
 
 
 def submit(database: Server, *tasks: dict[str, Any], role: str = APPLICATION) -> list[str]:
-    """Submit tasks in one transaction; returns their ids."""
+    """Submit tasks in one transaction and return their IDs."""
     calls = "".join(f"SELECT taskd_outbox.submit($task${json.dumps(task)}$task$);" for task in tasks)
     return database.psql(f"BEGIN; {calls} COMMIT;", role).split()
 
 
 def rows(database: Server) -> dict[str, str]:
-    """The ids in the table, with the reasons why they were refused."""
+    """Map each ID in the outbox table to its rejection reason (empty if not rejected)."""
     lines = database.psql("SELECT id, refused FROM taskd_outbox.tasks").splitlines()
     return dict(line.split("|", 1) for line in lines)
 
 
 def refusals(database: Server, count: int) -> dict[str, str]:
-    """The rows, when only `count` refused ones are left."""
+    """Wait until only `count` rows remain, all rejected, and return them."""
     eventually(lambda: len(rows(database)) == count and all(rows(database).values()))
     return rows(database)
 
@@ -56,7 +56,7 @@ def test_a_task_can_wait_for_one_of_the_same_transaction(database: Server, taskd
 
 
 def test_commands_and_other_types_are_refused_unless_named(database: Server, taskd: Cluster, forward: Forward) -> None:
-    """Also by a pattern that fits everything: whoever injects SQL into an application must not run programs."""
+    """A wildcard does not allow them either: SQL injection in an application must not lead to running programs."""
     running = forward("--type", "*")
     command, http, surrounded, notifying = submit(
         database,
@@ -131,7 +131,7 @@ async def test_a_row_that_is_sent_twice_makes_one_task(database: Server, taskd: 
         killed = forward()
         taskd.head.wait([one])
         killed.stop(signal.SIGKILL)
-        # The server notices that only later, and would still delete the row.
+        # The server would notice the disconnect only later, and still delete the row.
         await admin.execute(
             "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE usename = $1", FORWARDER
         )
@@ -161,7 +161,7 @@ def test_it_survives_a_restart_of_the_database_and_of_taskd(database: Server, ta
 
 
 def test_rows_can_wait_for_a_second_copy(database: Server, taskd: Cluster, forward: Forward) -> None:
-    """This cluster has one scheduler: the tasks run, and their rows stay."""
+    """With a single scheduler, the tasks run but their rows remain."""
     ids = submit(database, *[ADD] * 600)
     running = forward("--type", "add", "--replicated")
     assert len(taskd.head.wait(ids)) == 600
@@ -171,11 +171,11 @@ def test_rows_can_wait_for_a_second_copy(database: Server, taskd: Cluster, forwa
     assert len(taskd.head.wait(ids)) == 600
 
 
-# -- What a person is told ---------------------------------------------------------------------------------------------
+# -- User-facing output ------------------------------------------------------------------------------------------------
 
 
 def said(*words: str, code: int) -> str:
-    """What a command that ends by itself prints."""
+    """Run `taskd forward` to completion, check its exit code, and return its output."""
     command = [sys.executable, "-m", "taskd", "forward", *words]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == code, done.stdout + done.stderr

@@ -1,4 +1,4 @@
-"""taskd store: check, move and back, as an administrator types it."""
+"""`taskd store check`, `move` and `move --back`, run through the CLI."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.replicas import replicas, store_of
 
 
 def taskd(*arguments: str) -> str:
-    """What a command prints."""
+    """Run taskd, assert that it succeeds, and return its stdout."""
     command = [sys.executable, "-m", "taskd", *arguments]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0, done.stderr
@@ -31,7 +31,6 @@ def taskd(*arguments: str) -> str:
 
 
 def tasks_of(made: Cluster) -> list[dict[str, object]]:
-    """All tasks, as JSON."""
     return [json.loads(line) for line in taskd("list", "--json", "--socket", str(made.head.socket)).splitlines()]
 
 
@@ -100,7 +99,8 @@ def test_tasks_are_copied_while_the_scheduler_runs(durable: Server, tmp_path: Pa
         made.head.wait(made.head.submit({"type": "command", "argv": ["true"]}))
         before = [task for task in tasks_of(made) if task["id"] != goes]
         made.head.stop()
-        with contextlib.closing(apsw.Connection(str(store_of(made.head)))) as database:  # As if it had run long ago.
+        # Simulate retention deleting an old task.
+        with contextlib.closing(apsw.Connection(str(store_of(made.head)))) as database:
             database.execute("DELETE FROM tasks WHERE id = ?", (UUID(goes).bytes,))
         refused = made.head.start(wait=False, env={"TASKD_STORE_URL": url})
         assert refused.wait_exit() != 0

@@ -1,4 +1,4 @@
-"""What the SQL promises to an application, without a forwarder."""
+"""The guarantees that the outbox schema gives an application, without a forwarder."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Schedulers with one PostgreSQL database: real daemons and a real server."""
+"""Schedulers that share a PostgreSQL database, with real daemons and a real server."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.support.replicas import Replicas, replicas
 from tests.support.usage_story import WORKER, check_sums_across_a_change_of_leaders
 from tests.support.wrong_clock import check_deletion_with_a_wrong_clock
 
-FAILOVER_S = 30.0  # What docs/how-to/shared-database.md promises.
+FAILOVER_S = 30.0  # Guaranteed by docs/how-to/shared-database.md.
 
 
 @pytest.fixture
@@ -68,7 +68,8 @@ def test_the_leader_rewrites_commits_that_a_promoted_copy_lacks(durable: Server,
             (leader,) = made.schedulers
             eventually(lambda: copy.psql("SELECT count(*) FROM taskd.metadata WHERE kind = 'node'") == "2")
             copy.psql("SELECT pg_wal_replay_pause()")
-            durable.psql("SELECT pg_terminate_backend(pid) FROM pg_stat_replication")  # What follows reaches no copy.
+            # Later commits are not replicated.
+            durable.psql("SELECT pg_terminate_backend(pid) FROM pg_stat_replication")
             copy.psql("ALTER SYSTEM SET primary_conninfo = ''; SELECT pg_reload_conf(); SELECT pg_wal_replay_resume()")
             eventually(lambda: durable.psql("SELECT count(*) FROM pg_stat_replication") == "0")
             ids = leader.submit(*({"type": "add", "params": {"left": it, "right": 1}} for it in range(50)))
@@ -185,7 +186,7 @@ def run_cli(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 def submit_one(leader: Daemon) -> list[str]:
-    """The id of a new task; none while the database is away."""
+    """Submit a task and return its ID in a list, or an empty list while the database is unavailable."""
     status, answer = leader.ask("POST", "/v1/tasks", {"type": "add", "params": {"left": 1, "right": 1}})
     return answer["ids"] if status == 200 else []
 

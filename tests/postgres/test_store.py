@@ -1,4 +1,4 @@
-"""The store in PostgreSQL keeps what all stores promise."""
+"""Runs the common store contract tests against PostgreSQL, plus PostgreSQL-specific tests."""
 
 from __future__ import annotations
 
@@ -26,12 +26,13 @@ from tests.support.store_suite import *  # noqa: F403  # the same tests, with th
 from tests.support.store_suite_entries import *  # noqa: F403  # the same
 from tests.support.store_suite_usage import *  # noqa: F403  # the same
 
-# What only a database in a file promises: its size, its own errors, and use from several event loops.
+# Drop the tests that apply only to a file-based database: its size, its specific errors, and use from several event
+# loops.
 for _name in (
     "test_size_and_free_space_are_reported", "test_a_closed_store_refuses",
     "test_a_number_too_large_for_the_database_fails",
     "test_any_query_is_answered_and_none_ends_the_store", "test_any_end_of_an_id_is_looked_for_and_none_ends_the_store",
-    # Here the term is the one that leads, and rows are written whole, so that a commit can be sent again.
+    # Here the stored term is the current leader's, and rows are written in full so that a commit can be retried.
     "test_a_restart_loads_unfinished_tasks_nodes_and_the_term", "test_changing_a_task_that_is_not_there_fails",
     "test_a_failed_commit_leaves_nothing_and_the_next_one_works",
 ):  # fmt: skip
@@ -41,9 +42,9 @@ SCHEMA = "".join(MIGRATIONS.steps.values())
 
 
 class Leading(PostgresStore):
-    """A store whose node leads from the first commit on."""
+    """A store whose node becomes the leader at its first commit."""
 
-    terms = count(1, 2)  # The store takes the next epoch to end a term.
+    terms = count(1, 2)  # Odd epochs only: the store uses the next epoch to end a term.
 
     async def commit(self, commit: Commit) -> None:
         if not hasattr(self, "commit_id"):
@@ -86,7 +87,7 @@ async def test_a_leader_that_was_deposed_writes_nothing(open_store: Callable[[],
 async def test_a_leader_that_was_deposed_reads_after_a_restart_of_the_database(
     server: Server, open_store: Callable[[], PostgresStore]
 ) -> None:
-    """Each of its new connections looks whether the database lacks what it wrote."""
+    """Every new connection checks whether the database has lost any of the store's commits."""
     first, second = open_store(), open_store()
     await first.commit(commit([task_row(1)]))
     await second.commit(commit([task_row(2)]))
@@ -105,7 +106,7 @@ async def test_a_commit_is_written_once_however_often_it_is_sent(store: Postgres
 
 
 async def test_a_commit_that_a_deadlock_broke_can_be_sent_again(server: Server, store: PostgresStore) -> None:
-    """An administrator has locked a task, and wants the row that the commit has locked."""
+    """An administrator holds a lock on a task, then requests the row that the commit has locked."""
     await store.commit(commit([task_row(1)]))
     changed = commit([], [task_row(1, S.RUNNING)], commit_id=CommitId(store.commit_id.term, store.commit_id.lsn + 1))
     admin = await server.connect(ADMIN)
@@ -127,12 +128,12 @@ async def test_reads_are_answered_while_a_commit_waits_for_a_copy(server: Server
     server.psql("SELECT pg_reload_conf()")
     try:
         waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
-        for number in range(2, 1000):  # Until the server has read its configuration.
+        for number in range(2, 1000):  # Until the server has reloaded its configuration.
             writing = asyncio.create_task(store.commit(commit([task_row(number)])))
             await asyncio.to_thread(eventually, lambda task=writing: task.done() or server.psql(waiting))
             if not writing.done():
                 break
-        async with asyncio.timeout(20):  # Each read has a connection of its own.
+        async with asyncio.timeout(20):  # Each read uses a separate connection.
             found = await asyncio.gather(*(store.existing([task_id(1), task_id(number)]) for _ in range(4)))
         assert found == [{task_id(1)}] * 4
     finally:
@@ -165,7 +166,7 @@ async def test_a_database_that_has_lost_too_much_gets_what_is_still_in_memory(
     server.psql("DELETE FROM taskd.tasks WHERE id <> (SELECT id FROM taskd.tasks ORDER BY id LIMIT 1)")
     server.psql("UPDATE taskd.leadership SET lsn = old.lsn FROM taskd.old")
     for number in (5, 6):
-        with pytest.raises(Deposed):  # So the leader has to read again what there is.
+        with pytest.raises(Deposed):  # This forces the leader to reload its state.
             await store.commit(commit([task_row(number)]))
         assert numbers(await store.list(Query())) == [4, 3, 1]
     del store.commit_id
@@ -177,7 +178,7 @@ async def test_a_database_that_has_lost_too_much_gets_what_is_still_in_memory(
 async def test_a_leader_begins_again_if_commits_of_the_one_before_are_lost(
     server: Server, open_store: Callable[[], PostgresStore], is_older_task_lost: bool
 ) -> None:
-    """Otherwise a task would stay running in the database, and the leader would not know of it."""
+    """Otherwise a task would remain running in the database without the leader knowing about it."""
     first, second = open_store(), open_store()
     await first.commit(commit([task_row(1, S.RUNNING)]))
     server.psql("CREATE TABLE taskd.old AS TABLE taskd.leadership; CREATE TABLE taskd.old_tasks AS TABLE taskd.tasks")
@@ -198,7 +199,7 @@ async def test_no_table_of_tasks_is_read_whole_before_it_was_analysed(server: Se
         await store.commit(commit([], [task_row(part * 1000 + number, S.RUNNING) for number in range(0, 1000, 10)]))
         await store.rows([task_id(number) for number in range(100)])
         await store.backlog(b"")
-    store.close()  # Then the figures are complete.
+    store.close()  # Closing flushes the statistics.
     scans = "SELECT idx_scan > 0, seq_tup_read FROM pg_stat_user_tables WHERE relid = 'taskd.tasks'::regclass"
     eventually(lambda: server.psql(scans).startswith("t"))
     assert server.psql(scans) == "t|0"
@@ -241,7 +242,7 @@ async def test_a_role_that_is_locked_out_for_a_while_does_not_end_the_leader(
         server.psql("ALTER ROLE late NOLOGIN")
         server.psql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'late'")
         again = commit([task_row(2)], commit_id=CommitId(store.commit_id.term, store.commit_id.lsn + 1))
-        for _ in range(2):  # The first one may only find that the connection broke.
+        for _ in range(2):  # The first try may only discover the broken connection.
             with pytest.raises(StoreUnavailable):
                 await PostgresStore.commit(store, again)
         server.psql("ALTER ROLE late LOGIN")
@@ -268,7 +269,7 @@ async def test_a_commit_that_broke_while_it_was_copied_waits_for_the_copy(server
     try:
         await store.commit(commit([task_row(1)]))
         server.psql("SELECT pg_reload_conf()")
-        for number in range(2, 1000):  # Until the server has read its configuration.
+        for number in range(2, 1000):  # Until the server has reloaded its configuration.
             last = commit([task_row(number)], commit_id=CommitId(store.commit_id.term, number + 1))
             writing = asyncio.ensure_future(PostgresStore.commit(store, last))
             await asyncio.to_thread(eventually, lambda it=writing: it.done() or server.psql(waiting))

@@ -1,4 +1,4 @@
-"""A database of an older taskd is brought up to date at the start."""
+"""A database created by an older taskd is migrated at startup."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LAST_OBSOLETE_VERSION = 7
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[Server]:
-    """With fsync, because a scheduler refuses other servers."""
+    """A server with fsync enabled, which schedulers require."""
     if programs() is None:
         pytest.skip("there is no PostgreSQL server here: apt install postgresql")
     server = Server(is_durable=True)
@@ -35,7 +35,7 @@ def server() -> Iterator[Server]:
 
 @pytest.fixture
 async def stores(server: Server) -> AsyncIterator[list[PostgresStore]]:
-    """Of four schedulers, for an empty database."""
+    """The stores of four schedulers that share an empty database."""
     server.psql("DROP SCHEMA IF EXISTS taskd CASCADE")
     made = [PostgresStore(server.url(ADMIN), bytes(16)) for _ in range(4)]
     yield made

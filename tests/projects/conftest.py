@@ -25,7 +25,7 @@ def index() -> Iterator[Index]:
 
 @pytest.fixture
 def root(tmp_path: Path, index: Index, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The empty directory of a project, as the current directory of a user whose uv has only the test's index."""
+    """An empty project directory, set as the working directory, with uv configured to use only the test index."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "settings"))
     monkeypatch.setenv("PIP_CONFIG_FILE", os.devnull)
@@ -47,7 +47,9 @@ def root(tmp_path: Path, index: Index, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture(scope="module")
 def full_home(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A home directory with other versions of the tests' packages for each Python, and with libraries for R."""
+    """A home directory with conflicting versions of the test packages for every Python version, and with R
+    libraries.
+    """
     home = tmp_path_factory.mktemp("home")
     for minor, name in itertools.product(range(10, 16), ("alpha", "beta", "numpy", "own", "six", "torch")):
         _, content = wheel(name, "99.0")
@@ -73,7 +75,7 @@ def lab(tmp_path_factory: pytest.TempPathFactory, index: Index) -> Iterator[Clus
 
 @pytest.fixture(autouse=True)
 def open_index(index: Index) -> None:
-    """A test that has failed may have left the index closed."""
+    """Unblock the index, which a failed test may have left blocked."""
     index.is_open_to_workers.set()
 
 

@@ -1,4 +1,4 @@
-"""Small projects for test_like_by_hand.py. PRIVATE in a file stands for the URL of a second index."""
+"""Small sample projects for test_manual_parity.py. PRIVATE in a file is a placeholder for the URL of a second index."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.support.package_index import pyproject, source_archive, source_files,
 
 Files = dict[str, str | bytes]
 
-# Prints all installed versions, and for each module in its arguments the value and the origin.
+# Prints all installed versions, and the VERSION and location of each module given as an argument.
 OBSERVER = """
 import importlib, importlib.metadata, os, pathlib, sys, sysconfig
 def main():
@@ -42,12 +42,12 @@ OWN = "VERSION = 'own'\n"
 class Sample(NamedTuple):
     files: Files
     modules: str  # the modules to import
-    expected: str  # a part of the output by hand, which shows that the sample is about what its name says
-    install: str = ""  # the arguments of `pip install` by hand. Empty: `uv run`
+    expected: str  # substring of the manual run's output; confirms that the sample tests what its name says
+    install: str = ""  # arguments to `pip install` for the manual run; if empty, `uv run` is used
     command: str = "python tools/observe.py"
-    directory: str = ""  # where the command is typed
-    refusal: str = ""  # a part of taskd's message, if it refuses the project
-    is_listed: bool = True  # False: taskd needs the environment or the lock file of the run by hand.
+    directory: str = ""  # working directory of the command
+    refusal: str = ""  # substring of taskd's error, if it rejects the project
+    is_listed: bool = True  # False if taskd needs the environment or lock file of the manual run
 
 
 def backend(name: str, *requires: str) -> str:
@@ -80,7 +80,7 @@ def pip(lines: str, files: Files, modules: str, expected: str) -> Sample:
 
 
 def from_git(more: str, files: Files = SRC, *, is_pip: bool = False) -> Sample:
-    """The repository of each sample has the tag v3.4."""
+    """Return a sample whose version comes from git. Every sample's repository has the tag v3.4."""
     table = f"[project]\nname = 'own'\ndynamic = ['version']\ndependencies = ['alpha']\n{more}"
     return Sample({"pyproject.toml": table, **files}, "own own._version", "('own', '3.4')", "-e ." if is_pip else "")
 
@@ -321,7 +321,7 @@ COLLISIONS = {
 
 
 def in_subdirectory(sample: Sample, rest: Files | None = None) -> Sample:
-    """The same project in the directory `code` of a repository, which also has the files `rest`."""
+    """Move a sample into the `code` subdirectory of a repository that also contains `other_files`."""
     files = {f"code/{name}": content for name, content in sample.files.items()}
     return sample._replace(
         files=files | (rest or {}),

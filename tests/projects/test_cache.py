@@ -1,4 +1,4 @@
-"""Which directories the supervisor keeps in the worker's cache."""
+"""Eviction and sharing of directories in the worker's cache."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def shim_of(owner: str, origin: str = "scheduler") -> ShimKey:
 
 
 class Machine:
-    """A cache whose directories are removed at once."""
+    """Wraps a WorkerCache and removes discarded directories immediately."""
 
     being_removed = frozenset[str]()
 
@@ -45,7 +45,7 @@ class Machine:
         shutil.rmtree(path)
 
     def start(self, name: str, kind: Any, size_bytes: int, owner: str = "ada", origin: str = "scheduler") -> Path:
-        """Each word of the name of data is a part of this size."""
+        """Acquire a cache directory. For data, each word of `name` is a part of `size_bytes`."""
         (path,) = self.cache.acquire(name, wanted(name, kind, size_bytes), shim_of(owner, origin)).values()
         self.paths[name] = Path(path)
         Path(path, MARKER).write_text(str(size_bytes))

@@ -1,4 +1,7 @@
-"""The activated conda environment travels: made-up packages for the rules, and conda-forge's for the comparison."""
+"""The active conda environment is reproduced on workers.
+
+Fake packages test the rules. Real conda-forge packages are used to compare a task with a manual run.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +55,7 @@ def lab(tmp_path_factory: pytest.TempPathFactory, index: Index, channel: Channel
 
 @pytest.fixture
 def prefix(root: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The activated environment, which is still empty."""
+    """The active conda environment, initially empty."""
     monkeypatch.setenv("CONDA_PREFIX", str(root.parent / "activated"))
     return root.parent / "activated"
 
@@ -60,8 +63,8 @@ def prefix(root: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 class CondaSample(NamedTuple):
     packages: str
     command: str
-    expected: str  # a part of its output
-    by_hand: str = "true"  # what the user types in the activated environment
+    expected: str  # substring of the command's output
+    by_hand: str = "true"  # shell command that the user runs in the active environment beforehand
     files: dict[str, str | bytes] = {}  # noqa: RUF012
 
 
@@ -91,7 +94,7 @@ SAMPLES = {
         "r-base", "Rscript -e 'set.seed(1); print(svd(matrix(runif(4), 2))$d); .libPaths()'", "PREFIX/lib/R"
     ),
 }
-# The builds, the variables that name the environment or come from it, and the output.
+# Prints the package builds, the variables that reference or come from the environment, and the command's output.
 OBSERVE = """{ cat $CONDA_PREFIX/conda-meta/*.json | grep '^    "sha256"'
 env | grep -e "=.*$CONDA_PREFIX" -e ^FROM_ -e ^PROJ_ | grep -v -e ^PATH= -e ^_= -e ^CONDA_PREFIX_ | sort
 echo ${PATH%%:*}

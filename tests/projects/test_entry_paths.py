@@ -1,4 +1,4 @@
-"""How the client finds and packs the files of an array's entries."""
+"""How the client finds and packs the per-task files of an array."""
 
 from __future__ import annotations
 

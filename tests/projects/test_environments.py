@@ -1,4 +1,4 @@
-"""How a worker makes, shares and repairs the environments of projects."""
+"""How a worker builds, shares and repairs project environments."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from tests.support.cluster import Cluster, eventually
 from tests.support.package_index import Index, Taskd, fill, installed_wheels, pyproject, source_files, wheel
 
 ON_ONE_WORKER = ("--project", "--constraint", "node=worker1")
-LARGE = "1" * 100_000  # uv shares equal files between packages, unless they are small.
-# Ends when as many entries have started as its first argument says. The second is the directory in which they meet.
+LARGE = "1" * 100_000  # uv deduplicates identical files across packages, unless they are small.
+# A barrier: exits once argv[1] array tasks have each created a file in the directory argv[2].
 MEET = """
 import os, sys, time, own
 open(f"{sys.argv[2]}/{os.getpid()}", "w").write(sys.prefix)
@@ -41,7 +41,9 @@ def output_of(client: Client, line: str) -> bytes:
 
 
 def test_sixteen_entries_at_once_download_each_package_once(root: Path, index: Index, lab: Cluster) -> None:
-    """Also the build backend. Each entry has an environment of its own, with the project from its own directory."""
+    """This includes the build backend. Each array task gets a separate environment that imports the project from its
+    own directory.
+    """
     index.add("together", "1.0")
     fill(root, {"pyproject.toml": pyproject("own", "together", more=FLIT), "own.py": "import together", "a.py": MEET})
     (meeting := root.parent / "meeting").mkdir()
@@ -77,7 +79,7 @@ def test_later_starts_need_no_network_and_leave_nothing_in_the_cache(
 @pytest.mark.parametrize(
     "damage",
     [
-        'echo "VERSION = 0.0  " > "$site/NAME.py"',  # The same size. The file is a link to the one in uv's cache.
+        'echo "VERSION = 0.0  " > "$site/NAME.py"',  # Same size. The file is a link to the one in uv's cache.
         'rm "$site/NAME.py"',
         'rm -r "$VIRTUAL_ENV/lib"',
         'rm "$VIRTUAL_ENV/bin/python"',
@@ -120,7 +122,7 @@ def test_damage_is_repaired_while_other_environments_and_another_uv_use_the_cach
 
 
 def test_damage_does_not_pass_to_the_next_version_of_a_package(root: Path, index: Index, client: Client) -> None:
-    """Both versions have the same file. The damage keeps its size, and is older than the second download."""
+    """Both versions contain the same file. The corruption preserves its size and predates the second download."""
     index.wheels.update(wheel("twin", version, says=LARGE) for version in ("1.0", "2.0"))
     fill(root, {"requirements.txt": "twin==1.0"})
     output_of(client, 'printf X 1<> "$(echo "$VIRTUAL_ENV"/lib/*/site-packages/twin.py)"')

@@ -1,4 +1,4 @@
-"""Which files travel with a task, and in which archives."""
+"""Which files are sent with a task, and in which archives."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""The user fills an environment with the commands of a README. A task sees the same packages, from the same sources."""
+"""A task sees the same packages, from the same sources, as an environment that the user set up by following a
+README.
+"""
 
 from __future__ import annotations
 
@@ -40,8 +42,8 @@ COMMIT = "git init -q -b main; git add .; git -c user.name=A -c user.email=a@exa
 
 class Readme(NamedTuple):
     files: Files
-    commands: str  # for the shell, with the environment activated. CUDA stands for the URL of PyTorch's index.
-    expected: str  # a part of the output by hand
+    commands: str  # run in a shell with the environment activated; CUDA is a placeholder for the URL of PyTorch's index
+    expected: str  # substring of the manual run's output
     environment: str = ".venv"
     command: list[str] = OBSERVE
 
@@ -84,7 +86,7 @@ TORCH = {
     "environment-outside": with_torch({"requirements.txt": "torch"})._replace(environment="../shared"),
 }
 
-# The index has other code as alpha 1.0.
+# The index serves different code as alpha 1.0.
 ALPHA = {"setup.py": setup_py("alpha", "zip_safe=False"), "alpha.py": OWN}
 IMPORTS_BETA = ALPHA | {"setup.py": setup_py("alpha", "zip_safe=False", first="import beta")}
 IN_SRC = {"setup.py": setup_py("alpha", "zip_safe=False, package_dir={'': 'src'}"), "src/alpha.py": OWN}
@@ -126,7 +128,7 @@ READMES = {f"torch-{name}": readme for name, readme in TORCH.items()} | OTHERS
 
 @pytest.fixture(scope="module")
 def cuda(index: Index) -> Iterator[str]:
-    """The URL of an index like PyTorch's. Its torch needs other packages than the public one."""
+    """The URL of an index like PyTorch's, whose torch has different dependencies than the public one."""
     index.wheels |= installed_wheels("setuptools", "wheel", "flit-core", "pip")
     index.wheels.update([wheel("alpha", "1.0"), wheel("alpha", "2.0"), wheel("beta", "1.0"), wheel("cublas", "1.0")])
     index.add("torch", "2.0", "Requires-Dist: alpha", "Requires-Dist: cublas")
@@ -253,7 +255,7 @@ def test_a_task_gets_the_file_that_a_url_has_now(root: Path, index: Index, clien
 
 
 def _follow(readme: Readme, cuda: str) -> str:
-    """Set the project up in the current directory, and return the output of its command."""
+    """Set up the project in the current directory as the README says, and return the output of its command."""
     files: Files = {name: str(text).replace("CUDA", cuda) for name, text in readme.files.items()}
     fill(Path.cwd(), {"ROOT": "", "tools/observe.py": OBSERVER, ".gitignore": "*.egg-info\nbuild\ndist\n", **files})
     lines = f"""
@@ -271,7 +273,7 @@ def _follow(readme: Readme, cuda: str) -> str:
 
 
 def _as_task(client: Client, command: list[str] = OBSERVE) -> tuple[str, list[str]]:
-    """The output of the command, and the notes at its submission."""
+    """Run the command as a task, and return its output and the notes issued at submission."""
     with warnings.catch_warnings(record=True) as notes:
         warnings.simplefilter("always")
         warnings.filterwarnings("ignore", SECOND_PYTHON_NOTE)

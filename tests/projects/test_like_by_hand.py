@@ -1,4 +1,4 @@
-"""Each sample project runs by hand, with `uv run` or with pip, and as a task. All that it can observe is equal."""
+"""Each sample project observes the same environment as a task as it does when run manually with `uv run` or pip."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ IN_THE_GATE = (
 
 @pytest.fixture(scope="module")
 def private(index: Index) -> Iterator[Index]:
-    """A second index. It has other files than the first for some names and versions."""
+    """A second index that serves different files than the first for some names and versions."""
     index.wheels |= installed_wheels("setuptools", "wheel", *BACKENDS)
     index.wheels.update([wheel("alpha", "1.0"), wheel("alpha", "2.0"), wheel("beta", "1.0"), wheel("twin", "1.0")])
     index.wheels.update([wheel("storage", "1.0"), source_archive("storage", "'built'")])
@@ -91,9 +91,11 @@ def test_a_task_sees_what_the_same_command_sees_by_hand(
         *command,
     ]
 
-    # Before, the client resolves alone. Afterwards there is an environment, and perhaps a lock file.
+    # Before the manual run, the client resolves from scratch. After it, there is an environment and possibly a lock
+    # file.
     before = [taskd(*task)] if sample.is_listed else []
-    for ran in before:  # Without an environment, a task gets the workers' oldest Python, which may not be ours.
+    # Without an environment, a task gets the workers' oldest Python, which may differ from this one.
+    for ran in before:
         ran.stdout = re.sub(r"cpython-\d+", sys.implementation.cache_tag, ran.stdout)
     by_hand = _by_hand(sample, command, root, index)
     after = taskd(*task)

@@ -1,4 +1,4 @@
-"""How often the user sees a note about a project."""
+"""How often project notes are shown to the user."""
 
 from __future__ import annotations
 

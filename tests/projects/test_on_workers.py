@@ -1,4 +1,4 @@
-"""Projects and data on real daemons, whose workers have none of the packages."""
+"""Projects and data on real daemons whose workers have none of the packages installed."""
 
 from __future__ import annotations
 
@@ -146,7 +146,7 @@ def test_an_interrupted_build_leaves_nothing_broken(
     if victim != "uv":
         assert not first.outcome().is_success
     index.is_open_to_workers.set()
-    if victim == "uv":  # That is a fault of the machine, so the attempt is returned and made again.
+    if victim == "uv":  # This counts as a machine failure, so the attempt is requeued.
         assert first.outcome().is_success
     assert client.submit_command(command, constraints=["node=worker1"]).outcome().is_success
 
@@ -154,7 +154,7 @@ def test_an_interrupted_build_leaves_nothing_broken(
 def _is_uv_of(pid: int, lab: Cluster) -> bool:
     try:
         return process_tree.name_of(pid) == "uv" and os.readlink(f"/proc/{pid}/cwd").startswith(str(lab.directory))
-    except OSError:  # The process has ended, or belongs to another user.
+    except OSError:  # The process exited or belongs to another user.
         return False
 
 

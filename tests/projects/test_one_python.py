@@ -1,4 +1,4 @@
-"""Workers with three versions of Python: each one that takes part has what the user has by hand."""
+"""With workers on three Python versions, every eligible worker reproduces the user's packages."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def cuda() -> Iterator[str]:
         yield special.url.replace("client", "cu118")
 
 
-CASES = {  # the files, the commands of uv by hand, and the workers that take part
+CASES = {  # project files, the user's uv commands, and the Python versions of the eligible workers
     "same-list-everywhere": ({"requirements.txt": "plain"}, ["pip install plain==1.0"], ALL),
     "needs-a-new-python": ({"requirements.txt": "frames"}, ["pip install frames"], (OWN, NEW)),
     "needs-a-backport": ({}, ["pip install portable"], (OWN, NEW)),

@@ -1,4 +1,4 @@
-"""The advice in notes and errors about a project, typed into a shell."""
+"""Follows the advice in project notes and errors in a real shell, and checks that it works."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.advice import Case, bash_at, cure
 from tests.support.cluster import Cluster
 from tests.support.package_index import Index, installed_wheels, pyproject, running_index
 
-# A note is shown only once, so each line starts without the cache that remembers it.
+# A note is shown only once, so each command line first deletes the cache that tracks this.
 FUNCTIONS = """
 rm -rf "$XDG_CACHE_HOME/taskd"
 run() { taskd run --project "$@"; }
@@ -138,7 +138,7 @@ CASES = {
 
 @pytest.fixture(scope="module")
 def other_index(index: Index) -> Iterator[Index]:
-    """Fills the usual index, and starts one with a package that the usual one lacks."""
+    """Populate the default index, and start a second one with a package that only it has."""
     for name, version in (("advised", "1.0"), ("advised", "2.0"), ("other", "1.0")):
         index.add(name, version)
     index.wheels |= installed_wheels("setuptools")

@@ -1,4 +1,4 @@
-"""A project whose list of packages is in a subdirectory of its git repository."""
+"""Projects whose package list is in a subdirectory of their git repository."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the client finds out about a project's packages, with the real uv and an index on loopback."""
+"""How the client resolves a project's packages, using the real uv and an index on loopback."""
 
 from __future__ import annotations
 

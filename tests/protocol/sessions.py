@@ -1,4 +1,4 @@
-"""Sessions before and after their greeting."""
+"""Builders for peer sessions before and after the Hello handshake."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def session(
 
 
 def opened(certified_roles: tuple[Role, ...] = ("worker",)) -> PeerSession:
-    """A session after a good hello, with nothing left to send."""
+    """Return a session that has completed the handshake and has an empty send queue."""
     made = session(certified_roles=certified_roles)
     assert made.receive(hello(roles=certified_roles), 0.0) == []
     made.take_outgoing()

@@ -1,4 +1,4 @@
-"""Frames: messages survive any cutting, and nothing that comes over the wire raises anything but ProtocolError."""
+"""Framing: messages survive arbitrary fragmentation, and bad input raises only ProtocolError."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def packed(*fields: object) -> bytes:
 
 
 def pieces(data: bytes, cuts: list[int]) -> list[bytes]:
-    """Data cut at these places."""
+    """Split `data` at the given offsets, taken modulo its length plus one."""
     places = sorted({0, len(data), *(cut % (len(data) + 1) for cut in cuts)})
     return [data[start:stop] for start, stop in pairwise(places)]
 
@@ -127,7 +127,7 @@ def test_the_largest_frame_is_taken_and_one_byte_more_is_not_sent() -> None:
         (packed("cancel", [1, 2, 3], [[b"short", 1, [1, 2, 3], 4]]), "16"),
         (framed(msgspec.msgpack.encode({"type": "ping"})), "array"),
         (framed(b"\xc1"), "not a message"),
-        (framed(b"\x92\xa7goodbye\xa1\xff"), "not a message"),  # no UTF-8
+        (framed(b"\x92\xa7goodbye\xa1\xff"), "not a message"),  # invalid UTF-8
         (framed(encode(msg.Ping(1, 2.0))[4:] + b"\x00"), "trailing"),
     ],
 )
@@ -141,9 +141,9 @@ def test_an_invalid_message_is_refused_with_a_reason(frame: bytes, complaint: st
     [
         b"\x91" * 1_000_000,
         b"\x93\xa4ping\x01" + b"\x91" * 1_000_000,
-        b"\x92\xa8finished\xdd\xff\xff\xff\xff",  # an array that claims four thousand million elements
-        b"\x92\xa8offering\x95\x01\xdf\xff\xff\xff\xff",  # a map that does
-        b"\x92\xa7goodbye\xdb\xff\xff\xff\xff",  # a string that does
+        b"\x92\xa8finished\xdd\xff\xff\xff\xff",  # an array that claims 4 billion elements
+        b"\x92\xa8offering\x95\x01\xdf\xff\xff\xff\xff",  # likewise for a map
+        b"\x92\xa7goodbye\xdb\xff\xff\xff\xff",  # likewise for a string
     ],
     ids=["nested", "nested in a field", "array", "map", "string"],
 )

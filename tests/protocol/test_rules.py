@@ -1,4 +1,4 @@
-"""Permissions and budgets for messages: every pair of role and message, and every budget."""
+"""Message permissions and rate limits, for every role and message kind."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.protocol.sessions import hello, opened
 from tests.protocol.sessions import session as greeting
 from tests.support.message_samples import ONE_OF_EACH
 
-# Written out, so that who changes the table of the code has to say so here too. S: schedulers, W: workers.
+# Duplicates MAY_SEND on purpose, so that any change to it must be confirmed here. S: schedulers, W: workers.
 TABLE = {
     "Hello": "SW", "Ping": "SW", "Pong": "SW", "Goodbye": "SW",
     "Request": "SW", "RequestPart": "SW", "Response": "SW", "ResponsePart": "SW", "Taken": "SW", "Abandon": "SW",
@@ -89,7 +89,9 @@ def test_a_large_frame_before_hello_is_refused() -> None:
 
 
 def test_a_large_message_may_follow_right_behind_the_hello() -> None:
-    """A worker that comes back with much work says so in one go, and the network makes one piece of it."""
+    """A reconnecting worker with many attempts sends a large inventory, which may arrive in the same read as
+    its Hello.
+    """
     term, seal = msg.Term(1, 1, 1), bytes(16)
     keys = (msg.AttemptKey(bytes(16), number, term, 1, seal) for number in range(msg.ATTEMPTS_MAX))
     large = msg.Inventory(1, tuple(keys))

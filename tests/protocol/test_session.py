@@ -1,4 +1,4 @@
-"""The life of one connection: admission, permitted messages, heartbeats, clocks, silence, goodbye."""
+"""The lifecycle of a peer session: handshake, permitted messages, heartbeats, clock offset, timeout and goodbye."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def sent(session: PeerSession) -> list[Message]:
     return FrameReader().feed(b"".join(session.take_outgoing()))
 
 
-# -- Greeting ----------------------------------------------------------------------------------------------------------
+# -- Handshake ---------------------------------------------------------------------------------------------------------
 
 
 def test_a_session_says_hello_first_and_opens_with_the_answer() -> None:
@@ -97,7 +97,7 @@ def test_hello_must_come_in_time() -> None:
     made = session()
     assert made.next_deadline() == HELLO_TIMEOUT_S
     made.on_deadline(HELLO_TIMEOUT_S - 0.1)
-    made.receive(b"\x00", HELLO_TIMEOUT_S - 0.05)  # A byte now and then buys no time.
+    made.receive(b"\x00", HELLO_TIMEOUT_S - 0.05)  # Trickling bytes does not extend the deadline.
     with pytest.raises(ProtocolError, match="no hello within"):
         made.on_deadline(HELLO_TIMEOUT_S)
 
@@ -111,7 +111,7 @@ def test_each_role_may_send_only_its_allowed_messages(message: Message, roles: t
     made = opened(roles)
     kind = type(message)
     if kind is Hello:
-        return  # Everybody's, and once: see above.
+        return  # Allowed for every role, but only once. Tested above.
     if MAY_SEND[kind] & frozenset(roles):
         received = made.receive(encode(message), 0.0)
         assert received == ([] if kind in (Ping, Pong, Goodbye) else [message])
@@ -152,7 +152,6 @@ def test_pings_go_out_at_every_heartbeat() -> None:
 
 
 def test_the_node_with_the_greater_id_rarely_pings() -> None:
-    """Of two nodes the one with the greater id."""
     made = session(we=msgspec.structs.replace(WE, node_id=3))
     made.receive(hello(), 0.0)
     made.take_outgoing()
@@ -165,10 +164,10 @@ def test_the_node_with_the_greater_id_rarely_pings() -> None:
         messages = sent(made)
         assert Pong(number, 1000.0) in messages
         asked += len(messages) - 1
-    assert asked == 3  # For the round trip.
+    assert asked == 3  # Only to measure the round trip.
     made.on_deadline(now + LATE_HEARTBEATS * HEARTBEAT_S - 0.02)
     assert sent(made) == []
-    made.on_deadline(now + LATE_HEARTBEATS * HEARTBEAT_S)  # The other one is late.
+    made.on_deadline(now + LATE_HEARTBEATS * HEARTBEAT_S)  # The peer's ping is overdue.
     assert len(sent(made)) == 1
 
 
@@ -182,7 +181,7 @@ def test_the_node_with_the_lesser_id_always_pings() -> None:
 
 def test_round_trip_and_offset_are_those_of_the_quickest_answer() -> None:
     made = opened()
-    # Sent at 0 by our clock 1000; the answer says 1010.2 and comes 0.4 s later: the peer is 10 s ahead.
+    # The ping was sent at local time 1000. The pong reports 1010.2 and arrives 0.4 s later, so the peer is 10 s ahead.
     made.receive(encode(Pong(1, 1010.2)), 0.4)
     assert made.round_trip_s == pytest.approx(0.4)
     assert made.clock_offset_s == pytest.approx(10.0)
@@ -191,7 +190,7 @@ def test_round_trip_and_offset_are_those_of_the_quickest_answer() -> None:
     assert made.round_trip_s == pytest.approx(0.1)
     assert made.clock_offset_s == pytest.approx(12.95)
     made.on_deadline(1.0)
-    made.receive(encode(Pong(3, 1099.0)), 1.9)  # A slow answer says nothing better.
+    made.receive(encode(Pong(3, 1099.0)), 1.9)  # A slower sample does not replace the estimate.
     assert made.clock_offset_s == pytest.approx(12.95)
 
 
@@ -221,7 +220,7 @@ def test_a_silent_peer_is_given_up_and_any_message_resets_the_timer() -> None:
     while now < TIMEOUT_S - HEARTBEAT_S:
         now = made.next_deadline()
         made.on_deadline(now)
-    made.receive(encode(Pong(1, 0.0))[:3], 2.0)  # Part of a frame is a sign of life, too.
+    made.receive(encode(Pong(1, 0.0))[:3], 2.0)  # A partial frame also resets the timer.
     made.on_deadline(TIMEOUT_S)
     with pytest.raises(ProtocolError, match=r"silent for 2\.5 s"):
         made.on_deadline(2.0 + TIMEOUT_S)

@@ -1,4 +1,6 @@
-"""What nodes of different versions send each other. The bytes here are frozen: never adapt them to the code."""
+"""The handshake between nodes of different protocol versions. These bytes are frozen: never update them to match the
+code.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,7 @@ from taskd.protocol.session import HELLO_TIMEOUT_S, LeadershipStatus, PeerSessio
 from taskd.protocol.versions import VersionRefusal
 
 LAB1 = NodeInfo(1, "lab1", ("scheduler",), b"w" * 16, 11, "0.9.0")
-HELLO_START = b"\xa5hello\x08"  # after the frame's length and the array's length
+HELLO_START = b"\xa5hello\x08"  # follows the frame length and the array header
 REFUSAL = b"\x00\x00\x00\x1c\x97\xa7refusal\x08\xa50.9.0\xa4home\xa4lab1\xc3\xc3"
 
 

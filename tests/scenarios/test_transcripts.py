@@ -1,7 +1,7 @@
-"""Small stories, and word for word what nodes hear, say and do in them: the text beside this file.
+"""Golden-file tests: short scenarios whose events and effects are compared with the transcripts in this directory.
 
-A change of the protocol shows as a change of a transcript, to be read like one of the code.
-TASKD_WRITE_SCENARIOS=1 writes them anew.
+A protocol change shows up as a transcript diff, to be reviewed like code. Set TASKD_WRITE_SCENARIOS=1 to regenerate the
+transcripts.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ HERE = Path(__file__).parent
 
 
 class Scribe(World):
-    """A cluster of which every word is written down, but for the passing of time."""
+    """A simulated cluster that records events and effects, except ticks, commit completions and logging."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -40,7 +40,7 @@ class Scribe(World):
         super().does(node_id, host, effect)
 
     def headline(self, text: str) -> None:
-        """What happens next, in words."""
+        """Add a heading that describes the next step."""
         self.lines += ["", f"-- {text}", ""]
 
     def _write(self, node_id: int, text: str) -> None:

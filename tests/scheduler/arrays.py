@@ -1,4 +1,4 @@
-"""Submits an array to a cluster of cores, and reads its entries."""
+"""Helpers that submit an array to a simulated cluster and read the states of its tasks."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.core_world import World
 def submit(
     world: World, count: int, max_concurrent: int = 0, max_failures: int | None = None, **options: Any
 ) -> bytes:  # fmt: skip
-    """An array with the numbers from 1 to `count`."""
+    """Submit an array with indexes 1 to `count` and return its ID."""
     spec = TaskSpec(
         "command", argv=("run", "{}"), submitted_s=world.utc,
         array=ArraySpec(((1, count),), max_concurrent, max_failures), **options,

@@ -1,4 +1,4 @@
-"""A cluster of cores whose workers end their attempts as the test says."""
+"""A simulated cluster in which the test controls when and how attempts finish."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.support.core_world import World, offer
 
 
 class Lab(World):
-    """On the broken workers every task fails at once. On the others it runs until the test ends it."""
+    """Tasks fail immediately on the `broken` workers. On the others they run until the test finishes them."""
 
     def __init__(self, workers: int, *broken: int, slots: int = 2) -> None:
         super().__init__()
@@ -26,7 +26,7 @@ class Lab(World):
         return [key.task_id for key in self.hosts[node_id].running]
 
     def end_round(self, outcome: Outcome = Outcome.OK, took_s: float = 2.0) -> None:
-        """End all that runs now."""
+        """Finish all running attempts."""
         for task_id in [task_id for node_id in self.hosts for task_id in self.running(node_id)]:
             self.end(task_id, outcome, took_s)
         self.run(0.2)
@@ -42,7 +42,7 @@ class Lab(World):
         return sum(where == node_id for where, _ in self.started)
 
     def failing(self) -> list[int]:
-        """The node ids of the workers that the status lists as failing."""
+        """Return the node IDs of the workers that the leader lists as failing."""
         return [it.node_id for it in self.leader.failing_workers.reportable()]
 
     def why(self, task_id: bytes) -> WaitReason:

@@ -1,4 +1,4 @@
-"""A cluster of cores with several schedulers."""
+"""Helpers for simulated clusters with several schedulers."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.support.core_world import World, offer
 
 
 def cluster(world: World, schedulers: int = 2, workers: int = 1, **options: object) -> World:
-    """Schedulers 1, 2, … of which 1 leads, and workers 11, 12, …; everything in sync."""
+    """Add schedulers 1, 2, … (1 is the leader) and workers 11, 12, …, and wait until they are in sync."""
     settings = SchedulerSettings(**options)  # type: ignore[arg-type]
     for number in range(schedulers):
         world.add(1 + number, "scheduler", settings=settings)
@@ -29,7 +29,7 @@ def leaders(world: World) -> list[int]:
 
 
 def submit(world: World, node_id: int, count: int = 1, **options: object) -> list[bytes]:
-    """Submit at a certain scheduler; returns the ids."""
+    """Submit tasks to the given scheduler and return their IDs."""
     spec = TaskSpec("command", argv=("true",), submitted_s=world.utc, **options)  # type: ignore[arg-type]
     ids = [world.fresh_id() for _ in range(count)]
     world.last_reply = world.ask(
@@ -39,7 +39,9 @@ def submit(world: World, node_id: int, count: int = 1, **options: object) -> lis
 
 
 def merged_with_an_unstarted_attempt(type: str = "command", **options: object) -> tuple[World, bytes]:
-    """A task runs on worker 11, now absent. Across a partition, a greater term has dispatched it without a start."""
+    """Build a cluster whose task runs on the unreachable worker 11, after merging a higher term that dispatched it
+    again without starting it.
+    """
     world = cluster(World(), workers=2)
     (task,) = world.submit(1, type, not_before_utc=world.utc + 15, **options)
     for one, other in ((1, 2), (2, 11), (1, 12)):
@@ -47,7 +49,7 @@ def merged_with_an_unstarted_attempt(type: str = "command", **options: object) -
     world.run(14)
     world.holds_commits = True
     world.run(2)
-    world.post(12, ev.OfferChanged(offer(0)))  # It crosses the Run message, so the worker gives the attempt back.
+    world.post(12, ev.OfferChanged(offer(0)))  # This races with the Run message, so the worker rejects the attempt.
     world.settle()
     world.holds_commits = False
     for node_id in (1, 2):
@@ -60,7 +62,9 @@ def merged_with_an_unstarted_attempt(type: str = "command", **options: object) -
 
 
 def merged_with_a_stale_deferral() -> tuple[World, bytes]:
-    """An isolated standby has deferred a task whose command then fails under the leader, with a retry left."""
+    """Build a cluster where a partitioned standby deferred a task whose command then failed under the leader, with one
+    retry left.
+    """
     world = cluster(World())
     (task,) = world.submit(on_lost="fail", retries=1)
     for other in (1, 11):

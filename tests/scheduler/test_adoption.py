@@ -1,4 +1,4 @@
-"""A worker comes back with a command that was given up."""
+"""Adoption: a worker reconnects while still running a command that the leader has declared lost."""
 
 from __future__ import annotations
 
@@ -174,7 +174,7 @@ def test_a_worker_that_waits_for_the_read_loses_nothing_more() -> None:
 
 
 def stopped(world: World) -> list[int]:
-    """The workers that have signalled a command."""
+    """Return the IDs of the workers that have signaled a command."""
     return [node_id for node_id, host in world.hosts.items() if host.signals]
 
 
@@ -185,7 +185,7 @@ def end_on(world: World, node_id: int, outcome: Outcome) -> None:
 
 
 def duplicated(**options: Any) -> tuple[World, bytes]:
-    """A command has run for 100 s on the absent worker 11, and for 45 s on worker 12."""
+    """Build a cluster whose task has run for 100 s on the unreachable worker 11 and for 45 s on worker 12."""
     world = World().cluster(workers=2)
     (task,) = world.submit(**options)
     world.run(50)
@@ -289,7 +289,10 @@ def take_snapshot(world: World, node_id: int) -> str:
 
 
 def resumed_elsewhere() -> tuple[World, bytes, dict[int, str]]:
-    """The absent worker 11 and its replacement on worker 12 have each taken a snapshot. Returns those by worker."""
+    """Build a cluster where the unreachable worker 11 and its replacement, worker 12, each took a snapshot.
+
+    The third return value maps worker IDs to their snapshot indexes.
+    """
     world = World().cluster(workers=2)
     (task,) = world.submit(files=FilesSpec(resume=True))
     world.run(50)

@@ -1,4 +1,4 @@
-"""Arrays and their entries, in whole clusters without I/O."""
+"""Arrays and their tasks, in simulated clusters."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def test_items_of_open_arrays_are_refused_beyond_the_memory_limit():
     array = submit(world, 6)
     world.run(1.0)
     world.crash(1)
-    for number in (3, 4):  # As if a merge had broken off.
+    for number in (3, 4):  # Simulate an interrupted merge.
         del world.hosts[1].rows[array_task_id(array, number)]
     world.restart(1)
     world.work = always(Outcome.OK)
@@ -169,7 +169,7 @@ def test_a_full_queue_stops_the_entries_of_an_array_for_a_while():
     world = World().cluster(settings=SchedulerSettings(queued_max=2500))
     submit(world, 10_000)
     world.run(1.0)
-    assert len(entries(world)) == 1124  # With the array itself, this is the share of one owner.
+    assert len(entries(world)) == 1124  # Together with the array itself, this is one owner's quota.
 
 
 def test_the_items_of_open_arrays_have_room_in_memory_or_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""Tasks that wait on the disk alone: nothing is lost, out of order or out of reach, however small the window."""
+"""The on-disk backlog: however small the in-memory window, no task is lost, reordered or unreachable."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def ready(world: World) -> int:
 
 
 def hire(world: World, slots: int = 2, node_id: int = 11, labels: dict[str, str] | None = None) -> list[bytes]:
-    """Have a worker run everything at once, for as long as there is something; returns the order."""
+    """Add a worker on which every task succeeds immediately, and return the task IDs in launch order."""
     begun: list[bytes] = []
 
     def work(begin: fx.LaunchRequest) -> Outcome:
@@ -62,7 +62,7 @@ def test_a_long_queue_takes_no_more_memory_than_its_head(world: World) -> None:
 @pytest.mark.parametrize("allows_failure", [False, True])
 @pytest.mark.parametrize("umask", [None, 0o22])
 def test_queued_tasks_still_name_their_upstreams(origin: msg.Role, allows_failure: bool, umask: int | None) -> None:
-    """Otherwise the purge deletes the results that these tasks will read."""
+    """Otherwise the purge would delete results that these tasks need."""
     after = (Condition(bytes(16)), Condition(b"\x01" * 16, allows_failure))
     spec = TaskSpec("command", argv=("true",), submitted_s=1.0, after=after, umask=umask, origin=origin)
     task = Task(b"\x02" * 16, spec, encode(spec), TaskState.QUEUED, Record([]))
@@ -70,14 +70,14 @@ def test_queued_tasks_still_name_their_upstreams(origin: msg.Role, allows_failur
     assert found.dependents == [backlog.Dependent(task.id, TaskState.QUEUED, after)]
 
 
-# What of a spec has no part in when and where a task begins, or has a column of its own.
+# TaskSpec fields that do not affect when or where a task starts, or that have a dedicated column.
 ELSEWHERE = {
     "type", "name", "queue", "priority", "owner", "submitted_s", "argv", "shell", "http", "params",
     "timeout_s", "disables_timeout", "grace_s", "retries", "backoff", "labels", "retry_of", "secrets",
-    "not_before_utc", "after",  # The state says it.
-    "runs_alone",  # The record says it.
-    "array", "entry",  # The id says it.
-    "files", "software", "terminal", "port",  # A constraint says it.
+    "not_before_utc", "after",  # Reflected in the state.
+    "runs_alone",  # Reflected in the record.
+    "array", "entry",  # Reflected in the ID.
+    "files", "software", "terminal", "port",  # Reflected in a constraint.
     "input", "submit_dir", "umask", "job_number", "notify", "is_from_schedule",
 }  # fmt: skip
 NEEDS: dict[str, object] = {
@@ -88,8 +88,7 @@ NEEDS: dict[str, object] = {
 
 
 def test_everything_that_a_task_needs_counts_after_a_restart() -> None:
-    """A new field of TaskSpec belongs in one of the two tables. One that placement looks at, in BacklogLoader as
-    well."""
+    """Add each new TaskSpec field to one of the two tables, and to BacklogLoader if it affects placement."""
     assert {*TaskSpec.__struct_fields__} == ELSEWHERE | NEEDS.keys()
     plain = TaskSpec("handler", submitted_s=1.0)
     for name, value in NEEDS.items():
@@ -103,7 +102,7 @@ def test_everything_that_a_task_needs_counts_after_a_restart() -> None:
 
 
 def test_priorities_keep_their_order_in_each_queue(world: World) -> None:
-    """Another queue may pass while the next page of one is being read."""
+    """One queue may overtake another while the other's next page is being read."""
     low = {queue: world.submit(30, queue=queue) for queue in "ab"}
     high = {queue: world.submit(30, queue=queue, priority=5) for queue in "ba"}
     urgent = world.submit(1, priority=9)
@@ -124,7 +123,7 @@ def test_each_scheduling_class_has_its_own_window(world: World) -> None:
 
 @pytest.mark.parametrize("is_restarted", [False, True])
 def test_tasks_that_a_worker_rejects_are_never_sent_to_it(world: World, is_restarted: bool) -> None:
-    """Also not out of a long queue that was read again after a restart."""
+    """This also holds for a long queue that is reloaded after a restart."""
     others = world.submit(30, owner="ann")
     foreign = world.submit(30, owner="root", origin="worker")
     own = world.submit(30, owner="root")
@@ -134,7 +133,7 @@ def test_tasks_that_a_worker_rejects_are_never_sent_to_it(world: World, is_resta
         world.crash(1)
         world.restart(1)
     guarded = privilege_guard_labels(holds_scheduler_key=True, is_root=True)
-    assert sorted(hire(world, labels=guarded)) == own + calls  # Two owners take turns.
+    assert sorted(hire(world, labels=guarded)) == own + calls  # The two owners are served round-robin.
     assert {world.state(task) for task in others + foreign + unproven} == {TaskState.QUEUED}
     assert hire(world, node_id=12, labels=privilege_guard_labels(holds_scheduler_key=False, is_root=True)) == foreign
     assert hire(world, node_id=13, labels={SUBMITTERS_LABEL: "yes"}) == others
@@ -235,7 +234,9 @@ def test_concurrent_cancels_make_a_bounded_number_of_reads(world: World) -> None
 
 
 def held_answer(world: World, task_id: bytes) -> ev.Event:
-    """What is read, as of now, for a cancel of a task that waits on the disk: on its way still."""
+    """Request the cancellation of an evicted task, and return the result of the read it triggers without
+    delivering it.
+    """
     world.holds_reads = True
     world.post(1, ev.CancelRequested(1000, [task_id]))
     world.settle()

@@ -1,5 +1,7 @@
-"""Circuit breakers for calls, for workers that break after a success, and for services that are unavailable.
-test_broken_workers.py has the workers that are broken from the start."""
+"""Circuit breakers for service calls, workers that break after a success, and unavailable services.
+
+See test_broken_workers.py for workers that are broken from the start.
+"""
 
 from __future__ import annotations
 
@@ -24,10 +26,12 @@ from tests.support.core_world import Host, offer
 
 
 class ServiceLab(Lab):
-    """Calls are answered at once, with the status of their worker's service. A call can name its own status."""
+    """Calls complete immediately with the HTTP status of their worker's service, unless the task's name specifies a
+    status.
+    """
 
     def __init__(self, workers: int, slots: int = 2) -> None:
-        self.status: dict[int, int] = {}  # by node id; 200 by default
+        self.status: dict[int, int] = {}  # by node ID; 200 by default
         self.retry_after_s: float | None = None
         super().__init__(workers, slots=slots)
 

@@ -1,4 +1,6 @@
-"""Retries avoid the workers where they failed, and a worker on which an array only fails is excluded for it."""
+"""Retries avoid workers where they failed, and a worker that fails every task of an array is excluded from that
+array.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,7 @@ SOON = Backoff(initial_s=0.1, jitter=0.0)
 
 
 def retry_that_waits(prefetch_max: int = 0) -> tuple[Lab, bytes, bytes]:
-    """A task has failed on node12, and node11 is busy with the other task."""
+    """Build a cluster where a task has failed on node12 while node11 is busy with another task."""
     lab = Lab(2, 12, slots=1)
     lab.post(1, ev.SettingsChanged(SchedulerSettings(prefetch_max=prefetch_max)))
     (other,) = lab.submit()
@@ -235,7 +237,7 @@ def test_cancelled_entries_are_not_failures() -> None:
 def test_a_worker_gives_back_the_entries_that_wait_there() -> None:
     lab = Lab(2, slots=1)
     submit(lab, 200)
-    for _ in range(3):  # The first entries fail everywhere, so others are sent in advance.
+    for _ in range(3):  # The first array tasks fail everywhere, so later ones are prefetched.
         lab.end_round(Outcome.EXIT_NONZERO, took_s=0.005)
     lab.end(*lab.running(11), took_s=0.005)
     lab.run(0.2)

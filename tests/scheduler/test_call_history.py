@@ -1,4 +1,4 @@
-"""The leader's statistics of calls, compared with exact ones."""
+"""The leader's approximate call statistics, compared with exact values."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The copies of a checkpoint, from the worker to the row of their task."""
+"""How snapshots get from the worker into their task's row, and which one a task resumes from."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def take_copy(world: World, key: msg.AttemptKey, number: int) -> None:
 
 
 def named(world: World, task: bytes, scheduler: int = 1) -> list[int]:
-    """The copies in a row, newest first: 203 is the third of the second attempt."""
+    """Return the snapshots that the task's row references, newest first. 203 means the third snapshot of attempt 2."""
     row = world.hosts[scheduler].rows[task]
     return [
         int(kept.snapshot.index)
@@ -163,7 +163,7 @@ def test_only_the_open_attempt_reports_copies_and_only_with_its_signature(world:
 
 
 class Chain:
-    """The attempts of one task. Each begins at the time 0."""
+    """Builds the attempt history of one task. Every attempt starts at time 0."""
 
     def __init__(self) -> None:
         self.record = Record([])

@@ -1,4 +1,4 @@
-"""The counters of the leader equal a fresh count of its tasks."""
+"""The leader's counters always match a recount of its tasks."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.support.core_world import World, offer
 
 
 def check(world: World) -> dict[str, int]:
-    """The counts by state, once they are known to be right."""
+    """Check the counters against the stored rows, and return the counts by state."""
     task_cache = world.scheduler.task_cache
     unfinished = [row for row in world.hosts[1].rows.values() if not TaskState(row.state).is_final]
     found = Counter((TaskState(row.state).display_name, row.queue) for row in unfinished)

@@ -1,4 +1,4 @@
-"""A task waits instead of failing while its command may run on the other side of a network partition."""
+"""A task's failure is deferred while its command may still be running on the other side of a network partition."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.core_world import World
 
 
 def isolated(**options: Any) -> tuple[World, bytes]:
-    """Leader 1 has lost scheduler 2, and has given up worker 11, which runs the task."""
+    """Build a cluster where leader 1 has lost both scheduler 2 and worker 11, which runs the task."""
     world = cluster(World())
     (task,) = world.submit(**options)
     world.kill(2)

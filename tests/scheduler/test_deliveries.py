@@ -1,4 +1,4 @@
-"""Results travel while the next task computes, and so does the input of a later entry."""
+"""Result uploads, and input downloads for later array tasks, overlap with the next task's computation."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_results_without_room_stop_only_tasks_of_their_owner_that_return_files()
     lab.run(5.0)
     others += lab.submit(owner="bob")
     lab.end(others.pop(0), took_s=5.0)
-    assert lab.running(11) == [first, *others]  # No worker is being emptied for Ann's large task.
+    assert lab.running(11) == [first, *others]  # No worker is reserved for Ann's large task.
     for task_id in others:
         lab.end(task_id, took_s=5.0)
     assert "taskd clean" in lab.why(second).text
@@ -94,7 +94,7 @@ def test_a_worker_gets_the_entry_whose_input_it_has_and_no_other_turn_changes() 
     assert lab.running(12) == [bobs]
     lab.end(bobs, took_s=5.0)
     assert lab.running(12) == [entries[3]]
-    for _ in range(6):  # The third entry does not wait for ever for the slow worker.
+    for _ in range(6):  # The third array task does not wait indefinitely for the slow worker.
         (current,) = lab.running(12)
         lab.report(current, None)
         lab.end(current, took_s=5.0)

@@ -1,4 +1,4 @@
-"""Tasks that wait for others, in whole clusters without I/O."""
+"""Task dependencies, in simulated clusters."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_a_failure_ends_its_dependents_and_is_named_as_the_cause(world: World) -
     (first,) = world.submit(name="fetch")
     (second,) = world.submit(after=after(first), name="scan")
     (third,) = world.submit(after=after(second))
-    (foreign,) = world.submit(after=after(first), owner="bob")  # Names of others may be hidden ([api] read).
+    (foreign,) = world.submit(after=after(first), owner="bob")  # Other owners' task names may be hidden ([api] read).
     (cleaner,) = world.submit(after=after(first, allows_failure=True))
     world.end(first, Outcome.EXIT_NONZERO)
     assert world.state(second) is world.state(third) is TaskState.CANCELLED

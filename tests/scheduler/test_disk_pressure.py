@@ -1,4 +1,4 @@
-"""A worker under disk pressure takes only the tasks of `taskd exec`."""
+"""A worker under disk pressure accepts only exec tasks (`taskd exec`)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The election of a leader, as one scheduler sees it."""
+"""Leader election from the perspective of one scheduler."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LATER = 100.0 + JOIN_S
 
 @pytest.fixture
 def election() -> Election:
-    """Of node 5, which began to look around at 100."""
+    """The election state of node 5, whose join period started at time 100."""
     election = Election(info(5, "scheduler", boot=7))
     election.join(100.0)
     return election
@@ -26,7 +26,7 @@ def election() -> Election:
 def meet(
     election: Election, node_id: int, says: Term | None = None, *, may_lead: bool = True, role: Role = "scheduler"
 ) -> None:
-    """A node comes and says whom it follows."""
+    """Connect a peer that reports following `followed_term`."""
     election.on_peer_up(info(node_id, role), 100.0)
     election.on_leading(node_id, Leading(says, may_lead and role == "scheduler"), is_proven=True)
 
@@ -61,7 +61,7 @@ def test_a_claim_has_a_term_above_all_known_terms(election: Election) -> None:
 
 def test_a_lower_id_goes_first_and_a_higher_one_does_not(election: Election) -> None:
     meet(election, 6)
-    election.on_peer_up(info(5, "scheduler"), 100.0)  # Ourselves.
+    election.on_peer_up(info(5, "scheduler"), 100.0)  # The local node itself.
     assert [node.node_id for node in election.schedulers()] == [6]
     assert election.may_claim(LATER)
     meet(election, 4)
@@ -206,7 +206,7 @@ def test_a_silent_peer_delays_a_claim_only_briefly(election: Election) -> None:
 
 
 def refuse(election: Election, now: float, *, is_newer: bool, leads: bool, may_lead: bool = True) -> None:
-    """Scheduler 2 has another version, and answers."""
+    """Simulate scheduler 2 rejecting the connection because it runs a different version."""
     event = VersionRejected(2, "lab2", is_scheduler=True, is_newer=is_newer, is_leader=leads, may_lead=may_lead)
     election.other_versions.on_rejected(event, now)
 

@@ -1,4 +1,4 @@
-"""Invalid rows from another scheduler are refused, and none of them is stored."""
+"""Invalid rows from another scheduler are rejected, and none of the batch is stored."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ def test_a_worker_says_that_it_cannot_read_a_task() -> None:
 
 
 def watch(world: World) -> list[tuple[int, int]]:
-    """Who ends its connection to whom from now on."""
+    """Return a list that collects a (node, peer) pair for every disconnect from now on."""
     ended: list[tuple[int, int]] = []
     does = world.does
 

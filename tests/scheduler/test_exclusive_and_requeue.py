@@ -1,4 +1,4 @@
-"""Tasks that take a whole worker, and attempts that a user ends so that their task runs again."""
+"""Exclusive tasks, and attempts that a user requeues."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Why a task is waiting: one word, and what each worker lacks."""
+"""Explanations of why a task is waiting: the reason code, and what each worker is missing."""
 
 from __future__ import annotations
 
@@ -267,7 +267,7 @@ def test_absent_workers_that_could_run_the_task_are_named(world: World) -> None:
 
 
 def test_about_to_be_handed_out(world: World) -> None:
-    """Between two turns: what is queued has not been placed yet."""
+    """Between two ticks, queued tasks have not been placed yet."""
     world.cluster()
     node = world.hosts[1].node
     world.submit()

@@ -1,4 +1,4 @@
-"""How long a scheduler that came back stays a standby."""
+"""Flap damping: how long a reconnected scheduler remains a standby."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""GPU shares are placed per card: no card is overcommitted, and a task that fits on none waits at the leader."""
+"""Fractional GPUs are placed per card: no card is overcommitted, and a task that fits on none waits at the leader."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def train(lab: Lab, gpus: float, count: int = 1, cpus: float = 0) -> list[bytes]
 
 
 def card_loads(lab: Lab, node_id: int = WORKER) -> Counter[str]:
-    """The thousandths of each card that running processes use, according to their environment."""
+    """Return the milli-units that running processes use on each card, according to their environment."""
     loads = Counter[str]()
     for begin in lab.hosts[node_id].running.values():
         if amount := begin.spec.resources.get("gpus"):
@@ -39,7 +39,7 @@ def card_loads(lab: Lab, node_id: int = WORKER) -> Counter[str]:
 
 
 def fragmented_lab() -> tuple[Lab, bytes, bytes]:
-    """Two halves run on different cards, although they would fit on one."""
+    """Build a cluster where two half-GPU tasks run on different cards, although they would fit on one."""
     lab = gpu_lab()
     first, second, third = train(lab, 0.5, 3)
     lab.end(first, took_s=2.0)
@@ -180,7 +180,7 @@ def test_a_task_waiting_for_a_gpu_inherits_a_slot() -> None:
 
 @pytest.mark.parametrize("seed", range(50))
 def test_backfilled_tasks_never_delay_a_task_that_waits_for_a_gpu(seed: int) -> None:
-    """The oracle is the same history without the later tasks, which never end."""
+    """The oracle is the same run without the backfilled tasks, which never finish."""
 
     def ends_until_start(backfill: int) -> int:
         random = Random(seed)

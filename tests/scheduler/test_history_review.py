@@ -1,4 +1,4 @@
-"""Notable tasks stay for a year, up to a count for each owner."""
+"""Retained tasks are kept for a year, up to a per-owner row quota."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.core_world import World
 
 AGE_S = 100.0
 YEAR_S = 1000.0
-LATE_S = 80.0  # Stamps, reviews and purges each come at intervals.
+LATE_S = 80.0  # Timestamping, reviews and purges all run periodically.
 ROWS_MAX = 10
 SETTINGS = SchedulerSettings(finished_age_max_s=AGE_S, history_age_max_s=YEAR_S, history_rows_max=ROWS_MAX)
 RETURNED = Report(files=ReturnedFiles("0" * 64, 1, 1))
@@ -34,7 +34,7 @@ def finished(world: World, report: Report = RETURNED, took_s: float = 0.0, **opt
 
 
 def finished_sweep(world: World, count: int, last: Report = RETURNED, **options: object) -> set[bytes]:
-    """The array and its entries. Only the last entry has a report."""
+    """Run an array to completion and return its ID and those of its tasks. Only the last task has a report."""
     array = world.submit_array(count, **options)
     entries = [array_task_id(array, number) for number in range(1, count + 1)]
     for entry in entries:
@@ -80,7 +80,7 @@ def test_each_owner_keeps_the_newest_rows_and_only_whole_sweeps(world: World) ->
     single = finished(world)
     finished_sweep(world, 3)
     newest = finished_sweep(world, ROWS_MAX - 2)
-    finished_sweep(world, ROWS_MAX)  # It does not fit, and displaces nothing.
+    finished_sweep(world, ROWS_MAX)  # Exceeds the quota by itself, so it displaces nothing.
     everything = listed(world)
     world.run(AGE_S)
     assert listed(world) == everything
@@ -103,7 +103,7 @@ def test_the_same_sweeps_stay_if_they_are_judged_in_several_steps(
 
 
 def test_tasks_from_a_worker_key_share_the_count_of_their_owner(world: World) -> None:
-    """A known limit: see docs/explanation/security.md."""
+    """A known limitation: see docs/explanation/security.md."""
     finished(world, owner="bob", origin="scheduler")
     in_his_name = finished_sweep(world, ROWS_MAX - 1, owner="bob", origin="worker")
     world.run(2 * AGE_S + LATE_S)

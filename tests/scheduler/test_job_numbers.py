@@ -1,4 +1,4 @@
-"""Numbers of Slurm jobs: each job has its own, also across changes of the leader."""
+"""Slurm job numbers are unique, even across leader changes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How long a lost worker is waited for, and what becomes of its commands: they run on without it."""
+"""Grace periods for a lost worker, whose commands keep running without it."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def world() -> World:
 
 
 def long_and_short(world: World) -> tuple[bytes, bytes]:
-    """Two tasks at worker 11: one runs for longer than workers are waited for."""
+    """Run two tasks on worker 11. The first has been running for longer than the long-task grace period."""
     (long,) = world.submit()
     world.run(LONG_S + 1)
     (short,) = world.submit()

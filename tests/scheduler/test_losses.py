@@ -1,4 +1,4 @@
-"""How often a task may lose its worker."""
+"""The limit on how often a task may lose its worker."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the leader learns about memory, and what becomes of a task that the kernel has killed."""
+"""The leader's memory estimates, and how it handles OOM-killed tasks."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ GIB = 1 << 30
 
 
 class MemoryLab(Lab):
-    """Workers with four slots, and so many GiB."""
+    """A cluster of four-slot workers with the given memory sizes in GiB."""
 
     def __init__(self, *sizes: int) -> None:
         super().__init__(0)

@@ -1,4 +1,4 @@
-"""Merging the rows of one task from independent leaders: order, grouping and repetition do not matter."""
+"""Merging a task's rows from independent leaders is commutative, associative and idempotent."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LEFT, RIGHT = Term(3, 1, 1), Term(4, 2, 2)
 
 
 def joined(mine: TaskRow, theirs: TaskRow) -> TaskRow:
-    """The join, with a dot that does not matter to further ones."""
+    """Merge two rows under a fixed commit ID, which does not affect later merges."""
     return merge_rows(mine, theirs, CommitId(Term(9, 9, 9), 9))
 
 
@@ -43,7 +43,7 @@ def attempt(number: int, term: Term = LEFT, outcome: Outcome | None = None, star
 
 
 def divided(seed: int) -> list[dict[bytes, TaskRow]]:
-    """What three schedulers hold after they have led apart for a while, each with a worker of its own."""
+    """Return the rows of three schedulers that led separate partitions for a while, each with one worker."""
     random = Random(seed)
     world = World()
     for node_id in (1, 2, 3):
@@ -85,7 +85,9 @@ def test_the_order_and_the_grouping_of_joins_do_not_matter(seed: int) -> None:
 
 
 def stale_versions(seed: int) -> list[TaskRow]:
-    """Every version of one task that any scheduler stores, while links between three machines break and heal."""
+    """Return every version of one task that any scheduler stored while the links between three machines broke and
+    healed.
+    """
     random = Random(seed)
     world = World()
     settings = SchedulerSettings(worker_grace_s=1.0, restart_grace_s=1.0)

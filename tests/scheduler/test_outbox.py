@@ -1,4 +1,4 @@
-"""Group commit: an effect leaves as soon as the rows that it depends on are durable, and not before."""
+"""Group commit: an effect is released as soon as the rows it depends on are durable, and no earlier."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def reply(number: int) -> fx.Reply:
 
 
 def leading() -> Outbox:
-    """One that has begun a term."""
+    """Return an outbox whose first commit of TERM is durable."""
     outbox = Outbox()
     outbox.begin_term(TERM)
     outbox.on_committed(only_commit(outbox.release()).seq)
@@ -53,7 +53,7 @@ def test_without_rows_nothing_waits() -> None:
 @given(st.lists(st.sampled_from(("row", "effect", "release", "committed")), max_size=60))
 def test_an_effect_leaves_in_order_and_when_all_earlier_rows_are_durable(operations: list[str]) -> None:
     outbox = Outbox()
-    asked: list[tuple[int, set[int]]] = []  # effects in order, each with the rows before it
+    asked: list[tuple[int, set[int]]] = []  # effects in submission order, each with the rows written before it
     rows: set[int] = set()
     durable: set[int] = set()
     in_flight: fx.Commit | None = None
@@ -181,7 +181,7 @@ def test_a_change_carries_the_last_report_only_in_a_final_state() -> None:
         assert announce == fx.Announce([fx.Change(it.id, state, 7.0, 1, 11, report, "why", commit.commit_id)])
 
 
-# -- Copies ------------------------------------------------------------------------------------------------------------
+# -- Replication -------------------------------------------------------------------------------------------------------
 
 
 def answers(effects: list[fx.Effect]) -> list[tuple[int, str]]:
@@ -217,7 +217,7 @@ def test_an_effect_without_rows_stays_behind_those_that_wait_for_a_copy() -> Non
 
 
 def test_an_answer_without_rows_has_the_durability_of_earlier_commits() -> None:
-    # A task is submitted a second time while the commit with it is on its way.
+    # A task is resubmitted while its commit is in flight.
     outbox = leading()
     promise(outbox, 1)
     commit = only_commit(outbox.release())

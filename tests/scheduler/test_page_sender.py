@@ -24,7 +24,7 @@ def row(number: int, size_bytes: int) -> msg.TaskRow:
 
 
 class Stage:
-    """A sender, what it sent, and its readings, which are answered by hand."""
+    """Wraps a PageSender and records its effects. The test completes its store reads manually."""
 
     def __init__(self, rows: list[msg.TaskRow]) -> None:
         self.rows = {row.id: row for row in rows}
@@ -49,7 +49,7 @@ class Stage:
 
 
 def test_a_duplicate_page_acknowledgement_loses_no_rows() -> None:
-    """The second may be of an earlier connection, whose pages had the same numbers."""
+    """The duplicate may come from an earlier connection, whose pages had the same numbers."""
     rows = [row(number, 2 * PAGE_BYTES // PAGE_ROWS) for number in range(1, 3 * PAGE_ROWS + 1)]
     stage = Stage(rows)
     stage.sender.start(2, TERM, VersionVector())

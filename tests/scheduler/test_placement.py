@@ -42,7 +42,7 @@ def test_tasks_without_gpus_leave_them_free_while_they_begin_at_once_elsewhere()
     for resources in ({}, {}, {"gpus": 1000}, {}):
         scheduling_class = floor.push(resources=resources).scheduling_class
         assert scheduling_class is not None
-        scheduling_class.record_duration(0.1)  # So short that some may wait at a worker.
+        scheduling_class.record_duration(0.1)  # Short enough to be prefetched.
         ((_, worker),) = floor.place(prefetch_s=1.0, prefetch_max=5)
         placed.append(worker.node_id)
     assert placed == [2, 2, 1, 1]
@@ -60,7 +60,7 @@ def test_notify_tasks_take_no_slots_and_two_run_on_a_worker() -> None:
 
 
 class Floor:
-    """A queue, a roster, and tasks that come and go."""
+    """A ready queue, a worker registry and placement rules, without a leader."""
 
     def __init__(self) -> None:
         node = NodeInfo(1, "head", ("scheduler",), bytes(16), 1, "test")
@@ -95,7 +95,7 @@ class Floor:
         return placed
 
     def check(self) -> None:
-        """What holds after every placement."""
+        """Assert the invariants that must hold after every placement."""
         for worker in self.registry:
             share = worker.offer.capacity.get("cpus", 0) // max(worker.offer.slots, 1)
             for name, amount in worker.used.items():
@@ -110,7 +110,7 @@ class Floor:
                     assert self.rules.reservations.blocks(task, worker)
 
 
-# Few kinds of everything, so that tasks and workers meet.
+# Few distinct values, so that tasks often match workers.
 NOW_UTC = 1e9
 OFFERS = st.builds(
     Offer,
@@ -174,7 +174,7 @@ def test_nothing_is_overcommitted_and_no_task_waits_that_fits(steps: list[tuple[
             assert len(worker.assigned) <= worker.offer.slots
             assert all(worker.used[name] <= worker.offer.capacity[name] for name, _ in task.scheduling_class.needs)
         floor.check()
-        # Among equals the first goes first.
+        # Tasks of the same scheduling class are placed in rank order.
         for task in before - set(waiting):
             assert all(
                 rank_of(task) < rank_of(other) for other in waiting if other.scheduling_class is task.scheduling_class
@@ -270,7 +270,7 @@ def test_how_many_tasks_wait_at_a_worker(
 
 
 def test_the_overhead_of_instant_commands_limits_how_many_wait_at_a_worker() -> None:
-    """Otherwise they would wait there for more than a second, and be recalled."""
+    """Otherwise they would wait at the worker for more than a second and be recalled."""
     floor = Floor()
     floor.arrive(1, Offer(1, {}, {}, ("command",)))
     floor.queue.class_of(TaskSpec("command")).mean_s = 0.0

@@ -1,4 +1,4 @@
-"""Which task starts next: queues, limits, and a fair turn for each owner."""
+"""Scheduling policy: queues, limits and fair share between owners."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_tasks_of_a_paused_queue_wait_until_it_is_resumed(world: World) -> None:
 
 def test_prefetched_tasks_of_a_paused_queue_are_recalled(world: World) -> None:
     world.work = lambda begin: Outcome.OK
-    world.submit(20, queue="ci")  # So short that more of them may wait there.
+    world.submit(20, queue="ci")  # Short enough that later tasks are prefetched.
     world.work = lambda begin: None
     ids = world.submit(10, queue="ci")
     world.run(REPORT_S)
@@ -103,7 +103,7 @@ def test_a_second_user_gets_the_next_free_slots_until_both_have_half(is_fair: bo
 
 @pytest.mark.parametrize("needs", [{}, {"limits": {"x": 9}}, {"resources": {"cpus": 2}}])
 def test_prefetched_short_tasks_do_not_starve_another_user(world: World, needs: dict[str, object]) -> None:
-    """Of a user who comes later nobody knows how long the tasks take, so these never wait at a worker."""
+    """The duration of a new user's tasks is unknown, so they are never prefetched."""
     begun: list[str] = []
 
     def work(begin: fx.LaunchRequest) -> Outcome:

@@ -1,4 +1,4 @@
-"""Which tasks give way, for whom, and what `user_max` holds back."""
+"""Preemption: which tasks are preempted and for whom, and what `user_max` limits."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class GpuLab(Lab):
         return self.submit(count, **{"owner": owner, "resources": resources, "files": RESUME, **options})
 
     def stopped(self) -> list[bytes]:
-        """The running tasks that have got TERM."""
+        """Return the running tasks that have received SIGTERM."""
         host = self.hosts[WORKER]
         keys = {it.key for it in host.signals if isinstance(it, fx.Terminate)}
         return [key.task_id for key in host.running if key in keys]
@@ -251,7 +251,7 @@ def test_the_victims_for_a_whole_gpu_share_one_card() -> None:
     lab = GpuLab(2)
     first, second, third, fourth = (_train_later(lab, "ann", 0.5) for _ in range(4))
     lab.end(second, took_s=2.0)
-    youngest = _train_later(lab, "ann", 0.5)  # on the card of the first
+    youngest = _train_later(lab, "ann", 0.5)  # on the same card as `first`
     lab.run(610.0)
     (bobs,) = lab.train("bob")
     lab.run(70.0)

@@ -1,4 +1,4 @@
-"""Prefetching saves messages, spreads a burst evenly, and does not keep more urgent tasks waiting."""
+"""Prefetching saves messages, spreads bursts evenly, and does not delay more urgent tasks."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.scheduler.lab import Lab
 
 
 def lab_with_short_tasks(workers: int) -> Lab:
-    """The leader expects all commands of the queues `default` and `urgent` to be short."""
+    """Build a cluster whose leader expects all commands in the `default` and `urgent` queues to be short."""
     lab = Lab(workers, slots=1)
     lab.set_queue("urgent", b'{"priority": 10}')
     for spec in (TaskSpec("command"), TaskSpec("command", queue="urgent"), TaskSpec("command", owner="bob")):
@@ -51,7 +51,7 @@ def test_a_stream_of_short_tasks_does_not_starve_an_urgent_sweep() -> None:
     lab = lab_with_short_tasks(1)
     lab.submit(300)
     sweep = submit(lab, 1, queue="urgent")
-    for _ in range(60):  # 50 tasks were sent ahead.
+    for _ in range(60):  # 50 tasks were prefetched.
         lab.end(*lab.running(11), took_s=0.001)
         lab.run(0.001)
     lab.run(0.1)
@@ -66,7 +66,7 @@ def test_a_task_behind_a_long_one_is_taken_back_only_once() -> None:
 
 
 def test_a_limit_on_the_default_queue_keeps_a_slot_for_calls() -> None:
-    """The recipe of docs/how-to/http-services.md."""
+    """Tests the recipe in docs/how-to/http-services.md."""
     lab = Lab(3, slots=4)
     lab.set_queue("default", b'{"at_once": 11}')
     lab.set_queue("calls", b'{"priority": 10}')
@@ -76,7 +76,7 @@ def test_a_limit_on_the_default_queue_keeps_a_slot_for_calls() -> None:
 
 
 def work_off(lab: Lab, node_ids: Sequence[int], duration_s: float) -> None:
-    """Let every task take this long until all have finished."""
+    """Run all tasks to completion, each taking `duration_s`."""
     while running := [task for node_id in node_ids for task in lab.running(node_id)]:
         lab.run(duration_s)
         for task in running:

@@ -1,4 +1,4 @@
-"""Rate limits of queues, calls that share a slot, and retries that a handler asks for or forbids."""
+"""Queue rate limits, and concurrent calls that share a slot."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_a_quick_commit_does_not_lower_the_rate() -> None:
 
 @pytest.fixture
 def world() -> World:
-    """One worker with two slots, and a handler of which ten calls share a slot."""
+    """One worker with two slots and a handler that runs ten calls per slot."""
     return World().cluster(workers=1, offer=replace(offer(2), handlers=(HandlerInfo("call", b"{}", concurrency=10),)))
 
 

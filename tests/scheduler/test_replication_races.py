@@ -1,4 +1,4 @@
-"""Rare orders of events between two schedulers, in which a mistake would delete or miss a row."""
+"""Rare interleavings between two schedulers in which a bug would delete or skip a row."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def two_schedulers() -> World:
 
 def test_a_standby_that_has_missed_a_commit_catches_up() -> None:
     world = two_schedulers()
-    world.links.remove((1, 2))  # Messages vanish, and neither side notices.
+    world.links.remove((1, 2))  # Drop messages without either side noticing.
     missed = world.submit()
     world.links.add((1, 2))
     later = world.submit()
@@ -48,9 +48,9 @@ def test_a_queue_that_was_set_up_anew_beats_a_later_change_of_its_old_settings()
 
 
 def about_to_follow_a_purge() -> tuple[World, bytes, ev.Event]:
-    """Scheduler 2 leads, and merges with scheduler 1, which has purged a task.
+    """Build a cluster where leader 2 is merging with scheduler 1, which has purged a task.
 
-    Also returns that task, and the answer of the disk with its row, which has not reached the leader yet.
+    Also return that task's ID and the result of reading its row, which has not been delivered to the leader yet.
     """
     world = two_schedulers()
     (task,) = world.submit()
@@ -103,7 +103,7 @@ def test_a_merge_stops_an_attempt_that_is_cancelled_or_has_less_work(is_cancelle
         world.run(120)
         assert world.where(task) == [11, 12]
     world.cut(2, 12)
-    world.connect(1, 12)  # Scheduler 1 hears of the other term, and begins a greater one before the merge.
+    world.connect(1, 12)  # Scheduler 1 learns of the other term and starts a higher one before the merge.
     world.run(10)
     assert not world.hosts[11].signals
     world.connect(1, 2)
@@ -121,7 +121,7 @@ def test_a_merge_spares_the_only_live_attempt_of_a_requeued_task() -> None:
     world.cut(2, 13)
     world.crash(12)
     world.run(120)
-    world.connect(1, 13)  # Scheduler 1 hears of the other term, and begins a greater one before the merge.
+    world.connect(1, 13)  # Scheduler 1 learns of the other term and starts a higher one before the merge.
     world.run(10)
     world.connect(1, 2)
     world.run(5)

@@ -1,4 +1,4 @@
-"""A worker is emptied for a large task; and what the leader finds when tasks wait for each other, or for nothing."""
+"""Worker reservations for large tasks, and detection of deadlocked and stalled tasks."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def reserved(lab: Lab) -> int | None:
 
 
 def full_lab(workers: int = 2, **options: object) -> tuple[Lab, bytes]:
-    """Small tasks fill all workers and the queue; then a task comes that needs a whole worker."""
+    """Fill all workers and the queue with small tasks, then submit a task that needs a whole worker."""
     lab = Lab(workers)
     lab.submit(20)
     (large,) = lab.submit(resources=WHOLE, priority=100, **options)
@@ -350,7 +350,7 @@ def test_a_parent_that_holds_the_limit_of_its_child_is_a_deadlock() -> None:
     assert lab.why(child).reason == "Deadlock"
 
 
-# -- Tasks that wait although a worker has room ------------------------------------------------------------------------
+# -- Tasks that wait despite free capacity -----------------------------------------------------------------------------
 
 
 def test_a_worker_that_does_not_start_its_task_is_found() -> None:
@@ -380,6 +380,6 @@ def test_a_task_that_the_leader_overlooks_is_found() -> None:
     first, _, task = lab.submit(3)
     assert stalled_tasks(lab.leader, lab.utc + STALLED_S) == []
     lab.leader.registry.get_or_add(11).release(lab.scheduler.task_cache.tasks[first])
-    lab.leader.registry.with_new_capacity.clear()  # The bug.
+    lab.leader.registry.with_new_capacity.clear()  # Simulate a placement bug.
     (stalled,) = stalled_tasks(lab.leader, lab.utc + STALLED_S)
     assert (stalled.task, stalled.symptom) == (task, "not_sent")

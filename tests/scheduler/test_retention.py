@@ -1,4 +1,4 @@
-"""Finished tasks are deleted when they are old both by the clock and by the seconds that leaders have run."""
+"""Finished tasks are deleted only once they are old by both the wall clock and accumulated leader uptime."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from taskd.scheduler.leader import retention
 from tests.support.core_world import World
 
 AGE_S = 100.0
-LATE_S = 35.0  # One search for old tasks stamps a task, and a later one that reads all ids deletes it.
+LATE_S = 35.0  # One scan for old tasks stamps a task, and a later full scan deletes it.
 YEAR_S = 365 * 86_400.0
 SETTINGS = SchedulerSettings(finished_age_max_s=AGE_S)
 
 
 @pytest.fixture
 def world() -> World:
-    """A leader, a standby, and a worker whose tasks succeed at once."""
+    """A leader, a standby, and a worker whose tasks succeed immediately."""
     world = World().cluster(settings=SETTINGS)
     world.add(2, "scheduler", settings=SETTINGS)
     world.work = lambda begin: Outcome.OK
@@ -82,7 +82,7 @@ def test_the_next_leader_continues_the_count(world: World) -> None:
 
 
 def test_a_greater_count_that_comes_by_a_merge_makes_no_task_older(world: World) -> None:
-    """The leader has started on an empty disk, so its count was far behind when the task ended."""
+    """The leader started on an empty disk, so its uptime counter was far behind when the task finished."""
     world.run(5 * AGE_S)
     world.crash(1)
     world.crash(2)
@@ -119,7 +119,7 @@ def test_a_retry_is_recorded_although_the_clock_says_that_its_task_is_old(world:
 
 
 def test_a_clock_that_jumps_ahead_does_not_end_the_wait_for_a_scheduler(world: World) -> None:
-    """Results of attempts that only this scheduler knows would be acknowledged and dropped."""
+    """Otherwise the results of attempts known only to that scheduler would be acknowledged and dropped."""
     world.crash(2)
     set_clocks(world, YEAR_S)
     world.run(AGE_S)

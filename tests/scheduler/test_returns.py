@@ -1,4 +1,4 @@
-"""Attempts that make no progress, and workers that cannot start a task or lack something that it needs."""
+"""Attempts that make no progress, and workers that reject a task or are missing one of its prerequisites."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ GIVEN_UP_S = IDLE_S_MAX + 2 * IDLE_CHECK_S + 1
 
 
 class ObstacleLab(Lab):
-    """Workers on which attempts do not start. `silent` ones report nothing, until the test does."""
+    """A cluster whose workers fail to start attempts. The `silent` workers report only what the test tells them to."""
 
     def __init__(self, workers: int, slots: int = 2) -> None:
         self.returning: set[int] = set()
         self.lacking: set[int] = set()
-        self.lack = PROGRAM_NOT_FOUND  # the error of those workers
-        self.too_large: set[bytes] = set()  # tasks that every worker returns
+        self.lack = PROGRAM_NOT_FOUND  # the error that those workers report
+        self.too_large: set[bytes] = set()  # tasks that every worker rejects
         self.silent: set[int] = set()
         self.tried_at: list[float] = []
         super().__init__(workers, slots=slots)
@@ -70,7 +70,7 @@ class ObstacleLab(Lab):
         self.post(node_id, ev.Progressed([], [ended]))
 
     def report(self, task_id: bytes, phase: Phase, activity: int = 0, *, is_store_full: bool = False) -> None:
-        """The runner on node11 reports a phase, or without one the start of the task's code."""
+        """Report a phase from the runner on node11. An empty phase means that the task's own code has started."""
         (key,) = [key for key in self.hosts[11].running if key.task_id == task_id]
         progress = AttemptProgress(None, "does its work", phase, activity, is_store_full) if phase else NO_PROGRESS
         started_utc = 0.0 if phase == "getting_files" else self.utc
@@ -171,7 +171,7 @@ def test_results_that_cannot_be_sent_are_kept_and_listed(is_store_full: bool, sy
     assert lab.listed() == []
 
 
-# -- Returns -----------------------------------------------------------------------------------------------------------
+# -- Rejections --------------------------------------------------------------------------------------------------------
 
 
 def test_returns_never_fail_a_task_which_waits_with_growing_pauses_and_stays_listed() -> None:
@@ -220,7 +220,7 @@ def test_a_worker_that_returns_entries_gets_one_at_a_time_and_all_again_after_it
     lab.returning.add(11)
     submit(lab, 1000)
     lab.run(600.0)
-    assert len(lab.tried_at) < 300  # without pauses there would be no end to them
+    assert len(lab.tried_at) < 300  # without backoff there would be no limit
     lab.returning.clear()
     lab.run(STREAK_GAP_S)
     assert (len(lab.running(11)), lab.listed()) == (8, [])

@@ -1,4 +1,4 @@
-"""Runs of schedules: each moment makes one task, also across changes of the leader."""
+"""Schedules create exactly one task per scheduled time, even across leader changes."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def remove(world: World) -> None:
 
 
 def moments(world: World, node_id: int = 1) -> list[float]:
-    """The times of the runs that are on a disk, as their ids have them."""
+    """Return the scheduled times of the runs stored on a node, decoded from their task IDs."""
     rows = world.hosts[node_id].rows
     runs = sorted(task_id for task_id, row in rows.items() if decode_spec(row.spec).name == "job")
     return [int.from_bytes(task_id[:6], "big") / 1000 for task_id in runs]
@@ -82,7 +82,7 @@ def test_a_leader_that_steps_down_resets_the_watermarks_of_dropped_runs() -> Non
     metadata = MetadataTable(outbox)
     outbox.begin_term(Term(1, 1, 1))
     metadata.raise_watermark("ana", "job", 10.0, 0.0)
-    assert len(outbox.release()) == 1  # On its way to the disk.
+    assert len(outbox.release()) == 1  # This commit is now in flight.
     metadata.raise_watermark("ana", "job", 20.0, 0.0)
     metadata.raise_watermark("ana", "other", 20.0, 0.0)
     metadata.roll_back()
@@ -119,7 +119,7 @@ def test_after_a_pause_only_new_moments_count_and_watermarks_restart(world: Worl
     schedule(world, every_s=10, paused=True)
     world.run(1000.0)
     assert len(moments(world)) == 1
-    # A leader whose clock was a year ahead has marked a run.
+    # A leader whose clock is a year ahead records a run.
     schedule(world, every_s=10)
     world.hosts[1].node.handle(ev.ClockRead(world.utc_offset_s + 365 * DAY_S), world.now)
     world.run(1.0)

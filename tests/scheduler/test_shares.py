@@ -1,4 +1,4 @@
-"""One owner takes as much as possible of each bounded thing. Other owners and administrators still get theirs."""
+"""Per-owner quotas: one owner exhausting a limited resource does not lock out other owners or administrators."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ LATER_S = 1e10
 
 
 def accepts(world: World, owner: str, *, is_admin: bool = False, **options: Any) -> bool:
-    """Whether the leader accepts one more task."""
+    """Submit one task and return whether the leader accepted it."""
     spec = TaskSpec("command", argv=("true",), owner=owner, submitted_s=world.utc, **options)
     task_id = world.fresh_id() if spec.array is None else array_id(world.fresh_id(), world.fresh_id())
     tasks = [ev.NewTask(task_id, spec, encode(spec))]
@@ -40,7 +40,7 @@ def accepts(world: World, owner: str, *, is_admin: bool = False, **options: Any)
 
 
 def fill(world: World, owner: str, **options: Any) -> int:
-    """Submit tasks until one is refused. Returns how many were accepted."""
+    """Submit tasks until one is rejected, and return the number accepted."""
     return next(number for number in range(1000) if not accepts(world, owner, **options))
 
 
@@ -51,7 +51,7 @@ def restart(world: World) -> None:
 
 
 def sets_schedule(world: World, owner: str, name: str, cron: str = "0 0 1 1 *") -> bool:
-    """Whether the leader accepts a schedule. Without `cron` it is removed."""
+    """Set a schedule, or remove it if `cron` is empty, and return whether the leader accepted the change."""
     value = msgspec.json.encode(Schedule(int(world.utc), msgspec.Raw(b"{}"), cron)) if cron else b""
     return not isinstance(
         world.ask(lambda call: ev.MetadataChangeRequested(call, "schedule", owner, name, value)), DiskFull
@@ -174,7 +174,7 @@ def test_an_owner_has_a_share_of_the_names_of_limits(monkeypatch: pytest.MonkeyP
 
 
 def sends_part(world: World, specs: list[TaskSpec], later: list[TaskSpec]) -> bool:
-    """Whether the leader accepts a part of the list with the id 1."""
+    """Submit one part of list 1 and return whether the leader accepted it."""
     tasks = [ev.NewTask(world.fresh_id(), spec, encode(spec)) for spec in specs]
     rest = demand_of("bob", later) if later else None
     return not isinstance(world.ask(lambda call: ev.Submitted(call, tasks, rest, list_id=1)), Overloaded)

@@ -1,4 +1,4 @@
-"""The statistics of the leader stay small for any submissions."""
+"""The leader's statistics stay bounded regardless of what is submitted."""
 
 from __future__ import annotations
 

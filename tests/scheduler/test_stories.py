@@ -1,4 +1,4 @@
-"""Stories of one leader and its workers: what becomes of tasks when things go well and when they do not."""
+"""Task lifecycle scenarios with one leader and its workers, with and without failures."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_a_task_runs_and_its_success_is_recorded(world: World) -> None:
 
 
 def test_a_running_task_reports_progress(world: World) -> None:
-    """Its worker passes on one message a second at most, and repeats it for a new leader. No disk is used."""
+    """The worker forwards at most one update per second and resends it to a new leader. Progress is not persisted."""
     world.cluster()
     (task,) = world.submit()
     (key,) = world.hosts[11].running
@@ -114,7 +114,8 @@ def test_after_a_failed_commit_nothing_is_written_or_sent_any_more(world: World)
     (task,) = world.submit()
     node, commit = world.hosts[1].node, world.hosts[1].held_commits.pop()
     node.handle(ev.CommitFailed(commit.seq, "disk on fire"), world.now)
-    node.handle(ev.CancelRequested(99, [task]), world.now)  # In the same turn: it stands on rows that may not be there.
+    # In the same tick: it depends on rows that may not have been written.
+    node.handle(ev.CancelRequested(99, [task]), world.now)
     assert [type(effect) for effect in node.take_effects(world.now)] == [fx.Reply, fx.Exit]
     node.handle(ev.Submitted(100, []), world.now)
     assert node.take_effects(world.now) == []
@@ -321,14 +322,14 @@ def test_the_same_submission_twice_makes_one_task(world: World) -> None:
 
 
 def test_a_full_queue_refuses_the_whole_submission(world: World) -> None:
-    world.cluster(settings=SchedulerSettings(queued_max=11))  # The share of one owner is five.
+    world.cluster(settings=SchedulerSettings(queued_max=11))  # The per-owner quota is five.
     world.submit(4)
     world.submit(2)
     assert isinstance(world.replies[world._calls], Overloaded)
     assert len(world.hosts[1].rows) == 4
     spec = TaskSpec("command")
     parts = [[ev.NewTask(bytes([number]) * 16, spec, encode(spec))] for number in (1, 2, 3)]
-    for rest, part in zip((Demand("", 1), None, None), parts, strict=True):  # Two tasks, then one and one.
+    for rest, part in zip((Demand("", 1), None, None), parts, strict=True):  # A two-task list, then two single tasks.
         world.ask(lambda call, part=part, rest=rest: ev.Submitted(call, part, rest))
     assert [isinstance(world.replies[world._calls - ago], Overloaded) for ago in (2, 1, 0)] == [True, False, True]
 
@@ -471,7 +472,7 @@ def test_however_a_lost_attempt_ends_later_it_takes_no_retry(world: World, late:
     world.cut(1, first)
     world.run(6)
     assert world.where(task) == [first, 12]
-    world.end(task, late)  # At the first worker that has it.
+    world.end(task, late)  # On the first worker that runs it.
     world.connect(1, first)
     world.settle()
     assert world.outcomes(task) == [Outcome.LOST, None]
@@ -518,7 +519,7 @@ def test_a_task_that_is_due_for_purging_is_not_written(world: World) -> None:
     world.cut(1, 11)
     world.run(6)
     assert world.where(task) == [11, 12]
-    world.end(task)  # At 11, which nobody hears of.
+    world.end(task)  # On worker 11, which is cut off.
     world.end(task)
     row = world.hosts[1].rows[task]
     world.holds_reads = True  # The purge is slow.
@@ -938,7 +939,7 @@ def test_a_scheduler_that_stops_under_load_stops(world: World) -> None:
     world.post(1, ev.StopRequested(5.0))
     world.submit()
     refused = world._calls
-    world.commit(1)  # What was taken in is durable, and what could be handed out now is not.
+    world.commit(1)  # The submission is now durable, but its dispatch is not.
     world.settle()
     assert isinstance(world.replies[refused], Unavailable)
     assert world.hosts[1].exited == fx.Exit(0, "stopped")
@@ -975,7 +976,7 @@ def test_a_worker_with_an_impossible_epoch_is_not_believed(world: World) -> None
 
 
 def test_a_worker_cannot_name_a_term_that_never_was(world: World) -> None:
-    """Whoever holds a worker key forces no change of leaders: what it says of terms has no seal."""
+    """A worker key is not enough to force a leader change, because the forged terms have no valid signature."""
     world.cluster()
     offer = world.hosts[11].node.worker.offer
     term = world.hosts[1].term
@@ -990,7 +991,7 @@ def test_a_worker_cannot_name_a_term_that_never_was(world: World) -> None:
 
 
 def test_a_worker_proves_a_greater_term_to_a_stale_leader_by_its_signature(world: World) -> None:
-    """The only one that has met the greater term: the scheduler's disk is of long ago, and no other is left."""
+    """Only the worker has seen the higher term: the scheduler's disk is stale, and no other scheduler is left."""
     world.cluster()
     world.crash(1)
     seal = Signer(b"")
@@ -1008,7 +1009,7 @@ def test_a_worker_proves_a_greater_term_to_a_stale_leader_by_its_signature(world
 
 
 def test_a_worker_decides_no_task_that_another_one_runs(world: World) -> None:
-    """Everybody can read the fence of an attempt, which names it. The seal came with the attempt alone."""
+    """An attempt's fencing token is public, but only the assigned worker receives its signature."""
     world.cluster(workers=2)
     (task,) = world.submit()
     (worker,) = world.where(task)
@@ -1040,7 +1041,7 @@ def test_a_worker_cannot_take_or_decide_an_unassigned_task(world: World) -> None
 def test_a_worker_cannot_keep_the_leader_busy_with_made_up_attempts(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One message has room for 600,000 of them, and it takes 4 to 40 microseconds to see that one is made up."""
+    """One message can hold 600,000 forged attempts, and each takes 4 to 40 microseconds to verify."""
     world.cluster()
     checked = Counter[msg.AttemptKey]()
     holds = Signer.verify_attempt
@@ -1059,7 +1060,7 @@ def test_a_worker_cannot_keep_the_leader_busy_with_made_up_attempts(
 
 
 def test_a_retry_does_not_announce_the_original_task_again(world: World) -> None:
-    """A script that retries whatever fails would hear of the same failure again and again."""
+    """Otherwise a script that retries every failure would be notified of the same failure repeatedly."""
     world.cluster().work = lambda begin: Outcome.EXIT_NONZERO
     (failed,) = world.submit()
     assert world.changes[-1].id == failed
@@ -1072,8 +1073,9 @@ def test_a_retry_does_not_announce_the_original_task_again(world: World) -> None
 
 @pytest.mark.parametrize("is_read_late", [False, True])
 def test_a_retry_that_comes_twice_is_made_once(world: World, is_read_late: bool) -> None:
-    """The leader first reads the tasks that are repeated. Until then the same retry may have been taken and have ended:
-    written again, it ended the leader."""
+    """The leader first reads the original tasks. Meanwhile the same retry may be accepted and finish; inserting it
+    again used to crash the leader.
+    """
     world.cluster().work = lambda begin: Outcome.OK
     (old,) = world.submit()
     spec = TaskSpec("command", argv=("true",), submitted_s=world.utc, retry_of=old)
@@ -1095,7 +1097,7 @@ def test_a_retry_that_comes_twice_is_made_once(world: World, is_read_late: bool)
 
 
 def test_signatures_stay_valid_after_a_key_rotation(world: World) -> None:
-    """Tasks run for weeks. Their leader may be gone with its disk when they end, and the key have been replaced."""
+    """Tasks can run for weeks. By the time they finish, their leader's disk may be gone and the key rotated."""
     world.cluster()
     running, queued = world.submit(2)
     world.hears(1, ev.KeysChanged((b"new",), (b"newer", b"")))
@@ -1156,7 +1158,7 @@ def test_an_array_is_explained_before_it_has_entries(world: World, resources: di
     assert list(world.scheduler.task_cache.tasks) == [task_id]
     assert explain(world.scheduler, world.scheduler.task_cache.tasks[task_id]).reason == reason
 
-    # A request may also come after the rows were counted, and before the turn ends that writes the first entry.
+    # A request may also arrive after the rows are counted but before the first array task is materialized.
     node_id, read = world.held_reads.pop()
     world.hears(node_id, world.hosts[node_id].read(read))
     assert list(world.scheduler.task_cache.tasks) == [task_id]

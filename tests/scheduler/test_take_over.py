@@ -1,4 +1,4 @@
-"""Several schedulers: who leads, what a standby holds, what becomes of tasks when leaders come and go."""
+"""Leader election, replication and failover with several schedulers."""
 
 from __future__ import annotations
 
@@ -221,7 +221,7 @@ def test_a_standby_that_was_empty_takes_over_as_soon_as_it_has_caught_up(world: 
 
 
 def leave_a_stray(world: World, node_id: int) -> bytes:
-    """Have a crashed scheduler's disk hold a task whose commit, the last of its leader's, it has not seen whole."""
+    """Crash a scheduler and leave on its disk a task from a commit that its version vector does not cover."""
     host = world.hosts[node_id]
     (task_id,) = submit(world, node_id, not_before_utc=world.utc + 10_000)
     world.run(0.1)
@@ -318,7 +318,7 @@ def test_a_standby_whose_connection_broke_is_in_time_when_it_dials_at_once(world
     world.cut(1, 2)
     submit(world, 1)
     world.run(0.1)
-    world.holds_reads = True  # It takes a while until it has everything again.
+    world.holds_reads = True  # Catching up takes a while.
     world.connect(1, 2)
     world.run(0.5)
     assert world.last_reply is None
@@ -415,7 +415,7 @@ def test_a_hand_over_that_fails_is_not_tried_again_at_once(world: World, monkeyp
     standby = world.hosts[1]
     world.run(1.0)
     commit = world.commit
-    # From now on the standby's disk takes longer for each commit than a hand-over may.
+    # From now on, each commit on the standby takes longer than the handover timeout.
     monkeypatch.setattr(world, "commit", lambda node_id: None if node_id == 1 else commit(node_id))
     for number in range(300):
         world.run(0.1)
@@ -452,7 +452,7 @@ def test_a_result_is_provisional_until_every_scheduler_has_it(world: World) -> N
     world.work = lambda begin: Outcome.OK
     (copied,) = submit(world, 1)
     world.run(1.0)
-    world.links -= {(1, 3), (3, 1)}  # What is sent is lost, and nobody knows yet.
+    world.links -= {(1, 3), (3, 1)}  # Messages are dropped, but neither side has noticed yet.
     (task,) = submit(world, 1)
     world.run(1.0)
     leader, standby = world.hosts[1].node.scheduler, world.hosts[2].node.scheduler
@@ -476,7 +476,7 @@ def test_a_result_is_provisional_until_every_scheduler_has_it(world: World) -> N
 def test_results_that_a_lost_standby_had_not_acknowledged_are_provisional(world: World) -> None:
     cluster(world, workers=1)
     world.work = lambda begin: Outcome.OK
-    world.links -= {(1, 2), (2, 1)}  # What is sent is lost, and nobody knows yet.
+    world.links -= {(1, 2), (2, 1)}  # Messages are dropped, but neither side has noticed yet.
     (task,) = submit(world, 1)
     world.run(2.0)
     world.post(1, ev.PeerDown(2, "silent", False), 2)
@@ -561,7 +561,7 @@ def test_a_task_being_assigned_is_not_lost_when_histories_merge(world: World) ->
     world.connect(1, 2)
     world.add(12, "worker")
     assert task in [row.id for row in world.hosts[2].held_commits[-1].updated]
-    while world.hosts[1].held_commits:  # It steps down, and tells what it has.
+    while world.hosts[1].held_commits:  # Scheduler 1 steps down and sends its rows.
         world.commit(1)
         world.settle()
     world.holds_commits = False
@@ -612,7 +612,7 @@ def test_an_attempt_that_another_scheduler_brings_is_lost_where_its_worker_never
 
 
 def run_alone(world: World, part: Callable[[], None]) -> bytes:
-    """A task that must not run twice is accepted by both schedulers, and runs when the second one knows no more."""
+    """Replicate an at-most-once task, isolate the standby, run the task to completion, and crash the leader."""
     (task,) = submit(world, 1, on_lost="fail", not_before_utc=world.utc + 4.0)
     part()
     world.run(5.0)
@@ -672,7 +672,7 @@ def test_a_new_leader_learns_of_a_drain_from_another_scheduler(world: World, mon
     world.run(5.0)
     world.ask(lambda call: ev.DrainRequested(call, 11, "new disk"), node_id=2)
     connect = world.connect
-    with monkeypatch.context() as patch:  # It does not reach the leader, only the other standby.
+    with monkeypatch.context() as patch:  # Scheduler 1 reaches only the other standby, not the leader.
         patch.setattr(world, "connect", lambda one, other: None if other == 2 else connect(one, other))
         world.restart(1)
     world.run(2.0)

@@ -39,7 +39,7 @@ def test_a_version_vector_only_grows_and_covers_earlier_commits(some: list[Commi
 def test_recent_changes_are_complete_or_reported_as_forgotten(
     ids_max: int, changes: list[tuple[int, int]], data: st.DataObject
 ) -> None:
-    """Each change is a task and how far the term advances with it."""
+    """Each change is a task number and an LSN increment."""
     recent_changes, ours, truth = RecentChanges(VersionVector(), ids_max), VersionVector(), {}
     term, lsn = TERMS[0], 0
     for number, step in changes:

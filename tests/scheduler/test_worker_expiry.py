@@ -1,4 +1,4 @@
-"""What the cluster remembers of workers that are away, and for how long."""
+"""How long the cluster remembers absent workers."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_the_oldest_absent_workers_are_dropped_beyond_the_limit(
     world.cluster(workers=1)
     for node_id in range(100, 120):
         world.add(node_id, "worker")
-        if are_drained:  # Whoever has a worker key can ask for that, too.
+        if are_drained:  # A worker key is enough to request a drain.
             world.ask(lambda call, node_id=node_id: ev.DrainRequested(call, node_id, "upkeep"))  # type: ignore[misc]
         world.run(0.1)
         world.crash(node_id)

@@ -11,7 +11,7 @@ from tests.sim.campaign import play, print_report
 
 
 def main() -> int:
-    """Returns the exit status: 1 where a promise was broken."""
+    """Return the exit status: 1 if an invariant was violated."""
     parser = argparse.ArgumentParser(prog="python -m tests.sim", description=__doc__)
     parser.add_argument("--seed", type=int, default=0, help="the first seed")
     parser.add_argument("--seeds", type=int, default=1, help="how many, from the first on")

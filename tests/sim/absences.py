@@ -1,6 +1,6 @@
-"""Schedulers that stay away for months while things are changed and removed, and the promise that nothing returns.
+"""Schedulers that are down for months while metadata changes, and the check that deleted rows are not resurrected.
 
-They have a chance of their own, so that worlds without them stay as they are.
+Uses a separate random generator, so that other simulations are unaffected.
 """
 
 from __future__ import annotations
@@ -20,23 +20,23 @@ if TYPE_CHECKING:
 
 ABSENCE = "long_absence"
 MONTH_S = 30 * 86_400.0
-NAMES = ("nightly", "weekly")  # of schedules, and of queues that no task uses
-GUESTS = (21, 22)  # workers without slots that are there only for a while
+NAMES = ("nightly", "weekly")  # Used for schedules, and for queues that no task uses.
+GUESTS = (21, 22)  # Workers without slots.
 
 
 class Absences:
-    """Those of one world."""
+    """Generates long scheduler absences and checks metadata removals."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.random = Random(world.seed ^ 0xAB5E7)
-        # By row: each commit that has removed it, with the commits that its leader had.
+        # By row: each commit that removed it, with the version vector of the committing leader.
         self._removals: defaultdict[MetadataKey, list[tuple[CommitId, dict[Term, int]]]] = defaultdict(list)
 
-    # -- People --------------------------------------------------------------------------------------------------------
+    # -- Generation ----------------------------------------------------------------------------------------------------
 
     def draw(self, length_s: float) -> None:
-        """Let a scheduler be off for a part of this world, in which the clocks of all machines advance by months."""
+        """Take a scheduler down for part of the run, during which all clocks advance by months."""
         random, at = self.random, self.world.engine.at
         leaves_s = random.uniform(3.0, length_s / 2)
         returns_s = random.uniform(leaves_s + 4.0, length_s)
@@ -76,10 +76,10 @@ class Absences:
         host.is_absent = False
         host.start()
 
-    # -- The judge -----------------------------------------------------------------------------------------------------
+    # -- Checks --------------------------------------------------------------------------------------------------------
 
     def before_write(self, host: Host, commit: fx.Commit, commit_id: CommitId | None) -> None:
-        """A commit is about to be written. `commit_id` is None at a standby."""
+        """Check a commit's metadata rows before they are written. `commit_id` is None on a standby."""
         database = host.database
         for row in commit.metadata:
             old = database.metadata.get(row.key)
@@ -101,13 +101,13 @@ class Absences:
             "queue": any(wish.queue == name and not wish.settings for wish in wishes),
             "schedule": any(wish.schedule == (name, None) for wish in wishes),
             "node": any(wish.kind == "forget" and str(wish.node_id) == name for wish in wishes),
-            "mark": bool(key[1]),  # Only schedules have watermarks that end.
+            "mark": bool(key[1]),  # Only the watermarks of schedules are ever removed.
         }
         if not is_wanted[kind]:
             raise Violation("22", f"{host.name} removes the {kind} {name}, which nobody wanted")
 
     def after_write(self, host: Host) -> None:
-        """A scheduler that has the commit of a removal has no row that the removing leader knew, however it changed."""
+        """Check that a scheduler with a removal's commit has no version of a row that the removing leader knew."""
         database = host.database
         for key, removals in self._removals.items():
             row = database.metadata.get(key)

@@ -1,7 +1,8 @@
-"""Workers that come back with commands that were given up.
+"""Checks for workers that reconnect with abandoned commands.
 
-48. Such a command is not cancelled while its task only waits to start again. If it is stopped, the next leader does not
-    take that for a failure (a scripted case).
+48. Such a command is not cancelled while its task is merely waiting to restart. If it is stopped, the next leader does
+not
+    treat that as a failure (a scripted case).
 """
 
 from __future__ import annotations
@@ -19,16 +20,16 @@ if TYPE_CHECKING:
 
 
 class SimulatedAdoptions:
-    """Those of one world."""
+    """Tracks adoptions and checks invariant 48."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._generations: dict[AttemptKey, int] = {}
         self.terminated: set[AttemptKey] = set()
-        self.given_up: set[AttemptKey] = set()  # A leader has told their workers so.
+        self.given_up: set[AttemptKey] = set()  # Attempts whose workers a leader has told to abandon them.
 
     def on_row(self, host: Host, row: TaskRow) -> None:
-        """A leader writes this row."""
+        """Record the adoptions in a row that a leader writes."""
         for attempt in record_of(row.record).attempts:
             key = key_of(row, attempt)
             if attempt.generation > self._generations.setdefault(key, attempt.generation):
@@ -42,7 +43,7 @@ class SimulatedAdoptions:
         return attempt.outcome is Outcome.LOST and attempt.generation < self._generations[key]
 
     def on_cancel(self, host: Host, key: AttemptKey) -> None:
-        """A leader tells a worker to end this attempt."""
+        """Check that a leader does not cancel a running command whose task is merely waiting to restart."""
         row = host.database.rows.get(key.task_id)
         is_running = any(key in other.processes.running for other in self._world.hosts)
         if row is None or is_final(row) or row.type != "command" or not is_running or key in self.terminated:
@@ -52,7 +53,7 @@ class SimulatedAdoptions:
         may_be_capped = bool(spec.limits) or ("queue", "", spec.queue) in host.database.metadata
         if record.cancel_requested or may_be_capped or not record.attempts:
             return
-        # The worker may have been given the task again in the same turn.
+        # The task may have been reassigned to the same worker in the same tick.
         attempts = list(record.attempts)
         newest = attempts[-1]
         if newest.outcome is None and newest.worker == self._world.checker.minted.get(key):

@@ -1,4 +1,4 @@
-"""Many runs, in several processes, and what they came to."""
+"""Runs many seeds in parallel and summarizes the results."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from collections.abc import Iterable
 
 from tests.sim.run import Result, fault_table, run
 
-FAULT_SHARE_MIN = 0.01  # Of the runs of a campaign in which each kind of fault has to strike.
+FAULT_SHARE_MIN = 0.01  # Each fault kind must occur in at least this fraction of the runs.
 FAULTS_JUDGED_RUNS = 1000
 BAD_SHOWN_MAX = 20
 
 
 def play(seeds: Iterable[int], jobs: int = 1, *, mutant: str = "", is_traced: bool = False) -> list[Result]:
-    """The results of these seeds, in their order."""
+    """Run the seeds and return their results in order."""
     work = [(seed, mutant, is_traced) for seed in seeds]
     if jobs <= 1 or len(work) < 2:
         return [_one(item) for item in work]
@@ -33,7 +33,7 @@ def _one(item: tuple[int, str, bool]) -> Result:
 
 
 def print_report(results: list[Result], wall_s: float, lines: int) -> int:
-    """Print what a campaign came to. Returns the exit status."""
+    """Print a summary of the campaign and return the exit status."""
     bad = [result for result in results if result.invariant]
     for result in bad[:BAD_SHOWN_MAX]:
         print(f"seed {result.seed}: {result.text}")
@@ -53,7 +53,7 @@ def print_report(results: list[Result], wall_s: float, lines: int) -> int:
 
 
 def print_faults(results: list[Result]) -> list[str]:
-    """How often each kind of fault has struck; returns those that did too seldom for a campaign of that length."""
+    """Print how often each fault kind occurred, and return the kinds that were too rare."""
     seldom = []
     for kind, runs, strikes in fault_table(results):
         is_seldom = runs < FAULT_SHARE_MIN * len(results) and len(results) >= FAULTS_JUDGED_RUNS

@@ -1,7 +1,7 @@
-"""People and programs that want things: they submit, cancel and drain at any node, and ask again until it is done.
+"""Simulated clients, which submit, cancel and drain through any node and retry until they succeed.
 
-The node where a request arrives relays it to the leader that it follows, as taskd.daemon does: again when there is a
-new leader, always with the same ids.
+As in taskd.daemon, the receiving node relays a request to its leader, and resends it with the same IDs after a leader
+change.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ if TYPE_CHECKING:
     from tests.sim.host import Host
     from tests.sim.world import World
 
-LEADER_WAIT_S = 5.0  # A node keeps a request so long when nobody leads.
+LEADER_WAIT_S = 5.0  # How long a node holds a request while there is no leader.
 AGAIN_S = 0.2
-PART_TASKS = 3  # Longer lists are taken in parts, as taskd.daemon.task_service does with thousands.
-PATIENCE_S = 8.0  # A client that hears nothing for so long asks another node.
+PART_TASKS = 3  # Longer lists are submitted in parts, as taskd.daemon.task_service does for thousands of tasks.
+PATIENCE_S = 8.0  # Without a response for this long, a client tries another node.
 OUTCOMES = (Outcome.EXIT_NONZERO, Outcome.EXCEPTION, Outcome.SIGNAL, Outcome.OOM, Outcome.SPAWN_FAILED)
 
 
 class Wish(Struct, eq=False):
-    """What a client wants; the same through all its attempts to have it."""
+    """A client's request, which stays the same across retries."""
 
     number: int
     kind: str  # submit, cancel, drain, forget
@@ -45,7 +45,7 @@ class Wish(Struct, eq=False):
     ids: list[bytes] = []
     node_id: int = 0
     reason: str | None = None
-    schedule: tuple[str, dict[str, Any] | None] | None = None  # its name, and what it is to be; None: removed
+    schedule: tuple[str, dict[str, Any] | None] | None = None  # Name and options; None removes it.
     queue: str = ""
     settings: bytes = b""
     tries: int = 0
@@ -54,14 +54,14 @@ class Wish(Struct, eq=False):
 
 
 class Answer(Struct, eq=False):
-    """What a leader said."""
+    """A leader's response to a client request."""
 
     value: object
     durability: str
 
 
 class Relay:
-    """The calls of one running daemon: its own clients' and those that other nodes relay to it."""
+    """Handles the calls of one running daemon, from its own clients and relayed by other nodes."""
 
     def __init__(self, world: World, host: Host) -> None:
         self.world = world
@@ -70,20 +70,20 @@ class Relay:
         self._serving: dict[int, tuple[Wish, tuple[int, int] | None]] = {}
         self._later_parts: dict[
             int, tuple[int, list[ev.NewTask]]
-        ] = {}  # of submissions, by the call that asks for the part before
-        self._runs: dict[int, Wish] = {}  # of schedules
+        ] = {}  # Remaining parts of submissions, by the call of the preceding part.
+        self._runs: dict[int, Wish] = {}  # Scheduled runs.
         self._asked: dict[int, tuple[int, Wish]] = {}
         self._waiting: dict[Wish, None] = {}
 
     @property
     def unanswered_count(self) -> int:
-        """Calls that the node was asked and has not answered."""
+        """The number of calls that the node has not responded to yet."""
         return len(self._serving) + len(self._runs)
 
-    # -- For clients of this node ------------------------------------------------------------------------------------
+    # -- Local clients -------------------------------------------------------------------------------------------------
 
     def take(self, wish: Wish) -> None:
-        """A client asks here."""
+        """Serve a local client's request, relay it to the leader, or hold it until there is one."""
         leader = self.host.leader
         if leader is None:
             self._wait(wish)
@@ -114,13 +114,13 @@ class Relay:
             self.take(wish)
 
     def on_follow(self) -> None:
-        """There is another leader, or none."""
+        """Retry the held requests once there is a leader."""
         if self.host.leader is not None:
             for wish in list(self._waiting):
                 self._again(wish)
 
     def on_peer_lost(self, node_id: int) -> None:
-        """Whoever was asked there asks again."""
+        """Retry the requests that were relayed to the lost peer, and drop the responses owed to it."""
         for call, (asked, wish) in list(self._asked.items()):
             if asked == node_id:
                 del self._asked[call]
@@ -131,7 +131,7 @@ class Relay:
                 self._serving[call] = (self._serving[call][0], (0, 0))
 
     def die(self) -> None:
-        """The daemon is gone: its clients see their connections break."""
+        """Break the connections of all local clients because the daemon died."""
         for wish in [*self._waiting, *(wish for _, wish in self._asked.values())]:
             self.world.clients.on_broken(wish)
         for wish, origin in self._serving.values():
@@ -145,7 +145,7 @@ class Relay:
         else:
             self.world.clients.on_answer(wish, answer)
 
-    # -- For everybody, while this node leads --------------------------------------------------------------------------
+    # -- Serving requests as the leader --------------------------------------------------------------------------------
 
     def _serve(self, wish: Wish, origin: tuple[int, int] | None) -> None:
         if self.host.leader != self.host.node_id:
@@ -174,15 +174,18 @@ class Relay:
             return self.host.tell(ev.ForgetRequested(call, wish.node_id))
         repeated = [task.spec.retry_of for task in wish.tasks if task.spec.retry_of]
         rows = self.host.database.rows
-        # The API looks first, as for every retry. Of an array, some entries may have ended.
+        # Like the API, check first that the task can be retried. An array can be retried while it is unfinished.
         if not all(task_id in rows and (rows[task_id].finished_s or arrays.is_array(task_id)) for task_id in repeated):
             del self._serving[call]
             return self._give(wish, origin, Answer(Conflict(), ""))
         return self._submit(call, wish.tasks, list_id=call)
 
     def _submit(self, call: int, tasks: list[ev.NewTask], list_id: int) -> None:
-        """Have a part of a list taken; the next follows with the reply. The store is asked first which of them are
-        there already: sent again, they were accepted before. They may be accepted and end while it is asked."""
+        """Submit one part of a list; the reply triggers the next part.
+
+        Tasks that are already in the store are resubmissions and are skipped. Others may be accepted and finish during
+        that lookup.
+        """
         host = self.host
         assert host.node.scheduler is not None
         rows, recent_changes = host.database.rows, host.node.scheduler.outbox.recent_changes
@@ -202,13 +205,13 @@ class Relay:
             take()
 
     def submit_run(self, tasks: list[ev.NewTask], run: ScheduledRun) -> None:
-        """Submit the tasks of a schedule. Nobody asks again: the leader does."""
+        """Submit the tasks of a scheduled run. On failure the leader retries, not a client."""
         self._last_call += 1
         self._runs[self._last_call] = Wish(-1, "submit", 0.0, tasks)
         self.host.tell(ev.Submitted(self._last_call, tasks, None, run))
 
     def on_reply(self, effect: fx.Reply) -> None:
-        """The node has answered."""
+        """Handle the node's reply: submit the next part of the list, or respond to the client."""
         if (run := self._runs.pop(effect.call, None)) is not None:
             self.world.checker.on_reply(self.host, run, effect)
             return
@@ -236,7 +239,7 @@ class Relay:
             self.host.send_call(origin[0], msg.Response(origin[1], 200, "", str(number).encode(), True))
 
     def on_message(self, node_id: int, message: msg.Request | msg.Response) -> None:
-        """A relayed call, or the answer to one of ours."""
+        """Handle a relayed request, or the response to one that this node relayed."""
         if isinstance(message, msg.Request):
             self._serve(self.world.clients.wishes[int(message.target)], (node_id, message.call))
             return
@@ -246,14 +249,14 @@ class Relay:
 
 
 class Clients:
-    """All clients of a world."""
+    """All clients of a simulation."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.wishes: list[Wish] = []
         self.answers: list[Answer] = []
         self.ids: list[bytes] = []
-        self.unwanted: dict[bytes, None] = {}  # tasks that somebody wanted cancelled
+        self.unwanted: dict[bytes, None] = {}  # Task IDs.
         self.requeued: set[msg.AttemptKey] = set()
         self.drained: dict[int, None] = {}
         self.given_up = 0
@@ -261,18 +264,18 @@ class Clients:
 
     @property
     def open_count(self) -> int:
-        """Wishes that are neither granted nor given up."""
+        """The number of requests that have neither completed nor timed out."""
         return len(self._open)
 
     def put_answer(self, answer: Answer) -> int:
-        """Where an answer is kept while its number travels."""
+        """Store a response and return its index, which is sent over the network in its place."""
         self.answers.append(answer)
         return len(self.answers) - 1
 
-    # -- Wishes ------------------------------------------------------------------------------------------------------
+    # -- Requests ------------------------------------------------------------------------------------------------------
 
     def submit(self, count: int, patience_s: float, host: Host | None = None) -> Wish:
-        """Submit so many tasks of one kind, each with a plan of its own."""
+        """Submit `count` tasks with the same spec, each with its own plan."""
         world = self.world
         spec = self.draw_spec()
         old = self.find_ended() if len(self.wishes) % 6 == 5 else None
@@ -291,7 +294,7 @@ class Clients:
         return self._want(Wish(len(self.wishes), "submit", world.engine.now + patience_s, tasks=tasks), host)
 
     def find_ended(self) -> TaskRow | None:
-        """A task that has ended, to be retried; None if there is none among the last ones."""
+        """Return a recent finished task to retry, or None."""
         for host in self.world.schedulers:
             for task_id in self.ids[-20:]:
                 row = host.database.rows.get(task_id)
@@ -300,12 +303,10 @@ class Clients:
         return None
 
     def submit_as(self, tasks: list[ev.NewTask], host: Host | None = None, patience_s: float = 60.0) -> Wish:
-        """Submit exactly these."""
         self.ids += [task.id for task in tasks]
         return self._want(Wish(len(self.wishes), "submit", self.world.engine.now + patience_s, tasks=tasks), host)
 
     def cancel(self, ids: list[bytes], patience_s: float = 20.0, host: Host | None = None) -> Wish:
-        """Cancel tasks."""
         self.unwanted.update(dict.fromkeys(ids))
         return self._want(Wish(len(self.wishes), "cancel", self.world.engine.now + patience_s, ids=ids), host)
 
@@ -314,7 +315,7 @@ class Clients:
         return self._want(Wish(len(self.wishes), kind, self.world.engine.now + 1.0, ids=ids), None)
 
     def drain(self, node_id: int, reason: str | None, patience_s: float = 20.0, host: Host | None = None) -> Wish:
-        """Drain a worker, or use it again."""
+        """Drain a worker, or undrain it if `reason` is None."""
         if reason is not None:
             self.drained[node_id] = None
         gives_up_at = self.world.engine.now + patience_s
@@ -326,12 +327,10 @@ class Clients:
         return self._want(Wish(len(self.wishes), "schedule", gives_up_at, schedule=(name, options)), None)
 
     def set_queue(self, queue: str, settings: bytes) -> Wish:
-        """Change the settings of a queue."""
         gives_up_at = self.world.engine.now + 10.0
         return self._want(Wish(len(self.wishes), "queue", gives_up_at, queue=queue, settings=settings), None)
 
     def forget(self, node_id: int, host: Host | None = None) -> Wish:
-        """Forget a node that is away."""
         return self._want(Wish(len(self.wishes), "forget", self.world.engine.now + 20.0, node_id=node_id), host)
 
     def _want(self, wish: Wish, host: Host | None) -> Wish:
@@ -362,7 +361,6 @@ class Clients:
         self._open.pop(wish, None)
 
     def on_answer(self, wish: Wish, answer: Answer) -> None:
-        """A node has answered."""
         if wish.is_done:
             return
         error = answer.value if isinstance(answer.value, TaskdError) else None
@@ -373,10 +371,10 @@ class Clients:
         self._close(wish)
 
     def on_broken(self, wish: Wish) -> None:
-        """The connection to the node broke: nobody knows whether it was done."""
+        """Retry after a broken connection, since the request may or may not have been processed."""
         self.world.engine.after(AGAIN_S, self._try, wish, wish.tries)
 
-    # -- What is submitted ---------------------------------------------------------------------------------------------
+    # -- Task generation -----------------------------------------------------------------------------------------------
 
     def draw_spec(self) -> TaskSpec:
         random = self.world.engine.random
@@ -400,16 +398,16 @@ class Clients:
         return self.world.placement.dress(self.world.tenants.dress(self.world.contents.dress(spec)))
 
     def draw_plan(self, scale: float = 1.0) -> Plan:
-        """What becomes of a task."""
+        """Generate the durations and outcomes of a task's attempts."""
         random = self.world.engine.random
         scale *= self.world.work_s
         durations = tuple(min(random.expovariate(1.0), 3.0) * scale for _ in range(3))
         if random.random() < 0.7:
             return self.world.contents.with_reports(Plan(durations))
         outcomes = tuple(random.choice((Outcome.OK, *OUTCOMES)) for _ in range(3))
-        # A poisonous task kills fewer times than the crash limit, or for ever.
+        # A poison task kills its worker either fewer times than the crash limit, or indefinitely.
         kills = random.choice((1, 2, 9)) if random.random() < self.world.poison else 0
         plan = Plan(durations, outcomes, random.random() < 0.8, kills)
-        if self.world.seed % 10 == 2:  # Only in some worlds, because an attempt that hangs takes a minute.
+        if self.world.seed % 10 == 2:  # Only in some simulations, because a hanging attempt takes a minute.
             plan.obstacles = tuple(random.choices(get_args(Obstacle), (10, 10, 1, 1), k=random.randint(0, 2)))
         return self.world.contents.with_reports(plan)

@@ -1,6 +1,6 @@
-"""Clocks that are wrong by years, and the promise that no clock deletes a task early.
+"""Clocks that are off by years, and the check that no clock error causes an early purge.
 
-They have a chance of their own, so that worlds without them stay as they are.
+Uses a separate random generator, so that other simulations are unaffected.
 """
 
 from __future__ import annotations
@@ -26,23 +26,23 @@ if TYPE_CHECKING:
 
 YEAR_S = 365 * 86_400.0
 LEAP = "clock_leap"
-DECIDED_S_MAX = 60.0  # A task has ended at most this long before the commit that says so was asked for.
-SHORT_AGE_S = 60.0  # A world that keeps tasks for longer does not wait for their deletion.
+DECIDED_S_MAX = 60.0  # The longest delay between a task finishing and the request for the commit that records it.
+SHORT_AGE_S = 60.0  # Simulations with a longer retention do not wait for purges.
 
 
 class Clocks:
-    """The clocks of one world."""
+    """Injects clock leaps and checks the age of purged tasks."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.random = Random(world.seed ^ 0xC10C5)
         self._leaps: dict[Host, float] = {}
-        self._skews: defaultdict[Host, set[float]] = defaultdict(set)  # all by which a clock has been wrong
+        self._skews: defaultdict[Host, set[float]] = defaultdict(set)  # Every skew that each clock has had.
 
     # -- Faults --------------------------------------------------------------------------------------------------------
 
     def draw(self, length_s: float) -> None:
-        """Let some clocks leap by years, ahead or back, and be corrected later."""
+        """Schedule clock leaps of years in either direction, and their correction."""
         random, at = self.random, self.world.engine.at
         for _ in range(random.choice((1, 2, 4))):
             leap_s = random.choice((-1, 1)) * random.randint(1, 10) * YEAR_S
@@ -56,7 +56,7 @@ class Clocks:
             world.engine.after(duration_s, self.correct, host)
 
     def leap(self, host: Host, leap_s: float) -> None:
-        """Set a clock wrong, until it is corrected or the world is healed."""
+        """Offset a clock until it is corrected or the simulation heals."""
         self.world.count_fault(LEAP)
         self.world.clock_error_s = max(self.world.clock_error_s, 25 * YEAR_S)
         self._leaps[host] = leap_s
@@ -67,41 +67,41 @@ class Clocks:
             host.set_clock(host.skew_s - self._leaps.pop(host))
 
     def end(self) -> None:
-        """Correct all clocks."""
         for host in list(self._leaps):
             self.correct(host)
 
     def cancel_postponed(self) -> None:
-        """Delays follow the leader's clock. So users cancel the retries that a leap has put off for years."""
+        """Cancel the retries that a leap of the leader's clock postponed by years, as a user would."""
         world = self.world
         for host in world.leaders() if LEAP in world.faults else ():
             rows = [row for row in host.database.rows.values() if not is_final(row)]
             if ids := [row.id for row in rows if record_of(row.record).due_utc > world.utc_s + YEAR_S / 2]:
                 world.clients.cancel(ids)
 
-    # -- The judge -----------------------------------------------------------------------------------------------------
+    # -- Checks --------------------------------------------------------------------------------------------------------
 
     def on_clock_read(self, host: Host) -> None:
         self._skews[host].add(host.skew_s)
 
     def check_age(self, host: Host, row: TaskRow) -> None:
-        """A leader deletes this task."""
+        """Check that a task that a leader purges is old enough in true time."""
         if (age_s := self.age_s(row)) < host.settings.finished_age_max_s - 0.01:
             raise Violation("30", f"{host.name} deletes {short(row.id)} at an age of {age_s:.1f} s")
 
     def age_s(self, row: TaskRow) -> float:
-        """The true time since a task has ended; 0 if it has not."""
+        """Return the true time since a task finished, or 0 if it is unfinished."""
         decided = record_of(row.record).decided
         if decided is None:
             return 0.0
         reign = self.world.checker.reigns[decided.term]
         asked_at = reign.commits[decided.lsn][0]
-        # The row has the time of its leader's clock. Of that clock's errors, only few fit to the time of the commit.
+        # The row's timestamp is from the leader's clock. Only a few of that clock's skews are consistent with the
+        # commit time.
         times = [row.finished_s - UTC_S - skew_s for skew_s in self._skews[reign.host]]
         return self.world.engine.now - min(time for time in times if asked_at - DECIDED_S_MAX < time < asked_at + 0.01)
 
     def wait_for_deletions(self) -> None:
-        """All is healed and has ended. Each task that the leader's clock calls old is deleted in the end."""
+        """After healing, check that every task that is old by the leader's clock is eventually purged."""
         engine = self.world.engine
         (leader,) = self.world.leaders()
         age_max_s = leader.settings.finished_age_max_s
@@ -110,7 +110,7 @@ class Clocks:
         rows = leader.database.rows
         before_s = leader.utc()
         count, deleted_at = len(rows), engine.now
-        # An array that has ended while the clock was ahead is young, and keeps its sweep.
+        # An array that finished while the clock was ahead looks recent, and retains its whole sweep.
         young = [row.id for row in rows.values() if is_array(row.id) and row.finished_s >= before_s]
         kept = {array_task_id_prefix(row.id) for array in young for row in arrays_of_sweep(array, rows.get)}
         while left := [it for it in _ended_before(rows, before_s) if array_task_id_prefix(it) not in kept]:
@@ -122,6 +122,6 @@ class Clocks:
 
 
 def _ended_before(rows: dict[bytes, TaskRow], before_s: float) -> list[bytes]:
-    """The tasks that could be purged now, if neither the count of seconds nor their marks kept them."""
+    """Return the tasks that could be purged now, ignoring the leader seconds counter and retention marks."""
     all_commits = sorted((row.commit_id for row in rows.values()), key=CommitId.rank)
     return old_ids({row.id: replace(row, notability=0) for row in rows.values()}, before_s, all_commits, b"")

@@ -1,6 +1,6 @@
-"""What tasks and their reports contain: every field of a spec, and sizes up to the bounds and beyond them.
+"""Generates specs and reports that cover every spec field and sizes up to and beyond the limits.
 
-They have a chance of their own, so that they change no other draw.
+Uses a separate random generator, so that other random choices are unaffected.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ if TYPE_CHECKING:
 
 ARCHIVE = "0" * 64
 BEYOND_A_FRAME = frames.FRAME_BYTES_MAX + 1
-# The fields that clients.py, sweeps.py, tenants.py and placement.py do not draw, and that the leader does not set.
+# The fields that neither the leader nor clients.py, sweeps.py, tenants.py and placement.py set.
 FIELDS: dict[str, Any] = {
-    "name": "after origin {}",  # The names of other fields, as a text.
+    "name": "after origin {}",  # Contains the names of other fields.
     "shell": "true",
     "http": HttpCall("http://localhost/"),
     "params": b'{"n":"{}"}',
@@ -81,22 +81,22 @@ _decode_report = msgspec.msgpack.Decoder(Report).decode
 
 
 class Contents:
-    """Those of one world."""
+    """Generates specs and reports, and checks their size limits."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.random = Random(world.seed ^ 0xC0117)
-        self.is_large = False  # Only then each message is encoded, because that takes time.
+        self.is_large = False  # Messages are encoded only if this is set, because encoding is slow.
 
-    # -- Drawing -------------------------------------------------------------------------------------------------------
+    # -- Generation ----------------------------------------------------------------------------------------------------
 
     def dress(self, spec: TaskSpec) -> TaskSpec:
-        """The task with some more fields."""
+        """Return the spec with a random subset of the optional fields set."""
         names = self.random.sample(list(FIELDS), self.random.choice((0, 1, 3, len(FIELDS))))
         return replace(spec, **{name: FIELDS[name] for name in names})
 
     def with_reports(self, plan: Plan) -> Plan:
-        """The plan with what its attempts report. Now and then a worker sends something else than it has checked."""
+        """Add reports to the plan. Occasionally the worker sends a forged report instead of the one it validated."""
         random = self.random
         chance = random.random()
         if chance < 0.3:
@@ -105,17 +105,17 @@ class Contents:
         return plan
 
     def draw_large(self, length_s: float) -> None:
-        """Let this world have tasks and reports of the largest sizes, and larger ones."""
+        """Schedule tasks and reports at and beyond the size limits."""
         for submit in (self.submit_failing, self.submit_together, self.submit_too_large):
             self.world.engine.at(self.random.uniform(0.3, length_s), submit)
 
     def submit_failing(self) -> None:
-        """The largest task fails eight times, with the largest report."""
+        """Submit a maximum-size task that fails eight times with a maximum-size report."""
         report = encode(_padded(Report(result=b"1" * RESULT_BYTES_MAX), "stdout_tail", REPORT_BYTES_MAX))
         self._submit(SPEC_BYTES_MAX, 1, Plan((0.01,), (Outcome.EXCEPTION,), reports=(report,)), retries=7)
 
     def submit_together(self) -> None:
-        """More than a frame of tasks at once. Their reports are too large."""
+        """Submit tasks that together exceed a frame, and whose reports are too large."""
         report = encode(_padded(Report(), "stdout_tail", self.random.choice((REPORT_BYTES_MAX + 1, BEYOND_A_FRAME))))
         self._submit(SPEC_BYTES_MAX, 5, Plan((0.01,), reports=(report,)))
 
@@ -128,13 +128,15 @@ class Contents:
         spec = TaskSpec("command", submitted_s=world.utc_s, retries=retries, backoff=Backoff(0.01, 1.0))
         spec = _padded(spec, "input", spec_bytes)
         encoded = encode(spec)
-        for _ in range(count):  # Each is a submission of its own, and all arrive together.
+        for _ in range(count):  # Separate submissions that arrive together.
             new = ev.NewTask(world.new_id(), spec, encoded)
             world.plans[new.id] = plan
             world.clients.submit_as([new], world.schedulers[0], patience_s=1.5)
 
     def forge(self, message: msg.Message) -> msg.Message:
-        """What a worker really sends. Only failures are forged, because the judge believes a success in a journal."""
+        """Replace reports with their forged versions. Only failures are forged, because the checker trusts journaled
+        successes.
+        """
         if type(message) is not msg.Finished:
             return message
         attempts = []
@@ -143,7 +145,7 @@ class Contents:
             attempts.append(replace(ended, report=report) if report and ended.outcome != Outcome.OK else ended)
         return msg.Finished(tuple(attempts))
 
-    # -- The judge -----------------------------------------------------------------------------------------------------
+    # -- Checks --------------------------------------------------------------------------------------------------------
 
     def check_message(self, host: Host, message: msg.Message) -> None:
         if self.is_large:
@@ -157,7 +159,7 @@ class Contents:
             raise Violation("32", f"{host.name} stores a task that fits into no frame")
 
     def check_report(self, host: Host, data: bytes) -> None:
-        """A report goes into a journal or into a row."""
+        """Check that a report written to a journal or a row is valid and within the limits."""
         try:
             result = _decode_report(data).result if data else b""
         except (msgspec.DecodeError, RecursionError):
@@ -167,6 +169,6 @@ class Contents:
 
 
 def _padded(value: Any, field: str, size_bytes: int) -> Any:
-    """A spec or a report whose msgpack has exactly this size."""
+    """Pad a spec or a report so that its msgpack encoding has exactly this size."""
     others_bytes = len(encode(replace(value, **{field: bytes(1 << 16)}))) - (1 << 16)
     return replace(value, **{field: bytes(size_bytes - others_bytes)})

@@ -1,8 +1,8 @@
-"""The copies of checkpoints: attempts with `resume` take them all the time, and the judge follows them into rows.
+"""Snapshots that attempts with `resume` take continuously, and the checks on how rows record them.
 
-37. A task never resumes from an older copy than the newest in the commits that its leader has.
-38. A copy of an attempt never replaces one of its successor. An adopted attempt succeeds all others.
-49. Until a retry has a copy of its own, its own row keeps the newest copy of the old task, unless that has succeeded.
+37. A task never resumes from an older snapshot than the newest in the commits that its leader has.
+38. An attempt's snapshot never replaces its successor's. An adopted attempt is the successor of all others.
+49. Until a retry takes a snapshot, its row retains the original task's newest snapshot, unless that task succeeded.
 53. A manual retry starts from the newest state.
 54. A task does not start elsewhere while the worker with its only state may be rebooting.
 """
@@ -38,19 +38,19 @@ class TakenCopy(NamedTuple):
 
 
 class SimulatedCopies:
-    """Those of one world."""
+    """Generates snapshots and checks which one a task would resume from."""
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._taken: dict[str, TakenCopy] = {}  # by the name of the archive
-        self._work_s: dict[str, float] = {}  # the true work in each snapshot, by the same name
-        self.initial_work_s: dict[AttemptKey, float] = {}  # that of the snapshot from which each attempt starts
-        self._confirmed: defaultdict[bytes, dict[TakenCopy, CommitId]] = defaultdict(dict)  # by task id
+        self._taken: dict[str, TakenCopy] = {}  # By archive digest.
+        self._work_s: dict[str, float] = {}  # The true work in each snapshot, by archive digest.
+        self.initial_work_s: dict[AttemptKey, float] = {}  # The work in the snapshot that each attempt starts from.
+        self._confirmed: defaultdict[bytes, dict[TakenCopy, CommitId]] = defaultdict(dict)  # By task ID.
         self._predecessors: dict[tuple[AttemptKey, int], set[tuple[AttemptKey, int]]] = {}  # with their generations
-        self._inherited: dict[bytes, str | None] = {}  # the index that each retry has to start from, by its id
+        self._inherited: dict[bytes, str | None] = {}  # The snapshot index that each retry must start from, by task ID.
 
     def take(self, process: Process, now_utc: float, *, is_final: bool) -> SnapshotStatus:
-        """The next copy of an attempt."""
+        """Take the next snapshot of an attempt."""
         name = f"{len(self._taken) + 1:064x}"
         key = process.begin.key
         number = 1 if process.copy is None else process.copy.number + 1
@@ -72,7 +72,7 @@ class SimulatedCopies:
         ]
 
     def as_retry(self, spec: TaskSpec, old: TaskRow, ids: list[bytes]) -> TaskSpec:
-        """The spec of these retries of a finished task, with what the API lets them inherit."""
+        """Return the spec for retries of a finished task, with the state that the API lets them inherit."""
         if spec.files is None or not spec.resumes:
             return spec
         self._inherited |= dict.fromkeys(ids, None if old.state == SUCCEEDED else self._newest_index(old))
@@ -85,7 +85,7 @@ class SimulatedCopies:
         return own[-1] if own else self._inherited.get(row.id)
 
     def judge(self, host: Host, row: TaskRow, commit_id: CommitId) -> None:
-        """A leader writes this row. An attempt that starts now would ask it for its checkpoint."""
+        """Check the snapshot that a new attempt would resume from, given this row written by a leader."""
         if not spec_of(row.spec).resumes or is_final(row) or row.id in self._world.checker.purged:
             return
         attempts = record_of(row.record).attempts
@@ -109,7 +109,7 @@ class SimulatedCopies:
         confirmed = self._confirmed[row.id]
         for copy, commit in confirmed.items():
             if not covers(host.database.version_vector, commit):
-                continue  # The promises allow this loss: the commit is on another disk alone.
+                continue  # This loss is allowed: the commit exists only on another disk.
             if chosen is None or (chosen.attempt == copy.attempt and chosen.number < copy.number):
                 raise Violation("37", f"{host.name} would resume {short(row.id)} from {chosen}, and has seen {copy}")
             if generations[chosen.attempt] in self._predecessors[generations[copy.attempt]]:
@@ -120,7 +120,7 @@ class SimulatedCopies:
 
 
 def _judge_placement(host: Host, row: TaskRow) -> None:
-    """The leader has just dispatched the last attempt of this row."""
+    """Check that the newly dispatched attempt does not bypass a worker that has the only state and may be rebooting."""
     assert host.node.scheduler is not None
     *earlier, new = record_of(row.record).attempts
     state = checkpoints.resume_state(row.id, spec_of(row.spec), Record(earlier))

@@ -1,7 +1,7 @@
-"""Deaths at a send: a daemon dies just before or just after a message leaves, and starts again on what is on its disk.
+"""Crashes a daemon just before or just after it sends a message, and restarts it from its disk.
 
-One story serves them all, for in it everything is sent that nodes decide to send. Clients submit all the time. A worker
-is drained and another one stopped, the leader dies and leads again, and a cut makes two leaders of two schedulers.
+One scenario covers all cases, because it makes the nodes send every message type. While clients keep submitting, one
+worker is drained and another stopped, the leader crashes and leads again, and a partition produces two leaders.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from tests.sim.script import cut, lead_and_follow, mend, new_tasks, until, wait
 from tests.sim.work import Plan
 from tests.sim.world import World
 
-FIRST, SECOND, DRAINED, STOPPED = 1, 2, 11, 12  # Node ids; the lower scheduler leads.
+FIRST, SECOND, DRAINED, STOPPED = 1, 2, 11, 12  # Node IDs; the scheduler with the lower ID leads.
 SETTINGS = SchedulerSettings(
     worker_grace_s=2.0, restart_grace_s=3.0, prefetch_s=5.0, prefetch_max=4, empty_wait_s=1.0, hand_over_after_s=0.5
 )
 SUBMIT_EVERY_S = 0.25
-SUBMISSIONS = 56  # Until the end of the story.
+SUBMISSIONS = 56  # Enough to last the whole scenario.
 WORK_S = 0.4
 SEEDS_MAX = 10
 
-# Who sends what in the story.
+# The message types that each node sends in the scenario.
 _SCHEDULERS = (
     msg.Leading, msg.Attach, msg.Page, msg.PageTaken, msg.Replicate, msg.Replicated,
     msg.Registered, msg.Run, msg.Acknowledged,
@@ -41,8 +41,8 @@ SENT: dict[int, tuple[type[msg.Message], ...]] = {
 
 
 def play_death(node_id: int, side: str, kind: type[msg.Message]) -> Result:
-    """Play the story with this death in it. Raises Unplayable where that node sends nothing of the kind."""
-    for seed in range(SEEDS_MAX):  # Who speaks first when a cut is healed depends on the delays that a seed draws.
+    """Run the scenario with this crash. Raise ScriptStalled if the node never sends such a message."""
+    for seed in range(SEEDS_MAX):  # Which side sends first after a partition heals depends on the seed's delays.
         world = World(seed)
         result = play_out(world, partial(_play, world, node_id, side, kind))
         if DEATH in result.faults or result.invariant:

@@ -1,9 +1,9 @@
-"""Commands whose files are delivered after their processes have ended, and sweeps whose inputs travel ahead.
+"""Commands whose results are uploaded after they exit, and sweeps whose inputs are prefetched.
 
-Such work comes among the other faults. Invariant 18 counts only the processes, so it sees a slot that is used twice.
+These tasks run alongside other faults. Invariant 18 counts only processes, so it detects a double-booked slot.
 
 42. A worker starts no task with `fetch` while its owner has more than twice as many deliveries there as it has slots.
-43. While results of one user wait for room in the store, the task of another user starts within five seconds.
+43. While one user's results wait for free space in the store, another user's task starts within five seconds.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ START_S_MAX = 5.0
 
 
 def draw_deliveries(world: World, length_s: float) -> None:
-    """Add a sweep with an input and a result for each entry. It has random numbers of its own."""
+    """Add a sweep with one input and one result per task. Uses a separate random generator."""
     random = Random(world.seed ^ 0xDE11)
     duration_s = random.choice((0.05, 1.5))
     plans = [Plan((duration_s * random.uniform(1, 2),), delivery_s=random.uniform(0.1, 2)) for _ in range(20)]
@@ -44,7 +44,7 @@ def submit_conversions(world: World, plans: list[Plan]) -> None:
 
 
 def fill_the_store(world: World) -> None:
-    """Eve's results wait for room, and then Bob comes."""
+    """Check that Bob's task starts while Eve's results wait for free space."""
     submit_conversions(world, [Plan((0.5,), delivery_s=15.0, is_store_full=True)] * 6)
     world.placement.run_until(lambda: False, 3.0)
     (task,) = world.placement.submit(TaskSpec("command", owner="bob"), [Plan()])

@@ -1,4 +1,4 @@
-"""What survives a process: a scheduler's database as store.base promises it, and a worker's journal."""
+"""Simulated durable state: a scheduler's database, following the store.base contract, and a worker's journal."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ T = TypeVar("T")
 
 
 class Database:
-    """The rows of one scheduler. `page` is how many a reading gives at a time: few, so that pages are turned often."""
+    """One scheduler's rows. `page` is the page size for reads, kept small to exercise pagination."""
 
     def __init__(self, store_id: bytes, page: int) -> None:
         self.store_id = store_id
@@ -47,7 +47,7 @@ class Database:
         return {int(row.name): decode_node(row.value) for row in self.metadata.values() if row.kind == "node"}
 
     def copy(self) -> Database:
-        """As a backup has it: the same store, as it is now."""
+        """Return a backup: the current contents with the same store ID."""
         twin = Database(self.store_id, self.page)
         twin.term, twin.last_purge = self.term, self.last_purge
         twin.has_unreplicated, twin.metadata = self.has_unreplicated, self.metadata.copy()
@@ -55,7 +55,7 @@ class Database:
         return twin
 
     def write(self, commit: fx.Commit) -> None:
-        """Put a commit on the disk. What the database of the daemon would refuse raises AssertionError."""
+        """Apply a commit. Raise AssertionError if the real database would reject it."""
         rows = self.rows
         if commit.term is not None:
             self.term = commit.term
@@ -94,14 +94,14 @@ class Database:
                 del self.rows[task_id]
 
     def loaded(self) -> ev.Loaded:
-        """What the daemon reads at start."""
+        """Return what the daemon loads at startup."""
         commit_ids = [CommitId(term, lsn) for term, lsn in self.version_vector.items()]
         is_empty = not self.version_vector and (self.has_unreplicated or not self.rows)
         metadata = list(self.metadata.values())
         return ev.Loaded(self.term, commit_ids, self.last_purge, is_empty, self.has_unreplicated, metadata)
 
     def read(self, effect: fx.Read) -> ev.ReadDone:
-        """Answer a reading as of now."""
+        """Execute a read against the current state."""
         match effect:
             case fx.ReadAll(call):
                 return ev.Reloaded(call, self.loaded())
@@ -133,7 +133,7 @@ class Database:
         return [self.rows[task_id] for task_id in sorted(self.rows) if task_id > after]
 
     def _read_lacking(self, call: int, version_vector: Sequence[CommitId], after: bytes) -> ev.RowsRead:
-        """A part of the table at a time, whether or not there is a row in it that lacks."""
+        """Scan one slice of the table for rows that the version vector does not cover. The page may be empty."""
         covered = {commit_id.term: commit_id.lsn for commit_id in version_vector}
         part = self._above(after)
         rest = part[2 * self.page :]
@@ -145,7 +145,7 @@ class Database:
 
 
 def _paged(items: Iterable[T], size: int, id_of: Callable[[T], bytes]) -> tuple[list[T], bytes | None]:
-    """The first so many, and where to go on."""
+    """Return the first `size` items and the cursor for the next page."""
     page: list[T] = []
     for item in items:
         if len(page) == size:
@@ -155,12 +155,12 @@ def _paged(items: Iterable[T], size: int, id_of: Callable[[T], bytes]) -> tuple[
 
 
 def states_of(rows: Mapping[bytes, TaskRow], ids: Iterable[bytes]) -> dict[bytes, int]:
-    """The states of those that exist."""
+    """Return the states of the tasks that exist."""
     return {task_id: rows[task_id].state for task_id in ids if task_id in rows}
 
 
 def count_entries(rows: Mapping[bytes, TaskRow], array: bytes) -> tuple[dict[int, int], int | None]:
-    """How many entries of an array have a row, by state; and the greatest number."""
+    """Return the number of materialized array tasks per state, and the highest index."""
     entries = [
         row
         for row in rows.values()
@@ -170,7 +170,7 @@ def count_entries(rows: Mapping[bytes, TaskRow], array: bytes) -> tuple[dict[int
 
 
 def notable_rows(rows: Mapping[bytes, TaskRow], notability: int, before: bytes) -> list[RetainedRow]:
-    """The notable tasks below an id, newest first."""
+    """Return the retained tasks with IDs below `before`, newest first."""
     ids = sorted(
         (row.id for row in rows.values() if row.notability == notability and (not before or row.id < before)),
         reverse=True,
@@ -181,8 +181,9 @@ def notable_rows(rows: Mapping[bytes, TaskRow], notability: int, before: bytes) 
 def old_ids(
     rows: Mapping[bytes, TaskRow], before_s: float, old_commits: Sequence[CommitId], after: bytes
 ) -> list[bytes]:
-    """The ids of tasks that are old and may be purged: an entry when its array is old too, and the array when
-    no entry is left."""
+    """Return the IDs of old, purgeable tasks. An array task needs its array to be old too; an array must have no tasks
+    left.
+    """
     arrays = {array_task_id_prefix(row.id): row for row in rows.values() if is_array(row.id)}
     array_counts = {array_task_id_prefix(task_id) for task_id in rows if is_array_task(task_id)}
     old_lsns = {commit_id.term: commit_id.lsn for commit_id in old_commits}
@@ -199,12 +200,12 @@ def old_ids(
 
 
 def covers(version_vector: Mapping[Term, int], commit_id: CommitId) -> bool:
-    """Whether a history that has `version_vector` so much has this commit."""
+    """Whether the version vector includes this commit."""
     return version_vector.get(commit_id.term, 0) >= commit_id.lsn
 
 
 class JournalFile:
-    """A worker's journal: what was appended, and how much of that outlives a crash of the machine."""
+    """A worker's journal: the appended changes, and how many of them would survive a power loss."""
 
     def __init__(self) -> None:
         self.changes: list[fx.WriteJournal] = []
@@ -212,7 +213,7 @@ class JournalFile:
         self.unsynced_since: float | None = None
 
     def loaded(self) -> ev.JournalLoaded:
-        """What the daemon reads at start."""
+        """Return what the daemon loads at startup."""
         term, begun, ended = self.replay()
         proof = next(
             (change.proof for change in reversed(self.changes) if change.term is not None and change.term == term), b""
@@ -221,7 +222,7 @@ class JournalFile:
         return ev.JournalLoaded(term, list(begun), list(ended.values()), proof, newest)
 
     def replay(self) -> tuple[Term | None, dict[AttemptKey, None], dict[AttemptKey, AttemptEnded]]:
-        """All changes taken together: the greatest term, attempts open, outcomes that nobody acknowledged."""
+        """Replay all changes. Return the highest term, the open attempts and the unacknowledged outcomes."""
         term: Term | None = None
         begun: dict[AttemptKey, None] = {}
         ended: dict[AttemptKey, AttemptEnded] = {}
@@ -239,14 +240,14 @@ class JournalFile:
         return term, begun, ended
 
     def keep(self, count: int) -> None:
-        """Lose what was appended after the first `count` changes."""
+        """Drop everything after the first `count` changes."""
         del self.changes[count:]
         self.synced = min(self.synced, len(self.changes))
         self.unsynced_since = None
 
 
 def sort_out(rows: Iterable[TaskRow]) -> Backlog:
-    """Unfinished tasks as a Backlog. Raises msgspec.DecodeError where one is damaged."""
+    """Build a Backlog from unfinished tasks. Raise msgspec.DecodeError if one is corrupt."""
     backlog_loader = BacklogLoader()
     rows = list(rows)
     whole = {parts[0] for parts in backlog_loader.add_tasks(map(_parts, rows))}

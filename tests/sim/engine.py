@@ -1,4 +1,4 @@
-"""Simulated time: what is due, in order, and the one source of chance."""
+"""The simulator's event queue, clock and main source of randomness."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ Action = Callable[..., object]
 
 
 class Engine:
-    """Runs actions at their time. Two that are due at the same time run in the order in which they were asked for."""
+    """Runs actions in time order. Actions due at the same time run in the order in which they were scheduled."""
 
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
@@ -21,17 +21,17 @@ class Engine:
         self._heap: list[tuple[float, int, Action, tuple[Any, ...]]] = []
 
     def at(self, time: float, action: Action, *arguments: Any) -> None:
-        """Have something done at a time that is not in the past."""
+        """Schedule an action at `time`, which must not be in the past."""
         self._count += 1
         heappush(self._heap, (time, self._count, action, arguments))
 
     def after(self, delay_s: float, action: Action, *arguments: Any) -> None:
-        """Have something done so many seconds from now."""
+        """Schedule an action `delay_s` seconds from now."""
         self._count += 1
         heappush(self._heap, (self.now + delay_s, self._count, action, arguments))
 
     def step(self) -> None:
-        """Do what is due next; nothing where nothing is."""
+        """Run the next action, if any."""
         if self._heap:
             time, _, action, arguments = heappop(self._heap)
             self.now = max(self.now, time)
@@ -39,7 +39,7 @@ class Engine:
             action(*arguments)
 
     def run_until(self, end: float) -> None:
-        """Let time pass."""
+        """Run all actions due by `end`, and advance the clock to it."""
         heap = self._heap
         while heap and heap[0][0] <= end:
             time, _, action, arguments = heappop(heap)

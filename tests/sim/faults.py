@@ -1,6 +1,6 @@
-"""Everything that goes wrong: one function a kind, which strikes once and sees to the repair.
+"""Fault injection: one function per fault kind, which injects the fault once and schedules its repair.
 
-A run draws how often each kind strikes; when, whom and for how long is drawn when it does. All from the one seed.
+Each run chooses how often each kind occurs. The target and duration are chosen at injection time, all from one seed.
 """
 
 from __future__ import annotations
@@ -19,18 +19,19 @@ from tests.sim.world import World
 
 Fault = Callable[[World, Random], bool]
 FAULTS: dict[str, tuple[Fault, float]] = {}
-"""By name: what it does, and how often it strikes compared with others. It says whether it found somebody to strike."""
+"""By name: the fault function and its relative weight. The function returns whether it found a target."""
 
 OF_OWN_DISKS = ("failed_commit", "failed_read", "full_disk", "low_disk", "wiped_disk", "old_copy", "impostor")
 
 LATER = ("poison", "skew", "clock_leap", "long_absence", "broken_worker", "long_partition", "suspend")
-"""Faults that are not struck from here: tasks that take their worker down, clocks wrong from the start or by years
-(clocks.py), schedulers that stay away for months (absences.py), workers on which no program starts (placement.py), and
-partitions and suspends during long commands (partitions.py)."""
+"""Faults that are injected elsewhere: poison tasks, initial clock skew and leaps of years (clocks.py), schedulers that
+are down for months (absences.py), workers that cannot start programs (placement.py), and partitions and suspends during
+long commands (partitions.py).
+"""
 
 
 def fault(weight: float) -> Callable[[Fault], Fault]:
-    """Enter a kind of fault."""
+    """Register a fault kind."""
 
     def enter(function: Fault) -> Fault:
         FAULTS[function.__name__] = (function, weight)
@@ -40,7 +41,7 @@ def fault(weight: float) -> Callable[[Fault], Fault]:
 
 
 def strike(world: World, kind: str) -> None:
-    """Let it happen, unless nobody is there to suffer it."""
+    """Inject a fault, if it has a possible target."""
     if world.shared is not None and kind in OF_OWN_DISKS:
         return
     if not world.is_calm and FAULTS[kind][0](world, world.engine.random):
@@ -55,7 +56,7 @@ def _running(world: World, is_scheduler: bool | None = None) -> list[Host]:
 
 
 def _any_running(world: World, random: Random, is_scheduler: bool | None = None) -> Host | None:
-    """Leaders and standbys more often than workers: they have more to lose."""
+    """Pick a running host, favoring schedulers because they have more state to lose."""
     hosts = _running(world, is_scheduler)
     if is_scheduler is None and random.random() < 0.5:
         hosts = [host for host in hosts if host.is_scheduler] or hosts
@@ -80,25 +81,25 @@ def _down(world: World, host: Host | None, random: Random, act: Callable[[Host],
 
 @fault(2.0)
 def kill(world: World, random: Random) -> bool:
-    """kill -9 of any daemon."""
+    """SIGKILL any daemon."""
     return _down(world, _any_running(world, random), random, Host.kill)
 
 
 @fault(2.0)
 def kill_leader(world: World, random: Random) -> bool:
-    """kill -9 of whoever leads."""
+    """SIGKILL a leader."""
     return _down(world, _leader(world, random), random, Host.kill)
 
 
 @fault(1.0)
 def power(world: World, random: Random) -> bool:
-    """A machine is gone at once: nobody tells its peers."""
+    """Cut the power of a machine. Its peers are not notified."""
     return _down(world, _any_running(world, random), random, Host.lose_power)
 
 
 @fault(0.3)
 def blackout(world: World, random: Random) -> bool:
-    """All machines at once."""
+    """Cut the power of all machines."""
     hosts = _running(world)
     for host in hosts:
         _down(world, host, random, Host.lose_power)
@@ -107,7 +108,7 @@ def blackout(world: World, random: Random) -> bool:
 
 @fault(2.0)
 def crash_amid(world: World, random: Random) -> bool:
-    """A daemon dies between two effects of one turn."""
+    """Crash a daemon between two effects of one tick."""
     host = _any_running(world, random)
     if host is not None:
         host.effects_left = random.choice((random.randint(0, 5), random.randint(0, 60)))
@@ -116,7 +117,7 @@ def crash_amid(world: World, random: Random) -> bool:
 
 @fault(1.0)
 def die_before_commit(world: World, random: Random) -> bool:
-    """A scheduler dies, and its next commit does not reach the disk."""
+    """Crash a scheduler before its next commit reaches the disk."""
     host = _any_running(world, random, True)
     if host is not None:
         host.dies_at_commit = "before"
@@ -125,7 +126,7 @@ def die_before_commit(world: World, random: Random) -> bool:
 
 @fault(1.0)
 def die_after_commit(world: World, random: Random) -> bool:
-    """A scheduler dies when its next commit is durable, and hears nothing of that."""
+    """Crash a scheduler after its next commit is durable but before it is notified."""
     host = _any_running(world, random, True)
     if host is not None:
         host.dies_at_commit = "after"
@@ -134,7 +135,7 @@ def die_after_commit(world: World, random: Random) -> bool:
 
 @fault(1.5)
 def pause(world: World, random: Random) -> bool:
-    """A daemon stands still for a moment that nobody should notice much."""
+    """Pause a daemon briefly, which should go mostly unnoticed."""
     host = _any_running(world, random)
     if host is not None:
         host.pause(random.uniform(0.1, 1.2))
@@ -143,7 +144,7 @@ def pause(world: World, random: Random) -> bool:
 
 @fault(2.0)
 def long_pause(world: World, random: Random) -> bool:
-    """SIGSTOP for so long that others go on without it."""
+    """SIGSTOP a daemon for long enough that the others continue without it."""
     host = _leader(world, random) if random.random() < 0.5 else _any_running(world, random)
     if host is not None:
         host.pause(random.choice((random.uniform(1.2, 4.0), random.uniform(2.0, 20.0))))
@@ -152,7 +153,7 @@ def long_pause(world: World, random: Random) -> bool:
 
 @fault(1.5)
 def stop(world: World, random: Random) -> bool:
-    """An orderly stop and a later start."""
+    """Stop a daemon gracefully and start it later."""
     host = _any_running(world, random)
     if host is not None:
         host.stop(random.choice((0.1, 1.0)), random.choice((0.1, 2.0, 6.0)))
@@ -161,7 +162,7 @@ def stop(world: World, random: Random) -> bool:
 
 @fault(2.0)
 def restart(world: World, random: Random) -> bool:
-    """An orderly restart, as after an upgrade. Now and then somebody changes his mind and stops it."""
+    """Restart a daemon gracefully, as after an upgrade. Occasionally stop it during the restart."""
     host = _any_running(world, random)
     if host is not None:
         host.restart(1.0)
@@ -175,10 +176,10 @@ def restart(world: World, random: Random) -> bool:
 
 @fault(1.0)
 def clock_jump(world: World, random: Random) -> bool:
-    """Somebody sets a clock."""
+    """Step a machine's clock."""
     host = random.choice(world.members)
     jump_s = random.choice((-5.0, -0.5, 0.5, 5.0, 30.0))
-    # A jump of less than the skew leaves a small one, and what was timed before it is off by the whole jump.
+    # A jump that cancels most of the skew leaves a small one, but earlier timestamps are off by the whole jump.
     world.clock_error_s = max(world.clock_error_s, abs(host.skew_s + jump_s), abs(jump_s))
     host.set_clock(host.skew_s + jump_s)
     return True
@@ -201,7 +202,7 @@ def _mend(ways: list[Way]) -> None:
 
 
 def _pair(world: World, random: Random) -> tuple[Host, Host] | None:
-    """Two machines that may talk to each other."""
+    """Pick a scheduler and another machine."""
     one = random.choice(world.schedulers)
     others = [host for host in world.members if host is not one]
     return (one, random.choice(others)) if others else None
@@ -214,7 +215,7 @@ def _between(world: World, ones: list[Host], others: list[Host]) -> list[Way]:
 
 @fault(1.5)
 def cut_one_way(world: World, random: Random) -> bool:
-    """Nothing passes from one machine to another; the other direction is good."""
+    """Cut the link between two machines in one direction only."""
     pair = _pair(world, random)
     if pair is None:
         return False
@@ -224,14 +225,14 @@ def cut_one_way(world: World, random: Random) -> bool:
 
 @fault(1.5)
 def cut(world: World, random: Random) -> bool:
-    """Nothing passes between two machines."""
+    """Cut the link between two machines in both directions."""
     pair = _pair(world, random)
     return pair is not None and _cut(world, random, _between(world, [pair[0]], [pair[1]]))
 
 
 @fault(1.5)
 def isolate_leader(world: World, random: Random) -> bool:
-    """The leader's cable is pulled."""
+    """Disconnect the leader from all other machines."""
     host = _leader(world, random)
     return host is not None and _cut(
         world, random, _between(world, [host], [it for it in world.hosts if it is not host]), 15.0
@@ -240,14 +241,14 @@ def isolate_leader(world: World, random: Random) -> bool:
 
 @fault(1.5)
 def isolate(world: World, random: Random) -> bool:
-    """A machine's cable is pulled."""
+    """Disconnect a machine from all others."""
     host = random.choice(world.members)
     return _cut(world, random, _between(world, [host], [it for it in world.hosts if it is not host]), 15.0)
 
 
 @fault(2.0)
 def partition(world: World, random: Random) -> bool:
-    """Two groups of machines that do not reach each other."""
+    """Split the machines into two groups that cannot reach each other."""
     side = [random.random() < 0.5 for _ in world.hosts]
     ones = [host for host, is_one in zip(world.hosts, side, strict=True) if is_one]
     others = [host for host, is_one in zip(world.hosts, side, strict=True) if not is_one]
@@ -256,7 +257,7 @@ def partition(world: World, random: Random) -> bool:
 
 @fault(0.8)
 def flap(world: World, random: Random) -> bool:
-    """A link that comes and goes."""
+    """Cut and heal a link repeatedly."""
     pair = _pair(world, random)
     if pair is None:
         return False
@@ -276,7 +277,7 @@ def _flap_once(world: World, ways: list[Way], period_s: float) -> None:
 
 @fault(1.5)
 def reset(world: World, random: Random) -> bool:
-    """A connection breaks at both ends, and the end of what was on its way is lost."""
+    """Reset a connection at both ends, dropping the tail of the data in flight."""
     host = _any_running(world, random)
     if host is None or not host.peers.open:
         return False
@@ -288,7 +289,7 @@ def reset(world: World, random: Random) -> bool:
 
 @fault(1.0)
 def half_open(world: World, random: Random) -> bool:
-    """One end forgets a connection; the other end learns of it only when it sends the next heartbeat."""
+    """Drop a connection at one end. The other end notices only when it sends its next heartbeat."""
     host = _any_running(world, random)
     if host is None or not host.peers.open:
         return False
@@ -309,7 +310,7 @@ def _find_out(end: object) -> None:
 
 @fault(0.8)
 def second_connection(world: World, random: Random) -> bool:
-    """A node dials although it is connected: one of the two connections has to go."""
+    """Open a duplicate connection, so that one of the two must be closed."""
     host = _any_running(world, random)
     if host is None:
         return False
@@ -325,7 +326,7 @@ def second_connection(world: World, random: Random) -> bool:
 
 @fault(1.0)
 def slow_link(world: World, random: Random) -> bool:
-    """Everything between two machines takes long."""
+    """Add latency between two machines."""
     pair = _pair(world, random)
     if pair is None:
         return False
@@ -342,7 +343,7 @@ def _speed_up(world: World, way: Way) -> None:
 
 @fault(0.8)
 def jitter(world: World, random: Random) -> bool:
-    """A bad hour for the whole network: every packet takes its own time."""
+    """Add jitter to all links."""
     for way in world.ways():
         way.jitter_s = random.choice((0.01, 0.1, 0.4))
         world.engine.after(random.uniform(1.0, 6.0), _speed_up, world, way)
@@ -354,7 +355,7 @@ def jitter(world: World, random: Random) -> bool:
 
 @fault(1.0)
 def failed_commit(world: World, random: Random) -> bool:
-    """A commit fails; what it wrote may be there all the same."""
+    """Fail the next commit, which may have been written nevertheless."""
     host = _any_running(world, random, True)
     if host is not None:
         host.fails_commit = True
@@ -363,7 +364,7 @@ def failed_commit(world: World, random: Random) -> bool:
 
 @fault(0.7)
 def failed_read(world: World, random: Random) -> bool:
-    """A reading fails."""
+    """Fail the next read."""
     host = _any_running(world, random, True)
     if host is not None:
         host.fails_read = True
@@ -372,7 +373,7 @@ def failed_read(world: World, random: Random) -> bool:
 
 @fault(0.7)
 def full_disk(world: World, random: Random) -> bool:
-    """Nothing can be written for a while."""
+    """Fail all commits for a while."""
     host = _any_running(world, random, True)
     if host is None:
         return False
@@ -387,7 +388,7 @@ def _make_room(host: Host) -> None:
 
 @fault(0.7)
 def low_disk(world: World, random: Random) -> bool:
-    """A disk has room for what goes on, and not for more tasks."""
+    """Report low disk space: enough for existing tasks, but not for new ones."""
     host = _any_running(world, random, True)
     if host is None:
         return False
@@ -398,7 +399,7 @@ def low_disk(world: World, random: Random) -> bool:
 
 @fault(1.0)
 def slow_disk(world: World, random: Random) -> bool:
-    """Commits take long."""
+    """Slow down commits for a while."""
     host = _any_running(world, random, True)
     if host is None:
         return False
@@ -413,7 +414,7 @@ def _speed_up_disk(host: Host) -> None:
 
 @fault(0.8)
 def wiped_disk(world: World, random: Random) -> bool:
-    """A scheduler comes back with an empty disk."""
+    """Restart a scheduler with an empty disk."""
     host = _any_running(world, random, True)
     if host is None:
         return False
@@ -425,7 +426,7 @@ def wiped_disk(world: World, random: Random) -> bool:
 
 @fault(0.8)
 def old_copy(world: World, random: Random) -> bool:
-    """A scheduler's disk is restored from an old copy."""
+    """Restore a scheduler's disk from an old backup."""
     host = _any_running(world, random, True)
     if host is None:
         return False
@@ -445,7 +446,7 @@ def _restore(world: World, host: Host, copy: object) -> None:
 
 @fault(0.6)
 def lost_journal(world: World, random: Random) -> bool:
-    """A worker comes back without its journal."""
+    """Restart a worker without its journal."""
     hosts = [host for host in _running(world) if host.is_worker]
     if not hosts:
         return False
@@ -461,7 +462,7 @@ def lost_journal(world: World, random: Random) -> bool:
 
 @fault(0.6)
 def changed_offer(world: World, random: Random) -> bool:
-    """A worker is closed for some seconds, sometimes with an end of what it runs. Then it has more slots, or fewer."""
+    """Make a worker unavailable for a few seconds, sometimes preempting its tasks, and then change its slot count."""
     hosts = [host for host in _running(world) if host.is_worker]
     if not hosts:
         return False
@@ -477,7 +478,7 @@ def changed_offer(world: World, random: Random) -> bool:
 
 @fault(0.4)
 def impostor(world: World, random: Random) -> bool:
-    """Another machine is started with the node id of a scheduler, by mistake, and stopped again."""
+    """Temporarily start another machine with a scheduler's node ID."""
     if len(world.hosts) > len(world.members):
         return False
     twin = random.choice(world.schedulers)

@@ -1,4 +1,4 @@
-"""What must hold when everything has been healed: one leader, all work ended, all stores equal, nothing left over."""
+"""Checks after healing: one leader, all tasks finished, identical stores and no leaked state."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 def unfinished(world: World) -> str:
-    """What is still to come, in words with the number of the invariant before them; empty where all is done."""
+    """Describe what has not converged yet, prefixed with the invariant number. Return "" if everything has."""
     for check in (_processes, _leadership, _clients, _work, _leftovers, _stores):
         if problem := check(world):
             return problem
@@ -70,7 +70,7 @@ def _work(world: World) -> str:
 
 
 def _standing_still(host: Host, open_rows: list[TaskRow]) -> str:
-    """Of unfinished tasks the first that waits for no other one: a promise of its own where nothing is left to do."""
+    """Describe an unfinished task, preferably one without dependencies, prefixed with the invariant for its kind."""
     row = min(open_rows, key=lambda row: (row.state == TaskState.WAITING, is_array(row.id)))
     invariant = "13" if row.state == TaskState.WAITING else "14" if is_array(row.id) else "2"
     return f"{invariant} {short(row.id)} is {TaskState(row.state).name} at {host.name}"
@@ -116,7 +116,7 @@ def _difference(one: Host, other: Host) -> str:
 
 
 def check_end(world: World) -> None:
-    """All is quiet: judge what has become of everything that was promised."""
+    """Check the final state once the cluster is idle."""
     checker = world.checker
     rows = world.schedulers[0].database.rows
     for task_id, durability in checker.accepted.items():
@@ -127,7 +127,7 @@ def check_end(world: World) -> None:
     for row in rows.values():
         repeated = rows.get(spec_of(row.spec).retry_of)
         if repeated is not None and world.clocks.age_s(repeated) >= age_max_s:
-            repeated = None  # It is still here only because a task waits for it, or because of a clock.
+            repeated = None  # Only a dependent task or a clock error prevented its purge.
         if row.id in checker.accepted and repeated is not None and repeated.retried_as < row.id:
             raise Violation("1", f"{short(repeated.id)} does not know that {short(row.id)} repeats it")
         if is_array(row.id):
@@ -146,7 +146,7 @@ def check_end(world: World) -> None:
 
 
 def _check_nothing_is_merged(world: World) -> None:
-    """The row of each accepted task is what its client submitted, and not another task with the same id."""
+    """Check that each row holds the spec that its client submitted, not another task with the same ID."""
     rows = world.schedulers[0].database.rows
     for wish in world.clients.wishes:
         for task in wish.tasks:
@@ -156,7 +156,9 @@ def _check_nothing_is_merged(world: World) -> None:
 
 
 def _check_entries(world: World, array: TaskRow) -> None:
-    """Each number has one row, unless the array was cancelled; and if the array succeeded, all its entries did."""
+    """Check that each index has a row unless the array was cancelled, and that a successful array has no failed
+    tasks.
+    """
     rows, checker = world.schedulers[0].database.rows, world.checker
     spec = array_of(array)
     numbers = set(indexes_from(spec, 0))
@@ -179,7 +181,7 @@ def _check_entries(world: World, array: TaskRow) -> None:
 
 
 def _check_memory(world: World) -> None:
-    """Nothing is kept of work that has ended."""
+    """Check that no node keeps finished tasks in memory."""
     for host in world.members:
         scheduler, worker = host.node.scheduler, host.node.worker
         if scheduler is not None:

@@ -1,4 +1,4 @@
-"""The promises about the history: a task with files stays for its year, and no task fails for inputs that may come."""
+"""Checks that tasks with files are retained for a year, and that no task fails over inputs that may still arrive."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ FEW_ROWS = 4
 
 
 def with_short_history(settings: SchedulerSettings, seed: int) -> SchedulerSettings:
-    """A year lasts twice `finished_age_max`. In a quarter of the worlds, each owner also has only a few rows."""
+    """Shorten the history to twice `finished_age_max`. For a quarter of the seeds, also allow few rows per owner."""
     rows_max = FEW_ROWS if seed % 4 == 1 else settings.history_rows_max
     return replace(settings, history_age_max_s=2 * settings.finished_age_max_s, history_rows_max=rows_max)
 
 
 def check_purge(world: World, host: Host, row: TaskRow) -> None:
-    """A leader deletes this task."""
+    """Check that a leader does not purge a task with result files too early."""
     spec = spec_of(row.spec)
     attempts = record_of(row.record).attempts
     if spec.type != "command" or spec.is_from_schedule or spec.exec_of is not None or not attempts:
@@ -39,7 +39,7 @@ def check_purge(world: World, host: Host, row: TaskRow) -> None:
 
 
 def check_inputs(world: World, host: Host, row: TaskRow) -> None:
-    """A leader writes this row."""
+    """Check that a leader does not fail a task whose inputs are on a known scheduler."""
     holder = world.plan_of(row.id).inputs_on
     if not holder or holder not in host.database.nodes:
         return

@@ -1,4 +1,4 @@
-"""One machine: its disk, its clock, and the daemon on it, which is a real Node in a simulated shell."""
+"""A simulated machine: its disk, its clock, and a daemon that wraps a real Node."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ from tests.sim.work import Supervisor
 if TYPE_CHECKING:
     from tests.sim.world import World
 
-UTC_S = 1_800_000_000.0  # When simulated time begins.
-STALL_S = 1.25  # The shell tells of pauses that last longer.
+UTC_S = 1_800_000_000.0  # The start of simulated time.
+STALL_S = 1.25  # Longer pauses are reported to the node.
 JOURNAL_SYNC_S = 0.5
 CLOCK_CHECK_S = 0.5
-TIMER_S = 0.001  # At most, by which a timer is late.
-LOOKED_AT_TWICE = 8  # In one of so many worlds each turn is taken twice: nothing may be left for the second.
+TIMER_S = 0.001  # The maximum timer lateness.
+LOOKED_AT_TWICE = 8  # For one in this many seeds, effects are drained twice per tick to check that none are left.
 DEATH = "death at a send"
-START_S = 90.0  # The service manager ends a start by TERM that has not found a leader by then.
-TICKS_MAX = 200  # Without that time goes on: then a deadline stays in the past, and a real daemon would spin.
+START_S = 90.0  # The service manager sends SIGTERM to a daemon that has found no leader by then.
+TICKS_MAX = 200  # Per 0.1 s. More means that a deadline stays in the past, so a real daemon would spin.
 
 
 class _ObservedNode(Node):
@@ -50,7 +50,7 @@ class _ObservedNode(Node):
 
 
 class Host:
-    """A machine by its place in the world; what it runs has a boot number of its own with each start."""
+    """A simulated machine, identified by its index. Its daemon gets a new boot number on every start."""
 
     def __init__(
         self, world: World, index: int, node_id: int, roles: tuple[msg.Role, ...],
@@ -66,33 +66,33 @@ class Host:
         self.is_scheduler = "scheduler" in roles
         self.is_worker = "worker" in roles
         self.name = f"{'s' if self.is_scheduler else 'w'}{node_id}"
-        # What survives the process.
+        # State that survives the process.
         self.database = world.shared or world.new_database()
         self.journal = JournalFile()
         self.processes = Supervisor(world, self)
-        self.lost_ids: dict[bytes, None] = {}  # that were on disks of this machine which were lost
-        self.stopped_for_s: float | None = 0.0  # by an operator, when it stops in good order
-        self.installed_protocol = msg.PROTOCOL_VERSION  # of the next start
+        self.lost_ids: dict[bytes, None] = {}  # Tasks that were on this machine's lost disks.
+        self.stopped_for_s: float | None = 0.0  # The downtime after a graceful stop.
+        self.installed_protocol = msg.PROTOCOL_VERSION  # Takes effect at the next start.
         self.is_retired = False  # never to be started again
         self.is_absent = False  # switched off for months
-        self.base_s = random.uniform(0.0, 1e6)  # of the monotonic clock
+        self.base_s = random.uniform(0.0, 1e6)  # The offset of the monotonic clock.
         self.skew_s = 0.0
         self.suspended_s = 0.0  # in total, including all of a suspend that is in progress
         self.suspended_until = 0.0
         self.commit_s = 0.002  # how long a commit takes
-        self.read_s = 0.0  # how much longer than a moment a reading takes
+        self.read_s = 0.0  # Extra read latency.
         self.is_full = False
-        # What runs.
+        # State of the running daemon.
         self.boot = 0
         self.starts = 0
         self.protocol = self.installed_protocol
         self.is_up = False
         self.is_off = False  # the machine, not only the daemon
         self.is_starting = False
-        self.is_ready = False  # it has found a leader
-        self.is_to_end_tasks = False  # somebody stops it, and does not only restart it
-        self.is_to_move_tasks = False  # somebody has paused it, and wanted its tasks to run elsewhere
-        self.awake_since = 0.0  # it runs, and is not paused
+        self.is_ready = False  # It has found a leader.
+        self.is_to_end_tasks = False  # It is being stopped, not just restarted.
+        self.is_to_move_tasks = False  # It was paused with a request to move its tasks elsewhere.
+        self.awake_since = 0.0  # When it last started or resumed.
         self.paused_since: float | None = None
         self.pauses = 0
         self.node: Node
@@ -101,12 +101,12 @@ class Host:
         self.relay: Relay
         self.leader: int | None = None
         self.term: msg.Term | None = None
-        self.commit: fx.Commit | None = None  # on its way to the disk
+        self.commit: fx.Commit | None = None  # In flight.
         self.written: dict[CommitId, fx.Commit] = {}  # to a shared database, in our term
         self.follows: CommitId | None = None  # the last commit in that database when our term began
         self.asked_at = 0.0  # when that was asked for
-        # Faults that wait for their moment.
-        self.effects_left: int | None = None  # until a crash in the middle of a turn
+        # Pending faults.
+        self.effects_left: int | None = None  # Until a crash in the middle of a tick.
         self.dies_at_commit = ""  # "before" or "after" the next one
         self.fails_commit = False
         self.fails_read = False
@@ -129,7 +129,7 @@ class Host:
         }  # fmt: skip
 
     def watch(self, kind: type[fx.Effect], then: Callable[[Any], None]) -> None:
-        """Have a script told of each effect of a kind, once that is under way."""
+        """Call `callback` after each effect of this type is executed."""
         do = self._do[kind]
 
         def watched(effect: Any) -> None:
@@ -139,7 +139,7 @@ class Host:
         self._do[kind] = watched
 
     def dies_at(self, side: str, kind: type[msg.Message]) -> None:
-        """Have the daemon die once, just "before" or just "after" it sends a message of this kind."""
+        """Crash the daemon once, just "before" or just "after" it sends a message of this type."""
         send = self._do[fx.Send]
 
         def last(effect: fx.Send) -> None:
@@ -169,11 +169,11 @@ class Host:
 
     @property
     def silent_since(self) -> float | None:
-        """Since when no heartbeat leaves this machine."""
+        """When this machine stopped sending heartbeats, or None."""
         return self.paused_since
 
     def set_clock(self, skew_s: float) -> None:
-        """Somebody sets the clock; the daemon finds out a moment later."""
+        """Set the clock skew. The daemon notices shortly afterward."""
         self.skew_s = skew_s
         self.world.engine.after(CLOCK_CHECK_S * self.world.engine.random.random(), self.hear, self._read_clock)
 
@@ -181,10 +181,10 @@ class Host:
         self.world.clocks.on_clock_read(self)
         self.tell(ev.ClockRead(self.utc() - self.monotonic()))
 
-    # -- Life --------------------------------------------------------------------------------------------------------
+    # -- Lifecycle -----------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Start the daemon on what is on the disk."""
+        """Start the daemon from the state on disk."""
         if self.is_up or self.is_absent:
             return
         world, random = self.world, self.world.engine.random
@@ -222,7 +222,9 @@ class Host:
         world.engine.after(START_S, self.hear_as, self.boot, self._expect_ready)
 
     def _observe_cancels(self, outbox: Outbox) -> None:
-        """Show the checker each Cancel when it is decided. By the time it is sent, its reason may be gone."""
+        """Report each Cancel to the checker when it is queued, because its reason may be gone by the time it is
+        sent.
+        """
         send = outbox.send
 
         def observed(node_id: int, message: msg.Message) -> None:
@@ -238,11 +240,13 @@ class Host:
         return LeadershipStatus(self.node.leads_or_claims, self.node.may_lead)
 
     def _store_id(self) -> bytes:
-        """A shared database does not tell nodes apart."""
+        """Return the store ID, or a per-host substitute if the database is shared."""
         return self.database.store_id if self.world.shared is None else self.index.to_bytes(16)
 
     def _connect_to_supervisor(self) -> None:
-        """Before any peer: what the worker tells a leader has to be everything that runs here."""
+        """Load the attempts held by the supervisor. This precedes any peer, so that registration lists everything
+        running.
+        """
         left = self.journal.loaded()
         self.processes.connect(self)
         self.processes.take(ended.key for ended in left.unacknowledged)
@@ -254,12 +258,14 @@ class Host:
             self.stop(1.0, None)
 
     def _is_founder(self) -> bool:
-        """Whether this daemon has just made the cluster's key: then nobody else can have tasks."""
+        """Whether this daemon just created the cluster key, in which case no other node can have tasks."""
         return self.index == 0 and self.starts == 1
 
     def stop(self, grace_s: float, stopped_for_s: float | None) -> None:
-        """TERM, as systemctl stop sends it; and start, so long after it has stopped. Before the daemon is ready, TERM
-        means that the start has failed: then tasks go on."""
+        """Send SIGTERM, like `systemctl stop`, and start again `stopped_for_s` after the exit.
+
+        Before the daemon is ready, SIGTERM means that startup failed, and tasks keep running.
+        """
         self.stopped_for_s = stopped_for_s
         self.is_to_end_tasks = self.is_ready
         self.world.note(self, "is stopped")
@@ -269,21 +275,21 @@ class Host:
         return not self.is_ready
 
     def restart(self, grace_s: float) -> None:
-        """USR2, as systemctl restart sends it: tasks go on."""
+        """Send SIGUSR2, like `systemctl restart`. Tasks keep running."""
         if not self.is_to_end_tasks:
             self.stopped_for_s = None
         self.world.note(self, "is restarted")
         self.tell(ev.StopRequested(grace_s, keeps_tasks=True))
 
     def kill(self) -> None:
-        """kill -9: what is in memory is gone, the system closes the connections."""
+        """Send SIGKILL: in-memory state is lost, and the OS closes the connections."""
         if self.is_up:
             self.world.note(self, "is killed")
             self._end(is_silent=False)
             self.peers.die(is_silent=False)
 
     def lose_power(self) -> None:
-        """The whole machine is gone at once, and with it what was written and not synced."""
+        """Cut the power, losing all unsynced writes."""
         if self.is_up:
             self.world.note(self, "loses power")
             self.world.checker.on_power_lost(self)
@@ -301,7 +307,7 @@ class Host:
         self._backlog.clear()
         commit, self.commit = self.commit, None
         if commit is not None and self.world.engine.random.random() < 0.5:
-            self._write(commit)  # It was durable, and nobody heard of it.
+            self._write(commit)  # The commit became durable, but the daemon was never notified.
         self.processes.lose_worker()
         self.relay.die()
         self.world.checker.on_ended(self)
@@ -316,11 +322,11 @@ class Host:
         self.world.on_exit(self, effect.status)
 
     def _may_say_goodbye(self) -> bool:
-        """After a goodbye nobody waits for what runs here."""
+        """Whether nothing is running here, since the leader does not wait for a worker's tasks after a goodbye."""
         return not self.processes.running
 
     def pause(self, duration_s: float) -> None:
-        """SIGSTOP, and SIGCONT when the time is over. What its processes and its store are doing goes on."""
+        """Send SIGSTOP, and SIGCONT after `duration_s`. Task processes and the store keep running."""
         if not self.is_up or self.paused_since is not None:
             return
         self.world.note(self, f"is paused for {duration_s:.2f} s")
@@ -331,7 +337,7 @@ class Host:
         self.world.engine.after(duration_s, self.resume, self.boot, self.pauses)
 
     def suspend(self, duration_s: float) -> None:
-        """Suspend the machine: unlike in a pause, its commands do no work either."""
+        """Suspend the machine. Unlike a pause, this also stops its commands."""
         if self.is_up and self.paused_since is None:
             self.world.count_fault("suspend")
             self.suspended_s += duration_s
@@ -342,7 +348,7 @@ class Host:
         return self.boot == boot and self.paused_since is not None and self.pauses == pauses
 
     def resume(self, boot: int, pauses: int) -> None:
-        """Go on, with everything that has come meanwhile."""
+        """Resume after a pause and process everything that arrived meanwhile."""
         if not self._is_paused(boot, pauses):
             return
         assert self.paused_since is not None
@@ -351,7 +357,7 @@ class Host:
         self.awake_since = self.world.engine.now
         self.world.note(self, "goes on")
         if duration_s > STALL_S:
-            if not self._turn_is_due:  # Else it may have become the leader already, and not said so.
+            if not self._turn_is_due:  # Otherwise it may already be the leader without having announced it.
                 self.world.checker.on_stood_still(self)
             self.tell(ev.SuspendMeasured(self.suspended_s))
             self.tell(ev.Stalled(duration_s))
@@ -359,22 +365,24 @@ class Host:
             action, arguments = self._backlog.popleft()
             action(*arguments)
 
-    # -- In ----------------------------------------------------------------------------------------------------------
+    # -- Input ---------------------------------------------------------------------------------------------------------
 
     def hear(self, action: Callable[..., None], *arguments: Any) -> None:
-        """Something comes to the daemon: at once, when it goes on, or never."""
+        """Run an action in the daemon: immediately if it is running, on resume if it is paused, and never if it is
+        down.
+        """
         if self.paused_since is not None:
             self._backlog.append((action, arguments))
         elif self.is_up:
             action(*arguments)
 
     def hear_as(self, boot: int, action: Callable[..., None], *arguments: Any) -> None:
-        """The same for what is meant for one process only."""
+        """Like `deliver`, but drop the action if the daemon has restarted since `boot`."""
         if self.boot == boot:
             self.hear(action, *arguments)
 
     def tell(self, event: ev.Event) -> None:
-        """Tell the node what happened; what follows is done a moment later, with everything else of that moment."""
+        """Pass an event to the node. Its effects run shortly afterward, batched with those of other events."""
         if not self.is_up:
             return
         world = self.world
@@ -385,7 +393,7 @@ class Host:
             self._turn_is_due = True
             world.engine.after(world.turn_s * world.engine.random.random(), self.hear_as, self.boot, self._turn)
 
-    # -- Out ---------------------------------------------------------------------------------------------------------
+    # -- Output --------------------------------------------------------------------------------------------------------
 
     def _turn(self) -> None:
         self._turn_is_due = False
@@ -396,7 +404,7 @@ class Host:
             assert not left, f"a turn left something for the next one: {left}"
         for effect in effects:
             if type(effect) is fx.Commit and world.shared is None:
-                # Decided, whether or not it comes to be written: others may hear of it first.
+                # Record the decision even if it is never written, because peers may receive it first.
                 world.checker.on_commit_asked(self, effect)
         for effect in effects:
             if self.effects_left is not None:
@@ -414,7 +422,7 @@ class Host:
         self._set_timer()
 
     def _die_amid(self) -> None:
-        """Some of what was to be sent has left, some has not."""
+        """Crash after flushing a random subset of the connections."""
         random = self.world.engine.random
         for end in self.peers.open.values():
             if random.random() < 0.5:
@@ -423,7 +431,9 @@ class Host:
         self.world.restart_later(self)
 
     def _set_timer(self) -> None:
-        """Tick when the node's next deadline has come. An earlier timer looks again instead of being moved."""
+        """Schedule a tick at the node's next deadline. An earlier timer is not moved: it re-arms itself when it
+        fires.
+        """
         due = self.node.next_deadline(self.monotonic())
         engine = self.world.engine
         self._due_at = float("inf")
@@ -455,7 +465,7 @@ class Host:
             raise Violation("11", f"{self.name} ticks {count} times in 0.1 s: a deadline stays in the past")
 
     def _ignore(self, effect: fx.Effect) -> None:
-        """Nothing that matters here."""
+        """Ignore an effect that is irrelevant to the simulation."""
 
     def _send(self, effect: fx.Send) -> None:
         end = self.peers.open.get(effect.node_id)
@@ -465,7 +475,7 @@ class Host:
             end.send(self.world.contents.forge(effect.message))
 
     def send_call(self, node_id: int, message: msg.Message) -> bool:
-        """The shell's own messages leave when the loop has turned."""
+        """Send a relayed call, flushed on the next loop iteration. Return False if the peer is not connected."""
         end = self.peers.open.get(node_id)
         if end is None:
             return False
@@ -487,7 +497,7 @@ class Host:
         self.commit, self.asked_at = effect, self.world.engine.now
         random = self.world.engine.random
         delay_s = self.commit_s * random.uniform(0.5, 2.0)
-        # The store is a process of its own: it goes on where the daemon is paused.
+        # The store is a separate process, so it keeps running while the daemon is paused.
         self.world.engine.after(delay_s, self._end_commit, self.boot, effect)
 
     def _end_commit(self, boot: int, commit: fx.Commit) -> None:
@@ -505,7 +515,7 @@ class Host:
         self.commit = None
         if self.is_full or self.fails_commit:
             if self.fails_commit and self.world.engine.random.random() < 0.5:
-                self._write(commit)  # What failed can be there all the same.
+                self._write(commit)  # A failed commit may have been written anyway.
             self.fails_commit = False
             self.world.note(self, "cannot commit")
             self.world.checker.on_commit_failed(self)
@@ -518,14 +528,14 @@ class Host:
         self.hear_as(boot, self.tell, event)
 
     def _is_database_away(self, again: Callable[..., None], *arguments: Any) -> bool:
-        """Whether the shared database does not answer. Then it is asked again later."""
+        """If the shared database is down, schedule `retry` and return True."""
         is_away = self.world.shared is not None and self.world.shared.is_away
         if is_away:
             self.world.engine.after(AGAIN_S, again, *arguments)
         return is_away
 
     def _write(self, commit: fx.Commit) -> Term | None:
-        """Returns who leads instead, if another scheduler has taken the lead of a shared database."""
+        """Write a commit. If another leader has fenced the shared database, return its term instead."""
         if (shared := self.world.shared) is not None:
             if commit.commit_id is None or shared.has(commit.commit_id):
                 self.world.checker.on_nothing_written(self, self.asked_at)
@@ -547,7 +557,7 @@ class Host:
         return None
 
     def _read(self, effect: Any) -> None:
-        """Answered later, with what was durable at some moment between."""
+        """Schedule a read, which sees the durable state at some point between request and response."""
         random = self.world.engine.random
         self.world.engine.after(0.002 * random.random(), self._read_now, self.boot, effect, self.read_s)
 
@@ -566,13 +576,15 @@ class Host:
         self.world.engine.after(delay_s, self.hear_as, boot, self._hear_read, answer, leads)
 
     def _hear_read(self, answer: ev.Event, leads: Term | None) -> None:
-        """A leader must not go by what another one has written since."""
+        """Deliver a read result. Report a leader change first, so that a deposed leader does not act on its successor's
+        writes.
+        """
         assert self.node.scheduler is not None
         if leads is not None and leads != self.node.scheduler.outbox.term:
             self.tell(ev.LeaderSeen(leads))
         self.tell(answer)
 
-    # -- Everything else ---------------------------------------------------------------------------------------------
+    # -- Other effects -------------------------------------------------------------------------------------------------
 
     def _reply(self, effect: fx.Reply) -> None:
         self.relay.on_reply(effect)

@@ -1,7 +1,7 @@
-"""The judge: knows the promises of PROTOCOL.md and nothing of how they are kept. Whatever is broken raises Violation.
+"""The invariant checker, which knows the guarantees of PROTOCOL.md but not how they are implemented.
 
-It sees what reaches disks, what nodes say to each other, to workers and to clients, and which processes begin and end.
-The numbers are those of the list of invariants in docs/protocol.md. What holds at the end is in final_checks.py.
+It observes disk writes, messages to nodes and clients, and process starts and exits, and raises Violation. The numbers
+refer to the list of invariants in docs/protocol.md. The checks on the final state are in final_checks.py.
 """
 
 from __future__ import annotations
@@ -42,9 +42,10 @@ if TYPE_CHECKING:
     from tests.sim.world import World
 
 EPOCH_JUMP_MAX = 1 << 20
-REFUSAL_FRESH_S = 3.0  # An answer of another version must count for at least this long.
-AWAY = "its worker is gone"  # why a leader gives an attempt up
-MISTAKEN = ("its worker stopped", "its worker no longer has it", "its worker restarted")  # and what is wrong if it runs
+REFUSAL_FRESH_S = 3.0  # A response from another version must be honored for at least this long.
+AWAY = "its worker is gone"  # Why a leader abandons an attempt.
+# Wrong if the attempt still runs.
+MISTAKEN = ("its worker stopped", "its worker no longer has it", "its worker restarted")
 _NO_FAILURES = (Outcome.OK, Outcome.LOST, Outcome.PREEMPTED, Outcome.RETURNED, Outcome.UNAVAILABLE)
 HARMLESS = {
     "obstacle",
@@ -63,135 +64,135 @@ HARMLESS = {
     "broken_worker",
     "adopted",
 }
-"""Faults that divide no histories: no scheduler leads while another one does."""
+"""Faults that never produce two concurrent leaders, and thus no diverging histories."""
 HELD_BACK = (TaskState.SCHEDULED, TaskState.WAITING)
-COMMITTED_S = 0.01  # within it a daemon hears that its commit is written
+COMMITTED_S = 0.01  # A daemon is notified of a written commit within this time.
 Before = tuple[Term | None, dict[bytes, TaskRow | None], dict[Term, int]]
-"""What a commit meets on the disk: the greatest term, the rows it writes over, and how much was seen."""
+"""The state before a commit: the highest term, the rows that it overwrites, and the version vector."""
 
 
 class Reign:
-    """One term: who leads under it, and every commit that was asked for in it."""
+    """One term: its leader, and every commit requested in it."""
 
     def __init__(self, term: Term, host: Host, since: float) -> None:
         self.term = term
         self.host = host
-        self.since = since  # decided to claim
+        self.since = since  # When the leader decided to claim.
         self.boot = host.boot
         self.commits: dict[int, tuple[float, list[TaskRow], list[bytes]]] = {}
-        self.seen_before: dict[Term, int] | None = None  # of the leader, when it first said that it leads
-        self.asked: dict[int, dict[Term, int]] = {}  # by host: what it had seen when it was asked for its rows
+        self.seen_before: dict[Term, int] | None = None  # The leader's version vector when it first announced itself.
+        self.asked: dict[int, dict[Term, int]] = {}  # By host: its version vector when it received the claim.
         self.is_begun = False
         self.is_said = False
-        self.copied_lsn = 0  # up to there a standby has said that it has everything
+        self.copied_lsn = 0  # The highest LSN that a standby has acknowledged.
 
 
 class Copy:
-    """A standby in sync, as its leader knows it."""
+    """An in-sync standby, as seen by its leader."""
 
     def __init__(self, term: Term, since: float, lsn: int) -> None:
         self.term = term
         self.since = since
         self.lsn = lsn  # acknowledged
-        self.is_behind = False  # it took too long with a commit, and does not count until it has them all
+        self.is_behind = False  # It was too slow on a commit, and does not count until it catches up.
 
 
 class Sight:
-    """What one process has been told by others."""
+    """What one daemon process has learned from other nodes."""
 
     def __init__(self) -> None:
         self.says: dict[int, msg.Leading] = {}
         self.says_since: dict[int, float] = {}
-        self.asked_at = 0.0  # when its latest commit was asked for
-        self.written_at = 0.0  # and when the one before it was written: no two are on their way at once
-        self.attached: dict[int, Term] = {}  # standbys that follow us, by their own word on this connection
-        self.synced: dict[int, Copy] = {}  # of those the ones in sync with our own term
+        self.asked_at = 0.0  # When its latest commit was requested.
+        self.written_at = 0.0  # When the previous commit was written; only one is in flight at a time.
+        self.attached: dict[int, Term] = {}  # Standbys that attached on the current connection.
+        self.synced: dict[int, Copy] = {}  # The attached standbys that are in sync with our term.
         self.handed: Term | None = None  # the term that was handed over to us
-        self.has_handed = False  # our reign to another, which has to take over now
-        self.stood_still_at = 0.0  # until then, for so long that others may have gone on
-        self.term: Term | None = None  # the greatest that a worker obeyed
-        self.allowed: dict[AttemptKey, None] = {}  # attempts that a leader gave to this worker, rightly
+        self.has_handed = False  # We handed over, so the successor must take over now.
+        self.stood_still_at = 0.0  # The end of a pause long enough for others to move on.
+        self.term: Term | None = None  # The highest term that the worker has followed.
+        self.allowed: dict[AttemptKey, None] = {}  # Attempts that a legitimate leader gave to this worker.
         self.acknowledged: dict[AttemptKey, None] = {}  # outcomes that this worker may forget
-        self.to_announce: dict[bytes, int] = {}  # decisions that replace others which were told
-        self.lost_since: dict[int, float] = {}  # workers that have been away since then
+        self.to_announce: dict[bytes, int] = {}  # Results that supersede announced ones.
+        self.lost_since: dict[int, float] = {}  # When each worker disconnected.
         self.refusals: dict[int, tuple[ev.VersionRejected, float]] = {}  # the latest of each scheduler, and its time
 
 
 class InvariantChecker:
-    """Judges one world."""
+    """Checks the invariants of one simulation."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.reigns: dict[Term, Reign] = {}
         self.sights: dict[int, Sight] = {}
-        self.commit_ids: dict[int, CommitId | None] = {}  # by host: of the commit that is on its way to the disk
-        self.minted: dict[AttemptKey, int] = {}  # for which worker
+        self.commit_ids: dict[int, CommitId | None] = {}  # By host: the ID of the commit in flight.
+        self.minted: dict[AttemptKey, int] = {}  # The worker that each attempt was created for.
         self.alone: set[AttemptKey] = set()  # attempts that must not share a process
-        self.closed: dict[AttemptKey, CommitId] = {}  # by which commit an attempt first ended
-        self.let_in: dict[bytes, None] = {}  # tasks that some leader took for ready
+        self.closed: dict[AttemptKey, CommitId] = {}  # The commit that first closed each attempt.
+        self.let_in: dict[bytes, None] = {}  # Tasks that some leader considered ready.
         self.begun: dict[AttemptKey, int] = {}
         self.ended: dict[AttemptKey, Outcome] = {}
-        self.reported: dict[AttemptKey, int] = {}  # outcomes as their workers wrote them down
-        self.crashed: dict[AttemptKey, None] = {}  # attempts whose supervisor may know nothing of their end
+        self.reported: dict[AttemptKey, int] = {}  # Outcomes as journaled by their workers.
+        self.crashed: dict[AttemptKey, None] = {}  # Attempts whose supervisor may have lost their outcome.
         self.accepted: dict[bytes, str] = {}  # with which durability
         self.told: dict[
             bytes, tuple[int, CommitId]
-        ] = {}  # the weightiest decision that was announced, and what made it
+        ] = {}  # The highest-ranked announced result, and the commit that decided it.
         self.purged: dict[bytes, None] = {}
-        self.gone: dict[Database, dict[bytes, dict[Term, int]]] = {}  # rows that were purged there, and what was seen
+        # Per database: purged rows, with the version vector at the time.
+        self.gone: dict[Database, dict[bytes, dict[Term, int]]] = {}
         self.reborn: dict[bytes, None] = {}  # tasks that a client submitted again after they had been purged
-        self.excused: dict[bytes, None] = {}  # tasks of which something was on a lost disk alone
+        self.excused: dict[bytes, None] = {}  # Tasks with state that existed only on a lost disk.
         self.sweep_rules = SweepRules(self)
         self._begun_counts: Counter[bytes] = Counter()
 
     def begun_count(self, task_id: bytes) -> int:
-        """How many attempts of a task have begun."""
+        """Return how many attempts of a task have been launched."""
         return self._begun_counts[task_id]
 
     def sight(self, host: Host) -> Sight:
-        """Of the process that runs there now."""
+        """Return the knowledge of the host's current daemon process."""
         return self.sights[host.index]
 
-    # -- Processes come and go ---------------------------------------------------------------------------------------
+    # -- Process lifecycle ---------------------------------------------------------------------------------------------
 
     def on_started(self, host: Host) -> None:
-        """A daemon starts on its disk."""
         sight = self.sights[host.index] = Sight()
         sight.term = host.journal.replay()[0]
 
     def on_ended(self, host: Host) -> None:
-        """A daemon is gone: it owes nothing any more."""
+        """Discard the knowledge and obligations of a dead daemon."""
         self.sights[host.index] = Sight()
 
     def on_version_refused(self, host: Host, event: ev.VersionRejected) -> None:
-        """A node of another version has answered."""
+        """Record a response from a scheduler of another version."""
         if event.is_scheduler:
             self.sight(host).refusals[event.node_id] = (event, self.world.engine.now)
 
     def on_stood_still(self, host: Host) -> None:
-        """A daemon goes on after a stop that it was told of."""
+        """Record that a daemon resumed after a pause that was reported to it."""
         self.sight(host).stood_still_at = self.world.engine.now
 
     def on_power_lost(self, host: Host) -> None:
-        """A machine crashes: its supervisor forgets everything."""
+        """Record that the machine's supervisor has lost all its attempts."""
         self.crashed.update((key, None) for key, worker in self.begun.items() if worker == host.node_id)
 
     def on_exit(self, host: Host, status: int) -> None:
-        """A daemon has ended by itself."""
+        """Check that a stopped daemon leaves no attempts running."""
         if status == 0 and host.is_to_end_tasks and host.processes.running:
             raise Violation("18", f"{host.name} was stopped, and {len(host.processes.running)} of its attempts run on")
 
     def on_journal_cut(self, host: Host) -> None:
-        """The end of a journal was lost with the machine."""
+        """Hook for a journal tail lost in a power failure. Nothing is checked."""
 
     def on_peer_lost(self, host: Host, node_id: int) -> None:
-        """A daemon has noticed that a connection is gone."""
+        """Record that a daemon noticed a lost connection."""
         sight = self.sight(host)
         sight.says.pop(node_id, None)
         sight.attached.pop(node_id, None)
         sight.synced.pop(node_id, None)
         sight.lost_since.setdefault(node_id, self.world.engine.now)
-        # Who is lost on the way to a reign is left out, unless it comes back in time to be asked again.
+        # A peer lost during a claim is skipped, unless it reconnects in time to be queried again.
         lost = [other.index for other in self.world.hosts if other.node_id == node_id]
         for context in self.reigns.values():
             if context.boot == host.boot and not context.is_said:
@@ -199,20 +200,22 @@ class InvariantChecker:
                     context.asked.pop(index, None)
 
     def on_database_lost(self, host: Host, new: Database) -> None:
-        """A disk is about to be replaced, by an empty one or an old copy. What was on it alone cannot be asked for."""
+        """Excuse the state that exists only on a disk that is about to be wiped or restored from a backup."""
         others = [other.database for other in self.world.hosts if other is not host and other.is_scheduler]
         self.excuse(host.database, [*others, new])
 
     def _disk(self, host: Host) -> Database:
-        """What a scheduler has made durable. If a shared database has lost some of it, its leader writes that again."""
+        """Return the scheduler's durable state, including commits that a shared database lost and its leader will
+        rewrite.
+        """
         shared = self.world.shared
         return shared.lost[-1] if shared is not None and shared.lost else host.database
 
     def excuse(self, old: Database, rest: Sequence[Database]) -> None:
-        """Do not ask for what was in this database alone."""
+        """Exempt from durability checks the tasks with state that exists only in `old`."""
         for task_id, row in old.rows.items():
             rests = [(database.rows[task_id], database) for database in rest if task_id in database.rows]
-            # What a standby took before it had caught up does not count as a copy.
+            # Rows that a standby received before catching up do not count as replicas.
             if all(
                 missing_in(rest, row) or not covers(database.version_vector, rest.commit_id) for rest, database in rests
             ):
@@ -222,10 +225,10 @@ class InvariantChecker:
     # -- Disks ---------------------------------------------------------------------------------------------------------
 
     def on_commit_asked(self, host: Host, commit: fx.Commit, asked_at: float | None = None) -> None:
-        """A scheduler wants something written: its decisions are known from here on, others may hear of them first."""
+        """Record and check a commit when it is requested, because peers may receive it before it is written."""
         term = commit.term
         sight, now = self.sight(host), self.world.engine.now if asked_at is None else asked_at
-        # A claim that was dropped before it was written leaves its term, so that the number is not used again.
+        # A claim abandoned before it was written still records its term, so that the epoch is not reused.
         is_claim = any(commit_id.term == term for commit_id in commit.version_vector)
         if (
             is_claim
@@ -233,7 +236,7 @@ class InvariantChecker:
             and term not in self.reigns
             and (term.node_id, term.boot) == (host.node_id, host.boot)
         ):
-            # While another commit was on its way, whoever decided to claim may not have heard yet of what came since.
+            # If the claim waited for another commit, the decision may predate messages received since.
             has_waited = now - sight.written_at < COMMITTED_S
             self._begin_reign(host, term, decided_after=sight.asked_at if has_waited else now)
         sight.asked_at = now
@@ -252,7 +255,7 @@ class InvariantChecker:
         context.commits[commit_id.lsn] = (self.world.engine.now, rows, commit.purged)
         for row in commit.inserted:
             accepted = record_of(row.record).accepted
-            # Submitted again; or also to another leader, which no history tells that it was purged here.
+            # Resubmitted, or also submitted to another leader whose history does not show the purge.
             if row.id in self.purged and accepted is not None and not covers(host.database.version_vector, accepted):
                 self.reborn[row.id] = None
         self.sweep_rules.judge(host, commit, commit_id)
@@ -264,12 +267,14 @@ class InvariantChecker:
             self._check_purge(host, task_id)
 
     def on_nothing_written(self, host: Host, asked_at: float) -> None:
-        """A commit had nothing for a shared database. The next one may have waited for it."""
+        """Record a commit with nothing to write to a shared database. The next commit may have waited for it."""
         sight = self.sight(host)
         sight.asked_at, sight.written_at = asked_at, self.world.engine.now
 
     def _own_dot(self, host: Host, commit: fx.Commit) -> CommitId | None:
-        """What names a commit of a leader; that of a standby can only repeat one of its earlier reigns."""
+        """Return the ID of a leader's new commit, or None for a standby, which can only repeat its own earlier
+        commits.
+        """
         for commit_id in commit.version_vector:
             if commit_id.term.node_id == host.node_id and commit_id.term.boot == host.boot:
                 context = self.reigns.get(commit_id.term)
@@ -281,7 +286,7 @@ class InvariantChecker:
 
     def _begin_reign(self, host: Host, term: Term, decided_after: float) -> None:
         greatest = host.database.term
-        is_fenced = self.world.shared is not None  # Two may claim the same epoch.
+        is_fenced = self.world.shared is not None  # Two schedulers may claim the same epoch.
         if greatest is not None and term.epoch <= greatest.epoch and not is_fenced:
             raise Violation("4", f"{host.name} claims epoch {term.epoch} and has seen {greatest.epoch}")
         sight = self.sight(host)
@@ -289,7 +294,7 @@ class InvariantChecker:
             said = sight.says.get(node_id)
             if said is None or sight.says_since[node_id] > decided_after:
                 continue
-            # A node that still follows the leader before us has not heard of our last reign yet.
+            # A node that still follows our predecessor has not learned of our last term yet.
             led = greatest if greatest is not None and greatest.node_id == host.node_id else None
             is_old = led is not None and said.term is not None and said.term.rank() < led.rank()
             if said.term is not None and said.term.node_id != host.node_id and not is_old:
@@ -299,12 +304,12 @@ class InvariantChecker:
         if sight.handed is None and not sight.has_handed:
             self._check_other_versions(host, decided_after)
         sight.handed, sight.has_handed = None, False
-        for other in self.world.hosts:  # A worker is away until it registers, even if it is connected.
+        for other in self.world.hosts:  # A worker counts as absent until it registers, even if it is connected.
             sight.lost_since.setdefault(other.node_id, self.world.engine.now)
         self.reigns[term] = Reign(term, host, decided_after)
 
     def _check_other_versions(self, host: Host, decided_after: float) -> None:
-        """A scheduler claims, although schedulers of other versions may have answered."""
+        """Check that a claim does not conflict with recent responses from schedulers of other versions."""
         for node_id, (refusal, heard_at) in self.sight(host).refusals.items():
             is_fresh = self.world.engine.now - REFUSAL_FRESH_S < heard_at <= decided_after
             if not is_fresh or node_id in host.peers.open:
@@ -315,7 +320,7 @@ class InvariantChecker:
                 raise Violation("29", f"{host.name} claims while {refusal.name} would lead with a newer version")
 
     def _check_own_row(self, host: Host, row: TaskRow, commit_id: CommitId) -> None:
-        """A row that a leader writes under its own term."""
+        """Check a row that a leader writes in its own term."""
         if row.commit_id != commit_id:
             raise Violation("8", f"{host.name} writes {short(row.id)} as of {row.commit_id} in commit {commit_id}")
         if text := incoherence(row):
@@ -347,12 +352,12 @@ class InvariantChecker:
             if old is not None and is_final(old):
                 raise Violation("10", f"{host.name} has {short(row.id)} begin again after it was decided")
             spec = spec_of(row.spec)
-            # A task that one leader has let into the queue by its clock stays there.
+            # A task that one leader has queued by its clock stays queued.
             is_early = attempt.dispatched_utc < spec.not_before_utc
             if is_early and row.id not in self.let_in and (old is None or old.state in HELD_BACK):
                 raise Violation("10", f"{host.name} has {short(row.id)} begin before its time")
-            # What another leader handed out is learned of while ours is on its way to the disk: both ran, then.
-            # So had one that was given up for that reason, whenever its end is heard of.
+            # If another leader's attempt is merged while ours is being committed, both have run. The same holds for an
+            # attempt that was abandoned for that reason, whenever its outcome arrives.
             lost = [it for it in record.attempts if it.outcome is Outcome.LOST and it.started_utc]
             losses = [it for it in lost if token_of(it) in known and it.reason != RAN_TWICE]
             if spec.on_lost == "fail" and losses:
@@ -373,8 +378,9 @@ class InvariantChecker:
             self._check_success(row)
 
     def _check_first_run(self, host: Host, row: TaskRow, commit_id: CommitId) -> None:
-        """What must not run twice is handed out. Where processes only died, a new leader has to wait for those that may
-        know more than it does."""
+        """Check the dispatch of an at-most-once task. After mere crashes, a new leader must wait for schedulers that
+        may know more.
+        """
         version_vector = sum(key_of(row, attempt) in self.begun for attempt in record_of(row.record).attempts)
         has_waited = self.world.engine.now >= self.reigns[commit_id.term].since + host.settings.restart_grace_s
         if version_vector < self._begun_counts[row.id] and not has_waited and not self.world.faults.keys() - HARMLESS:
@@ -383,10 +389,10 @@ class InvariantChecker:
     def _check_patience(
         self, host: Host, attempt: Attempt, key: AttemptKey, commit_id: CommitId, *, is_cancelled: bool
     ) -> None:
-        """A leader gives up an attempt that may still run."""
+        """Check that a leader abandons a running attempt only after the grace period."""
         if not any(key in other.processes.running for other in self.world.hosts):
             return
-        if attempt.reason in MISTAKEN and attempt.started_utc:  # Else it may be on its way there.
+        if attempt.reason in MISTAKEN and attempt.started_utc:  # An unstarted attempt may still be in transit.
             raise Violation("17", f"{host.name} gives {key} up because {attempt.reason}, and it runs")
         if attempt.reason != AWAY:
             return
@@ -410,7 +416,7 @@ class InvariantChecker:
 
     def _check_purge(self, host: Host, task_id: bytes) -> None:
         row = host.database.rows.get(task_id)
-        if row is not None and task_id not in self.purged:  # Else it follows what another leader has purged.
+        if row is not None and task_id not in self.purged:  # Otherwise it repeats another leader's purge.
             self.world.clocks.check_age(host, row)
             if host.utc() - row.finished_s < host.settings.finished_age_max_s - 1.0 - 2 * self.world.clock_error_s:
                 raise Violation("30", f"{host.name} deletes {short(task_id)}, which is young by its clock")
@@ -418,7 +424,7 @@ class InvariantChecker:
         self.purged[task_id] = None
 
     def before_write(self, host: Host, commit: fx.Commit) -> Before:
-        """What stands where the commit will write."""
+        """Capture the state that the commit will overwrite."""
         self.world.absences.before_write(host, commit, self.commit_ids.get(host.index))
         rows = host.database.rows
         changed: dict[bytes, TaskRow | None] = {}
@@ -430,7 +436,7 @@ class InvariantChecker:
         return host.database.term, changed, dict(version_vector)
 
     def after_write(self, host: Host, commit: fx.Commit, before: Before) -> None:
-        """A commit is durable."""
+        """Check the database after a commit became durable."""
         database = host.database
         self.sight(host).written_at = self.world.engine.now
         greatest, changed, greatest_seen = before
@@ -454,7 +460,8 @@ class InvariantChecker:
             elif old is None:
                 self._check_new(host, new, own_dot, greatest_seen)
             elif new is not old:
-                # What a standby took before it had caught up is not in its history yet: a newer row may overtake it.
+                # A row that a standby received before catching up is not in its history yet, so a newer row may replace
+                # it.
                 is_in_history = covers(greatest_seen, old.commit_id)
                 if is_in_history and task_id not in self.purged and (text := missing_in(new, old)):
                     raise Violation("7", f"{host.name} writes over {short(task_id)} and loses {text}")
@@ -481,15 +488,15 @@ class InvariantChecker:
         version_vector = self.gone.get(host.database, {}).get(row.id)
         if accepted == own_dot or version_vector is None:
             return
-        # What another leader has changed or accepted, without knowing of the purge, comes back to those that follow it;
-        # and to a leader where that did not know of the acceptance by which it would tell that there was a purge.
+        # A row that another leader changed or accepted without knowing of the purge reappears on its standbys. It also
+        # reappears on a leader that never saw the acceptance, and so cannot infer the purge.
         term = host.database.term
         is_leading = term is not None and term.node_id == host.node_id
         if covers(version_vector, row.commit_id) or (is_leading and covers(greatest_seen, accepted)):
             raise Violation("8", f"{short(row.id)} was purged at {host.name} and returns")
 
     def _check_seen(self, host: Host, commit_id: CommitId, before: int, own_dot: CommitId | None) -> None:
-        """Whoever says that it has seen a commit has to have everything that was in it."""
+        """Check that a host has the contents of every commit that its version vector covers."""
         if commit_id.lsn < before:
             raise Violation("8", f"{host.name} has seen {before} commits of {commit_id.term} and now {commit_id.lsn}")
         context = self.reigns.get(commit_id.term)
@@ -506,7 +513,7 @@ class InvariantChecker:
                 raise Violation("8", f"{host.name} has seen commit {lsn} of {commit_id.term}, which was never made")
             for row in commit[1]:
                 if row.id in self.purged:
-                    continue  # Whoever decides something about it beside the purge keeps what it has.
+                    continue  # A leader that changed it concurrently with the purge keeps its version.
                 mine = rows.get(row.id)
                 if mine is None:
                     raise Violation("8", f"{host.name} has seen {lsn} of {commit_id.term}, and lacks {short(row.id)}")
@@ -516,12 +523,12 @@ class InvariantChecker:
                     )
 
     def on_commit_failed(self, host: Host) -> None:
-        """A commit has failed: only a new process may go on from there."""
+        """Hook for a failed commit, after which only a new process may continue. Nothing is checked."""
 
-    # -- What nodes say ------------------------------------------------------------------------------------------------
+    # -- Messages ------------------------------------------------------------------------------------------------------
 
     def on_sent(self, host: Host, to: int, message: msg.Message, is_connected: bool) -> None:
-        """A node asks for a message to be sent."""
+        """Check a message that a node sends."""
         check = _ON_SENT.get(type(message))
         if check is not None:
             check(self, host, to, message)
@@ -545,12 +552,12 @@ class InvariantChecker:
 
     def _check_leads(self, host: Host, term: Term, what: str) -> None:
         if self.world.shared is not None:
-            return  # Another may have taken the lead a moment ago. Workers obey the greater term.
+            return  # Another scheduler may just have taken over. Workers follow the higher term.
         if host.database.term != term or term not in self.reigns or self.reigns[term].boot != host.boot:
             raise Violation("4", f"{host.name} {what} under {term}, and its greatest is {host.database.term}")
 
     def _check_copied(self, host: Host, commit_id: CommitId, what: str) -> None:
-        """While a standby is in sync nothing leaves that only the leader has."""
+        """Check that no effect of an unreplicated commit is released while a standby is in sync."""
         context = self.reigns.get(commit_id.term)
         if context is None or context.boot != host.boot:
             return
@@ -563,7 +570,7 @@ class InvariantChecker:
                 raise Violation("1", f"{host.name} {what} of commit {commit_id.lsn}, and no standby in sync has that")
 
     def _look_behind(self, host: Host, context: Reign, copy: Copy) -> None:
-        """A standby that acknowledges nothing for twice the grace counts as gone."""
+        """Mark a standby as behind if it has acknowledged nothing for twice the grace period."""
         commit = context.commits.get(copy.lsn + 1)
         if commit is not None and self.world.engine.now - commit[0] >= 2 * host.settings.replication_wait_s - 0.01:
             copy.is_behind = True
@@ -574,7 +581,7 @@ class InvariantChecker:
             return
         sight = self.sight(host)
         if sight.attached.get(sender) != message.term:
-            return  # The answer to a commit that came before it lost us: it begins anew.
+            return  # An acknowledgment from before the standby lost its leader; it will attach again.
         synced = sight.synced
         if sender not in synced or synced[sender].term != message.term:
             synced[sender] = Copy(message.term, self.world.engine.now, message.lsn)
@@ -611,7 +618,7 @@ class InvariantChecker:
                 self._check_copied(host, self.closed[key], "acknowledges an outcome")
 
     def is_known_elsewhere(self, host: Host, task_id: bytes) -> bool:
-        """Whether a scheduler that this one knows of has the task. What no disk has any more is asked for in vain."""
+        """Whether a scheduler known to this host has the task. A task that is on no disk cannot be recovered."""
         known = {node_id for node_id in host.database.nodes if not self.world.is_id_shared(node_id)}
         return task_id not in self.purged and any(
             task_id in other.database.rows and other.node_id in known for other in self.world.schedulers
@@ -673,7 +680,7 @@ class InvariantChecker:
     def _sent_register(self, host: Host, to: int, message: msg.Register) -> None:
         term = message.term
         if term is None or term.node_id != to or message.offer == EMPTY_OFFER:
-            return  # It says only that it obeys another, or obeyed an earlier life of this one.
+            return  # It only reports that it follows another leader, or an earlier process of this one.
         for key in host.processes.running:
             if key not in message.held:
                 raise Violation("17", f"{host.name} does not tell {to} that it runs {key}")
@@ -685,7 +692,7 @@ class InvariantChecker:
     def _sent_hand_over(self, host: Host, to: int, message: msg.HandOver) -> None:
         sight = self.sight(host)
         sight.has_handed = True
-        # What it has said counts: that its disk was lost meanwhile is not known here before its connection breaks.
+        # The standby's acknowledgment counts: the leader cannot know of a lost disk until the connection breaks.
         copy = sight.synced.get(to)
         has_said_so = copy is not None and copy.term == message.term and copy.lsn >= message.lsn
         if (
@@ -702,7 +709,7 @@ class InvariantChecker:
             raise Violation("1", f"{host.name} hands over at {message.lsn}, and has decided until {max(commits)}")
 
     def on_delivered(self, host: Host, sender: int, message: msg.Message) -> None:
-        """A node is told something by another."""
+        """Update a node's knowledge with a message that it received."""
         sight = self.sight(host)
         match message:
             case msg.Leading():
@@ -714,7 +721,7 @@ class InvariantChecker:
                 self._on_replicated(host, sender, message)
             case msg.Attach(term, _, _):
                 sight.attached[sender] = term
-                sight.synced.pop(sender, None)  # It begins anew, and is not in sync until it says so again.
+                sight.synced.pop(sender, None)  # It starts over, and is not in sync until it acknowledges again.
             case msg.HandOver(term, _):
                 sight.handed = term
             case msg.Claim(term, _):
@@ -735,7 +742,7 @@ class InvariantChecker:
                         sight.allowed[assignment.key] = None
 
     def on_follow(self, host: Host, effect: fx.Follow) -> None:
-        """A node relays to this leader from now on."""
+        """Check a node's switch to a new leader."""
         is_shared = self.world.shared is not None
         if effect.leader == host.node_id and effect.term != host.database.term and not is_shared:
             raise Violation("4", f"{host.name} follows itself under {effect.term}, which is not durable")
@@ -748,7 +755,7 @@ class InvariantChecker:
     # -- Workers -------------------------------------------------------------------------------------------------------
 
     def on_journal(self, host: Host, change: fx.WriteJournal) -> None:
-        """A worker writes down something."""
+        """Check and record a worker's journal write."""
         sight = self.sight(host)
         for outcome in change.ended:
             self._check_end(host, outcome)
@@ -760,7 +767,7 @@ class InvariantChecker:
             sight.term = change.term
 
     def _check_returns(self, host: Host, row: TaskRow) -> None:
-        """No code of a returned attempt has run, and such an attempt costs its task nothing."""
+        """Check that a rejected attempt ran no code and consumed no retry."""
         record = record_of(row.record)
         returned = [attempt for attempt in record.attempts if attempt.outcome is Outcome.RETURNED]
         keys = [key_of(row, attempt) for attempt in returned]
@@ -774,7 +781,7 @@ class InvariantChecker:
                 raise Violation("33", f"{host.name} fails {short(row.id)}, which has retries left")
 
     def _check_end(self, host: Host, ended: AttemptEnded) -> None:
-        """A worker writes down how an attempt ended."""
+        """Check an outcome that a worker journals."""
         key, supervisor = ended.key, host.processes
         if self.minted.get(key, host.node_id) != host.node_id:
             raise Violation("3", f"{host.name} reports the end of {key}, which was minted for {self.minted[key]}")
@@ -788,7 +795,7 @@ class InvariantChecker:
             raise Violation("17", f"{host.name} ends {key}, and nobody has stopped it")
 
     def _check_room(self, host: Host, spec: TaskSpec) -> None:
-        """A worker starts a process beside others."""
+        """Check that a new process fits on the worker alongside the running ones."""
         assert host.node.worker is not None
         offer = host.node.worker.offer
         processes = host.processes.running.values()
@@ -810,19 +817,19 @@ class InvariantChecker:
             raise Violation("18", f"{host.name} runs attempts that need more memory than it has")
         shares = Counter[str]()
         for it in specs:
-            if it.type != "http" and (amount := it.resources.get("gpus")):  # A service is not told its card.
+            if it.type != "http" and (amount := it.resources.get("gpus")):  # A service is not assigned a specific GPU.
                 shares.update(dict.fromkeys(it.env["TASKD_RESOURCE_GPUS"].split(","), min(amount, 1000)))
         if any(share > 1000 for share in shares.values()):
             raise Violation("18", f"{host.name} overcommits a GPU: {dict(shares)}")
 
     def on_begun(self, host: Host, begin: fx.LaunchRequest) -> None:
-        """A worker starts a process."""
+        """Check and record the launch of an attempt."""
         key = begin.key
         if key in self.begun:
             raise Violation("3", f"{key} begins twice, at {self.begun[key]} and {host.name}")
         worker = self.minted.get(key)
         if worker is None:
-            # A node that is scheduler and worker at once talks to itself without a network.
+            # A node with both roles messages itself without using the network.
             raise Violation("3", f"{host.name} begins {key}, which nobody minted")
         if worker != host.node_id:
             raise Violation("3", f"{host.name} begins {key}, which was minted for {worker}")
@@ -837,12 +844,12 @@ class InvariantChecker:
         self._begun_counts[key.task_id] += 1
 
     def on_process_ended(self, host: Host, process: Process, outcome: Outcome) -> None:
-        """A process has ended, whatever becomes of the word."""
+        """Record a process exit, whether or not it is ever reported, and check its timeout."""
         key, spec = process.begin.key, process.begin.spec
         self.ended[key] = outcome
         if not process.survives:
-            self.crashed[key] = None  # Its end is lost with its worker.
-        # A limit counts for what has begun, and while its worker is here.
+            self.crashed[key] = None  # Its outcome is lost with its worker.
+        # A timeout applies only to a started process, and only while its worker is up.
         is_connected = host.is_up and host.paused_since is None
         has_limit = spec.timeout_s and process.outcome is not Outcome.SPAWN_FAILED and is_connected
         due = max(process.since + spec.timeout_s, host.awake_since) + spec.grace_s + self.world.clock_error_s
@@ -852,7 +859,7 @@ class InvariantChecker:
     # -- Clients -------------------------------------------------------------------------------------------------------
 
     def on_reply(self, host: Host, wish: Wish, effect: fx.Reply) -> None:
-        """A client's call is answered by the leader."""
+        """Check the leader's reply to a client."""
         if isinstance(effect.value, TaskdError):
             return
         rows = self._disk(host).rows
@@ -874,7 +881,7 @@ class InvariantChecker:
             for task_id in answer:
                 row = rows.get(task_id)
                 if row is None and task_id in self.purged:
-                    continue  # The answer waited for a standby for so long that its task's time was over.
+                    continue  # The reply waited so long for a standby that the task was purged.
                 if row is None or not (is_final(row) or record_of(row.record).cancel_requested):
                     raise Violation("6", f"{host.name} says that {short(task_id)} is cancelled, and has not so on disk")
 
@@ -897,11 +904,10 @@ class InvariantChecker:
         )
 
     def on_second_reply(self, host: Host, effect: fx.Reply) -> None:
-        """An answer that nobody waits for."""
         raise Violation("6", f"{host.name} answers call {effect.call} twice, or one that was never made")
 
     def on_announced(self, host: Host, changes: list[fx.Change]) -> None:
-        """Waiters and streams are told of changes."""
+        """Check the changes that a leader announces to waiters and streams."""
         sight = self.sight(host)
         for change in changes:
             if not change.state.is_final:
@@ -933,14 +939,14 @@ class InvariantChecker:
             sight.to_announce.pop(change.id, None)
 
     def on_rows_announced(self, host: Host, rows: list[TaskRow]) -> None:
-        """Waiters and streams at a standby are told of rows that it took."""
+        """Check the replicated rows that a standby announces to waiters and streams."""
         for row in rows:
             mine = host.database.rows.get(row.id)
             if is_final(row) and (mine is None or rank(mine.state) < rank(row.state)) and row.id not in self.purged:
                 raise Violation("5", f"{host.name} announces {short(row.id)}, and its disk does not say so")
 
     def on_superseded(self, host: Host, effect: fx.Superseded) -> None:
-        """Streams are told that a result was replaced by another leader's."""
+        """Record the announcement that another leader's result superseded an earlier one."""
         self.sight(host).to_announce.pop(effect.id, None)
 
 

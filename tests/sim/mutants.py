@@ -102,7 +102,7 @@ from tests.sim.shared import SharedDatabase
 from tests.sim.work import Supervisor
 from tests.sim.world import World
 
-# Which function takes which event or message: a function that is replaced has to be replaced here as well.
+# Dispatch tables. A patched function must be replaced in these as well.
 TABLES: tuple[dict[Any, Any], ...] = (
     scheduler_module.ON_EVENT, scheduler_module.ON_MESSAGE, leadership_module.ON_EVENT, leadership_module.ON_MESSAGE,
     leader_module.ON_CLIENT, leader_module.ON_WORKER, worker_module.ON_EVENT, worker_module.ON_MESSAGE,
@@ -349,7 +349,7 @@ def standby_answers_while_it_catches_up(patch: Patch) -> None:
     patch.set(Standby, "on_replicate", eager)
 
 
-# -- What has been seen ------------------------------------------------------------------------------------------------
+# -- Version vectors ---------------------------------------------------------------------------------------------------
 
 
 @mutant
@@ -599,7 +599,7 @@ def keeps_purged_tasks_that_became_ready(patch: Patch) -> None:
     patch.set(merger_module, "_was_purged", lambda row, theirs: theirs.covers(row.commit_id))
 
 
-# -- Joining -----------------------------------------------------------------------------------------------------------
+# -- Merging -----------------------------------------------------------------------------------------------------------
 
 
 @mutant
@@ -802,7 +802,7 @@ def hands_over_before_all_is_copied(patch: Patch) -> None:
     patch.set(Outbox, "is_idle", property(lambda outbox: True))
 
 
-# -- Work --------------------------------------------------------------------------------------------------------------
+# -- Tasks -------------------------------------------------------------------------------------------------------------
 
 
 @mutant
@@ -1099,7 +1099,7 @@ def waits_5_s_for_a_long_task_after_a_change_of_leaders(patch: Patch) -> None:
     patch.set(Leader, "start", hasty)
 
 
-# -- Arrays and chains -------------------------------------------------------------------------------------------------
+# -- Arrays and dependencies -------------------------------------------------------------------------------------------
 
 
 @mutant
@@ -1139,7 +1139,7 @@ def purges_entries_of_open_arrays(patch: Patch) -> None:
         return sorted(id for row in rows.values() for id in old_ids({row.id: row}, before_s, old_commits, after))
 
     patch.set(disk_module, "old_ids", by_age)
-    purges_a_part_of_a_sweep(patch)  # The leader checks the same again.
+    purges_a_part_of_a_sweep(patch)  # The leader repeats the same check.
 
 
 @mutant
@@ -1253,7 +1253,7 @@ def queues_waiting_tasks_in_a_join(patch: Patch) -> None:
     patch.set(join_module, "_unfinished_state", eager)
 
 
-# -- Bugs that there once were -----------------------------------------------------------------------------------------
+# -- Past bugs ---------------------------------------------------------------------------------------------------------
 
 
 @mutant
@@ -1430,7 +1430,7 @@ def believes_a_worker_key_about_users(patch: Patch) -> None:
     patch.set(registry_module, "rejected_kinds", lambda labels, **_: rejected_kinds(labels, trusts_workers=True))
 
 
-# -- Who goes next -----------------------------------------------------------------------------------------------------
+# -- Scheduling order --------------------------------------------------------------------------------------------------
 
 
 @mutant

@@ -1,7 +1,7 @@
-"""How soon each mutant is caught: the table in docs/protocol.md, and the test that each still is.
+"""Measures how quickly each mutant is detected, for the table in docs/protocol.md and the regression test.
 
-Common ones are caught in drawn worlds, in one of fifty or more. The rare ones have worlds of their own, which lead to
-what they need: scripted_cases.py.
+Common mutants are detected by at least one in fifty random simulations. Rare ones have a dedicated scenario in
+scripted_cases.py.
 """
 
 from __future__ import annotations
@@ -19,31 +19,31 @@ from tests.sim.run import Result, run
 from tests.sim.scripted_cases import SCRIPTED_CASES, play_script
 
 TABLE = Path(__file__).parents[2] / "docs" / "protocol.md"
-FIRST_SEED = 50_000  # Far from the seeds that everybody plays.
-COMMON_SEEDS = 300  # In so many a common one is caught; one that is not is rare, and needs a script.
-CAUGHT_ENOUGH = 8  # So often that the rate is known well enough.
+FIRST_SEED = 50_000  # Far from the seeds that are usually run.
+COMMON_SEEDS = 300  # A mutant that this many seeds miss is rare and needs a scripted case.
+CAUGHT_ENOUGH = 8  # Enough detections to estimate the rate.
 
 
 class Bite(Struct):
-    """What became of one mutant."""
+    """The detection statistics of one mutant."""
 
     name: str
     seeds: int
     caught: int
-    first: int  # after how many seeds, 0: never
+    first: int  # The number of seeds until the first detection; 0 means never.
     invariants: list[str]
     is_scripted: bool = False
 
     @property
     def row(self) -> str:
-        """A line of the table."""
+        """The mutant's row in the Markdown table."""
         words = " ".join((MUTANTS[self.name].__doc__ or "").split())
         first = "scripted" if self.is_scripted else str(self.first or "never")
         return f"| `{self.name}` | {words} | {first} | {', '.join(self.invariants)} |"
 
 
 def bite(work: tuple[str, int]) -> Bite:
-    """Play seeds with a bug in the core until it was caught so often."""
+    """Run seeds with a mutant until it has been detected CAUGHT_ENOUGH times or the seeds run out."""
     name, seeds_max = work
     if name in SCRIPTED_CASES:
         with mutated(name):
@@ -63,8 +63,10 @@ def bite(work: tuple[str, int]) -> Bite:
 
 
 def catch(name: str, seeds_max: int = COMMON_SEEDS) -> Result | None:
-    """A drawn world that notices a mutant. None: none does. The one that the table names is tried first, so a
-    table that is out of date only costs time."""
+    """Return a random run that detects the mutant, or None.
+
+    The seed listed in the table is tried first, so a stale table only costs time.
+    """
     known = re.findall(rf"(?m)^\| `{name}` \| .* \| (\d+) \| [^|]* \|$", TABLE.read_text())
     with mutated(name):
         for count in (*map(int, known), *range(1, seeds_max + 1)):
@@ -75,7 +77,7 @@ def catch(name: str, seeds_max: int = COMMON_SEEDS) -> Result | None:
 
 
 def print_table(seeds_max: int, jobs: int) -> int:
-    """All mutants, as a table in Markdown. Returns the exit status: 1 where one was not caught."""
+    """Print all mutants as a Markdown table. Return the exit status: 1 if any was missed."""
     begun = time.monotonic()
     print("| mutant | bug | seeds to detect | invariants |")
     print("|---|---|---|---|")

@@ -1,7 +1,7 @@
-"""The network: connections that deliver in order until they break, over ways that can be slow, or cut in one direction.
+"""The simulated network: in-order connections over links that can be slow or cut in one direction.
 
-A plain end passes messages as they are, and its heartbeats are not played: who would hear nothing for the session's
-time-out is told so at that time. That makes hours of peace cost nothing. wires.py has the ends that play every byte.
+A plain ConnectionEnd passes message objects and does not simulate heartbeats. A silent peer is simply reported when the
+session timeout would expire, so idle hours cost nothing. wires.py has the byte-level variant.
 """
 
 from __future__ import annotations
@@ -19,18 +19,18 @@ HEARTBEAT_S = 0.5
 SILENCE_S = 2.5
 DIAL_TIMEOUT_S = 3.0
 HELLO_TIMEOUT_S = 5.0
-RETRANSMIT_S = 0.3  # At most, until what waited for a way to be mended arrives.
+RETRANSMIT_S = 0.3  # The maximum delay of held packets after a link heals.
 
 
 class Way:
-    """One direction between two machines."""
+    """One direction of the link between two machines."""
 
     def __init__(self, engine: Engine, delay_s: float, jitter_s: float) -> None:
         self.delay_s = delay_s
         self.jitter_s = jitter_s
         self.cut_since: float | None = None
-        self.cuts = 0  # faults that hold it cut; it is mended when the last of them is over
-        self.stories = 0  # how often it was cut: a time-out belongs to one of these
+        self.cuts = 0  # Active faults; the link heals when the last one ends.
+        self.stories = 0  # Identifies the outage that a timeout belongs to.
         self.pipes: dict[Pipe, None] = {}
         self._engine = engine
         self._held: list[Pipe] = []
@@ -43,7 +43,7 @@ class Way:
         return self.delay_s + self.jitter_s * self._engine.random.random()
 
     def cut(self) -> None:
-        """Let nothing through. Who listens at its end gives up when the silence has lasted."""
+        """Block all traffic. Receivers time out if the outage lasts long enough."""
         self.cuts += 1
         if self.cut_since is None:
             self.cut_since = self._engine.now
@@ -55,7 +55,7 @@ class Way:
         return self.is_cut and self.stories == story
 
     def mend(self) -> None:
-        """Take back one cut."""
+        """Undo one cut."""
         self.cuts = max(0, self.cuts - 1)
         if self.cuts or self.cut_since is None:
             return
@@ -65,12 +65,12 @@ class Way:
             self._engine.after(RETRANSMIT_S * self._engine.random.random(), pipe.arrive)
 
     def hold(self, pipe: Pipe) -> None:
-        """Something has come to the cut and waits there."""
+        """Hold a pipe's packets until the link heals."""
         self._held.append(pipe)
 
 
 class Pipe:
-    """What is on its way in one direction of one connection."""
+    """The packets in flight in one direction of one connection."""
 
     def __init__(self, engine: Engine, way: Way, receiver: End) -> None:
         self.way = way
@@ -78,11 +78,11 @@ class Pipe:
         self._engine = engine
         self._packets: deque[tuple[float, Any]] = deque()
         self._last_at = 0.0
-        self._is_ended = False  # nothing follows any more
+        self._is_ended = False  # Nothing more can be written.
         way.pipes[self] = None
 
     def write(self, payload: Any) -> None:
-        """Send: it arrives after all that was sent before it."""
+        """Send a packet, which arrives after all earlier ones."""
         if self._is_ended:
             return
         at = self._engine.now + self.way.draw_delay_s()
@@ -92,7 +92,7 @@ class Pipe:
             self._engine.at(at, self.arrive)
 
     def arrive(self) -> None:
-        """The first packet is there, unless the way is cut by now."""
+        """Deliver the first packet, unless the link has been cut."""
         if not self._packets:
             return
         if self.way.is_cut:
@@ -106,7 +106,9 @@ class Pipe:
         self.receiver.peers.host.hear(self.receiver.arrived, payload)
 
     def end(self, is_cut_short: bool) -> None:
-        """Close: the receiver hears of it after what is on its way, or after a part of that."""
+        """Close the pipe. The receiver sees EOF after the packets in flight, or after some of them if
+        `is_truncated`.
+        """
         if self._is_ended:
             return
         if is_cut_short and self._packets:
@@ -118,23 +120,23 @@ class Pipe:
         self._is_ended = True
 
     def discard(self) -> None:
-        """Nothing will arrive any more."""
+        """Drop all packets in flight and any later ones."""
         self._is_ended = True
         self._packets.clear()
         self.way.pipes.pop(self, None)
 
 
 class End:
-    """One node's end of a connection. Plain: payloads are tuples of messages."""
+    """One node's end of a connection whose payloads are tuples of messages."""
 
     def __init__(self, engine: Engine, peers: Peers, is_dialled: bool) -> None:
         self.peers = peers
         self.is_dialled = is_dialled
         self.peer: msg.NodeInfo | None = None
-        self.pipe: Pipe  # what we send
+        self.pipe: Pipe  # Outgoing.
         self.other: End
         self.closed_since: float | None = None
-        self.target: Any = None  # of whoever dialled
+        self.target: Any = None  # The Dialer, on the outbound end.
         self._engine = engine
         self._queue: list[msg.Message] = []
 
@@ -143,7 +145,7 @@ class End:
         return self.closed_since is None
 
     def begin(self) -> None:
-        """The connection is made: say who we are."""
+        """Start the handshake on a new connection."""
         self.pipe.write((msg.Hello(msg.PROTOCOL_VERSION, "sim", self.peers.host.info),))
         self._engine.after(HELLO_TIMEOUT_S, self._check_hello)
 
@@ -151,10 +153,10 @@ class End:
         if self.peer is None and self.is_open:
             self.peers.host.hear(self.close, "no hello")
 
-    # -- In ----------------------------------------------------------------------------------------------------------
+    # -- Receiving -----------------------------------------------------------------------------------------------------
 
     def arrived(self, payload: Any) -> None:
-        """A packet, or None: the other side has closed."""
+        """Handle a packet. None means that the peer closed the connection."""
         if not self.is_open:
             return
         if payload is None:
@@ -174,11 +176,11 @@ class End:
             self.peers.connection_received(self, received)
 
     def torn(self, payload: Any) -> Any:
-        """What is left of a packet where its connection broke in the middle of it."""
+        """Return the part of a packet that arrives if the connection breaks in the middle of it."""
         return payload
 
     def heard_ago_s(self) -> float:
-        """How long ago the last heartbeat came, had they been played."""
+        """Return the time since the last heartbeat would have arrived, if heartbeats were simulated."""
         way, other = self.other.pipe.way, self.other
         since = (way.cut_since, other.closed_since, other.peers.host.silent_since)
         silent = min((time for time in since if time is not None), default=None)
@@ -186,7 +188,7 @@ class End:
         return beat_s if silent is None else self._engine.now - silent + beat_s
 
     def expect_silence(self, is_silent: Any, *arguments: Any) -> None:
-        """From now on nothing more may come: look when the time-out is over."""
+        """Close the connection after the session timeout if `is_silent` still holds."""
         delay_s = SILENCE_S - HEARTBEAT_S * self._engine.random.random()
         self._engine.after(delay_s, self.peers.host.hear, self._give_up, is_silent, arguments)
 
@@ -194,28 +196,28 @@ class End:
         if self.is_open and is_silent(*arguments):
             self.close("silent")
 
-    # -- Out ---------------------------------------------------------------------------------------------------------
+    # -- Sending -------------------------------------------------------------------------------------------------------
 
     def send(self, message: msg.Message) -> bool:
-        """Send with everything else of this turn. True for the first of a turn."""
+        """Queue a message until the next flush. Return True if it is the first one."""
         self._queue.append(message)
         return len(self._queue) == 1
 
     def flush(self) -> None:
-        """The turn is over."""
+        """Send the queued messages as one packet."""
         if self._queue and self.is_open:
             self.pipe.write(tuple(self._queue))
         self._queue.clear()
 
     def goodbye(self, reason: str) -> None:
-        """Tell the peer that we close, and do."""
+        """Send a goodbye and close."""
         if self.is_open:
             self.flush()
             self.pipe.write((msg.Goodbye(reason),))
             self.close(reason)
 
     def close(self, reason: str, *, tells_other: bool = True, is_orderly: bool = False) -> None:
-        """Close at once. The owner hears of it; the other side too, when it can be reached."""
+        """Close immediately and notify the owner. The peer is notified once it is reachable."""
         if self.closed_since is not None:
             return
         self.closed_since = self._engine.now
@@ -227,7 +229,7 @@ class End:
         self.peers.connection_lost(self, reason, is_orderly)
 
     def die(self, *, is_silent: bool) -> None:
-        """The process is gone: the system closes for it, unless that is gone too."""
+        """Handle the death of the process: the OS closes the connection, unless the machine is down too."""
         if self.closed_since is not None:
             return
         self.closed_since = self._engine.now

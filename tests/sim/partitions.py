@@ -1,4 +1,4 @@
-"""Worlds in which long commands run through repeated network partitions, suspends and daemon crashes.
+"""Simulations in which long commands run through repeated network partitions, suspends and daemon crashes.
 
 52. A command that every scheduler knew had started is not stopped, unless its task was cancelled, another attempt has
     succeeded or has more work, or another task has taken its limit. Its task fails only if its worker is absent while
@@ -29,7 +29,7 @@ LIMIT = 2
 
 
 class Partitions:
-    """Draws such a world, and checks invariant 52 in it."""
+    """Generates a simulation with long partitions, and checks invariant 52 in it."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -38,7 +38,7 @@ class Partitions:
         # Attempts that a leader has rightly decided to stop, each with that leader's boot number.
         self._excused: set[tuple[AttemptKey, int]] = set()
 
-    # -- Drawing -------------------------------------------------------------------------------------------------------
+    # -- Generation ----------------------------------------------------------------------------------------------------
 
     def draw(self) -> None:
         """Add the hosts, and schedule the tasks and the faults."""
@@ -148,7 +148,7 @@ class Partitions:
         return are_in_sync and worker_id != leader.node_id and worker_id in sight.lost_since
 
     def on_stop_decided(self, host: Host, key: AttemptKey) -> None:
-        """Check a leader's decision to stop an attempt, at the moment when it queues the message."""
+        """Check a leader's decision to stop an attempt when the message is queued."""
         live = self._live_processes()
         if not self.is_checked or key not in live or (key, host.boot) in self._excused:
             return

@@ -1,4 +1,4 @@
-"""The connections of one running daemon, as taskd.transport.mesh keeps them: who dials, who may come in, one a pair."""
+"""The connections of one running daemon, modeled on taskd.transport.mesh: dialing, admission and deduplication."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ if TYPE_CHECKING:
 REDIAL_MIN_S = 0.05
 REDIAL_MAX_S = 3.0
 REDIAL_OFTEN_S = 0.3  # From a scheduler to a scheduler of another version.
-HANDSHAKE_TRIPS = 3  # Until the first hello: TCP, the banner, TLS.
+HANDSHAKE_TRIPS = 3  # Round trips before the first hello: TCP, the banner and TLS.
 
 CALLS = (msg.Request, msg.Response)
 
 
 class Dialer:
-    """One scheduler that is looked for."""
+    """The dial state for one scheduler."""
 
     __slots__ = ("is_dialling", "target", "turn", "wait_s")
 
@@ -31,25 +31,25 @@ class Dialer:
         self.target = target
         self.wait_s = 0.0
         self.is_dialling = False
-        self.turn = 0  # counts what was planned: an earlier plan is void
+        self.turn = 0  # Incremented to invalidate earlier scheduled dials.
 
 
 class Peers:
-    """All connections of one process; gone with it."""
+    """All connections of one daemon process."""
 
     def __init__(self, world: World, host: Host) -> None:
         self.world = world
         self.host = host
         self.open: dict[int, End] = {}
-        self.ends: dict[End, None] = {}  # greeted or not
+        self.ends: dict[End, None] = {}  # Including those still in the handshake.
         self.is_over = False
         self.dialers: dict[int, Dialer] = {}
         self._boot = host.boot
 
-    # -- Dialling ----------------------------------------------------------------------------------------------------
+    # -- Dialing -------------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Dial whom it is our part to dial; who dials us hears that we are here."""
+        """Dial the schedulers that this node is responsible for dialing, and announce it to the nodes that dial it."""
         host = self.host
         for target in self.world.hosts:
             if not target.is_scheduler or target is host:
@@ -64,7 +64,7 @@ class Peers:
                     self.world.engine.after(self._draw_s(0.05), self._announce, other)
 
     def _announce(self, other: Host) -> None:
-        """A standing dialler of the other one hears of us by mDNS."""
+        """Simulate mDNS: wake the other node's idle dialer for this host."""
         if self.is_over or not other.is_up:
             return
         dialer = other.peers.dialers.get(self.host.index)
@@ -96,7 +96,7 @@ class Peers:
         self.host.hear_as(self._boot, self._failed, dialer)
 
     def _connected(self, dialer: Dialer, boot: int) -> None:
-        """The handshake is through, if nothing came between."""
+        """Complete the handshake, unless a fault intervened."""
         target, world = dialer.target, self.world
         there, back = world.way(self.host, target), world.way(target, self.host)
         if self.is_over or there.is_cut or back.is_cut or not target.is_up or target.boot != boot:
@@ -105,7 +105,7 @@ class Peers:
         self.connect_to(target).target = dialer
 
     def connect_to(self, target: Host) -> End:
-        """A connection to a process that runs; both sides say hello."""
+        """Open a connection to a running daemon. Both sides send a hello."""
         world = self.world
         kind = WireEnd if world.plays_bytes or target.protocol != self.host.protocol else End
         ours, theirs = kind(world.engine, self, True), kind(world.engine, target.peers, False)
@@ -125,10 +125,10 @@ class Peers:
         dialer.wait_s = min(max(dialer.wait_s * 2, REDIAL_MIN_S), REDIAL_MAX_S)
         self._plan(dialer, dialer.wait_s * self.world.engine.random.uniform(0.7, 1.3))
 
-    # -- Connections' word, as in taskd.transport.mesh -----------------------------------------------------------------
+    # -- Connection callbacks, as in taskd.transport.mesh --------------------------------------------------------------
 
     def connection_open(self, end: End) -> None:
-        """A peer's hello was good: take it in, unless we have a living connection to it already."""
+        """Admit a peer after a valid hello, unless there is already a live connection to it."""
         node = end.peer
         assert node is not None
         old = self.open.get(node.node_id)
@@ -145,7 +145,7 @@ class Peers:
         self.host.tell(ev.PeerUp(node))
 
     def version_refused(self, end: End, refusal: VersionRefusal) -> None:
-        """A node of another version has answered."""
+        """Report a rejection by a node of another version."""
         other = end.other.peers.host
         if end.target is not None and self.host.is_scheduler:
             end.target.wait_s = REDIAL_OFTEN_S / 2  # The failure doubles it.
@@ -157,7 +157,7 @@ class Peers:
         self.host.tell(event)
 
     def connection_received(self, end: End, messages: tuple[msg.Message, ...]) -> None:
-        """Messages came: calls go their own way, the rest to the node."""
+        """Route received calls to the relay, and all other messages to the node."""
         assert end.peer is not None
         node_id = end.peer.node_id
         if self.open.get(node_id) is not end:
@@ -172,7 +172,7 @@ class Peers:
             self.host.tell(ev.Received(node_id, told))
 
     def connection_lost(self, end: End, reason: str, is_orderly: bool) -> None:
-        """A connection is gone."""
+        """Report a lost connection and schedule a redial."""
         self.ends.pop(end, None)
         node = end.peer
         if node is not None and self.open.get(node.node_id) is end:
@@ -189,19 +189,19 @@ class Peers:
                     dialer.wait_s = 0.0
                 self._failed(dialer)
             elif node is not None and dialer.target.node_id == node.node_id and not dialer.is_dialling:
-                self._failed(dialer)  # Another machine with the same node id, or a connection that came in between.
+                self._failed(dialer)  # Another machine with the same node ID, or a connection that raced with the dial.
 
-    # -- The process -------------------------------------------------------------------------------------------------
+    # -- Shutdown ------------------------------------------------------------------------------------------------------
 
     def stop(self, *, says_goodbye: bool) -> None:
-        """Close everything."""
+        """Close all connections."""
         self.is_over = True
         for end in list(self.ends):
             end.goodbye("stopping") if says_goodbye else end.close("restarting")
         self.ends.clear()
 
     def die(self, *, is_silent: bool) -> None:
-        """The process is gone."""
+        """Drop all connections because the process died."""
         self.is_over = True
         for end in list(self.ends):
             end.die(is_silent=is_silent)

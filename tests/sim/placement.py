@@ -1,8 +1,8 @@
-"""Large tasks and broken workers in a simulated world. They have random numbers of their own, so that other worlds stay
-as they are.
+"""Simulates large tasks and broken workers.
 
-They come once among the other faults, and again when the world has healed. Then there are bounds: how long a task may
-wait behind an endless stream of small ones, and how many entries a broken worker may fail.
+They run once alongside other faults, and again after healing. The second run checks limits: how long a task may wait
+behind an endless stream of small ones, and how many array tasks a broken worker may fail. Uses separate random
+generators, so that other simulations are unaffected.
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ if TYPE_CHECKING:
     from tests.sim.host import Host
     from tests.sim.world import World
 
-MEMORY = to_milli_units(MEMORY_BYTES)  # Of each worker.
-GPUS = ("0", "1")  # Of each worker, in worlds with large tasks.
+MEMORY = to_milli_units(MEMORY_BYTES)  # Per worker.
+GPUS = ("0", "1")  # Per worker, in simulations with large tasks.
 GPU_AMOUNTS = (0, 0.3, 0.5, 0.6, 0.6, 1)
 SMALL_TASK_S = 1.5  # At most.
-START_S = 20.0  # For a task behind the stream: some small tasks, and a task that is sent in advance and taken back.
+START_S = 20.0  # The wait limit for a large task: a few small tasks, plus one prefetch and recall.
 SWEEP_S = 50.0  # Less than the time until the first probe.
 ENTRIES = 20
 
 
 class Placement:
-    """The large tasks and broken workers of one world."""
+    """Generates large tasks and broken workers, and checks placement."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -46,16 +46,16 @@ class Placement:
         self._gpu_random = Random(world.seed ^ 0x6B05)
         self._has_gpus = False
         self.is_connected = False
-        self.broken: set[int] = set()  # the node ids of workers on which no program starts
+        self.broken: set[int] = set()  # Node IDs of the workers that cannot start programs.
 
     @property
     def _workers(self) -> list[Host]:
         return [host for host in self.world.members if host.is_worker]
 
-    # -- Among other faults --------------------------------------------------------------------------------------------
+    # -- Alongside other faults ----------------------------------------------------------------------------------------
 
     def draw(self, length_s: float) -> None:
-        """Add large tasks and broken workers to this world."""
+        """Add large tasks and broken workers to the simulation."""
         self.is_connected = True
         self.add_gpus()
         for _ in range(self.random.choice((0, 1, 2))):
@@ -71,7 +71,7 @@ class Placement:
             host.offer = self.with_gpus(host.offer)
 
     def with_gpus(self, offer: Offer) -> Offer:
-        """Add GPUs to a worker's offer, if this world has GPUs."""
+        """Add GPUs to a worker's offer, if this simulation has GPUs."""
         if not self._has_gpus:
             return offer
         return replace(offer, capacity=offer.capacity | {"gpus": to_milli_units(len(GPUS))}, devices={"gpus": GPUS})
@@ -86,7 +86,7 @@ class Placement:
         self.world.engine.after(self.random.choice((2.0, 10.0, 20.0)), self.broken.discard, node_id)
 
     def dress(self, spec: TaskSpec) -> TaskSpec:
-        """A task that may need much memory or a GPU share, and may claim that an earlier task has submitted it."""
+        """Randomly add a memory or GPU request, exclusivity or a parent task to the spec."""
         if not self.is_connected:
             return spec
         memory = self.random.choice((0, MEMORY // 3, MEMORY))
@@ -98,7 +98,7 @@ class Placement:
         return replace(spec, resources={name: amount for name, amount in amounts.items() if amount}, parent=parent)
 
     def check_no_stall(self, *, are_workers_well: bool) -> None:
-        """No leader finds a task that waits although a worker has room for it."""
+        """Check that no task is waiting while a worker has capacity for it."""
         for host in self.world.leaders():
             scheduler = host.node.scheduler
             if scheduler is None or scheduler.leader is None:
@@ -107,13 +107,13 @@ class Placement:
                 if stalled.symptom == "not_sent" or (are_workers_well and stalled.symptom == "not_begun"):
                     raise Violation("26", f"{short(stalled.task)} waits, and {stalled.worker} has room for it")
 
-    # -- In a world that has healed ------------------------------------------------------------------------------------
+    # -- After healing -------------------------------------------------------------------------------------------------
 
     def judge(self) -> None:
-        """Play one of the scenes with bounds."""
+        """Run one of the scenarios that check limits."""
         settings = self.world.schedulers[0].settings
         if settings.min_replicas or settings.queued_max < 1000:
-            return  # Tasks may be refused.
+            return  # Tasks may be rejected.
         self.broken.clear()
         if self.random.random() < 0.5:
             self.stream(is_short=self.random.random() < 0.3)
@@ -121,8 +121,10 @@ class Placement:
             self.sweep(retries=self.random.choice((0, 1)))
 
     def awaits_retired_worker(self) -> bool:
-        """Whether a leader knows a worker only from another scheduler, and that worker will never come. An array waits
-        five minutes for such a worker before it uses a broken one."""
+        """Whether a leader knows of a retired worker only through another scheduler.
+
+        An array waits five minutes for such a worker before it uses a broken one.
+        """
         retired = {host.node_id for host in self.world.hosts if host.is_retired}
         schedulers = (host.node.scheduler for host in self.world.leaders())
         return any(
@@ -133,8 +135,10 @@ class Placement:
         )
 
     def stream(self, *, is_short: bool) -> None:
-        """Tasks that need a whole worker come while small tasks keep all workers full, until these have started.
-        `is_short`: the large tasks are so short that the second one is sent in advance."""
+        """Check that tasks needing a whole worker start while small tasks keep all workers full.
+
+        With `is_short`, the large tasks are short enough for the second one to be prefetched.
+        """
         world = self.world
         random = self.random
         slots = sum(host.offer.slots for host in self._workers)
@@ -160,7 +164,7 @@ class Placement:
                 raise Violation("24", f"{short(task_id)} fits a worker, and small tasks pass it for {START_S:.0f} s")
 
     def messages(self) -> None:
-        """More `notify` tasks come than all workers may run, while long tasks fill all slots."""
+        """Check that more `notify` tasks than the workers can run concurrently finish while all slots are busy."""
         world = self.world
         slots = sum(host.offer.slots for host in self._workers)
         long = self.submit(TaskSpec("command", owner="bob"), [Plan((2 * START_S,))] * slots)
@@ -170,7 +174,7 @@ class Placement:
             raise Violation("27", "a notify task waits because all slots are busy")
 
     def sweep(self, retries: int) -> None:
-        """An array runs while no program starts on one worker."""
+        """Run an array while one worker cannot start programs, and check how many of its tasks fail."""
         world = self.world
         broken = self.random.choice(self._workers)
         self.broken.add(broken.node_id)

@@ -1,4 +1,4 @@
-"""The promise that a result which was not called provisional never changes."""
+"""Checks that a result never changes once it has been reported as non-provisional."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ POLL_S = 0.2
 
 
 class Results:
-    """Clients that ask all schedulers for results, and remember those that were not provisional."""
+    """Polls all schedulers for results, and records those that are not provisional."""
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self._unsettled: dict[bytes, None] = {}  # tasks that have ended somewhere
-        # The commit that decided, who said so, and the node ids of the schedulers that it knew.
+        self._unsettled: dict[bytes, None] = {}  # Tasks that have finished on some scheduler.
+        # The deciding commit, the reporting host, and the node IDs of the schedulers that it knew.
         self._settled: dict[bytes, tuple[CommitId | None, str, set[int]]] = {}
-        self._lost_disks: set[int] = set()  # by node id
+        self._lost_disks: set[int] = set()  # By node ID.
         self._is_polling = False
 
     def on_database_lost(self, host: Host) -> None:
         self._lost_disks.add(host.node_id)
 
     def on_row_written(self, host: Host, row: TaskRow) -> None:
-        # A shared database has one history, so invariant 5 says it all.
+        # A shared database has a single history, so invariant 5 suffices.
         if not is_final(row) or self.world.shared is not None or row.id in self.world.checker.purged:
             return
         if row.id in self._settled:
@@ -47,7 +47,7 @@ class Results:
         decided = record_of(row.record).decided
         if decided is None or decided == told:
             return
-        # No promise is made about a scheduler that has lost its disk, or of which the cluster had not heard.
+        # The guarantee excludes schedulers that lost their disk or were unknown to the cluster.
         decider = decided.term.node_id
         if decider in known and decider not in self._lost_disks and not self.world.is_id_shared(decider):
             raise Violation("35", f"{teller} has reported a result of {short(row.id)}, and {host.name} has another")
@@ -60,7 +60,7 @@ class Results:
             self.world.engine.after(POLL_S, self._poll)
 
     def ask(self, host: Host, ids: list[bytes]) -> None:
-        """Ask a scheduler for these results. It answers by itself if it is in sync, or has no leader."""
+        """Query a scheduler for results. It responds locally only if it is in sync or has no leader."""
         scheduler = host.node.scheduler if host.is_up and host.paused_since is None else None
         if scheduler is None or not (scheduler.is_in_sync or host.leader is None):
             return

@@ -1,4 +1,4 @@
-"""What a row of a task says, and whether one version of it holds everything that another says."""
+"""Helpers to decode task rows and check that one version of a row subsumes another."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from taskd.core.tasks.spec import (
 from taskd.protocol.messages import AttemptKey, TaskRow, Term
 
 _S = TaskState
-# PROTOCOL.md: succeeded > failed > cancelled > skipped; a task that timed out has failed, one that expired was skipped.
+# PROTOCOL.md: succeeded > failed > cancelled > skipped. Timed out ranks as failed, and expired as skipped.
 RANK = {_S.SUCCEEDED: 4, _S.FAILED: 3, _S.TIMED_OUT: 3, _S.CANCELLED: 2, _S.EXPIRED: 1}
 OPEN = (_S.ASSIGNED, _S.RUNNING, _S.CANCELLING)
 
@@ -30,38 +30,35 @@ _DIFFERENT_VERDICTS = ((Outcome.RETURNED, Outcome.SPAWN_FAILED), (Outcome.UNAVAI
 
 @lru_cache(maxsize=4096)
 def record_of(encoded: bytes) -> Record:
-    """The record of a row; not to be changed."""
+    """Decode a record. The result is cached and must not be modified."""
     return decode_record(encoded)
 
 
 @lru_cache(maxsize=1024)
 def spec_of(encoded: bytes) -> TaskSpec:
-    """The spec of a row."""
     return decode_spec(encoded)
 
 
 def token_of(attempt: Attempt) -> Token:
-    """What names an attempt within its task."""
+    """Return the attempt's identity within its task."""
     return (attempt.number, attempt.term, attempt.lsn)
 
 
 def key_of(row: TaskRow, attempt: Attempt) -> AttemptKey:
-    """What names an attempt."""
     return attempt.key(row.id)
 
 
 def rank(state: int) -> int:
-    """How much a decision weighs, 0 while there is none."""
+    """Return the merge precedence of a final state, or 0 for an unfinished one."""
     return RANK.get(TaskState(state), 0)
 
 
 def is_final(row: TaskRow) -> bool:
-    """Whether the task is decided."""
     return row.state >= TaskState.SUCCEEDED
 
 
 def missing_in(newer: TaskRow, older: TaskRow) -> str:
-    """What `older` says and `newer` does not, in words; empty where nothing is missing."""
+    """Describe information in `older` that is missing from `newer`, or return ""."""
     if older.retried_as > newer.retried_as:
         return "that it was retried"
     if newer.state == _S.WAITING != older.state:
@@ -103,7 +100,7 @@ def missing_in(newer: TaskRow, older: TaskRow) -> str:
 
 
 def _may_be_dropped(attempt: Attempt, newer: Record) -> bool:
-    """Whether the attempt may be a return that a later one by the same worker has replaced."""
+    """Whether the attempt may be a rejection that was replaced by a later one from the same worker."""
     is_replaced = any(
         later.outcome is Outcome.RETURNED and later.worker == attempt.worker and later.number > attempt.number
         for later in newer.attempts
@@ -112,7 +109,7 @@ def _may_be_dropped(attempt: Attempt, newer: Record) -> bool:
 
 
 def incoherence(row: TaskRow) -> str:
-    """What a row says that cannot be, in words; empty where it is sound."""
+    """Describe an internal inconsistency of the row, or return ""."""
     state, record = TaskState(row.state), record_of(row.record)
     open_count = sum(1 for attempt in record.attempts if attempt.outcome is None)
     if open_count != (state in OPEN):

@@ -1,6 +1,6 @@
-"""Schedules in a simulated world: people who change them, what the API does when a run is due, and what is promised.
+"""Simulates users changing schedules and the API submitting due runs, and checks the resulting tasks.
 
-They have a chance of their own, so that worlds without schedules stay as they are.
+Uses a separate random generator, so that other simulations are unaffected.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ if TYPE_CHECKING:
     from tests.sim.host import Host
     from tests.sim.world import World
 
-EVERY = 4  # One of so many worlds has schedules.
+EVERY = 4  # One in this many simulations has schedules.
 OWNER = "user"
-Moment = tuple[str, float]  # the mark of a schedule, and a time
+Moment = tuple[str, float]  # A schedule's watermark name, and a time.
 
 
 class SimulatedSchedules:
-    """The schedules of one world."""
+    """Generates schedules and checks their runs."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -40,14 +40,14 @@ class SimulatedSchedules:
         schedules_module.MISSED_S = 60.0
         self._names: dict[str, None] = {}
         self._schedules: dict[str, Schedule] = {}  # by mark
-        self._runs: dict[bytes, Moment] = {}  # by the task that was made
-        self._tasks: dict[tuple[str, float], bytes] = {}  # by schedule and moment
+        self._runs: dict[bytes, Moment] = {}  # By task ID.
+        self._tasks: dict[tuple[str, float], bytes] = {}  # By schedule name and time.
         self._dealt: dict[Moment, None] = {}
 
-    # -- People --------------------------------------------------------------------------------------------------------
+    # -- Generation ----------------------------------------------------------------------------------------------------
 
     def draw(self, length_s: float) -> None:
-        """Let people have schedules in this world."""
+        """Add schedules, and later changes to them, to the simulation."""
         random, at = self.random, self.world.engine.at
         schedules_module.MISSED_S = random.choice((4.0, 60.0))
         for number in range(random.choice((1, 2))):
@@ -60,17 +60,17 @@ class SimulatedSchedules:
                 at(random.uniform(5.0, length_s), self.want, name, None if change is None else options | change)
 
     def want(self, name: str, options: dict[str, Any] | None) -> None:
-        """Somebody adds or changes a schedule, or (None) removes it."""
+        """Add or change a schedule, or remove it if `options` is None."""
         self.world.clients.want_schedule(name, options)
 
     def end(self) -> None:
-        """Remove all schedules. An older wish may still be on its way."""
+        """Remove all schedules, repeatedly because an older request may still be in flight."""
         for name in self._names:
             for delay_s in (0.0, 12.0, 25.0):
                 self.world.engine.after(delay_s, self.want, name, None)
 
     def event(self, call: int, wish: Wish, host: Host) -> ev.MetadataChangeRequested:
-        """What the API makes of a wish."""
+        """Translate a client request into a scheduler event, as the API does."""
         assert wish.schedule is not None
         name, options = wish.schedule
         value = b""
@@ -81,7 +81,7 @@ class SimulatedSchedules:
     # -- The API -------------------------------------------------------------------------------------------------------
 
     def start_run(self, host: Host, run: ScheduledRun) -> None:
-        """A run is due: its task comes a moment later."""
+        """Submit the task of a due run after a short delay."""
         self.world.engine.after(0.05 * self.random.random(), host.hear_as, host.boot, self._submit, host, run)
 
     def _submit(self, host: Host, run: ScheduledRun) -> None:
@@ -106,13 +106,13 @@ class SimulatedSchedules:
         host.relay.submit_run([] if task_id in rows else [ev.NewTask(task_id, spec, encode(spec))], run)
 
     def task_id(self, name: str, at_utc: float) -> bytes:
-        """The id that a run gives its task."""
+        """Return the deterministic task ID of a run."""
         return int(at_utc).to_bytes(6) + b"\x70\0" + sha256(f"{name} {at_utc}".encode()).digest()[:8]
 
-    # -- The judge -----------------------------------------------------------------------------------------------------
+    # -- Checks --------------------------------------------------------------------------------------------------------
 
     def judge(self, host: Host, commit: fx.Commit, commit_id: CommitId) -> None:
-        """A leader writes runs, or leaves some out."""
+        """Check the runs and watermarks in a leader's commit."""
         marks = {row.name: row.number for row in commit.metadata if row.kind == "mark" and row.commit_id == commit_id}
         written = []
         for row in commit.inserted:
@@ -130,15 +130,17 @@ class SimulatedSchedules:
                 self._check_gaps(host, mark, number)
 
     def _check_gaps(self, host: Host, mark: str, until_utc: float) -> None:
-        """Each moment up to a mark has run or was left out. If one was missed, only the last one counts."""
+        """Check that each scheduled time up to the watermark ran or was skipped. After a missed run, only the last is
+        required.
+        """
         schedule, known = self._schedules[mark], host.database.metadata.get(("mark", OWNER, mark))
         name, is_missed = mark.rsplit(maxsplit=1)[-1], False
         at_utc = schedule.since_utc + schedule.every_s
         while at_utc <= until_utc:
-            if known is None or at_utc > known.number:  # This leader does not know what became of it.
+            if known is None or at_utc > known.number:  # This leader has no record of the run.
                 late_s = host.utc() - at_utc + 2 * self.world.clock_error_s
                 is_missed |= late_s > schedules_module.MISSED_S - 0.1
-            # Another leader may have made the task.
+            # Another leader may have created the task.
             if (mark, at_utc) not in self._dealt and (name, at_utc) not in self._tasks:
                 if not is_missed or at_utc == until_utc:
                     raise Violation("19", f"{host.name} leaves out the run of {mark} at {at_utc}")

@@ -1,7 +1,7 @@
-"""What scripted worlds are written with: machines, cuts, tasks, and waiting for what the simulation does.
+"""Building blocks for scripted cases: hosts, partitions, tasks and waits.
 
-A script waits for events and never for a seed: each step says what has to be so before the next thing goes wrong. So a
-change of the core does not move what it meets; and where it cannot be met any more, the script says what it waits for.
+A script waits for conditions instead of relying on a seed, so changes to the core do not shift what it exercises. If a
+condition becomes unreachable, the script reports what it was waiting for.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from tests.sim.sweeps import new_array
 from tests.sim.work import Plan
 from tests.sim.world import World
 
-LONG_S = 100.0  # An attempt that does not end by itself while the script is played.
+LONG_S = 100.0  # Longer than any script, so the attempt does not finish by itself.
 WAIT_MAX_S = 40.0
 
 
 def settings(
     *, worker_grace_s: float = 60.0, window: int = 8192, min_replicas: int = 0, finished_age_max_s: float = 7 * 86_400.0
 ) -> SchedulerSettings:
-    """Patient with workers, and one attempt a slot."""
+    """Return settings with long grace periods and no prefetching."""
     return SchedulerSettings(
         worker_grace_s=worker_grace_s,
         restart_grace_s=60.0,
@@ -44,7 +44,7 @@ def settings(
 
 
 def until(world: World, condition: Callable[[], object], what: str) -> None:
-    """Let time pass, no longer than it takes. Raises Unplayable where it takes too long."""
+    """Step the simulation until `condition` holds. Raise ScriptStalled on timeout."""
     end = world.engine.now + WAIT_MAX_S
     while not condition():
         if world.engine.now > end:
@@ -53,26 +53,26 @@ def until(world: World, condition: Callable[[], object], what: str) -> None:
 
 
 def wait(world: World, duration_s: float) -> None:
-    """Let time pass."""
+    """Advance simulated time."""
     world.engine.run_until(world.engine.now + duration_s)
 
 
 def cut(world: World, one: Host, *others: Host) -> None:
-    """Let nothing through between one machine and others."""
+    """Cut the links between `one` and `others` in both directions."""
     for other in others:
         world.way(one, other).cut()
         world.way(other, one).cut()
 
 
 def mend(world: World, one: Host, *others: Host) -> None:
-    """Let everything through again."""
+    """Undo `cut`."""
     for other in others:
         world.way(one, other).mend()
         world.way(other, one).mend()
 
 
 def lead_and_follow(world: World, leader: Host, *standbys: Host) -> None:
-    """Start schedulers, and wait until the standbys have a copy of everything."""
+    """Start the schedulers and wait until the standbys are in sync."""
     leader.start()
     for standby in standbys:
         standby.start()
@@ -80,7 +80,7 @@ def lead_and_follow(world: World, leader: Host, *standbys: Host) -> None:
 
 
 def wait_for_copies(world: World, leader: Host, *standbys: Host) -> None:
-    """Wait until these are in sync."""
+    """Wait until `leader` leads and the standbys are in sync."""
     ids = [standby.node_id for standby in standbys]
 
     def are_in_sync() -> bool:
@@ -91,7 +91,6 @@ def wait_for_copies(world: World, leader: Host, *standbys: Host) -> None:
 
 
 def wait_for_lead(world: World, host: Host) -> None:
-    """Wait until a scheduler leads."""
     until(world, lambda: host.is_up and host.leader == host.node_id, f"{host.name} leads")
 
 
@@ -100,7 +99,7 @@ def new_tasks(
     on_lost: Literal["retry", "fail"] = "retry", retry_of: bytes = b"", after: Sequence[bytes] = (), cpus: int = 0,
     timeout_s: float = 0.0, origin: msg.Role = "scheduler", type: str = "command", resumes: bool = False,
 ) -> list[ev.NewTask]:  # fmt: skip
-    """Tasks to be submitted."""
+    """Create one task per plan, without submitting it."""
     spec = TaskSpec(
         type, priority=priority, submitted_s=world.utc_s, argv=("true",), retries=retries,
         backoff=Backoff(initial_s=0.2, max_s=2.0), on_lost=on_lost, retry_of=retry_of,
@@ -117,7 +116,9 @@ def new_tasks(
 
 
 def submit_array(world: World, hosts: Sequence[Host], plans: Sequence[Plan], max_concurrent: int) -> list[bytes]:
-    """Submit an array with entries from 1 on; returns its id and theirs, when it is on the disks of all hosts."""
+    """Submit an array indexed from 1, and wait until all hosts have stored it. Return its ID followed by its
+    task IDs.
+    """
     spec = TaskSpec("command", submitted_s=world.utc_s)
     new = new_array(world, spec, ArraySpec(((1, len(plans)),), max_concurrent))
     entries = [array_task_id(new.id, number) for number in range(1, len(plans) + 1)]
@@ -128,7 +129,7 @@ def submit_array(world: World, hosts: Sequence[Host], plans: Sequence[Plan], max
 
 
 def submit(world: World, hosts: Sequence[Host], plans: Sequence[Plan], **options: Any) -> list[bytes]:
-    """Submit tasks at the first of these, and wait until they are on the disks of all. `options`: see new_tasks."""
+    """Submit tasks to the first host, and wait until all hosts have stored them. See new_tasks for `options`."""
     tasks = new_tasks(world, plans, **options)
     world.clients.submit_as(tasks, hosts[0])
     ids = [task.id for task in tasks]
@@ -137,7 +138,7 @@ def submit(world: World, hosts: Sequence[Host], plans: Sequence[Plan], **options
 
 
 def wait_for_state(world: World, host: Host, ids: Sequence[bytes], state: TaskState) -> None:
-    """Wait until tasks are in this state on a disk."""
+    """Wait until the host's database has the tasks in this state."""
     rows = host.database.rows
     until(
         world, lambda: all(task_id in rows and rows[task_id].state == state for task_id in ids),
@@ -146,7 +147,7 @@ def wait_for_state(world: World, host: Host, ids: Sequence[bytes], state: TaskSt
 
 
 def wait_for_attempts(world: World, host: Host, task_id: bytes, count: int) -> None:
-    """Wait until so many attempts of a task are on a disk."""
+    """Wait until the host's database has at least `count` attempts of the task."""
 
     def has_them() -> bool:
         row = host.database.rows.get(task_id)
@@ -156,12 +157,12 @@ def wait_for_attempts(world: World, host: Host, task_id: bytes, count: int) -> N
 
 
 def is_in_memory(host: Host, task_id: bytes) -> bool:
-    """Whether a leader has a task in memory, and not on the disk alone."""
+    """Whether the task is in the leader's cache, rather than only on disk."""
     return host.node.scheduler is not None and task_id in host.node.scheduler.task_cache.tasks
 
 
 def store_reader(host: Host) -> list[fx.ReadRows]:
-    """Readings of tasks by their ids, in the order in which they are asked for from now on."""
+    """Return a list that collects the host's ReadRows effects from now on."""
     asked: list[fx.ReadRows] = []
     host.watch(fx.ReadRows, asked.append)
     return asked

@@ -1,6 +1,6 @@
-"""Scripted cases: each leads to one rare situation, and breaks an invariant if the mutant of its name is applied.
+"""Scripted cases: each sets up one rare situation that violates an invariant under the mutant of the same name.
 
-Drawn worlds meet these once in hundreds or thousands of seeds. Here each step waits for the one before it.
+Random simulations hit these only once in hundreds or thousands of seeds.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ SCRIPTED_CASES: dict[str, ScriptedCase] = {}
 
 
 def scripted_case(invariant: str, mutant: str = "") -> Callable[[Script], Script]:
-    """Register a script. It has the name of its mutant, unless that mutant has another script already."""
+    """Register a script. It is named after its mutant, unless that mutant already has a script."""
 
     def enter(script: Script) -> Script:
         SCRIPTED_CASES[script.__name__] = ScriptedCase(script, invariant, mutant or script.__name__)
@@ -88,17 +88,17 @@ def scripted_case(invariant: str, mutant: str = "") -> Callable[[Script], Script
 
 
 def play_script(name: str, seed: int = 0, *, is_traced: bool = False) -> Result:
-    """Play a scripted world; the seed draws no more than delays within a way's jitter and a disk's."""
+    """Run a scripted case. The seed only affects network jitter and disk latency."""
     world = World(seed, is_traced=is_traced)
     return play_out(world, lambda: SCRIPTED_CASES[name].script(world))
 
 
-# -- Promises ----------------------------------------------------------------------------------------------------------
+# -- Guarantees --------------------------------------------------------------------------------------------------------
 
 
 @scripted_case("1")
 def accepts_alone_against_the_settings(world: World) -> None:
-    """A task is submitted while no standby is there, and min_replicas asks for one."""
+    """A task is submitted while no standby is up, although min_replicas requires one."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings(min_replicas=1)) for node_id in (1, 2))
     world.add(11, "worker").start()
     s1.start()
@@ -128,7 +128,7 @@ def waits_long_for_a_dead_standby(world: World) -> None:
 
 @scripted_case("3")
 def runs_what_another_may_have_run(world: World) -> None:
-    """A task that must not run twice ends while one of two schedulers is down; then that one is the first to start."""
+    """An at-most-once task finishes while one of two schedulers is down. That scheduler then starts first."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
     lead_and_follow(world, s1, s2)
     ids = submit(world, [s1, s2], [Plan()], on_lost="fail")
@@ -158,20 +158,20 @@ def _run_with_obstacle(
 
 @scripted_case("33")
 def returns_what_has_started(world: World) -> None:
-    """A task that must not run twice starts just when its worker gives it up."""
+    """An at-most-once task starts just as its worker abandons it."""
     _run_with_obstacle(world, Plan(obstacles=("starts_late",)), TaskState.FAILED, on_lost="fail")
 
 
 @scripted_case("33")
 def counts_returns_as_failures(world: World) -> None:
-    """A task with one retry is returned once, and fails once."""
+    """A task with one retry is rejected once and fails once."""
     plan = Plan(outcomes=(Outcome.EXIT_NONZERO, Outcome.OK), obstacles=("machine_error",))
     _run_with_obstacle(world, plan, TaskState.SUCCEEDED, retries=1)
 
 
 @scripted_case("33")
 def keeps_all_returns(world: World) -> None:
-    """A task is returned more often than its record can show."""
+    """A task is rejected more often than its record can hold."""
     plan = Plan(obstacles=("machine_error",))
     plan.obstacles *= REJECTIONS_KEPT + 5
     _run_with_obstacle(world, plan, TaskState.SUCCEEDED, wait_s=len(plan.obstacles) * (PAUSE_S_MAX + 1))
@@ -179,14 +179,15 @@ def keeps_all_returns(world: World) -> None:
 
 @scripted_case("33")
 def waits_for_ever_for_a_setup(world: World) -> None:
-    """The first attempt of a task that must not run twice hangs while it gets its files."""
+    """The first attempt of an at-most-once task hangs while downloading its files."""
     _run_with_obstacle(world, Plan(obstacles=("hangs",)), TaskState.SUCCEEDED, on_lost="fail")
 
 
 @scripted_case("3")
 def keeps_purged_tasks_that_became_ready(world: World) -> None:
-    """A task that must not run twice is retried and purged while one of two schedulers is down. That one leads next,
-    and the task becomes ready there before the other scheduler returns."""
+    """An at-most-once task is retried and purged while one of two schedulers is down. That scheduler leads next, and
+    the task becomes ready there before the other one returns.
+    """
     s1 = world.add(1, "scheduler", settings=settings(finished_age_max_s=3.0))
     s2 = world.add(2, "scheduler", settings=settings())
     lead_and_follow(world, s1, s2)
@@ -206,7 +207,9 @@ def keeps_purged_tasks_that_became_ready(world: World) -> None:
 
 @scripted_case("3", mutant="keeps_purged_tasks_that_became_ready")
 def claims_with_a_purged_task_that_became_ready(world: World) -> None:
-    """The same, but the scheduler that was behind restarts together with the other one, and claims again."""
+    """A purged task becomes ready on a stale scheduler, which then restarts together with the other one and claims
+    again.
+    """
     s1 = world.add(1, "scheduler", settings=settings())
     s2 = world.add(2, "scheduler", settings=settings(finished_age_max_s=3.0))
     s2.start()
@@ -229,12 +232,12 @@ def claims_with_a_purged_task_that_became_ready(world: World) -> None:
     wait_for_copies(world, s1, s2)
 
 
-# -- Joining -----------------------------------------------------------------------------------------------------------
+# -- Merging -----------------------------------------------------------------------------------------------------------
 
 
 @scripted_case("8")
 def the_lesser_decision_wins(world: World) -> None:
-    """On one side of a cut a task succeeds, on the other it is cancelled."""
+    """A task succeeds on one side of a partition and is cancelled on the other."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
     worker = world.add(11, "worker")
     lead_and_follow(world, s1, s2)
@@ -249,7 +252,7 @@ def the_lesser_decision_wins(world: World) -> None:
 
 @scripted_case("7")
 def forgets_retries(world: World) -> None:
-    """A failed task is retried on both sides of a cut."""
+    """A failed task is retried on both sides of a partition."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
     worker = world.add(11, "worker")
     lead_and_follow(world, s1, s2)
@@ -264,7 +267,7 @@ def forgets_retries(world: World) -> None:
 
 @scripted_case("36")
 def shares_a_process_again(world: World) -> None:
-    """A call is lost with its shared process while its queue is paused. The next leader hands it out."""
+    """A call is lost with its shared process while its queue is paused. The next leader dispatches it."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
     worker = world.add(11, "worker")
     lead_and_follow(world, s1, s2)
@@ -281,7 +284,7 @@ def shares_a_process_again(world: World) -> None:
 
 @scripted_case("5")
 def supersedes_without_a_word(world: World) -> None:
-    """On one side of a cut a task succeeds. The other side cancels it, and leads when the cut is over."""
+    """A task succeeds on one side of a partition. The other side cancels it, and leads after healing."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
     worker = world.add(11, "worker")
     s2.start()
@@ -299,7 +302,7 @@ def supersedes_without_a_word(world: World) -> None:
 
 @scripted_case("7")
 def forgets_the_wish_to_cancel(world: World) -> None:
-    """On one side of a cut somebody wants a task cancelled, on the other an attempt of it ends and the next begins."""
+    """A task is cancelled on one side of a partition, while on the other its attempt fails and the next one starts."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
     worker = world.add(11, "worker")
     lead_and_follow(world, s1, s2)
@@ -317,13 +320,13 @@ def forgets_the_wish_to_cancel(world: World) -> None:
 
 @scripted_case("7")
 def forgets_who_has_cancelled(world: World) -> None:
-    """An administrator cancels a task on one side of a cut, while it continues on the other side."""
+    """An administrator cancels a task on one side of a partition, while it continues on the other."""
     forgets_the_wish_to_cancel(world)
 
 
 @scripted_case("8")
 def takes_purged_rows_back(world: World) -> None:
-    """On one side of a cut a task ends and is purged, on the other it is cancelled after that."""
+    """A task finishes and is purged on one side of a partition, and is then cancelled on the other."""
     s1 = world.add(1, "scheduler", settings=settings())
     s2 = world.add(2, "scheduler", settings=settings(finished_age_max_s=3.0))
     worker = world.add(12, "worker")
@@ -340,8 +343,9 @@ def takes_purged_rows_back(world: World) -> None:
 
 @scripted_case("2", mutant="passes_on_no_purge_that_it_had_nothing_of")
 def purges_on_one_side_alone(world: World) -> None:
-    """On one side of a cut a task ends and is purged, on the other an attempt of it is lost. That one leads then, sees
-    the purge, keeps what it changed itself, and dies before it gives that to the first."""
+    """A task finishes and is purged on one side of a partition, while its attempt is lost on the other. The second side
+    then leads, sees the purge, keeps its own version, and crashes before replicating it.
+    """
     s1 = world.add(1, "scheduler", settings=settings(finished_age_max_s=3.0))
     s2 = world.add(2, "scheduler", settings=settings(worker_grace_s=1.0))
     w11, w12 = (world.add(node_id, "worker") for node_id in (11, 12))
@@ -367,8 +371,9 @@ def purges_on_one_side_alone(world: World) -> None:
 
 @scripted_case("2")
 def passes_on_no_purge_that_it_had_nothing_of(world: World) -> None:
-    """A task is purged while a standby is away. One that leads and never had it is told of that, and then the standby
-    comes to this one."""
+    """A task is purged while a standby is down. Another leader that never had the task learns of the purge, and then
+    the standby attaches to that leader.
+    """
     s2 = world.add(2, "scheduler", settings=settings(finished_age_max_s=3.0))
     s1, s3 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 3))
     worker = world.add(11, "worker")
@@ -379,7 +384,7 @@ def passes_on_no_purge_that_it_had_nothing_of(world: World) -> None:
     wait_for_state(world, s3, ids, TaskState.SUCCEEDED)
     s3.kill()
     until(world, lambda: ids[0] not in s2.database.rows, "the task is purged")
-    worker.kill()  # No worker tells of the other leader.
+    worker.kill()  # So that no worker reports the other leader.
     s1.start()
     wait_for_lead(world, s1)
     mend(world, s1, s2)
@@ -390,8 +395,9 @@ def passes_on_no_purge_that_it_had_nothing_of(world: World) -> None:
 
 @scripted_case("2")
 def takes_up_an_attempt_that_was_given_up(world: World) -> None:
-    """Both sides of a cut run a call; the join gives one attempt up, the other one is lost, and the worker of the first
-    comes while the history of its leader is here in part only."""
+    """Both sides of a partition run a call. The merge abandons one attempt and the other is lost. The first attempt's
+    worker then reconnects while its leader's history is only partly merged.
+    """
     s1, s2 = (world.add(node_id, "scheduler", settings=settings(worker_grace_s=1.0)) for node_id in (1, 2))
     w11, w12 = (world.add(node_id, "worker") for node_id in (11, 12))
     lead_and_follow(world, s1, s2)
@@ -415,7 +421,7 @@ def takes_up_an_attempt_that_was_given_up(world: World) -> None:
 
 @scripted_case("2")
 def forgets_rows_that_came_alone(world: World) -> None:
-    """A leader dies for good when its new standby has the rows of its tasks, and not yet the last page."""
+    """A leader is lost permanently after its new standby has received the task rows but not the last page."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
     world.add(11, "worker").start()
     s1.start()
@@ -431,14 +437,15 @@ def forgets_rows_that_came_alone(world: World) -> None:
 
 @scripted_case("30")
 def compares_with_what_it_did_not_read(world: World) -> None:
-    """A standby gives two cancelled tasks to a leader that has one of them in memory; while the other is read from the
-    disk, the first leaves the memory, for a more urgent task has come."""
+    """A standby sends two cancelled tasks to a leader that has one of them cached. While the other is read from disk, a
+    higher-priority task evicts the cached one.
+    """
     s1, s2 = (world.add(node_id, "scheduler", settings=settings(window=1)) for node_id in (1, 2))
-    world.add(11, "worker")  # It starts when all is healed.
+    world.add(11, "worker")  # Starts after healing.
     lead_and_follow(world, s1, s2)
     one, other = ids = submit(world, [s1, s2], [Plan()] * 2)
     cut(world, s1, s2)
-    s2.kill()  # Of the tasks' last changes the next process knows nothing.
+    s2.kill()  # The next process has no record of the recent changes.
     s2.start()
     wait_for_lead(world, s2)
     until(world, lambda: is_in_memory(s2, one) and not is_in_memory(s2, other), "one task is on the disk alone")
@@ -454,12 +461,14 @@ def compares_with_what_it_did_not_read(world: World) -> None:
     wait(world, 2.0)
 
 
-# -- Tasks on the disk alone -------------------------------------------------------------------------------------------
+# -- Evicted tasks -----------------------------------------------------------------------------------------------------
 
 
 @scripted_case("2")
 def loses_the_page_after_a_late_one(world: World) -> None:
-    """A task whose page is being read is cancelled, which has the next page read; then the first one comes."""
+    """A task is cancelled while its page is being read, which triggers a read of the next page before the first
+    arrives.
+    """
     s1 = world.add(1, "scheduler", settings=settings(window=1))
     world.add(11, "worker", slots=1).start()
     s1.start()
@@ -481,7 +490,7 @@ def loses_the_page_after_a_late_one(world: World) -> None:
 
 @scripted_case("13")
 def passes_over_tasks_that_left_the_memory_again(world: World) -> None:
-    """What two tasks waited for has ended. One is read from the disk; the other one leaves the memory meanwhile."""
+    """The dependency of two tasks finishes. While one is read from disk, the other is evicted from memory."""
     s1 = world.add(1, "scheduler", settings=settings(window=1))
     world.add(11, "worker").start()
     s1.start()
@@ -500,7 +509,7 @@ def passes_over_tasks_that_left_the_memory_again(world: World) -> None:
 
 
 def _ask_twice(world: World) -> None:
-    """A task is submitted twice. It is accepted, runs and ends while the store is asked for the first request."""
+    """Submit a task twice, so that it is accepted and finishes during the store lookup for the first request."""
     s1 = world.add(1, "scheduler", settings=settings())
     world.add(11, "worker").start()
     s1.start()
@@ -518,22 +527,22 @@ def _ask_twice(world: World) -> None:
 
 @scripted_case("10")
 def trusts_an_old_look(world: World) -> None:
-    """A task is accepted, runs and ends while the store is asked for the same task."""
+    """A task is accepted and finishes during a store lookup for the same task."""
     _ask_twice(world)
 
 
 @scripted_case("10")
 def forgets_changes_during_a_read(world: World) -> None:
-    """The same, and a scheduler remembers no more than one task that has changed."""
+    """A task is accepted and finishes during a store lookup for it, and the scheduler tracks only one recent change."""
     world.recent_max = 1
     _ask_twice(world)
 
 
 @scripted_case("9")
 def answers_no_call_about_tasks_that_were_being_read(world: World) -> None:
-    """A leader reads a task that a client wants cancelled, and hears of a leader with a greater term."""
+    """A leader learns of a higher term while it reads a task for a cancel request."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings(window=1)) for node_id in (1, 2))
-    world.add(11, "worker")  # It starts when all is healed.
+    world.add(11, "worker")  # Starts after healing.
     lead_and_follow(world, s1, s2)
     ids = submit(world, [s1, s2], [Plan()] * 6)
     cut(world, s1, s2)
@@ -554,7 +563,7 @@ def answers_no_call_about_tasks_that_were_being_read(world: World) -> None:
 
 @scripted_case("9")
 def deposes_leaders_that_it_cannot_hear(world: World) -> None:
-    """Two schedulers reach their database, and not each other."""
+    """Two schedulers can reach their database but not each other."""
     s1, s2 = _share(world, 1, 2)
     cut(world, s1, s2)
     s1.start()
@@ -567,7 +576,7 @@ def deposes_leaders_that_it_cannot_hear(world: World) -> None:
 
 @scripted_case("4")
 def writes_without_a_fence(world: World) -> None:
-    """A leader stands still while another one takes the lead. A client asks it when it goes on."""
+    """A leader is paused while another takes over, and receives a submission when it resumes."""
     s1, s2 = _share(world, 1, 2)
     world.add(11, "worker").start()
     s1.start()
@@ -620,12 +629,14 @@ def _share(world: World, *node_ids: int) -> list[Host]:
     return [world.add(node_id, "scheduler", settings=replace(settings(), is_shared=True)) for node_id in node_ids]
 
 
-# -- Arrays and chains -------------------------------------------------------------------------------------------------
+# -- Arrays and dependencies -------------------------------------------------------------------------------------------
 
 
 def _go_back(world: World, plans: list[Plan]) -> tuple[Host, Host, list[bytes]]:
-    """A leader that writes two entries of an array at once gets an old copy of its disk, on which there are only the
-    first two of them. A worker had run the next one to its end, and runs others. The leader does not run yet."""
+    """Restore the leader from a backup that has only the first two tasks of an array with a concurrency of two.
+
+    By then the worker has finished the third task and is running the next two. The leader is left stopped.
+    """
     s1, worker = world.add(1, "scheduler", settings=settings()), world.add(11, "worker")
     s1.start()
     worker.start()
@@ -642,8 +653,9 @@ def _go_back(world: World, plans: list[Plan]) -> tuple[Host, Host, list[bytes]]:
 
 @scripted_case("14")
 def ends_without_counting(world: World) -> None:
-    """A worker brings entries that a leader had written after its disk was copied. That leader starts with the copy,
-    and again before it comes to the number that is missing between them and the others."""
+    """A worker reports array tasks that were materialized after the leader's backup. The restored leader restarts again
+    before it materializes the missing index in between.
+    """
     s1, _, ids = _go_back(world, [Plan((1.0,))] * 3 + [Plan((8.0,))] * 2 + [Plan()])
     s1.start()
     until(world, lambda: ids[5] in s1.database.rows, "the worker has brought its entries")
@@ -653,7 +665,7 @@ def ends_without_counting(world: World) -> None:
 
 @scripted_case("6")
 def drops_results_of_entries_to_come(world: World) -> None:
-    """A worker brings the result of an entry that a leader had written after its disk was copied."""
+    """A worker reports the result of an array task that was materialized after the leader's backup."""
     s1, worker, _ = _go_back(world, [Plan((1.0,))] * 3 + [Plan((2.0,))] * 2 + [Plan()])
     until(world, lambda: not worker.processes.running, "the entries end")
     s1.start()
@@ -661,7 +673,7 @@ def drops_results_of_entries_to_come(world: World) -> None:
 
 @scripted_case("8")
 def purges_entries_of_open_arrays(world: World) -> None:
-    """An array takes longer than its entries are kept."""
+    """An array runs for longer than the retention of its tasks."""
     s1 = world.add(1, "scheduler", settings=settings(finished_age_max_s=3.0))
     s1.start()
     world.add(11, "worker").start()
@@ -672,8 +684,9 @@ def purges_entries_of_open_arrays(world: World) -> None:
 
 @scripted_case("14")
 def misses_ends_that_come_by_merge(world: World) -> None:
-    """On one side of a cut an entry of an array ends, and another one runs. The other side leads when the cut is
-    over."""
+    """On one side of a partition, one array task finishes and another is running. The other side leads after
+    healing.
+    """
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
     worker = world.add(11, "worker")
     s2.start()
@@ -691,10 +704,10 @@ def misses_ends_that_come_by_merge(world: World) -> None:
 
 @scripted_case("13")
 def judges_upstreams_while_merging(world: World) -> None:
-    """On one side of a cut a task is submitted, on the other one that waits for it."""
+    """A task is submitted on one side of a partition, and its dependent on the other."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
     lead_and_follow(world, s1, s2)
-    world.add(11, "worker")  # It starts when all is healed.
+    world.add(11, "worker")  # Starts after healing.
     cut(world, s1, s2)
     wait_for_lead(world, s2)
     ids = submit(world, [s2], [Plan()])
@@ -704,10 +717,10 @@ def judges_upstreams_while_merging(world: World) -> None:
 
 @scripted_case("13")
 def queues_waiting_tasks_in_a_join(world: World) -> None:
-    """A client submits a task that waits for another one on both sides of a cut."""
+    """A client submits the same dependent task on both sides of a partition."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
     lead_and_follow(world, s1, s2)
-    world.add(11, "worker")  # It starts when all is healed.
+    world.add(11, "worker")  # Starts after healing.
     ids = submit(world, [s1, s2], [Plan((8.0,))])
     cut(world, s1, s2)
     wait_for_lead(world, s2)
@@ -722,7 +735,7 @@ def queues_waiting_tasks_in_a_join(world: World) -> None:
 
 @scripted_case("3")
 def believes_attempts_without_a_signature(world: World) -> None:
-    """A worker reports successes that it did not make: of a task that another worker runs, and of one that waits."""
+    """A worker forges successes for a task that runs on another worker and for a queued task."""
     s1 = world.add(1, "scheduler", settings=settings())
     worker, thief = world.add(11, "worker", slots=1), world.add(12, "worker", slots=0)
     s1.start()
@@ -739,7 +752,7 @@ def believes_attempts_without_a_signature(world: World) -> None:
 
 
 def _with_a_long_task(world: World, work_s: float = LONG_S, **options: Any) -> tuple[Host, Host, bytes]:
-    """A scheduler, and a worker that runs one task."""
+    """Start a scheduler and a worker that runs one task."""
     s1, w11 = world.add(1, "scheduler", settings=settings()), world.add(11, "worker")
     s1.start()
     w11.start()
@@ -751,7 +764,7 @@ def _with_a_long_task(world: World, work_s: float = LONG_S, **options: Any) -> t
 
 @scripted_case("17")
 def forgets_an_end_when_it_is_sent(world: World) -> None:
-    """A worker stands still when its task ends, and is killed before it goes on."""
+    """A task exits while its worker is paused, and the worker is killed before it resumes."""
     _, w11, _ = _with_a_long_task(world, 2.0)
     w11.pause(10.0)
     until(world, lambda: not w11.processes.running, "the task ends")
@@ -762,14 +775,14 @@ def forgets_an_end_when_it_is_sent(world: World) -> None:
 
 @scripted_case("17")
 def leaves_the_time_limit_of_a_call_to_a_shim(world: World) -> None:
-    """An HTTP call takes longer than it may."""
+    """An HTTP call exceeds its timeout."""
     _with_a_long_task(world, 4.0, type="http", timeout_s=2.0)
     wait(world, 5.0)
 
 
 @scripted_case("18")
 def counts_held_tasks_as_free_room(world: World) -> None:
-    """A worker that starts again with a large task has been sent small ones, for later."""
+    """A worker restarts while running a large task, and then prefetches small ones."""
     s1 = world.add(1, "scheduler", settings=replace(settings(), prefetch_s=5.0, prefetch_max=4))
     w11 = world.add(11, "worker", slots=3)
     s1.start()
@@ -788,7 +801,7 @@ def counts_held_tasks_as_free_room(world: World) -> None:
 
 @scripted_case("17")
 def ends_tasks_when_no_leader_was_found(world: World) -> None:
-    """A worker starts again while there is no scheduler for minutes."""
+    """A worker restarts while no scheduler is up for minutes."""
     s1, w11, _ = _with_a_long_task(world, 150.0)
     s1.kill()
     w11.kill()
@@ -813,7 +826,7 @@ def adopts_attempts_of_another_worker(world: World) -> None:
 
 @scripted_case("17")
 def waits_5_s_for_a_long_task_after_a_change_of_leaders(world: World) -> None:
-    """The leader is lost while a worker restarts whose task has run for long."""
+    """The leader is lost while a worker with a long-running task restarts."""
     impatient = replace(settings(worker_grace_s=1.0), restart_grace_s=1.0, long_task_grace_s=8.0)
     s1, s2 = (world.add(node_id, "scheduler", settings=impatient) for node_id in (1, 2))
     w11 = world.add(11, "worker")
@@ -837,8 +850,9 @@ def waits_5_s_for_a_long_task_after_a_change_of_leaders(world: World) -> None:
 
 @scripted_case("6")
 def takes_a_drained_scheduler_for_a_worker(world: World) -> None:
-    """A node of both roles took a task alone and went away; then the worker in it is drained, and the worker that ran
-    the task brings the outcome."""
+    """A node with both roles accepts tasks during a partition and goes down. It is then drained, and the worker that
+    ran the tasks reports their outcomes.
+    """
     s1 = world.add(1, "scheduler", settings=settings())
     s2 = world.add(2, "scheduler", "worker", settings=settings(), slots=1)
     w11 = world.add(11, "worker", slots=4)
@@ -851,7 +865,7 @@ def takes_a_drained_scheduler_for_a_worker(world: World) -> None:
     until(world, lambda: w11.processes.running, "the worker runs some of them")
     wait(world, 1.0)
     s2.kill()
-    s1.kill()  # The next process has not met the other one.
+    s1.kill()  # The next process has never been connected to s2.
     s1.start()
     wait_for_lead(world, s1)
     world.clients.drain(2, "upkeep", host=s1)
@@ -863,7 +877,7 @@ def takes_a_drained_scheduler_for_a_worker(world: World) -> None:
 
 @scripted_case("8")
 def brings_forgotten_nodes_back(world: World) -> None:
-    """A worker is gone and is forgotten on one side of a cut, while the other side goes on and remembers it."""
+    """A dead worker is forgotten on one side of a partition, while the other side still has it."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
     w11 = world.add(11, "worker")
     lead_and_follow(world, s1, s2)
@@ -880,7 +894,7 @@ def brings_forgotten_nodes_back(world: World) -> None:
 
 
 def _miss_a_removal(world: World, away: Host, other: Host) -> None:
-    """One of two schedulers is off for months. Meanwhile a queue is removed, and later another queue is changed."""
+    """Take one of two schedulers down for months. Meanwhile, remove one queue and later change another."""
     key = ("queue", "", "gpu")
     lead_and_follow(world, *sorted((away, other), key=lambda host: host.node_id))
     world.clients.set_queue("gpu", b'{"paused":true}')
@@ -895,7 +909,7 @@ def _miss_a_removal(world: World, away: Host, other: Host) -> None:
 
 @scripted_case("34")
 def takes_removed_rows_back(world: World) -> None:
-    """The scheduler that has missed a removal leads alone for a moment. Then it follows the other one."""
+    """The scheduler that missed a removal briefly leads alone, and then follows the other one."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
     _miss_a_removal(world, s2, s1)
     s1.kill()
@@ -918,7 +932,9 @@ def keeps_rows_that_others_have_removed(world: World) -> None:
 
 @scripted_case("34")
 def lets_a_change_undo_a_removal(world: World) -> None:
-    """The scheduler that has missed a removal returns alone, and changes the queue before it meets the other one."""
+    """The scheduler that missed a removal returns alone, and changes the queue before it reconnects to the
+    other one.
+    """
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
     _miss_a_removal(world, s1, s2)
     s2.kill()
@@ -930,7 +946,7 @@ def lets_a_change_undo_a_removal(world: World) -> None:
 
 @scripted_case("35")
 def trusts_standbys_that_seem_in_sync(world: World) -> None:
-    """Of three schedulers one stops hearing the leader, and a task is cancelled. The other two fail, and it leads."""
+    """One of three schedulers is cut off, and a task is cancelled. The other two crash, and it takes over."""
     s1, s2, s3 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2, 3))
     worker = world.add(11, "worker")
     lead_and_follow(world, s1, s2, s3)
@@ -947,7 +963,9 @@ def trusts_standbys_that_seem_in_sync(world: World) -> None:
 
 @scripted_case("35")
 def trusts_the_last_commit_of_the_leader(world: World) -> None:
-    """A leader streams a cancel and dies before its own disk has it. Then the standby fails, and the leader returns."""
+    """A leader replicates a cancel and crashes before persisting it. Then the standby crashes, and the leader
+    returns.
+    """
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
     worker = world.add(11, "worker")
     lead_and_follow(world, s1, s2)
@@ -965,8 +983,9 @@ def trusts_the_last_commit_of_the_leader(world: World) -> None:
 
 @scripted_case("9")
 def keeps_the_claim_of_a_process_that_stood_still(world: World) -> None:
-    """A claimer stands still when it has asked another for its rows, which come meanwhile;
-    and then nobody hears it any more."""
+    """A candidate is paused after requesting a peer's rows, which arrive meanwhile. Then its link to that peer
+    is cut.
+    """
     s1, s2, s3 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2, 3))
     lead_and_follow(world, s1, s2, s3)
     s1.kill()
@@ -981,7 +1000,7 @@ def keeps_the_claim_of_a_process_that_stood_still(world: World) -> None:
 
 @scripted_case("9")
 def looks_around_no_more_when_it_hands_over(world: World) -> None:
-    """A leader stands still when it has told another to lead, and has not heard how that went when it goes on."""
+    """A leader is paused right after handing over, and resumes without knowing whether the handover succeeded."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
     worker = world.add(11, "worker")
     s2.start()
@@ -1001,7 +1020,9 @@ def looks_around_no_more_when_it_hands_over(world: World) -> None:
 
 @scripted_case("10")
 def takes_pages_of_who_is_gone(world: World) -> None:
-    """A claimer compares a page of another that knows how a task ended; that one dies, and the claimer goes on."""
+    """A candidate is merging a page with a task's result when the sender crashes. The candidate continues
+    without it.
+    """
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
     worker, other = (world.add(node_id, "worker") for node_id in (11, 12))
     lead_and_follow(world, s1, s2)
@@ -1019,7 +1040,7 @@ def takes_pages_of_who_is_gone(world: World) -> None:
     read = store_reader(s1)
     s1.read_s = 1.0
     s1.start()
-    wait(world, 0.3)  # It is the first to have looked around.
+    wait(world, 0.3)  # So that s1 is the first to claim.
     s2.start()
     until(world, lambda: any(effect.ids == ids for effect in read), "the claimer compares what it was given")
     s1.read_s = 0.0
@@ -1032,7 +1053,7 @@ def takes_pages_of_who_is_gone(world: World) -> None:
 
 @scripted_case("12")
 def believes_a_worker_key_about_users(world: World) -> None:
-    """A task comes in at a worker while the only worker with room runs tasks as their submitters. It has to wait."""
+    """A task submitted through a worker must wait while the only free worker runs tasks as their submitters."""
     leader, lab, other = world.add(1, "scheduler"), world.add(11, "worker"), world.add(12, "worker")
     lab.offer = replace(lab.offer, labels={SUBMITTERS_LABEL: "yes"})
     leader.start()
@@ -1046,7 +1067,7 @@ def believes_a_worker_key_about_users(world: World) -> None:
 
 @scripted_case("23")
 def makes_ids_from_the_time_alone(world: World) -> None:
-    """Two users submit a Slurm job in the same moment, one on each side of a cut."""
+    """Two users submit a Slurm job at the same instant, one on each side of a partition."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
     worker = world.add(11, "worker")
     lead_and_follow(world, s1, s2)
@@ -1075,7 +1096,7 @@ def _lab(world: World, workers: int) -> None:
 
 @scripted_case("24")
 def reserves_no_worker(world: World) -> None:
-    """Tasks that need a whole worker come during an endless stream of small tasks."""
+    """Tasks that need a whole worker arrive during an endless stream of small tasks."""
     _lab(world, 2)
     world.placement.stream(is_short=False)
 
@@ -1096,7 +1117,7 @@ def excludes_no_worker(world: World) -> None:
 
 @scripted_case("25")
 def prefetches_before_the_first_success(world: World) -> None:
-    """The same, when tasks of this shape are known to be short."""
+    """An array of tasks known to be short runs while one of three workers is broken."""
     _lab(world, 3)
     wait_for_state(world, world.hosts[0], submit(world, world.hosts[:1], [Plan((0.001,))]), TaskState.SUCCEEDED)
     world.placement.sweep(retries=0)
@@ -1118,7 +1139,7 @@ def retries_where_it_has_failed(world: World) -> None:
 
 @scripted_case("44")
 def recalls_nothing_that_is_overdue(world: World) -> None:
-    """Instant calls become long, and an urgent call comes."""
+    """Instant calls become slow, and an urgent call arrives."""
     _lab(world, 2)
     world.services.jump(urgent_after_s=0.3, long_s=2.0)
 
@@ -1132,14 +1153,14 @@ def trusts_a_worker_after_one_success(world: World) -> None:
 
 @scripted_case("45")
 def fails_all_that_was_sent_ahead(world: World) -> None:
-    """One of two workers breaks while many tasks wait there."""
+    """One of two workers breaks while it holds many prefetched tasks."""
     _lab(world, 2)
     world.services.breakdown(is_sweep=True, bad_inputs=0)
 
 
 @scripted_case("46")
 def allows_no_probe(world: World) -> None:
-    """One of two services breaks, and heals."""
+    """One of two services breaks and recovers."""
     _lab(world, 2)
     world.services.breakdown(is_sweep=False, bad_inputs=0)
 
@@ -1160,14 +1181,14 @@ def compares_calls_with_a_full_worker(world: World) -> None:
 
 @scripted_case("46")
 def forgives_503_for_ever(world: World) -> None:
-    """All services answer 503 for an hour."""
+    """All services return 503 for an hour."""
     _lab(world, 2)
     world.services.maintenance(3600.0)
 
 
 @scripted_case("47")
 def spends_a_retry_on_503(world: World) -> None:
-    """All services answer 503 for a minute."""
+    """All services return 503 for a minute."""
     _lab(world, 2)
     world.services.maintenance(60.0)
 
@@ -1236,14 +1257,14 @@ def forgets_a_worker_that_was_reserved(world: World) -> None:
 
 @scripted_case("27")
 def notifies_only_in_a_slot(world: World) -> None:
-    """Messages are due while long tasks fill all slots."""
+    """Notifications are due while long tasks fill all slots."""
     _lab(world, 2)
     world.placement.messages()
 
 
 @scripted_case("27")
 def notifies_without_a_limit(world: World) -> None:
-    """The same: there are more messages than the workers may send at once."""
+    """More notifications are due than the workers may send concurrently."""
     _lab(world, 2)
     world.placement.messages()
 
@@ -1252,7 +1273,7 @@ def notifies_without_a_limit(world: World) -> None:
 
 
 def _old_cluster(world: World) -> list[Host]:
-    """Two schedulers and two workers, with some finished tasks. The first scheduler leads."""
+    """Start two schedulers and two workers, and finish some tasks. The first scheduler leads."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
     lead_and_follow(world, s1, s2)
     for node_id in (11, 12):
@@ -1294,7 +1315,7 @@ def claims_beside_another_version(world: World) -> None:
 
 @scripted_case("29")
 def lets_the_older_version_go_first(world: World) -> None:
-    """Two schedulers start together. The one with the lower id has the old version."""
+    """Two schedulers start together. The one with the lower ID has the old version."""
     s1, s2, *workers = _old_cluster(world)
     s1.kill()
     s2.kill()
@@ -1306,7 +1327,7 @@ def lets_the_older_version_go_first(world: World) -> None:
 
 @scripted_case("29")
 def believes_a_worker_that_it_leads(world: World) -> None:
-    """The leader dies while a worker of a newer version answers that it leads."""
+    """The leader dies while a worker of a newer version claims that it leads."""
     s1, s2, liar, _ = _old_cluster(world)
     liar.standing = lambda: LeadershipStatus(is_leader=True, may_lead=True)  # type: ignore[method-assign]
     _upgrade(world, liar)
@@ -1329,7 +1350,7 @@ def waits_for_a_silent_version(world: World) -> None:
 
 @scripted_case("29")
 def leads_beside_a_newer_version(world: World) -> None:
-    """A scheduler is upgraded while it is cut off, so it claims. Then the cut is mended."""
+    """A scheduler is upgraded during a partition and claims leadership. Then the partition heals."""
     s1, s2, *workers = _old_cluster(world)
     cut(world, s1, s2)
     _upgrade(world, s2)
@@ -1359,7 +1380,7 @@ def _finish_a_task(world: World, leader: Host) -> list[bytes]:
 
 @scripted_case("30")
 def trusts_the_count(world: World) -> None:
-    """A task ends, and the clock is set back."""
+    """A task finishes, and the clock is set back."""
     s1 = world.add(1, "scheduler", "worker", settings=settings(finished_age_max_s=3.0))
     lead_and_follow(world, s1)
     _finish_a_task(world, s1)
@@ -1369,13 +1390,13 @@ def trusts_the_count(world: World) -> None:
 
 @scripted_case("30")
 def joins_the_count_without_its_stamps(world: World) -> None:
-    """A scheduler leads for long, and is cut off. A new scheduler leads alone, and its clock leaps. Then they meet."""
+    """A long-time leader is partitioned from a new leader whose clock leaps. Then the partition heals."""
     s1, s2 = (world.add(n, "scheduler", "worker", settings=settings(finished_age_max_s=20.0)) for n in (1, 2))
     cut(world, s1, s2)
     lead_and_follow(world, s2)
     wait(world, 30.0)
     lead_and_follow(world, s1)
-    s1.kill()  # Its second term is the greater one.
+    s1.kill()  # Its second term is the higher one.
     s1.start()
     wait_for_lead(world, s1)
     _finish_a_task(world, s1)
@@ -1387,7 +1408,9 @@ def joins_the_count_without_its_stamps(world: World) -> None:
 
 @scripted_case("30")
 def counts_seconds_twice(world: World) -> None:
-    """Two leaders count on both sides of a cut. One has written its count just before they meet, the other long ago."""
+    """Both sides of a partition count leader seconds. One writes its counter just before healing, the other long
+    before.
+    """
     s1, s2 = (world.add(node_id, "scheduler", settings=settings(finished_age_max_s=600.0)) for node_id in (1, 2))
     world.add(11, "worker").start()
     lead_and_follow(world, s1, s2)
@@ -1397,7 +1420,7 @@ def counts_seconds_twice(world: World) -> None:
     cut(world, s1, s2, world.hosts[2])
     cut(world, s2, world.hosts[2])
     wait_for_lead(world, s2)
-    s1.kill()  # Its next term is the greatest one, and it counts some seconds after the other leader.
+    s1.kill()  # Its next term is the highest, and it updates its counter a few seconds after the other leader.
     wait(world, 20.0)
     s1.start()
     wait_for_lead(world, s1)
@@ -1409,7 +1432,9 @@ def counts_seconds_twice(world: World) -> None:
 
 @scripted_case("6")
 def gives_up_schedulers_by_the_clock(world: World) -> None:
-    """A scheduler takes a task alone and dies. The worker brings the result to a leader whose clock is ahead."""
+    """A scheduler accepts a task during a partition and crashes. The worker reports the result to a leader whose clock
+    is ahead.
+    """
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
     w11 = world.add(11, "worker")
     lead_and_follow(world, s1, s2)
@@ -1428,7 +1453,7 @@ def gives_up_schedulers_by_the_clock(world: World) -> None:
 
 @scripted_case("8")
 def overlooks_conditions_of_queued_tasks(world: World) -> None:
-    """A task is queued after the task that it waited for has ended. The leader restarts, and no worker has room."""
+    """A task is queued after its dependency has finished. The leader restarts while no worker is available."""
     s1 = world.add(1, "scheduler", settings=settings(finished_age_max_s=3.0))
     w11 = world.add(11, "worker")
     lead_and_follow(world, s1)
@@ -1448,7 +1473,7 @@ def overlooks_conditions_of_queued_tasks(world: World) -> None:
 
 
 def _retry_beside(world: World, other_s: float, *, max_concurrent: int = 0) -> tuple[Host, bytes]:
-    """Retry the first entry of a sweep whose second entry takes `other_s`. Returns the leader and the retry."""
+    """Retry the first task of a sweep whose second task takes `other_s`. Return the leader and the retry's ID."""
     s1 = world.add(1, "scheduler", settings=settings(finished_age_max_s=3.0))
     lead_and_follow(world, s1)
     for node_id in (11, 12, 13):
@@ -1465,7 +1490,7 @@ def _retry_beside(world: World, other_s: float, *, max_concurrent: int = 0) -> t
 
 @scripted_case("13")
 def takes_an_array_for_its_sweep(world: World) -> None:
-    """A task names the retry of a sweep that still runs. The leader restarts meanwhile."""
+    """A task depends on the retry of a sweep that is still running. The leader restarts meanwhile."""
     s1, retry = _retry_beside(world, 20.0)
     merge = submit(world, [s1], [Plan()], after=[retry])
     s1.kill()
@@ -1475,7 +1500,7 @@ def takes_an_array_for_its_sweep(world: World) -> None:
 
 @scripted_case("8")
 def purges_a_part_of_a_sweep(world: World) -> None:
-    """A task names the retry of a sweep, and starts when the sweep is old."""
+    """A task depends on the retry of a sweep, and starts after the sweep's retention has passed."""
     s1, retry = _retry_beside(world, 0.1)
     merge = submit(world, [s1], [Plan()], after=[retry, *submit(world, [s1], [Plan((15.0,))])])
     wait_for_state(world, s1, merge, TaskState.SUCCEEDED)
@@ -1484,7 +1509,7 @@ def purges_a_part_of_a_sweep(world: World) -> None:
 
 @scripted_case("16")
 def limits_each_array_alone(world: World) -> None:
-    """An entry is retried while the only one that may run is running."""
+    """An array task is retried while its sweep is at its concurrency limit of one."""
     _retry_beside(world, 10.0, max_concurrent=1)
 
 
@@ -1493,7 +1518,7 @@ def limits_each_array_alone(world: World) -> None:
 
 @scripted_case("32")
 def drops_reports_only_by_count(world: World) -> None:
-    """A task of the largest size fails again and again, with reports of the largest size."""
+    """A maximum-size task fails repeatedly with maximum-size reports."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
     lead_and_follow(world, s1, s2)
     world.add(11, "worker").start()
@@ -1516,12 +1541,12 @@ def replicates_by_count(world: World) -> None:
     world.contents.submit_together()
 
 
-# -- Copies of checkpoints ---------------------------------------------------------------------------------------------
+# -- Snapshots ---------------------------------------------------------------------------------------------------------
 
 
 @scripted_case("37")
 def joins_copies_by_the_outcome(world: World) -> None:
-    """The leader is cut off and gives a training up, while the standby leads and records further copies."""
+    """A partitioned leader abandons a training run, while the standby takes over and records newer snapshots."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings(worker_grace_s=1.0)) for node_id in (1, 2))
     lead_and_follow(world, s1, s2)
     worker = world.add(11, "worker")
@@ -1539,7 +1564,7 @@ def joins_copies_by_the_outcome(world: World) -> None:
 
 @scripted_case("38")
 def takes_the_copy_of_a_cut_off_attempt(world: World) -> None:
-    """A worker is suspended, and comes back with many copies when the next attempt has overtaken it with a few."""
+    """A suspended worker returns with many snapshots after the next attempt has overtaken it with a few."""
     s1 = world.add(1, "scheduler", settings=settings(worker_grace_s=1.0))
     first, second = (world.add(node_id, "worker") for node_id in (11, 12))
     s1.start()
@@ -1554,7 +1579,7 @@ def takes_the_copy_of_a_cut_off_attempt(world: World) -> None:
 
 @scripted_case("49")
 def passes_on_only_its_own_copies(world: World) -> None:
-    """A training fails. Its retry fails before its first copy, and is retried too. Both old tasks are purged."""
+    """A training run fails. Its retry fails before its first snapshot and is retried too. Both old tasks are purged."""
     s1 = world.add(1, "scheduler", settings=settings(finished_age_max_s=3.0))
     s1.start()
     world.add(11, "worker").start()
@@ -1572,7 +1597,7 @@ def passes_on_only_its_own_copies(world: World) -> None:
 
 @scripted_case("53")
 def falls_back_in_a_manual_retry(world: World) -> None:
-    """A training fails. So does its retry, soon after it has resumed, and it is retried too."""
+    """A training run fails. Its retry fails soon after resuming, and is retried too."""
     s1 = world.add(1, "scheduler", settings=settings())
     s1.start()
     world.add(11, "worker").start()
@@ -1590,7 +1615,7 @@ def falls_back_in_a_manual_retry(world: World) -> None:
 
 @scripted_case("54")
 def does_not_wait_for_a_reboot(world: World) -> None:
-    """A training fails without a final snapshot. It is retried while its worker reboots, and another one is idle."""
+    """A training run fails without a final snapshot. It is retried while its worker reboots and another is idle."""
     s1 = world.add(1, "scheduler", settings=settings())
     first = world.add(11, "worker")
     s1.start()
@@ -1612,7 +1637,7 @@ def does_not_wait_for_a_reboot(world: World) -> None:
 
 @scripted_case("39")
 def gives_way_to_whoever_has_less(world: World) -> None:
-    """Two users want all of three slots."""
+    """Two users compete for three slots."""
     _lab(world, 1)
     world.shortages.quarrel(fixed=0, cpus=1)
 
@@ -1626,7 +1651,7 @@ def counts_on_tasks_that_cannot_give_way(world: World) -> None:
 
 @scripted_case("48")
 def ends_the_command_of_a_returning_worker(world: World) -> None:
-    """The only worker is cut off twice, each time until its command is given up."""
+    """The only worker is cut off twice, each time until its command is abandoned."""
     leader = world.add(1, "scheduler", settings=settings(worker_grace_s=1.0))
     worker = world.add(11, "worker")
     leader.start()
@@ -1643,7 +1668,9 @@ def ends_the_command_of_a_returning_worker(world: World) -> None:
 
 @scripted_case("48")
 def takes_a_given_up_attempt_for_a_failure(world: World) -> None:
-    """While its standby is down, a leader replaces a lost attempt. It ends the old one when it turns up, and dies."""
+    """While its standby is down, a leader replaces a lost attempt, terminates the old one when it reappears, and
+    crashes.
+    """
     s1, s2 = (world.add(node_id, "scheduler", settings=settings(worker_grace_s=5.0)) for node_id in (1, 2))
     lead_and_follow(world, s1, s2)
     first, second = (world.add(node_id, "worker") for node_id in (11, 12))
@@ -1665,7 +1692,7 @@ def takes_a_given_up_attempt_for_a_failure(world: World) -> None:
 
 @scripted_case("41")
 def gives_killed_tasks_back_for_ever(world: World) -> None:
-    """One entry of a sweep needs more memory than any worker has."""
+    """One task of a sweep needs more memory than any worker has."""
     _lab(world, 2)
     world.shortages.sweep([0.6, 0.6, 0.6, 1.2])
 
@@ -1680,7 +1707,7 @@ def frees_the_slot_at_the_start(world: World) -> None:
 
 @scripted_case("42")
 def has_no_bound_on_deliveries(world: World) -> None:
-    """Results leave much more slowly than they are made."""
+    """Results are uploaded much more slowly than they are produced."""
     _lab(world, 1)
     submit_conversions(world, [Plan((0.2,), delivery_s=4.0)] * 12)
     world.placement.run_until(lambda: False, 15.0)
@@ -1688,12 +1715,12 @@ def has_no_bound_on_deliveries(world: World) -> None:
 
 @scripted_case("43")
 def keeps_the_slot_of_a_delivery(world: World) -> None:
-    """One user's share of the store is full."""
+    """One user's file store quota is exhausted."""
     _lab(world, 1)
     fill_the_store(world)
 
 
-# -- The history -------------------------------------------------------------------------------------------------------
+# -- Task history ------------------------------------------------------------------------------------------------------
 
 
 @scripted_case("50")
@@ -1709,7 +1736,7 @@ def ends_the_year_by_the_clock(world: World) -> None:
 
 
 def _look_for_inputs_in_vain(world: World) -> Host:
-    """Returns the standby, which alone has the inputs of a task that was just handed out. It is down."""
+    """Dispatch a task whose inputs are only on the standby, which is down. Return the standby."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
     lead_and_follow(world, s1, s2)
     ids = submit(world, [s1, s2], [Plan(inputs_on=2)])
@@ -1738,7 +1765,7 @@ def believes_an_old_search_for_inputs(world: World) -> None:
 
 
 def _long_command(world: World, **options: Any) -> list[Host]:
-    """Two schedulers, a worker whose command has run for 20 s, and an idle worker."""
+    """Start two schedulers, a worker whose command has run for 20 s, and an idle worker."""
     world.partitions.is_checked = True
     world.longest_run_s = LONG_S
     impatient = replace(settings(worker_grace_s=1.0), restart_grace_s=5.0)
@@ -1794,7 +1821,7 @@ def ignores_generations_in_a_join(world: World) -> None:
 
 @scripted_case("3")
 def reruns_a_deferred_task_after_a_join(world: World) -> None:
-    """Two schedulers that have both deferred a failure meet before the worker returns."""
+    """Two schedulers that have both deferred a failure reconnect before the worker returns."""
     s1, s2, w11, w12 = _long_command(world, on_lost="fail")
     cut(world, w11, s1, s2)
     cut(world, s1, s2, w12)

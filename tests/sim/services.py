@@ -1,8 +1,7 @@
-"""Streams of short tasks in a simulated world: workers that break and heal in the middle, bad inputs, and calls whose
-length jumps. They have random numbers of their own.
+"""Simulates streams of short tasks with failing workers, bad inputs and sudden slowdowns.
 
-They come once among the other faults, where only the general invariants apply. When the world has healed, one scene
-with bounds is played.
+They run once alongside other faults, where only the general invariants apply. After healing, one scenario checks
+limits. Uses a separate random generator.
 
 55. A worker never has more open calls to a service than its `max_concurrent`.
 56. While calls wait, every instance with free slots reaches its `max_concurrent`, also after a failover.
@@ -33,14 +32,14 @@ if TYPE_CHECKING:
     from tests.sim.host import Host
     from tests.sim.world import World
 
-# Each scene has an owner of its own, so that it starts with closed breakers.
+# Each phase has a separate owner, so that it starts with closed breakers.
 AMONG_FAULTS = TaskSpec("http", owner="shop", backoff=Backoff(initial_s=0.05))
 CALL = replace(AMONG_FAULTS, owner="web")
 SHOP = ServiceInfo("shop", ("shop.mail", "shop.invoice"), max_concurrent=1)
 BAD_INPUT = Plan((0.001,), (Outcome.EXCEPTION,))
 INSTANT = Plan((0.005,))
 TASKS = 120
-PROBES_MAX = 4  # during one scene
+PROBES_MAX = 4  # Per scenario.
 BAD_CALLS = 40
 BAD_CALLS_S = 10.0  # One at a time, on slow disks and links. With probes alone they would take hours.
 SCENE_S = 120.0
@@ -54,13 +53,13 @@ class Start(NamedTuple):
 
 
 class Services:
-    """Those of one world."""
+    """Generates service calls and outages, and checks how the leader handles them."""
 
     def __init__(self, world: World) -> None:
         self.is_connected = False
         self._world = world
         self._random = Random(world.seed ^ 0x5E41CE)
-        self._answers: dict[int, Outcome] = {}  # how each task ends on a broken worker, by node id
+        self._answers: dict[int, Outcome] = {}  # The outcome of every task on a broken worker, by node ID.
         self._starts: list[Start] = []
         self._most_open: Counter[tuple[int, str]] = Counter()  # by node ID and service
 
@@ -69,7 +68,7 @@ class Services:
         return [host for host in self._world.members if host.is_worker]
 
     def on_begun(self, host: Host, begin: fx.LaunchRequest) -> Outcome | None:
-        """Returns how the attempt ends at once, if its worker is broken for it."""
+        """Record a launch. If the worker is broken for this task, return the outcome that it fails with immediately."""
         self._check_capacity(host, begin.spec)
         if begin.spec.owner not in (AMONG_FAULTS.owner, CALL.owner):
             return None
@@ -87,13 +86,13 @@ class Services:
         self._most_open[key] = max(self._most_open[key], open_calls)
 
     def with_services(self, offer: Offer) -> Offer:
-        """Add a service to a worker's offer, if this world has services."""
+        """Add a service to a worker's offer, if this simulation has services."""
         return replace(offer, services=(SHOP,)) if self.is_connected else offer
 
-    # -- Among other faults --------------------------------------------------------------------------------------------
+    # -- Alongside other faults ----------------------------------------------------------------------------------------
 
     def draw(self, length_s: float) -> None:
-        """Add calls and broken services to this world."""
+        """Add calls and broken services to the simulation."""
         self.is_connected = True
         random = self._random
         engine = self._world.engine
@@ -114,13 +113,13 @@ class Services:
         self._world.count_fault("broken_service")
         self._world.engine.after(self._random.choice((0.5, 5.0)), self._answers.pop, node_id, None)
 
-    # -- In a world that has healed ------------------------------------------------------------------------------------
+    # -- After healing -------------------------------------------------------------------------------------------------
 
     def judge(self) -> None:
-        """Play one of the scenes with bounds."""
+        """Run one of the scenarios that check limits."""
         settings = self._world.schedulers[0].settings
         if settings.min_replicas or settings.queued_max < 1000 or self._world.placement.awaits_retired_worker():
-            return  # Tasks may be refused, or have to wait for minutes.
+            return  # Tasks may be rejected, or have to wait for minutes.
         self._answers.clear()
         random = self._random
         scene = random.choice(("jump", "jump", "breakdown", "breakdown", "bad_row", "bad_calls", "maintenance"))
@@ -136,7 +135,7 @@ class Services:
             self.bad_row()
 
     def jump(self, urgent_after_s: float, long_s: float) -> None:
-        """Instant calls become long, so many of them wait at the workers. Then an urgent call comes."""
+        """Check that an urgent call overtakes prefetched calls that turned out to be slow."""
         world = self._world
         slots = sum(host.offer.slots for host in self._workers)
         self._finish(self._submit([INSTANT] * 2 * slots))
@@ -153,7 +152,9 @@ class Services:
                 raise Violation("44", text)
 
     def breakdown(self, *, is_sweep: bool, bad_inputs: int) -> None:
-        """A worker breaks after some successes. If the tasks are calls, it then heals, and must get calls again."""
+        """Break a worker after some successes. If the tasks are calls, check that it gets calls again after
+        recovering.
+        """
         world = self._world
         broken = self._random.choice(self._workers)
         plans = [INSTANT] * (TASKS - bad_inputs) + [BAD_INPUT] * bad_inputs
@@ -185,12 +186,12 @@ class Services:
             self._finish(self._submit([Plan((5.0,))] * slots))
 
     def bad_row(self) -> None:
-        """The middle third of a sweep fails on any worker."""
+        """Run a sweep whose middle third fails on every worker."""
         third = TASKS // 3
         self._finish(self._submit_sweep([INSTANT] * third + [BAD_INPUT] * third + [INSTANT] * third))
 
     def bad_calls(self, retries: int) -> None:
-        """A run of bad inputs precedes a good call, while one worker is full of other work."""
+        """Check that a series of bad inputs does not block a good call while one worker is busy with other tasks."""
         world = self._world
         cpus = max(host.offer.capacity["cpus"] for host in self._workers)
         other = TaskSpec("command", owner="ann", resources={"cpus": cpus})
@@ -202,7 +203,7 @@ class Services:
         self._finish([training, *bad])
 
     def maintenance(self, length_s: float) -> None:
-        """All services answer 503 for a time. Calls without retries outlast ten minutes of it, and no more."""
+        """Make all services return 503 for a while. Calls without retries survive up to ten minutes of that."""
         self._answers = {host.node_id: Outcome.UNAVAILABLE for host in self._workers}
         self._world.count_fault("broken_service")
         self._world.engine.after(length_s, self._answers.clear)
@@ -213,7 +214,7 @@ class Services:
         self._answers.clear()
 
     def expect_saturation(self, within_s: float) -> None:
-        """Every instance must reach its capacity within this time. Calls of each service must be waiting."""
+        """Check that every instance reaches its capacity in time. Requires a backlog of calls for each service."""
         self._most_open.clear()
         self._world.engine.run_until(self._world.engine.now + within_s)
         for host in self._workers:

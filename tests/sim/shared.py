@@ -1,4 +1,4 @@
-"""One database for all schedulers: who may write to it, and signs of life of the leader."""
+"""A simulated database shared by all schedulers, with fencing and leader heartbeats."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ if TYPE_CHECKING:
 
 LOOK_S = 0.5
 AGAIN_S = 0.2
-LOST_ANSWERS = 0.02  # So often a commit is written, and the connection breaks before anybody hears of it.
+LOST_ANSWERS = 0.02  # The probability that the connection breaks after a commit is written but before the response.
 
 
 class SharedDatabase(Database):
-    """What store/postgres promises."""
+    """Implements the contract of store/postgres."""
 
     def __init__(self, store_id: bytes, page: int) -> None:
         super().__init__(store_id, page)
         self.is_away = False
         self.signs = 0
-        self.lost: list[Database] = []  # as it was before it went back, until its leader has written that again
+        self.lost: list[Database] = []  # The states before each rollback, until the leader has rewritten them.
 
     def fence(self, commit_id: CommitId) -> Term | None:
-        """Who leads instead, if this commit must not be written."""
+        """Return the current leader's term if this commit is fenced off, else None."""
         if (
             self.term is None
             or self.term == commit_id.term
@@ -38,7 +38,7 @@ class SharedDatabase(Database):
         return self.term
 
     def has(self, commit_id: CommitId) -> bool:
-        """Whether this commit came before."""
+        """Whether this commit was already written."""
         return self.version_vector.get(commit_id.term, 0) >= commit_id.lsn
 
     def write(self, commit: fx.Commit) -> None:
@@ -48,18 +48,20 @@ class SharedDatabase(Database):
         self.term = commit.commit_id.term
 
     def go_back(self, before: Database) -> None:
-        """Another server has taken over that lacks the last commits."""
+        """Simulate a failover to a server that is missing the last commits."""
         self.lost.append(self.copy())
         for name in ("term", "rows", "metadata", "version_vector", "last_purge"):
             setattr(self, name, getattr(before, name))
 
     def last_commit(self) -> CommitId:
-        """The row that is the fence in PostgreSQL."""
+        """Return the last commit ID, which acts as the fence in PostgreSQL."""
         term = self.term or Term(0, 0, 0)
         return CommitId(term, self.version_vector.get(term, 0))
 
     def resend(self, host: Host) -> None:
-        """Write the lost commits of this leader again, by the rule of the real store. The leader has kept them all."""
+        """Rewrite this leader's lost commits using the real store's repair logic. The leader has retained all
+        of them.
+        """
         kept = list(host.written)
         written = kept[-1] if kept else None
         repair = plan_repair(self.last_commit(), kept, last_durable=written, predecessor=host.follows)
@@ -72,7 +74,7 @@ class SharedDatabase(Database):
             self.lost.clear()
 
     def look(self, host: Host, before: tuple[Term | None, int, int] | None) -> None:
-        """Show that a leader lives, and see who leads, twice a second."""
+        """Twice per second, send a heartbeat if the host leads, and otherwise report the leader's heartbeats to it."""
         sign = before
         if self.is_away:
             host.tell(ev.LeaderSeen(None))

@@ -1,10 +1,10 @@
-"""Too little memory and too few slots: tasks are killed by the kernel, and give way to other users.
+"""Simulates memory and slot shortages, in which tasks are OOM-killed or preempted for other users.
 
-Such work comes among the other faults, and again when the world has healed. Then these hold:
+These tasks run alongside other faults, and again after healing, when the following must hold:
 
-39. Two users never stop each other's tasks in turns.
-40. Nothing is stopped unless the waiting task then starts, and no more than it needs.
-41. Each task ends. One that fits into the memory of a worker succeeds without a retry.
+39. Two users never alternate in preempting each other.
+40. Nothing is preempted unless the waiting task then starts, and no more than it needs.
+41. Each task finishes. One that fits into the memory of a worker succeeds without a retry.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from tests.sim.world import World
 
 WATCHED_S = 25.0
-LONG = Plan((WATCHED_S + 10, WATCHED_S, 1.0))  # No task ends while a quarrel is watched.
+LONG = Plan((WATCHED_S + 10, WATCHED_S, 1.0))  # No task finishes while contention is observed.
 SWEEP_S = 120.0
 TRAINING = TaskSpec("command", owner="ann", files=FilesSpec(fetch=("ckpt",), resume=True), grace_s=0.2)
 
@@ -39,13 +39,13 @@ def with_quick_preemption(settings: SchedulerSettings) -> SchedulerSettings:
 
 
 class Shortages:
-    """Those of one world. They have random numbers of their own."""
+    """Generates shortages, using a separate random generator, and checks preemption and OOM handling."""
 
     def __init__(self, world: World) -> None:
         self.is_connected = False
         self._world = world
         self._random = Random(world.seed ^ 0x5407)
-        self.stopped: dict[AttemptKey, str] = {}  # the owner of each attempt that has had to give way
+        self.stopped: dict[AttemptKey, str] = {}  # The owner of each preempted attempt.
 
     def on_row(self, row: TaskRow) -> None:
         for attempt in record_of(row.record).attempts:
@@ -54,7 +54,7 @@ class Shortages:
                 self._world.count_fault("gave_way")
 
     def draw(self, length_s: float) -> None:
-        """Add such work to this world."""
+        """Add contending and memory-hungry tasks to the simulation."""
         self.is_connected = True
         random = self._random
         for owner, latest_s in (("ann", length_s / 3), ("bob", length_s)):
@@ -65,22 +65,24 @@ class Shortages:
         draw_deliveries(self._world, length_s)
 
     def judge(self) -> None:
-        """Play one of the scenes in a world that has healed."""
+        """Run one of the scenarios after healing."""
         settings = self._world.schedulers[0].settings
         if settings.min_replicas or settings.queued_max < 1000:
-            return  # Tasks may be refused.
+            return  # Tasks may be rejected.
         if self._random.random() < 0.5:
             self.sweep(self._draw_needs())
         else:
             self.quarrel(fixed=self._random.choice((0, 1, 3)), cpus=self._random.choice((1, 1, 2, 3)))
 
     def quarrel(self, fixed: int, cpus: int) -> None:
-        """Ann fills all slots, and `fixed` of her tasks cannot resume. Then Bob comes with tasks of so many `cpus`."""
+        """Fill all slots with Ann's tasks, `fixed` of them non-resumable, then submit Bob's tasks that need `cpus`
+        each.
+        """
         world = self._world
         submit = world.placement.submit
         slots = [host.offer.slots for host in world.members if host.is_worker]
         cpus = min(cpus, max(slots))
-        # A queue of their own, so that earlier short tasks do not let these be sent in advance.
+        # Use a separate queue, so that earlier short tasks do not cause these to be prefetched.
         training = replace(TRAINING, queue="quarrel")
         anns = submit(replace(training, files=None), [LONG] * min(fixed, sum(slots)))
         world.placement.run_until(lambda: all(map(world.checker.begun_count, anns)), 3.0)
@@ -98,7 +100,7 @@ class Shortages:
         world.placement.run_until(lambda: all(it in world.checker.told for it in (*anns, *bobs)), 6 * WATCHED_S)
 
     def sweep(self, needs: list[float]) -> None:
-        """The entries of an array need these fractions of a worker's memory, and reserve none."""
+        """Run an array whose tasks use these fractions of a worker's memory without reserving any."""
         told = self._world.checker.told
         entries = self._submit_sweep(needs)
         self._world.placement.run_until(lambda: all(entry in told for entry in entries), SWEEP_S)

@@ -1,6 +1,6 @@
-"""What a leader may do with arrays, their entries, and tasks that wait for others: invariants 13 to 16.
+"""Checks invariants 13 to 16, which cover arrays, array tasks and dependencies.
 
-Judged when a commit is asked for, by what its leader knows then: its disk, and what the commit writes.
+Each commit is checked when it is requested, against what its leader knows: its disk plus the commit itself.
 """
 
 from __future__ import annotations
@@ -29,28 +29,29 @@ if TYPE_CHECKING:
     from tests.sim.invariants import InvariantChecker
 
 Find = Callable[[bytes], TaskRow | None]
-_NAMES_OTHERS = b"\xa5after"  # In the msgpack of a spec that has conditions.
+_NAMES_OTHERS = b"\xa5after"  # Occurs in the msgpack encoding of a spec that has conditions.
 
 
 def array_of(row: TaskRow) -> ArraySpec:
-    """What an array's row says of its entries."""
     array = spec_of(row.spec).array
     assert array is not None
     return array
 
 
 def was_cancelled(array: TaskRow) -> bool:
-    """Whether some entries of an array may never come: it waited in vain, somebody cancelled it, or too many failed."""
+    """Whether some tasks of the array may never be materialized: a dependency failed, it was cancelled, or too many
+    failed.
+    """
     return array.state == TaskState.CANCELLED or record_of(array.record).cancel_requested
 
 
 def conditions_of(row: TaskRow) -> tuple[Condition, ...]:
-    """What a task waits for, or has waited for. Entries have what their array has."""
+    """Return a task's dependency conditions. Array tasks have none, because their array holds them."""
     return spec_of(row.spec).after if _NAMES_OTHERS in row.spec and not is_array_task(row.id) else ()
 
 
 def holds(condition: Condition, find: Find) -> bool | None:
-    """Whether a condition holds; None where that is still open, or the task is not there."""
+    """Return whether a condition holds, or None if the upstream task is unfinished or missing."""
     is_success = has_succeeded(condition.id, find)
     if is_success is None:
         return None
@@ -58,7 +59,7 @@ def holds(condition: Condition, find: Find) -> bool | None:
 
 
 def arrays_of_sweep(array_id: bytes, find: Find) -> list[TaskRow]:
-    """The arrays of a sweep that are there, newest first."""
+    """Return the existing arrays of a sweep, newest first."""
     row = find(array_id)
     while row is not None and (later := find(row.retried_as)) is not None:
         row = later
@@ -70,13 +71,13 @@ def arrays_of_sweep(array_id: bytes, find: Find) -> list[TaskRow]:
 
 
 def current_entries(arrays: list[TaskRow]) -> list[tuple[TaskRow, bytes]]:
-    """For each number of a sweep, the newest array that has it, and the id of that entry."""
+    """Return, for each index of a sweep, the newest array that contains it and the array task's ID."""
     newest = {number: row for row in reversed(arrays) for number in indexes_from(array_of(row), 0)}
     return [(row, array_task_id(row.id, number)) for number, row in newest.items()]
 
 
 def lacks_a_part(array_id: bytes, find: Find) -> bool:
-    """Whether an array of this sweep is missing, or an entry that has had a row."""
+    """Whether the sweep is missing an array, or an array task that was once materialized."""
     arrays = arrays_of_sweep(array_id, find)
     if not arrays or arrays[0].retried_as or spec_of(arrays[-1].spec).retry_of:
         return True
@@ -84,7 +85,7 @@ def lacks_a_part(array_id: bytes, find: Find) -> bool:
 
 
 def has_succeeded(task_id: bytes, find: Find) -> bool | None:
-    """How a task or a whole sweep has ended; None if it has not, or if anything of it is missing."""
+    """Return whether a task or a whole sweep succeeded, or None if it is unfinished or incomplete."""
     if not is_array(task_id):
         row = find(task_id)
         return row.state == TaskState.SUCCEEDED if row is not None and is_final(row) else None
@@ -96,17 +97,17 @@ def has_succeeded(task_id: bytes, find: Find) -> bool | None:
 
 
 class SweepRules:
-    """Those of one world."""
+    """Checks a leader's commits against the rules for arrays and dependencies."""
 
     def __init__(self, checker: InvariantChecker) -> None:
         self._checker = checker
-        self._released: dict[bytes, None] = {}  # tasks whose conditions held when some leader let them go on
-        self._missed: dict[tuple[bytes, bytes], None] = {}  # tasks, and what was gone already when they named it
-        # How sweeps have ended before a retry has reopened them. A leader may have read that end just in time.
+        self._released: dict[bytes, None] = {}  # Tasks whose conditions held when some leader released them.
+        # (task, upstream) pairs whose upstream was already gone at submission.
+        self._missed: dict[tuple[bytes, bytes], None] = {}
+        # Sweep results from before a retry reopened the sweep. A leader may have read one just in time.
         self._earlier_ends: set[tuple[bytes, bool | None]] = set()
 
     def judge(self, host: Host, commit: fx.Commit, commit_id: CommitId) -> None:
-        """A leader wants this written."""
         written = {row.id: row for row in (*commit.inserted, *commit.updated)}
         rows = host.database.rows
 
@@ -124,14 +125,16 @@ class SweepRules:
                 self._check_end(host, row, find)
         self._check_new_entries(host, commit.inserted, find, commit_id)
         if commit.purged:
-            # A task that comes while others are being purged may name one of those: it finds that gone.
+            # A task submitted during a purge may depend on a purged task, and will find it gone.
             known = {task_id: written.get(task_id, row) for task_id, row in rows.items()}
             self._check_purged(host, known, commit.purged)
 
     # -- Conditions --------------------------------------------------------------------------------------------------
 
     def _check_conditions(self, host: Host, row: TaskRow, find: Find, commit_id: CommitId) -> None:
-        """What one leader has let go on may go on at others."""
+        """Check that a waiting task is released or cancelled only as its conditions allow. A release by one leader
+        counts for all.
+        """
         old = host.database.rows.get(row.id)
         conditions = conditions_of(row)
         if row.state == TaskState.WAITING:
@@ -168,7 +171,7 @@ class SweepRules:
         return condition.allows_success if told[0] == TaskState.SUCCEEDED else condition.allows_failure
 
     def _is_gone(self, host: Host, condition: Condition, find: Find) -> bool:
-        """Whether a task was purged, or will never come."""
+        """Whether the upstream task was purged or will never exist."""
         upstream = condition.id
         if find(upstream) is not None:
             return is_array(upstream) and lacks_a_part(upstream, find)
@@ -180,11 +183,13 @@ class SweepRules:
                 )
         return not self._checker.is_known_elsewhere(host, upstream)
 
-    # -- Entries -----------------------------------------------------------------------------------------------------
+    # -- Array tasks ---------------------------------------------------------------------------------------------------
 
     def _check_new_entries(self, host: Host, inserted: Iterable[TaskRow], find: Find, commit_id: CommitId) -> None:
-        """New are those that this leader writes by itself: not because a worker or another leader has them, or because
-        a client wants them cancelled."""
+        """Check the array tasks that this leader materializes on its own initiative.
+
+        This excludes those that a worker or another leader already has, and those that a client is cancelling.
+        """
         entries = [row for row in inserted if is_array_task(row.id)]
         if not entries:
             return
@@ -228,7 +233,7 @@ class SweepRules:
             raise Violation("16", f"{host.name} has {count} entries of {short(array_id)} open, of at most {most}")
 
     def _check_end(self, host: Host, row: TaskRow, find: Find) -> None:
-        """An array ends when all its entries have, unless it is cancelled."""
+        """Check that an array finishes only after all its tasks, unless it was cancelled."""
         if was_cancelled(row):
             return
         states = set()
@@ -242,21 +247,21 @@ class SweepRules:
             raise Violation("15", f"{host.name} has {short(row.id)} end as {row.state}, and its entries as {states}")
 
     def is_to_come(self, host: Host, task_id: bytes) -> bool:
-        """Whether a task is an entry of an array that is open here."""
+        """Whether the task belongs to an array that is open on this host."""
         array = find_array(host.database.rows.values(), task_id) if is_array_task(task_id) else None
         return array is not None and array.state == TaskState.OPEN
 
     # -- Purges ------------------------------------------------------------------------------------------------------
 
     def _check_purged(self, host: Host, rows: Mapping[bytes, TaskRow], purged: Iterable[bytes]) -> None:
-        """What an unfinished task names stays, and so does an unfinished sweep. Of a sweep, all rows stay."""
+        """Check that a purge spares dependencies of unfinished tasks, and all rows of unfinished or needed sweeps."""
         needed = {it.id for row in rows.values() if not is_final(row) for it in conditions_of(row)}
 
         def families(arrays: Iterable[bytes]) -> set[bytes]:
             return {array_task_id_prefix(row.id) for array in arrays for row in arrays_of_sweep(array, rows.get)}
 
         def is_linked(row: TaskRow) -> bool:
-            """False for a retry that has lost against that of another leader. It keeps no older array."""
+            """Return False for a retry that lost to another leader's retry, and so retains no older array."""
             return row in arrays_of_sweep(arrays_of_sweep(row.id, rows.get)[-1].id, rows.get)
 
         kept = [row for row in rows.values() if is_array(row.id) and (row.id in needed or not is_final(row))]
@@ -265,7 +270,7 @@ class SweepRules:
         }
         for task_id in purged:
             if task_id in self._checker.purged:
-                continue  # It follows another leader.
+                continue  # It repeats another leader's purge.
             if (is_array_task(task_id) or is_array(task_id)) and array_task_id_prefix(task_id) in kept_families:
                 raise Violation("8", f"{host.name} purges {short(task_id)}, and its sweep is unfinished or needed")
             if task_id in needed:
@@ -273,6 +278,6 @@ class SweepRules:
 
 
 def find_array(rows: Iterable[TaskRow], entry: bytes) -> TaskRow | None:
-    """The array of an entry."""
+    """Return the array that contains the array task."""
     family = array_task_id_prefix(entry)
     return next((row for row in rows if is_array(row.id) and array_task_id_prefix(row.id) == family), None)

@@ -1,4 +1,4 @@
-"""Arrays and chains: lists of tasks of which some are arrays, and some wait for each other or for older tasks."""
+"""Generates submissions with arrays and with dependencies on each other or on older tasks."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ from tests.sim.sweep_rules import array_of, arrays_of_sweep, current_entries, ha
 if TYPE_CHECKING:
     from tests.sim.world import World
 
-NAMED_ENTRIES = 3  # Of each array, so many may be cancelled or waited for by themselves.
+NAMED_ENTRIES = 3  # How many tasks per array may be cancelled or depended on individually.
 
 
 def new_array_id(world: World) -> bytes:
-    """As the leader makes it from the id of the submission."""
+    """Derive an array ID from a new submission ID, as the leader does."""
     origin = world.new_id()
     return array_id(origin, blake2b(origin, digest_size=16).digest())
 
 
 def submit_linked(world: World, patience_s: float) -> None:
-    """Submit a few tasks that name each other and older ones."""
+    """Submit a few tasks that depend on each other and on older tasks."""
     random, clients = world.engine.random, world.clients
     tasks: list[ev.NewTask] = []
     metadata: list[bytes] = []
@@ -47,11 +47,11 @@ def submit_linked(world: World, patience_s: float) -> None:
             metadata.append(new.id)
         else:
             retried, array = (_draw_retry(world) if random.random() < 0.4 else None) or (b"", _draw_array(world))
-            # A retry that waited for its own sweep would wait for ever. The API gives it the first array's conditions.
+            # A retry that waited for its own sweep would deadlock. The API gives it the first array's conditions.
             spec = replace(spec, deadline_utc=0.0, retry_of=retried, after=() if retried else spec.after)
             new = new_array(world, spec, array)
             numbers = list(indexes_from(array, 0))
-            scale = 4 / (4 + len(numbers))  # A long array of long tasks would only take time.
+            scale = 4 / (4 + len(numbers))  # Shorten the tasks of large arrays to save time.
             for number in numbers:
                 world.plans[array_task_id(new.id, number)] = clients.draw_plan(scale)
             metadata += [new.id, *(array_task_id(new.id, random.choice(numbers)) for _ in range(NAMED_ENTRIES))]
@@ -61,13 +61,13 @@ def submit_linked(world: World, patience_s: float) -> None:
 
 
 def new_array(world: World, spec: TaskSpec, array: ArraySpec) -> ev.NewTask:
-    """An array to be submitted."""
+    """Create an array without submitting it."""
     spec = replace(spec, argv=("true", "{}"), array=array)
     return ev.NewTask(new_array_id(world), spec, encode(spec))
 
 
 def _draw_retry(world: World) -> tuple[bytes, ArraySpec] | None:
-    """The newest array of a sweep, which may still run, and a retry of some of its entries that have ended."""
+    """Pick a sweep, which may still be running. Return its newest array and a retry of some finished tasks, or None."""
     random = world.engine.random
     leaders = [host for host in world.schedulers if host.is_up and host.leader == host.node_id]
     rows = random.choice(leaders).database.rows if leaders else {}
@@ -89,7 +89,7 @@ def _draw_array(world: World) -> ArraySpec:
     count = random.choice((1, 2, 5, 5, 12, random.randint(12, 60)))
     first = random.choice((1, 1, 7))
     numbers: tuple[tuple[int, int], ...] = ((first, first + count - 1),)
-    if count > 2 and random.random() < 0.3:  # One is left out.
+    if count > 2 and random.random() < 0.3:  # Skip one index.
         gap = random.randint(first + 1, first + count - 2)
         numbers = ((first, gap - 1), (gap + 1, first + count - 1))
     items = [f"item {number}" for number in range(1, first + count)]
@@ -102,7 +102,7 @@ def _draw_array(world: World) -> ArraySpec:
 
 
 def _draw_conditions(world: World, earlier: list[bytes]) -> tuple[Condition, ...]:
-    """On earlier tasks of the list, on older ones that were accepted, and now and then on one that nobody knows."""
+    """Generate conditions on earlier tasks in the list, on older accepted tasks, and occasionally on an unknown ID."""
     random = world.engine.random
     accepted = world.checker.accepted
     array_counts = {array_task_id_prefix(task_id) for task_id in accepted if is_array(task_id)}

@@ -1,5 +1,7 @@
-"""Several users with queues and limits in a simulated world: what they want, and what is promised to them. They have a
-chance of their own, so that worlds without them stay as they are."""
+"""Simulates several users with queues and limits, and checks that the limits are enforced.
+
+Uses a separate random generator, so that other simulations are unaffected.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,7 @@ if TYPE_CHECKING:
     from tests.sim.host import Host
     from tests.sim.world import World
 
-Cap = tuple[str, str]  # of a queue or a limit
+Cap = tuple[str, str]  # ("queue" or "limit", name)
 QUEUES = ("default", "ci", "gpu")
 SETTINGS = (b'{"paused":true}', b'{"paused":true}', b'{"at_once":1}', b'{"at_once":2,"priority":1}', b"")
 RATE = b'{"rate":2}'
@@ -34,21 +36,21 @@ RATE_TOLERANCE_S = 0.01
 
 
 class Tenants:
-    """Those of one world."""
+    """Generates queue settings and limits, and checks dispatches against them."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.random = Random(world.seed ^ 0x0DDE2)
         self.is_connected = False
-        # By term and queue: the earliest time at which its last task can have been handed out.
-        self.deliveries: set[AttemptKey] = set()  # all attempts whose delivery has ever begun
+        # `_dispatched_at` has, by term and queue, the earliest possible time of the last dispatch.
+        self.deliveries: set[AttemptKey] = set()  # All attempts whose delivery has ever started.
         self._handed_out_at: dict[tuple[Term, str], float] = {}
         self._committed_at: dict[Term, float] = {}
 
-    # -- People --------------------------------------------------------------------------------------------------------
+    # -- Generation ----------------------------------------------------------------------------------------------------
 
     def draw(self, length_s: float) -> None:
-        """Let them be in this world."""
+        """Add queue setting changes to the simulation."""
         self.is_connected = True
         for _ in range(self.random.choice((0, 1, 4, 8))):
             queue, settings = self.random.choice(QUEUES), self.random.choice(SETTINGS)
@@ -57,29 +59,31 @@ class Tenants:
             self.world.engine.at(0.5, self.world.clients.set_queue, "ci", RATE)
 
     def end(self) -> None:
-        """Let tasks of all queues begin. An older wish may still be on its way."""
+        """Reset all queues so that their tasks can start, repeatedly because an older request may still be in
+        flight.
+        """
         for queue in QUEUES if self.is_connected else ():
             for delay_s in (0.0, 12.0, 25.0):
                 self.world.engine.after(delay_s, self.world.clients.set_queue, queue, b"")
 
     def dress(self, spec: TaskSpec) -> TaskSpec:
-        """A task of one of them."""
+        """Give the spec a random owner, queue and limit."""
         if not self.is_connected:
             return spec
         random = self.random
         limits = {"x": random.choice((1, 2, 3))} if random.random() < 0.5 else {}
         return replace(spec, owner=random.choice(("ann", "bob")), queue=random.choice(QUEUES), limits=limits)
 
-    # -- The judge -----------------------------------------------------------------------------------------------------
+    # -- Checks --------------------------------------------------------------------------------------------------------
 
     def on_reply(self, host: Host, wish: Wish) -> None:
-        """The settings of a queue are acknowledged."""
+        """Check that acknowledged queue settings are durable."""
         may_be_removed = any(it.queue == wish.queue and not it.settings for it in self.world.clients.wishes)
         if ("queue", "", wish.queue) not in host.database.metadata and not may_be_removed:
             raise Violation("22", f"{host.name} acknowledges settings of {wish.queue} that are not on its disk")
 
     def judge(self, host: Host, commit: fx.Commit, commit_id: CommitId, leads_since: float, asked_at: float) -> None:
-        """A leader hands tasks out. With a shared database, this is called later than the leader has `asked_at`."""
+        """Check the tasks that a commit dispatches. With a shared database, this is called after `requested_at`."""
         if not self.is_connected:
             return
         written = {row.id: row for row in (*commit.inserted, *commit.updated)}
@@ -88,10 +92,10 @@ class Tenants:
         self._check_rates(host, commit_id.term, leads_since, asked_at, begun, changed)
         if not any(spec_of(row.spec).limits or spec_of(row.spec).queue != "default" for row in begun):
             return
-        # All that was open before and still is, and what begins: each limit may have been reached by the last of those.
+        # Count the attempts that remain open. Together with the new ones, they must be within each limit.
         counts, waiting, shop_calls = Counter[Cap](), Counter[int](), Counter[int]()
         for row in host.database.rows.values():
-            if row.id in commit.purged:  # A merge has shown that it ended long ago.
+            if row.id in commit.purged:  # A merge showed that it finished long ago.
                 continue
             attempt, now = record_of(row.record).open_attempt, written.get(row.id, row)
             open_now = record_of(now.record).open_attempt
@@ -114,7 +118,9 @@ class Tenants:
     def _check_rates(
         self, host: Host, term: Term, leads_since: float, now: float, begun: list[TaskRow], changed: set[str]
     ) -> None:
-        """The tasks of a commit were handed out at some time since the commit before it was asked for."""
+        """Check queue rate limits. A commit's tasks were dispatched at some time since the previous commit was
+        requested.
+        """
         committed_before = self._committed_at.get(term, leads_since)
         self._committed_at[term] = now
         for queue in changed:
@@ -133,7 +139,7 @@ class Tenants:
     ) -> None:
         settings = _settings(host, spec.queue)
         if spec.queue in changed:
-            return  # Before or after that, and nobody can say which.
+            return  # The dispatch may have come before or after the change.
         if settings.paused:
             raise Violation("21", f"{host.name} begins {short(row.id)} of {spec.queue}, which is paused")
         others = sum(1 for other in begun if spec_of(other.spec).queue == spec.queue)
@@ -141,9 +147,9 @@ class Tenants:
             raise Violation("20", f"{host.name} begins {short(row.id)} beyond what {spec.queue} may run at once")
 
     def _check_place(self, host: Host, row: TaskRow, waiting: Counter[int]) -> None:
-        """What is counted has to run, and not to wait at its worker."""
+        """Check that a task that counts against a limit can start immediately instead of waiting on its worker."""
         worker = record_of(row.record).attempts[-1].worker
-        # A copied disk is a second host with this id, and may have fewer slots.
+        # A cloned disk yields a second host with this ID, which may have fewer slots.
         slots = max(other.offer.slots for other in self.world.hosts if other.node_id == worker)
         if waiting[worker] >= slots and "changed_offer" not in self.world.faults:
             raise Violation("20", f"{host.name} has {short(row.id)} wait at {worker}, and it counts")

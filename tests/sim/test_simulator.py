@@ -1,4 +1,4 @@
-"""The simulator itself: it finds nothing in what is right, finds each mutant, and replays the same world."""
+"""The simulator passes on correct code, detects every mutant, and is deterministic."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_seeds_that_once_broke_an_invariant_pass(seed: int) -> None:
 
 @cache
 def drawn_fields() -> set[str]:
-    """The fields that have another value than their default in a task that some leader has written."""
+    """Return the spec fields that have a non-default value in some task that a leader wrote."""
     plain = TaskSpec("")
     found = set()
     for seed in (4, 26, 40, 54):  # These have arrays, jobs, users and resources.
@@ -87,7 +87,7 @@ def test_a_seed_replays_the_same_world_whatever_the_order_of_hashes(seed: int) -
 
 @pytest.mark.parametrize("name", [name for name in MUTANTS if name not in SCRIPTED_CASES])
 @pytest.mark.sampled
-@pytest.mark.timeout(600)  # The rarest mutant needs 74 worlds, which take about a minute of CPU time.
+@pytest.mark.timeout(600)  # The rarest mutant needs 74 seeds, which take about a minute of CPU time.
 def test_each_mutant_is_detected(name: str) -> None:
     result = catch(name)
     assert result is not None, f"{COMMON_SEEDS} worlds do not notice it: write one that does, in scripted_cases.py"

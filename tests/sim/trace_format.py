@@ -1,4 +1,4 @@
-"""Short words for what nodes hear, say and do: for traces and transcripts that people read."""
+"""Compact, human-readable formatting of events, effects and messages for traces."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ IDS_SHOWN_MAX = 6
 
 
 def short(task_id: bytes) -> str:
-    """A task in four characters; an array as "ab12.*", its entries as "ab12.17"."""
+    """Abbreviate a task ID to four characters. An array is "ab12.*", and an array task "ab12.17"."""
     if is_array(task_id):
         return f"{array_task_id_prefix(task_id).hex()[-4:]}.*"
     return (
@@ -24,7 +24,7 @@ def short(task_id: bytes) -> str:
 
 
 def brief(thing: Any) -> str:
-    """One event, effect, message or value in a line."""
+    """Format an event, effect, message or value on one line."""
     match thing:
         case msg.Term(epoch, node_id, boot):
             return f"e{epoch}.s{node_id}.{boot % 0x1000:03x}"
@@ -50,7 +50,7 @@ def brief(thing: Any) -> str:
             return short(thing) if len(thing) == 16 else f"{len(thing)} bytes"
         case list() | tuple():
             return _several(thing)
-        case set() | frozenset():  # Their order depends on the hashes of this process.
+        case set() | frozenset():  # Sort, because set order depends on the hash seed.
             return _several(sorted(map(brief, thing)))
         case None | str() | int() | float() | bool():
             return f"{thing:.3f}" if isinstance(thing, float) else str(thing)
@@ -66,7 +66,7 @@ def _several(things: Iterable[Any]) -> str:
 
 
 def _fields(thing: Any) -> str:
-    """The name, and what is not empty; a NewTask or Begin by its name alone."""
+    """Format a struct's type and non-empty fields. A NewTask or LaunchRequest is shown by its ID alone."""
     name = type(thing).__name__
     if name in ("NewTask", "Begin"):
         return brief(thing.id if name == "NewTask" else thing.key)
@@ -76,7 +76,7 @@ def _fields(thing: Any) -> str:
         if name == "Commit" and field == "commit_id":
             continue  # `version_vector` has it.
         if field in ("shapes", "promised", "may_use_reserve") and not value:
-            continue  # They matter only near a bound.
+            continue  # These matter only near a limit.
         if field == "excused_until_utc" and not value:
             continue
         if value is None or (value in ([], (), "", b"") and not isinstance(value, bool)):

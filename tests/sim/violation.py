@@ -1,8 +1,8 @@
-"""A promise that was broken."""
+"""The exception for a violated invariant."""
 
 
 class Violation(AssertionError):
-    """A promise was broken: which of the list, and how."""
+    """An invariant was violated. `invariant` is its number."""
 
     def __init__(self, invariant: str, text: str) -> None:
         super().__init__(f"invariant {invariant}: {text}")

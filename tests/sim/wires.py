@@ -1,4 +1,4 @@
-"""Ends of connections that play every byte: real sessions, real frames, heartbeats, and cuts anywhere in a frame."""
+"""Byte-level connections with real sessions, frames and heartbeats, which can break in the middle of a frame."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from tests.sim.network import HEARTBEAT_S, SILENCE_S, End
 if TYPE_CHECKING:
     from tests.sim.peers import Peers
 
-TIMER_S = 0.0001  # By which a timer is late: clocks of different origins are rounded differently.
+TIMER_S = 0.0001  # Timer lateness, because clocks with different origins round differently.
 
 
 class WireEnd(End):
-    """One node's end of a connection, payloads being bytes."""
+    """One node's end of a connection whose payloads are bytes."""
 
     def __init__(self, engine: Engine, peers: Peers, is_dialled: bool) -> None:
         super().__init__(engine, peers, is_dialled)
@@ -28,7 +28,7 @@ class WireEnd(End):
         self._has_come_in = False
 
     def begin(self) -> None:
-        """The connection is made: say who we are."""
+        """Create the session and start the handshake."""
         host, theirs = self.peers.host, self.other.peers.host.info
         self._session = PeerSession(
             host.info, "sim", theirs.node_id, theirs.roles, now=host.monotonic(), utc=host.utc,
@@ -36,10 +36,10 @@ class WireEnd(End):
         )  # fmt: skip
         self._send_own()
 
-    # -- In ----------------------------------------------------------------------------------------------------------
+    # -- Receiving -----------------------------------------------------------------------------------------------------
 
     def arrived(self, payload: Any) -> None:
-        """Bytes, or None: the other side has closed."""
+        """Feed received bytes to the session in random chunks. None means that the peer closed the connection."""
         if not self.is_open:
             return
         if payload is None:
@@ -74,26 +74,26 @@ class WireEnd(End):
             self.close(self._session.goodbye, tells_other=False, is_orderly=True)
 
     def torn(self, payload: Any) -> Any:
-        """What is left of a packet where its connection broke in the middle of it."""
+        """Return a random prefix of the packet."""
         return payload if payload is None else payload[: self._engine.random.randint(1, len(payload))]
 
     def heard_ago_s(self) -> float:
-        """How long ago something came."""
+        """Return the time since data last arrived."""
         return self._engine.now - self._heard_at
 
     def expect_silence(self, is_silent: Any, *arguments: Any) -> None:
-        """The session finds out by itself."""
+        """Do nothing: the session detects timeouts itself."""
 
-    # -- Out ---------------------------------------------------------------------------------------------------------
+    # -- Sending -------------------------------------------------------------------------------------------------------
 
     def flush(self) -> None:
-        """The turn is over."""
+        """Send the queued messages as one packet."""
         if self._queue and self.is_open:
             self.pipe.write(b"".join(map(encode, self._queue)))
         self._queue.clear()
 
     def goodbye(self, reason: str) -> None:
-        """Tell the peer that we close, and do."""
+        """Send a goodbye and close."""
         if self.is_open:
             self.flush()
             if self._session.state is State.OPEN:

@@ -1,7 +1,6 @@
-"""Task processes: how long each attempt runs and how it ends is written in the task's plan, drawn when it was made.
+"""Simulated task processes, whose durations and outcomes come from each task's Plan.
 
-They belong to the supervisor of a machine, which outlives the worker: it keeps commands and their ends for the next
-worker.
+They belong to the machine's supervisor, which outlives the worker and keeps commands and outcomes for the next one.
 """
 
 from __future__ import annotations
@@ -31,45 +30,47 @@ if TYPE_CHECKING:
     from tests.sim.host import Host
     from tests.sim.world import World
 
-SHORT_S = 0.02  # Runners do not tell of the beginning of what ends sooner.
-SEARCH_S = 5.0  # A worker reports missing inputs this long after it has looked for them.
-COPY_S = 0.2  # The time until the first copy. Later ones come ever more rarely.
-MEMORY_BYTES = 1200 << 20  # Of each worker.
-GROWTH_STEPS = 4  # An attempt reaches its need in so many steps.
+SHORT_S = 0.02  # Runners do not report the start of shorter tasks.
+SEARCH_S = 5.0  # A worker reports missing inputs this long after searching for them.
+COPY_S = 0.2  # The time until the first snapshot. Later intervals grow.
+MEMORY_BYTES = 1200 << 20  # Per worker.
+GROWTH_STEPS = 4  # An attempt reaches its peak memory in this many steps.
 SHARED_LOSS = ErrorInfo(SHARED_PROCESS_FAILED, "its shared process died")
 
-# What keeps an attempt from starting. `starts_late` hangs too, but its code starts just when the worker gives it up.
+# `starts_late` also hangs, but its code starts just as the worker abandons it.
 Obstacle = Literal["machine_error", "no_program", "hangs", "starts_late"]
 
 
 class Plan(Struct):
-    """What becomes of a task's attempts, as they begin one after the other; the last entry counts for all further."""
+    """The behavior of a task's successive attempts. The last item of each tuple applies to all further attempts."""
 
     durations_s: tuple[float, ...] = (0.1,)
     outcomes: tuple[Outcome, ...] = (Outcome.OK,)
-    obeys_term: bool = True  # else only KILL ends it
-    kills_worker: int = 0  # so many of its first attempts take the worker's machine down
+    obeys_term: bool = True  # Otherwise only SIGKILL stops it.
+    kills_worker: int = 0  # This many initial attempts crash the worker's machine.
     reports: tuple[bytes, ...] = (b"",)
-    forged_report: bytes = b""  # what the worker sends instead, if an attempt has not succeeded
-    obstacles: tuple[Obstacle, ...] = ()  # what its first attempts on each machine meet, before any of them begins
+    forged_report: bytes = b""  # Sent instead of the real report if an attempt fails.
+    obstacles: tuple[Obstacle, ...] = ()  # For the first attempts on each machine.
     memory_bytes: int = 0
-    delivery_s: float = 0.0  # from the end of its processes until its files are stored
-    is_store_full: bool = False  # during that time
-    inputs_on: int = 0  # the node id of the only scheduler that has its inputs; 0: all have them
+    delivery_s: float = 0.0  # From process exit until its files are stored.
+    is_store_full: bool = False  # During the delivery.
+    inputs_on: int = 0  # The node ID of the only scheduler that has its inputs; 0 if all do.
 
 
 class Process:
-    """One attempt: of a worker, although another one may have the same supervisor by then."""
+    """One attempt's process. It belongs to the worker that launched it, even if another worker takes over the
+    supervisor.
+    """
 
     def __init__(self, begin: fx.LaunchRequest, host: Host, outcome: Outcome) -> None:
         self.begin = begin
-        self.copy: msg.DirectorySnapshot | None = None  # its newest
+        self.copy: msg.DirectorySnapshot | None = None  # The newest one.
         self.is_delivering = False
         self.memory_bytes = 0
         self.node_id = host.node_id
         self.outcome = outcome
         self.since = host.world.engine.now
-        self.started_utc = host.utc()  # the same time, as the machine's clock has it
+        self.started_utc = host.utc()  # The same instant on the machine's clock.
         self.started_awake_at = host.awake()
         self._host = host
 
@@ -80,33 +81,33 @@ class Process:
 
     @property
     def survives(self) -> bool:
-        """Whether it goes on without its worker."""
+        """Whether the process keeps running without its worker."""
         return self.begin.spec.type == "command"
 
 
 class Supervisor:
-    """What one machine runs, and the ends that no worker has taken yet."""
+    """The processes of one machine, and the outcomes that no worker has collected yet."""
 
     def __init__(self, world: World, host: Host) -> None:
         self.running: dict[msg.AttemptKey, Process] = {}
         self.ended: dict[msg.AttemptKey, tuple[Process, msg.AttemptEnded]] = {}
         self.started_late: set[msg.AttemptKey] = set()
         self._hanging: dict[msg.AttemptKey, tuple[fx.LaunchRequest, Obstacle]] = {}
-        self._obstacles_met: Counter[bytes] = Counter()  # by task id
+        self._obstacles_met: Counter[bytes] = Counter()  # By task ID.
         self._world = world
         self._host = host
 
-    # -- Workers come and go -----------------------------------------------------------------------------------------
+    # -- Worker lifecycle ----------------------------------------------------------------------------------------------
 
     def connect(self, host: Host) -> None:
-        """A worker is here. What another one has left is not for it."""
+        """Attach a worker, and drop the attempts that belong to other workers."""
         self._host = host
         self._hanging.clear()
         self.running = {key: it for key, it in self.running.items() if it.node_id == host.node_id}
         self.ended = {key: end for key, end in self.ended.items() if end[0].node_id == host.node_id}
 
     def held(self) -> list[ev.RunningAttempt]:
-        """Everything that is here, also what has ended."""
+        """Return all attempts, including finished ones that were not collected yet."""
         kept = [*self.running.values(), *(process for process, _ in self.ended.values())]
         return [
             ev.RunningAttempt(process.begin.key, process.begin.spec, process.started_utc, process.ran_s)
@@ -114,22 +115,21 @@ class Supervisor:
         ]
 
     def untold(self) -> list[msg.AttemptEnded]:
-        """The ends that nobody has taken."""
         return [ended for _, ended in self.ended.values()]
 
     def take(self, keys: Iterable[msg.AttemptKey]) -> None:
-        """The worker has written these ends down."""
+        """Drop the outcomes that the worker has journaled."""
         for key in keys:
             self.ended.pop(key, None)
 
     def lose_worker(self) -> None:
-        """The worker is gone, and with it the calls that it made itself."""
+        """Drop the calls that ran inside the dead worker."""
         self._hanging.clear()
         self.running = {key: process for key, process in self.running.items() if process.survives}
         self.ended = {key: end for key, end in self.ended.items() if end[0].survives}
 
     def die(self) -> None:
-        """The machine is gone."""
+        """Drop everything because the machine went down."""
         self._hanging.clear()
         self.running.clear()
         self.ended.clear()
@@ -137,7 +137,7 @@ class Supervisor:
     # -- Attempts ----------------------------------------------------------------------------------------------------
 
     def start(self, begin: fx.LaunchRequest) -> None:
-        """Start one attempt, unless it meets an obstacle."""
+        """Start an attempt, or simulate the start failure in its plan."""
         key = begin.key
         holder = self._world.plan_of(key.task_id).inputs_on
         if holder and holder not in self._host.peers.open:
@@ -198,7 +198,7 @@ class Supervisor:
             duration_s += plan.delivery_s
         later(duration_s, self._end, key)
         if begin.spec.timeout_s and self.running[key].survives and outcome is not Outcome.SPAWN_FAILED:
-            # Its shim keeps the time limit.
+            # The shim enforces the timeout.
             later(
                 begin.spec.timeout_s + (0.01 if plan.obeys_term else begin.spec.grace_s),
                 self._end,
@@ -226,7 +226,7 @@ class Supervisor:
             self._progressed([msg.AttemptStarted(key, process.started_utc)], [])
 
     def _grow(self, key: msg.AttemptKey, size_bytes: int) -> None:
-        """As the kernel does, kill the largest attempt when the memory is full."""
+        """Set an attempt's memory use. Like the OOM killer, kill the largest attempt while memory is exhausted."""
         if (process := self.running.get(key)) is not None:
             process.memory_bytes = size_bytes
             self._progressed([msg.AttemptStarted(key, process.started_utc, memory_bytes=size_bytes)], [])
@@ -271,7 +271,7 @@ class Supervisor:
         self._progressed([], [ended])
 
     def terminate(self, key: msg.AttemptKey) -> None:
-        """TERM: it ends a moment later, unless it does not listen."""
+        """Send SIGTERM. The attempt exits shortly, unless its plan ignores the signal."""
         self._world.adoptions.terminated.add(key)
         if key in self._hanging:
             self._world.engine.after(0.002, self._end_unstarted, key, Outcome.PREEMPTED, "")
@@ -279,7 +279,7 @@ class Supervisor:
             self._world.engine.after(0.01, self._end, key, Outcome.SIGNAL)
 
     def kill(self, key: msg.AttemptKey) -> None:
-        """KILL: it ends."""
+        """Send SIGKILL."""
         if key in self._hanging and self._hanging[key][1] == "starts_late":
             self.started_late.add(key)
             self._run(self._hanging.pop(key)[0])

@@ -1,4 +1,4 @@
-"""One world: machines, the network between them and clients, all drawn from one seed."""
+"""One simulation: machines, network and clients, all derived from one seed."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ from tests.sim.tenants import Tenants
 from tests.sim.trace_format import brief
 from tests.sim.work import Plan
 
-RESTART_S = (0.1, 1.0)  # How soon the service manager starts a daemon again.
-TURN_S = 0.0003  # At most, from an event to what follows from it.
+RESTART_S = (0.1, 1.0)  # The service manager's restart delay.
+TURN_S = 0.0003  # The maximum delay from an event to its effects.
 LINE_CHARS_MAX = 400
 
 
 class World:
-    """Everything there is. Build hosts with add; faults and scripts do the rest."""
+    """The whole simulated cluster. Create hosts with `add`; faults and scripts drive the rest."""
 
     def __init__(self, seed: int, *, is_traced: bool = False) -> None:
         self.seed = seed
@@ -66,31 +66,33 @@ class World:
         self.is_traced = is_traced
         self.lines: list[str] = []
         self.on_log: Callable[[Host, fx.Log], None] | None = None
-        # What kind of world it is.
+        # Parameters.
         self.plays_bytes = False
-        self.page = 500  # rows that a database gives at a time
-        self.recent_max = 50_000  # changed tasks that a scheduler remembers
+        self.page = 500  # Rows per database read.
+        self.recent_max = 50_000  # How many changed tasks a scheduler tracks.
         self.turn_s = TURN_S
-        self.work_s = 0.5  # how long an attempt takes, in the mean
+        self.work_s = 0.5  # The mean attempt duration.
         self.longest_run_s = 0.0  # of commands that outlast the faults
-        self.poison = 0.0  # how many tasks take their workers down
+        self.poison = 0.0  # The probability that a failing task crashes its worker.
         self.calm_from_s = 0.0  # when the faults end
-        self.clock_error_s = 0.0  # how far clocks have been set
+        self.clock_error_s = 0.0  # The largest clock error so far.
         self.way_s = (0.0005, 0.0005)  # delay and jitter
-        self.shared: SharedDatabase | None = None  # of all schedulers
+        self.shared: SharedDatabase | None = None  # Used by all schedulers, if set.
         self.set_array_window(8000, 1000)
         self._ways: dict[tuple[int, int], Way] = {}
         self._ids = 0
 
     def set_array_window(self, window: int, batch: int) -> None:
-        """How many unfinished entries an array has at most, and how many are written at once. Of one world at a time,
-        because these are constants of the core."""
+        """Set the maximum number of unfinished tasks per array, and the materialization batch size.
+
+        This patches constants of the core, so only one simulation can run at a time.
+        """
         arrays_module.WINDOW, arrays_module.BATCH = window, batch
 
     # -- Building ------------------------------------------------------------------------------------------------------
 
     def add(self, node_id: int, *roles: msg.Role, settings: SchedulerSettings | None = None, slots: int = 2) -> Host:
-        """A machine, not started yet."""
+        """Add a machine without starting it."""
         labels = privilege_guard_labels(holds_scheduler_key="scheduler" in roles, is_root=False)
         offer = msg.Offer(
             slots, {"cpus": to_milli_units(slots), "memory": MEMORY}, labels, ("command", "http", "notify")
@@ -104,23 +106,21 @@ class World:
         return host
 
     def new_database(self) -> Database:
-        """An empty disk."""
         return Database(self.engine.random.getrandbits(128).to_bytes(16, "big"), self.page)
 
     def share_database(self) -> None:
-        """All schedulers that are added have the same database."""
+        """Make all schedulers that are added later use one database."""
         self.shared = SharedDatabase(bytes(16), self.page)
 
     def new_id(self) -> bytes:
-        """The id of a submission, of version 7: later ones are greater."""
+        """Return a new UUIDv7 submission ID. IDs increase monotonically."""
         self._ids += 1
         return self._ids.to_bytes(6) + b"\x70\0" + self.engine.random.getrandbits(64).to_bytes(8)
 
     def plan_of(self, task_id: bytes) -> Plan:
-        """What becomes of a task's attempts."""
         return self.plans.get(task_id) or Plan()
 
-    # -- Asking --------------------------------------------------------------------------------------------------------
+    # -- Queries -------------------------------------------------------------------------------------------------------
 
     @property
     def utc_s(self) -> float:
@@ -128,16 +128,15 @@ class World:
         return self.engine.now + UTC_S
 
     def way(self, one: Host, other: Host) -> Way:
-        """From one machine to another."""
+        """Return the link from `one` to `other`."""
         return self._ways[one.index, other.index]
 
     def ways(self) -> list[Way]:
-        """All of them."""
         return list(self._ways.values())
 
     @property
     def members(self) -> list[Host]:
-        """Machines that belong to the cluster for good."""
+        """The machines that belong to the cluster permanently."""
         return [host for host in self.hosts if not host.is_retired]
 
     @property
@@ -149,13 +148,13 @@ class World:
         return sum(host.node_id == node_id for host in self.hosts) > 1
 
     def leaders(self) -> list[Host]:
-        """Schedulers that lead and say so."""
+        """Return the running schedulers that consider themselves the leader."""
         return [host for host in self.schedulers if host.is_up and host.leader == host.node_id]
 
-    # -- What happens --------------------------------------------------------------------------------------------------
+    # -- Events --------------------------------------------------------------------------------------------------------
 
     def restart_later(self, host: Host, delay_s: float | None = None) -> None:
-        """The service manager starts a daemon again."""
+        """Restart a daemon after a delay, as the service manager would."""
         if delay_s is None:
             delay_s = self.engine.random.uniform(*RESTART_S)
         self.engine.after(delay_s, self._restart, host)
@@ -165,18 +164,18 @@ class World:
             host.start()
 
     def on_exit(self, host: Host, status: int) -> None:
-        """A daemon has ended by itself: the service manager starts it again, or whoever stopped it."""
+        """Schedule the restart of a daemon that exited, by the service manager or by the operator who stopped it."""
         self.restart_later(host, host.stopped_for_s if status == 0 else None)
 
     def lose_database(self, host: Host, new: Database) -> None:
-        """The disk of a machine that does not run is replaced."""
+        """Replace the disk of a stopped machine."""
         self.checker.on_database_lost(host, new)
         self.results.on_database_lost(host)
         host.lost_ids.update(dict.fromkeys(host.database.rows))
         host.database = new
 
     def heal(self) -> None:
-        """No more faults: all ways are good, all daemons run, all disks work."""
+        """Stop injecting faults, and repair all links, daemons and disks."""
         self.is_calm = True
         for way in self._ways.values():
             way.cuts = 1
@@ -195,19 +194,17 @@ class World:
         self.schedules.end()
         self.tenants.end()
         for node_id in self.clients.drained:
-            for delay_s in (0.0, 12.0, 25.0):  # Somebody's wish to drain may still be on its way.
+            for delay_s in (0.0, 12.0, 25.0):  # A drain request may still be in flight.
                 self.engine.after(delay_s, self.clients.drain, node_id, None)
 
     def count_fault(self, kind: str) -> None:
-        """A fault has struck."""
         self.faults[kind] += 1
 
     def note(self, host: Host, text: str, what: Any = None) -> None:
-        """A line of the trace."""
+        """Append a line to the trace."""
         if self.is_traced:
             detail = "" if what is None else f" {brief(what)}"
             self.lines.append(f"{self.engine.now:10.5f} {host.name} {text}{detail}")
 
     def story(self) -> str:
-        """The trace."""
         return "\n".join(line[:LINE_CHARS_MAX] for line in self.lines)

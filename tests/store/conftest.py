@@ -1,4 +1,4 @@
-"""Every kind of store, opened as often as a test likes and closed behind it."""
+"""Fixtures that open each kind of store and close it after the test."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ STORES: dict[str, Callable[[Path], Store]] = {
 
 @pytest.fixture(params=STORES)
 def open_store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[OpenStore]:
-    """Opens the same database with every call."""
+    """A function that opens the same database on every call."""
     opened: list[Store] = []
 
     def open_one() -> Store:

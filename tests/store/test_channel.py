@@ -1,4 +1,4 @@
-"""The daemon's end of the socket to its store's process."""
+"""The daemon's end of the socket to the store process."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from taskd.store.sqlite.channel import IN_FLIGHT_MAX, WAITING_MAX, Channel
 
 @pytest.fixture
 def ends() -> Iterator[tuple[Channel, socket.socket]]:
-    """A channel, and what it talks to."""
+    """A channel and the socket of its peer."""
     ours, theirs = socket.socketpair()
     ours.setblocking(False)
     channel = Channel(ours, lambda: "it is gone")
@@ -25,7 +25,6 @@ def ends() -> Iterator[tuple[Channel, socket.socket]]:
 
 
 async def asked(channel: Channel, times: int = 1) -> list[asyncio.Future[wire.StoreResponse]]:
-    """Requests on their way."""
     waiting = [asyncio.ensure_future(channel.request(wire.Count(b""))) for _ in range(times)]
     await asyncio.sleep(0)
     return waiting
@@ -96,8 +95,7 @@ async def test_a_failure_is_raised_in_the_caller(ends):
 
 
 def test_a_daemon_that_was_killed_is_the_end_of_the_stream():
-    """An answer that it has not read turns its end into a reset; the process must not report that as an error of its
-    own."""
+    """An unread response turns the daemon's close into a reset, which the store process must not report as an error."""
     ours, theirs = socket.socketpair()
     with theirs, theirs.makefile("rb") as requests:
         theirs.send(b"an answer that nobody reads")

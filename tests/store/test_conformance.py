@@ -1,4 +1,4 @@
-"""The suite that every store passes, with SQLite. tests/postgres/test_store.py runs it with PostgreSQL."""
+"""Runs the store conformance suite against SQLite. tests/postgres/test_store.py runs it against PostgreSQL."""
 
 from tests.support.store_suite import *  # noqa: F403  # the tests, with the fixtures of this folder
 from tests.support.store_suite_entries import *  # noqa: F403  # the same

@@ -42,7 +42,7 @@ asyncio.run(main())
 
 
 def the_commit(number: int) -> Commit:
-    """The daemon's commit of that number: something of everything that a commit can hold."""
+    """Return the daemon's commit with this number, which uses every kind of change."""
     at = {"epoch": 1, "node_id": 5, "boot": 1, "lsn": number}
     first = 100 + number * 10
     return commit(
@@ -59,7 +59,7 @@ def the_commit(number: int) -> Commit:
 
 
 def rows_after(number: int) -> list[TaskRow]:
-    """What is there after so many commits, worked out without a database."""
+    """Compute the expected rows after `number` commits, without a database."""
     rows: dict[bytes, TaskRow] = {}
     for done in map(the_commit, range(1, number + 1)):
         for row in (*done.inserted, *done.updated, *done.replicated):
@@ -73,13 +73,13 @@ def rows_after(number: int) -> list[TaskRow]:
 
 
 async def commits_held(store: SQLiteStore) -> int:
-    """How many of the daemon's commits are there."""
+    """Return the number of commits in the store."""
     loaded = await store.load()
     return loaded.version_vector[0].lsn if loaded.version_vector else 0
 
 
 def check(path: Path) -> int:
-    """How many commits are there, after a look that there are neither more nor less of their rows."""
+    """Verify that the store has exactly the rows of its commits, and return the number of commits."""
 
     async def rows(store: SQLiteStore) -> list[TaskRow]:
         ids, going_on = await store.ids(b"")
@@ -94,7 +94,7 @@ def check(path: Path) -> int:
 
 
 def start(path: Path, **environment: str) -> tuple[subprocess.Popen[bytes], int]:
-    """A daemon that commits for ever, and the pidfd of its store's process."""
+    """Start a daemon that commits forever. Return it and the pidfd of its store process."""
     daemon = subprocess.Popen(
         [sys.executable, "-c", DAEMON, str(path)],
         stdout=subprocess.PIPE,
@@ -126,17 +126,18 @@ def test_acknowledged_commits_survive_a_kill(tmp_path: Path, victim: str, commit
         else:
             linux.pidfd_send_signal(writer, signal.SIGKILL)
         output, complaint = daemon.communicate()
-    acknowledged = int((output.split() or [acknowledged])[-1])  # What was acknowledged until it died.
+    # Include everything acknowledged before the daemon died.
+    acknowledged = int((output.split() or [acknowledged])[-1])
     assert victim == "daemon" or b"StoreError" in complaint
-    wait_for_end(writer)  # The process follows its daemon by itself.
-    assert check(path) in (acknowledged, acknowledged + 1)  # One commit was in hand.
+    wait_for_end(writer)  # The store process exits on its own when the daemon is gone.
+    assert check(path) in (acknowledged, acknowledged + 1)  # One commit was in flight.
 
 
 @pytest.mark.parametrize(("point", "kept"), [("store.before_commit", 0), ("store.after_commit", 1)])
 def test_a_failpoint_kills_the_process_and_its_daemon_only_there(tmp_path: Path, point: str, kept: int):
     path = tmp_path / "taskd.db"
     held = 0
-    for count in (1, 7, 2):  # Again and again, with the same database.
+    for count in (1, 7, 2):  # Reuse the same database.
         daemon, writer = start(path, **{failpoints.VARIABLE: f"{point}:{count}"})
         with daemon:
             output, complaint = daemon.communicate()
@@ -147,14 +148,14 @@ def test_a_failpoint_kills_the_process_and_its_daemon_only_there(tmp_path: Path,
         assert check(path) == held
 
 
-# -- The points themselves ---------------------------------------------------------------------------------------------
+# -- Failpoints --------------------------------------------------------------------------------------------------------
 
 VISITOR = """from taskd.util.system import failpoints
 for name in 'abacada': failpoints.hit(name); print(name, end='', flush=True)"""
 
 
 def visit(**options: Any) -> subprocess.CompletedProcess[bytes]:
-    """A process that comes to some points."""
+    """Run a process that hits a sequence of failpoints."""
     return subprocess.run([sys.executable, "-c", VISITOR], cwd=ROOT, capture_output=True, check=False, **options)
 
 

@@ -1,4 +1,4 @@
-"""What a leader writes again when a shared database has lost commits."""
+"""Which commits a leader rewrites after a shared database has lost some."""
 
 from __future__ import annotations
 

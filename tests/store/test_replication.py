@@ -1,4 +1,4 @@
-"""What every store must do so that schedulers can replicate their rows."""
+"""Store conformance tests for replication."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ SUBMITTED_S = task_row(0).submitted_s
 
 
 def version(number: int, at: CommitId) -> TaskRow:
-    """Task `number` as a commit left it: each commit leaves something else."""
+    """Return task `number` as written by commit `at`. The contents differ for every commit."""
     what = repr(at.rank()).encode()
     state = S.SUCCEEDED if at.lsn % 2 else S.RUNNING
     term = at.term
@@ -50,7 +50,7 @@ def version(number: int, at: CommitId) -> TaskRow:
 async def walk(
     read: Callable[[bytes], Awaitable[tuple[list[TaskRow], bytes | None]]],
 ) -> tuple[list[TaskRow], int]:
-    """All rows, slice by slice, and how many slices there were."""
+    """Return all rows and the number of pages read."""
     rows: list[TaskRow] = []
     after: bytes | None = b""
     for slices in itertools.count(1):
@@ -83,7 +83,7 @@ async def all_numbers(store: Store) -> list[int]:
     return [int.from_bytes(id[10:]) for id in await all_ids(store)]
 
 
-# -- What a start is told ----------------------------------------------------------------------------------------------
+# -- State loaded at startup -------------------------------------------------------------------------------------------
 
 
 async def test_a_restart_loads_the_version_vector_and_the_last_purge(open_store: OpenStore):
@@ -153,7 +153,7 @@ async def test_a_failed_commit_changes_no_replication_state(store: Store):
     assert await store.rows([task_id(1), task_id(2), task_id(3)]) == [task_row(1), task_row(2)]
 
 
-# -- Rows of others: the newer dot wins --------------------------------------------------------------------------------
+# -- Replicated rows: the newer commit ID wins -------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -161,7 +161,7 @@ async def test_a_failed_commit_changes_no_replication_state(store: Store):
     [
         (commit_id(1, 5, 1, 1), commit_id(1, 5, 1, 2)),
         (commit_id(1, 5, 9, 9), commit_id(2, 5, 1, 1)),
-        (commit_id(1, 6, 9, 9), commit_id(1, 5, 1, 1)),  # Of one epoch the lower node id is the greater term.
+        (commit_id(1, 6, 9, 9), commit_id(1, 5, 1, 1)),  # Within an epoch, the lower node ID has the higher term.
         (commit_id(1, 5, 1, 9), commit_id(1, 5, 2, 1)),
         (commit_id(9, GREATEST, GREATEST, GREATEST), commit_id(10, GREATEST, 0, 0)),
         (commit_id(1, GREATEST, GREATEST, GREATEST), commit_id(1, 0, 0, 0)),
@@ -199,7 +199,7 @@ groups_of_rows = st.lists(st.lists(st.tuples(st.integers(0, 3), commit_ids), max
 
 
 def test_rows_in_any_order_any_groups_and_repeated_give_the_same_table(store: Store):
-    bases = itertools.count(0, 10)  # Each example has tasks of its own, in one database.
+    bases = itertools.count(0, 10)  # Each example uses separate tasks in the same database.
 
     async def outcome(groups: Iterable[Iterable[tuple[int, CommitId]]]) -> list[TaskRow]:
         base = next(bases)
@@ -288,7 +288,7 @@ async def test_range_purges_and_the_version_vector_share_one_commit(store: Store
     assert await store.load() == Loaded(None, list(version_vector), version_vector[0], newest_id=ids[-1])
 
 
-# -- What others lack --------------------------------------------------------------------------------------------------
+# -- Rows that peers are missing ---------------------------------------------------------------------------------------
 
 
 async def test_missing_rows_depend_on_the_term_and_its_lsn(store: Store):
@@ -329,7 +329,7 @@ async def test_lacking_rows_come_in_bounded_slices_by_id(store: Store):
     await store.commit(commit([version(number, commit_id(1, 5, 1, number % 100)) for number in range(45_000)]))
     rows, slices = await walk(lambda after: store.missing_rows((commit_id(1, 5, 1, 98),), after))
     assert numbers(rows) == list(range(99, 45_000, 100))
-    assert slices >= 3  # No slice looks at all of them.
+    assert slices >= 3  # No single page scans the whole table.
     rows, _ = await store.missing_rows((), b"")
     assert 0 < len(rows) <= 500
     rows, going_on = await store.missing_rows((commit_id(1, 5, 1, 99),), b"")
@@ -346,7 +346,7 @@ async def test_large_rows_make_short_slices(store: Store):
     assert await store.rows([row.id for row in many]) == many
 
 
-# -- Reading by id -----------------------------------------------------------------------------------------------------
+# -- Reading by ID -----------------------------------------------------------------------------------------------------
 
 
 async def test_the_backlog_comes_by_id_in_slices(store: Store):
@@ -415,18 +415,18 @@ async def test_all_ids_ascend_in_slices(store: Store):
     assert await store.ids(task_id(44_999)) == ([], None)
 
 
-# -- What is old enough to be purged -----------------------------------------------------------------------------------
+# -- Purge candidates --------------------------------------------------------------------------------------------------
 
 TODAY_S = 1_790_000_000.0
 
 
 def id_at(time_s: float, number: int = 0) -> bytes:
-    """An id made at that time."""
+    """Return an ID with this timestamp."""
     return int(time_s * 1000).to_bytes(6) + number.to_bytes(10)
 
 
 def task_at(number: int, begun_utc: float, ended_utc: float) -> TaskRow:
-    """A task that lasted so long; 0: it goes on."""
+    """Return a task with these times. It is still running if `ended_utc` is 0."""
     row = task_row(number, S.SUCCEEDED if ended_utc else S.RUNNING, submitted_s=begun_utc, finished_s=ended_utc)
     return msgspec.structs.replace(row, id=id_at(begun_utc, number))
 
@@ -460,7 +460,7 @@ async def test_purging_continues_after_rows_that_must_stay(store: Store):
     while after is not None:
         found, after = await store.finished_before(TODAY_S - 400, ALL_OLD, after)
         rounds.append(found)
-        await store.commit(commit(purged=found[1:]))  # Others need the first.
+        await store.commit(commit(purged=found[1:]))  # Pretend that other tasks depend on the first.
     assert [len(found) for found in rounds] == [5000, 5000, 2000]
     kept = [found[0] for found in rounds]
     assert await all_ids(store) == [*kept, *(row.id for row in rest)]

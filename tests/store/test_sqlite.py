@@ -1,4 +1,4 @@
-"""SQLite in particular: whose file it is, versions, damage, full and failing disks, and processes that die."""
+"""SQLite-specific store tests: file ownership, versions, corruption, disk failures and process crashes."""
 
 from __future__ import annotations
 
@@ -41,17 +41,17 @@ def opened(path: Path) -> Iterator[SQLiteStore]:
 
 
 def fill(path: Path, *rows: TaskRow) -> None:
-    """Make a database with these tasks."""
+    """Create a database with these tasks."""
     with contextlib.closing(process.Writer(path, schema.prepare(path).writer)) as writer:
         writer.commit(write(*rows))
 
 
 def write(*rows: TaskRow) -> wire.Write:
-    """The commit of these new tasks, as the process gets it."""
+    """Return the wire request that inserts these tasks."""
     return wire.Write(None, [[getattr(row, name) for name in row.__struct_fields__] for row in rows], [])
 
 
-# -- Which SQLite, which file ------------------------------------------------------------------------------------------
+# -- SQLite version and database file ----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("version", ["3.44.6", "3.44.9", "3.50.7", "3.51.3", "3.54.1", "4.0.0"])
@@ -220,12 +220,12 @@ def test_fifty_thousand_entries_are_passed_over_in_one_step(
     assert sum(each["stmt_status"]["SQLITE_STMTSTATUS_VM_STEP"] for each in made) < len(failed)
 
 
-# -- Damage ------------------------------------------------------------------------------------------------------------
+# -- Corruption --------------------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
 def damaged(path: Path) -> Path:
-    """1,000 tasks, and all pages overwritten but the first ones, which opening looks at."""
+    """A database of 1,000 tasks with all pages overwritten, except the first few that opening reads."""
     fill(path, *(task_row(number, record=bytes(500)) for number in range(1000)))
     with path.open("r+b") as file:
         file.seek(9 * schema.PAGE_BYTES)
@@ -243,7 +243,7 @@ async def test_damaged_pages_are_reported(damaged: Path):
             await store.list(Query(limit=1000))
         with pytest.raises(StoreError, match="damaged"):
             await store.commit(commit([task_row(2000)], [task_row(number) for number in range(1000)]))
-        with pytest.raises(StoreError, match="damaged"):  # Nothing is written to it any more.
+        with pytest.raises(StoreError, match="damaged"):  # Further writes are rejected.
             await store.commit(commit([task_row(3000)]))
 
 
@@ -280,7 +280,7 @@ def test_a_database_without_its_id_is_refused(path: Path):
         SQLiteStore(path)
 
 
-# -- The disk refuses --------------------------------------------------------------------------------------------------
+# -- Disk failures -----------------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -311,7 +311,7 @@ def test_a_full_disk_fails_the_commit_alone(writer: process.Writer, path: Path):
     assert not reserve.exists(), "its space was given back, and was not enough"
     assert not writer.connection.in_transaction
     assert ids_in(path) == [1]
-    writer.connection.pragma("max_page_count", 1 << 30)  # Somebody made room.
+    writer.connection.pragma("max_page_count", 1 << 30)  # Space has been freed.
     writer.commit(write(task_row(2)))
     assert ids_in(path) == [1, 2]
 
@@ -326,7 +326,7 @@ def test_a_disk_that_became_read_only_fails_the_commit(writer: process.Writer, p
 
 
 class FaultyDisk(apsw.VFS):
-    """The usual files, but an fsync of the kind that `fails` names fails."""
+    """A VFS that fails fsync for files of the kind in `failing_kind`."""
 
     def __init__(self) -> None:
         super().__init__("faulty", "unix", makedefault=True)
@@ -352,7 +352,7 @@ class FaultyFile(apsw.VFSFile):
 
 @contextlib.contextmanager
 def faulty_disk() -> Iterator[FaultyDisk]:
-    """All databases opened inside are on it."""
+    """Use a FaultyDisk for all databases opened in this context."""
     disk = FaultyDisk()
     try:
         yield disk
@@ -383,7 +383,7 @@ def test_after_a_failed_fsync_nothing_is_written_or_synced_again(path: Path):
         writer.checkpoint()
         writer.close()
         assert disk.fsyncs == fsyncs
-    schema.prepare(path)  # A new start reads what is there: the failed commit may be, the refused one must not be.
+    schema.prepare(path)  # After a restart, the failed commit may be present, but the rejected one must not be.
     assert ids_in(path) in ([1], [1, 2])
 
 
@@ -435,7 +435,7 @@ async def test_a_write_error_in_the_real_process_ends_writing_and_leaves_reading
         assert numbers(await store.list(Query())) == [1]
 
 
-# -- Others at the same file -------------------------------------------------------------------------------------------
+# -- Concurrent access -------------------------------------------------------------------------------------------------
 
 
 async def test_reading_goes_on_while_a_commit_waits(path: Path):
@@ -455,7 +455,7 @@ async def test_reading_goes_on_while_a_commit_waits(path: Path):
 
 
 def searcher_of(store: SQLiteStore) -> int:
-    """The process that reads for people: it is started last."""
+    """Return the PID of the process that serves user queries, which is started last."""
     writer = store._process.pid
     *_, searcher = Path(f"/proc/{writer}/task/{writer}/children").read_text().split()
     return int(searcher)
@@ -495,7 +495,7 @@ async def test_only_the_last_opener_may_write(path: Path):
             assert numbers(await unfinished(old)) == [1, 3]
 
 
-# -- Processes that die ------------------------------------------------------------------------------------------------
+# -- Process crashes ---------------------------------------------------------------------------------------------------
 
 
 async def test_when_its_process_is_killed_commits_fail_and_reading_goes_on(path: Path):
@@ -553,12 +553,12 @@ async def test_a_store_that_is_closed_was_not_lost(path: Path):
 
 async def test_signals_meant_for_the_daemon_do_not_end_the_process(path: Path):
     with opened(path) as store:
-        await store.commit(commit([task_row(1)]))  # It runs, and has said what it ignores.
+        await store.commit(commit([task_row(1)]))  # Ensures that the process has set up its signal handling.
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             os.kill(store._process.pid, number)
         await store.commit(commit([task_row(2)]))
         assert os.getpgid(store._process.pid) != os.getpgid(0)
-        # Of one session: the worker's reaper takes other sessions for what tasks left behind.
+        # Same session, because the worker's reaper treats other sessions as leftover task processes.
         assert os.getsid(store._process.pid) == os.getsid(0)
 
 

@@ -1,4 +1,4 @@
-"""A database that an older taskd has left behind: brought up to date, and nothing in it lost."""
+"""Upgrading a database from an older taskd without losing data."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ LAST_OBSOLETE_VERSION = 11
 
 @pytest.fixture
 async def path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A database with one task, and a later taskd that has two more steps."""
+    """A database with one task, and two additional migrations to apply to it."""
     path = tmp_path / "taskd.db"
     with contextlib.closing(SQLiteStore(path)) as store:
         await store.commit(commit([task_row(1)]))

@@ -1,1 +1,1 @@
-"""The harness: what tests in several folders share. Tests import from here, and never from other tests."""
+"""Helpers shared by tests in several directories. Tests import from here, never from other tests."""

@@ -1,4 +1,4 @@
-"""Tests that cause a message, take the advice out of it, and do what it says."""
+"""Helpers that trigger an error message, extract its advice, and check that following it works."""
 
 from __future__ import annotations
 
@@ -13,12 +13,14 @@ from typing import NamedTuple
 
 from tests.support.cluster import Cluster
 
-LINE_S_MAX = 100  # A line that hangs is ended with its processes, before the time of the test is over.
+LINE_S_MAX = 100  # A hanging command is killed with its processes before the test times out.
 Bash = Callable[[str], tuple[int, str]]
 
 
 class Case(NamedTuple):
-    """`advice` finds the advice in what `trouble` prints. It replaces ADVICE in `mended`, which has to succeed."""
+    """`advice` is a regex for the output of `failing_command`. The match replaces ADVICE in `fixed_command`, which must
+    succeed.
+    """
 
     trouble: str
     advice: str
@@ -26,7 +28,7 @@ class Case(NamedTuple):
 
 
 class Remedy(NamedTuple):
-    """Like a Case, for a function that reads text. `values` has its result for each group of `advice`."""
+    """Like Case, but for a function that parses text. `values` has the expected result for each group of `advice`."""
 
     refused: str
     advice: str
@@ -38,14 +40,14 @@ class Remedy(NamedTuple):
 
 
 def advice_in(message: str, pattern: str) -> tuple[str, ...]:
-    """Each group of the pattern is one way that the message offers. Without groups, the whole match is the advice."""
+    """Return each alternative that the message suggests: the pattern's groups, or the whole match if it has none."""
     found = re.search(pattern, message)
     assert found is not None, message
     return found.groups() or (found[0],)
 
 
 def follow(case: Case, bash: Bash) -> str:
-    """Returns what the mended lines have printed."""
+    """Run the fixed command for each suggestion, assert that it succeeds, and return the combined output."""
     _, message = bash(case.trouble)
     printed = ""
     for advice in advice_in(message, case.advice):
@@ -56,7 +58,7 @@ def follow(case: Case, bash: Bash) -> str:
 
 
 def cure(case: Case, bash: Bash) -> None:
-    """Also checks that the message is gone, because a line succeeds in spite of a warning."""
+    """Follow the advice and also check that the message is gone, since a command can succeed despite a warning."""
     printed = follow(case, bash)
     assert re.search(case.advice, printed) is None, printed
 
@@ -73,7 +75,9 @@ def bash_at(lab: Cluster, directory: Path, **more_variables: str) -> Bash:
 
 
 def bash_in(directory: Path, **more_variables: str) -> Bash:
-    """Runs a line, and returns its exit code and its output. Hints need a terminal as stderr."""
+    """Return a function that runs a shell command and returns its exit code and output. stderr is a terminal, as hints
+    require.
+    """
     variables = {**os.environ, "PATH": _path(), "NO_COLOR": "1", **more_variables}
 
     def run(line: str) -> tuple[int, str]:
@@ -88,7 +92,7 @@ def bash_in(directory: Path, **more_variables: str) -> Bash:
         ) as process:
             os.close(theirs)
             said = b""
-            with suppress(OSError):  # The terminal has no writer any more.
+            with suppress(OSError):  # The terminal has no writers left.
                 while part := os.read(ours, 65536):
                     said += part
             os.close(ours)

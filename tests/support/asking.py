@@ -1,6 +1,6 @@
-"""A file system that remembers as which user it was asked: for the rule that root resolves no path of a task.
+"""A FUSE file system that records the user behind each access, to check that root never resolves a task's paths.
 
-It is served by a thread (FUSE). The kernel asks for each component of a path, each time, and says with whose rights.
+It is served by a thread. Nothing is cached, so the kernel looks up every path component and reports the caller's UID.
 """
 
 from __future__ import annotations
@@ -33,16 +33,18 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class AskingFiles:
-    """Files by their names, the same in each directory: bytes for a program, a text for a link, None for a directory.
-    `askers` has the user and the name of each request. `on_request` hears of user, process and name before the answer
-    is given, and may change `files`."""
+    """Serves the same `files` in every directory: bytes for an executable, str for a symlink, None for a directory.
+
+    `requests` records the UID and name of each request. `on_request` is called with the UID, PID and name before the
+    response is sent, and may modify `files`.
+    """
 
     def __init__(self, path: Path, files: dict[str, bytes | str | None]) -> None:
         self.path = path
         self.files = files
         self.askers: list[tuple[int, str]] = []
         self.on_request: Callable[[int, int, str], None] = lambda user, process, name: None
-        self.answers = threading.Event()  # Cleared, it does not answer.
+        self.answers = threading.Event()  # Clear it to make requests hang.
         self.answers.set()
         self._names = ["", "", *files]  # by node
         self._fd = os.open("/dev/fuse", os.O_RDWR | os.O_CLOEXEC)
@@ -59,11 +61,11 @@ class AskingFiles:
         self._thread.join()
 
     def asked_as_root(self) -> list[str]:
-        """The names that were asked for with root's rights."""
+        """Return the names that root accessed."""
         return [name for user, name in self.askers if user == 0]
 
     def _serve(self) -> None:
-        # Closed whatever happens, or a process that asks would wait for ever.
+        # Always close the device, or a requesting process would hang forever.
         with suppress(OSError), open(self._fd, "rb", buffering=0):  # ENODEV when it is no longer mounted.
             while True:
                 request = os.read(self._fd, _REQUEST_BYTES_MAX)
@@ -72,7 +74,7 @@ class AskingFiles:
                     continue
                 body = request[_REQUEST.size :]
                 name = body.rstrip(b"\0").decode() if operation == _LOOKUP else self._names[node]
-                if operation not in (_INIT, *_EMPTY[:3]):  # Those are about what was found before.
+                if operation not in (_INIT, *_EMPTY[:3]):  # These refer to an earlier lookup.
                     self.askers.append((user, name))
                     self.on_request(user, process, name)
                 if operation != _INIT:
@@ -83,7 +85,7 @@ class AskingFiles:
                     os.write(self._fd, _ANSWER.pack(_ANSWER.size + len(content), -code, number) + content)
 
     def _answer(self, operation: int, node: int, name: str, body: bytes) -> bytes | int:
-        """What was asked for, or the error's number."""
+        """Return the response body, or an errno."""
         if operation == _INIT:
             return _VERSION
         if operation == _LOOKUP:
@@ -112,7 +114,7 @@ class AskingFiles:
 
 @contextmanager
 def asking_files(path: Path, **files: bytes | str | None) -> Iterator[AskingFiles]:
-    """Mounted at this path, which is made."""
+    """Create `path` and mount a RecordingFileSystem on it."""
     if not os.access("/dev/fuse", os.R_OK | os.W_OK):
         pytest.skip("needs /dev/fuse")
     path.mkdir()

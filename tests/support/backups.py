@@ -1,4 +1,4 @@
-"""Runs the commands for backups."""
+"""Helpers that run the backup and restore commands."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from tests.support.cluster import Daemon
 
 
 def taskd(*args: str, socket: Path | None = None) -> subprocess.CompletedProcess[str]:
-    """Run a command."""
+    """Run the taskd CLI in a subprocess."""
     env = {**os.environ, **({"TASKD_SOCKET": str(socket)} if socket else {})}
     command = [sys.executable, "-m", "taskd", *args]
     return subprocess.run(command, env=env, capture_output=True, text=True, timeout=60, check=False)
 
 
 def restore(daemon: Daemon, backup: Path, *options: str) -> None:
-    """Restore a daemon's state from a backup; it must have ended."""
+    """Restore a stopped daemon's state from a backup."""
     done = taskd("restore", str(backup), "--state-dir", str(daemon.home), "--key-file", str(daemon.key), *options)
     assert done.returncode == 0, done.stderr

@@ -1,4 +1,4 @@
-"""Real daemons as real processes, for tests and benchmarks: start, ask, kill -9, stop. Everything on loopback."""
+"""Runs real daemon processes on loopback, for tests and benchmarks."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from taskd.worker.runner.supervisor_client import SOCKET_NAME
 from tests.support.forked import ForkedProcess
 
 Value = TypeVar("Value")
-START_TIMEOUT_S = 60.0  # Guards against hangs. A test of a promised time passes its own timeout.
+START_TIMEOUT_S = 60.0  # Guards against hangs. Tests of timing guarantees pass their own timeout.
 POLL_S_MIN = 0.02
 POLL_S_MAX = 0.25
 
@@ -33,7 +33,7 @@ _reserved_ports: set[int] = set()
 
 
 class UnixConnection(http.client.HTTPConnection):
-    """HTTP on a daemon's socket."""
+    """An HTTP connection over a daemon's Unix socket."""
 
     def __init__(self, path: Path, timeout_s: float) -> None:
         super().__init__("taskd", timeout=timeout_s)
@@ -46,7 +46,7 @@ class UnixConnection(http.client.HTTPConnection):
 
 
 class Events:
-    """The stream of events of a daemon, heard from `with` on."""
+    """A daemon's event stream, subscribed for the duration of a `with` block."""
 
     def __init__(self, daemon: Daemon, timeout_s: float = START_TIMEOUT_S) -> None:
         self._connection = UnixConnection(daemon.socket, timeout_s)
@@ -64,7 +64,7 @@ class Events:
         self._connection.close()
 
     def wait_for(self, kind: str) -> dict[str, Any]:
-        """The next event of a kind."""
+        """Return the next event of this kind."""
         while line := self._response.readline():
             if line == f"event: {kind}\n".encode():
                 event: dict[str, Any] = json.loads(self._response.readline().removeprefix(b"data: "))
@@ -73,7 +73,7 @@ class Events:
 
 
 def eventually(check: Callable[[], Value], timeout_s: float = START_TIMEOUT_S) -> Value:
-    """The first true value of `check`, asked again and again; fails when none comes in time."""
+    """Poll `check` and return its first truthy value. Fail on timeout."""
     began = time.monotonic()
     while True:
         value = check()
@@ -87,8 +87,8 @@ def eventually(check: Callable[[], Value], timeout_s: float = START_TIMEOUT_S) -
 class Daemon:
     """One taskd process and its state directory, which outlives it."""
 
-    module = "taskd"  # what Python runs
-    is_forked = False  # True: off a process that has imported taskd, which takes less time than to start Python
+    module = "taskd"  # The module for `python -m`.
+    is_forked = False  # Fork from a process that has imported taskd, which is faster than starting Python.
 
     def __init__(
         self,
@@ -109,12 +109,12 @@ class Daemon:
             "--key-file", str(key), *options,
         ]  # fmt: skip
         self._env = {**os.environ, **(env or {})}
-        self._prefix = prefix  # what puts it on a host of a LAN
+        self._prefix = prefix  # The command prefix that runs it on a LAN host.
         self.process: subprocess.Popen[bytes] | ForkedProcess | None = None
         home.mkdir(parents=True, exist_ok=True)
 
     def start(self, wait: bool = True, env: dict[str, str] | None = None) -> Daemon:
-        """Start the process and wait until it serves. `env`: for this process alone."""
+        """Start the process and optionally wait until it is ready. `env` applies only to this start."""
         assert self.process is None
         env = {**self._env, **(env or {})}
         if self.is_forked:
@@ -140,7 +140,7 @@ class Daemon:
             eventually(self.offers_handlers)
 
     def offers_handlers(self) -> bool:
-        """Whether its handlers are loaded: it is ready before that."""
+        """Whether the daemon's handlers are loaded, which happens after it reports ready."""
         own_id = self.ok("GET", "/v1/cluster")["node_id"]
         return any(own_id in handler["nodes"] for handler in self.ok("GET", "/v1/handlers")["handlers"])
 
@@ -151,7 +151,7 @@ class Daemon:
             return False
 
     def ask(self, method: str, path: str, body: Any = None, timeout_s: float = 60) -> tuple[int, Any]:
-        """One HTTP request on the daemon's socket: the status, and the JSON (or the text) of the answer."""
+        """Send an HTTP request to the daemon's socket. Return the status and the decoded JSON or text."""
         connection = UnixConnection(self.socket, timeout_s)
         try:
             connection.request(method, path, None if body is None else json.dumps(body))
@@ -163,18 +163,18 @@ class Daemon:
         return response.status, json.loads(raw) if is_json else raw.decode(errors="replace")
 
     def ok(self, method: str, path: str, body: Any = None, timeout_s: float = 60) -> Any:
-        """The answer of a request that must succeed."""
+        """Send a request that must succeed, and return the response body."""
         status, answer = self.ask(method, path, body, timeout_s)
         assert status == 200, (status, answer)
         return answer
 
     def submit(self, *tasks: dict[str, Any]) -> list[str]:
-        """Submit tasks; returns their ids."""
+        """Submit tasks and return their IDs."""
         ids: list[str] = self.ok("POST", "/v1/tasks", list(tasks))["ids"]
         return ids
 
     def wait(self, ids: list[str], timeout_s: float = 60) -> dict[str, dict[str, Any]]:
-        """The results of tasks, by id, once all have ended."""
+        """Wait for the tasks to finish, and return their results by ID."""
         results: dict[str, dict[str, Any]] = {}
         end = time.monotonic() + timeout_s
         open_ids = list(ids)
@@ -184,31 +184,30 @@ class Daemon:
             try:
                 answer = self.ok("POST", "/v1/tasks/wait", {"ids": open_ids, "timeout": min(left_s, 10)})
             except (OSError, AssertionError, http.client.HTTPException):
-                time.sleep(0.1)  # A leader that is away comes back.
+                time.sleep(0.1)  # The leader may be temporarily down.
                 continue
             results.update((result["id"], result) for result in answer["results"])
             open_ids = [task for task in open_ids if task not in results]
         return results
 
     def kill(self) -> None:
-        """kill -9."""
+        """Send SIGKILL and wait for the exit."""
         assert self.process is not None
         self.process.kill()
         self.process.wait()
         self.process = None
 
     def signal(self, number: int) -> None:
-        """Send the process a signal."""
         assert self.process is not None
         self.process.send_signal(number)
 
     def stop(self, timeout_s: float = 30) -> int:
-        """SIGTERM, and the exit code."""
+        """Send SIGTERM and return the exit code."""
         self.signal(signal.SIGTERM)
         return self.wait_exit(timeout_s)
 
     def wait_exit(self, timeout_s: float = 30) -> int:
-        """The exit code of a process that ends by itself."""
+        """Wait for the process to exit, and return its exit code."""
         assert self.process is not None
         code = self.process.wait(timeout_s)
         self.process = None
@@ -224,7 +223,7 @@ HANDLERS = {
 
 
 class Cluster:
-    """Daemons that share a key, below one directory. They stay on the loopback interface unless `env` says more."""
+    """Daemons that share a key and a parent directory. They use only loopback unless `env` overrides that."""
 
     def __init__(self, directory: Path) -> None:
         self.env = LOOPBACK
@@ -235,14 +234,16 @@ class Cluster:
     def add(
         self, name: str, role: str, *options: str, env: dict[str, str] | None = None, prefix: tuple[str, ...] = ()
     ) -> Daemon:
-        """A daemon that is not started yet."""
+        """Add a daemon without starting it."""
         env = {**self.env, **(env or {})}
         daemon = Daemon(self.directory / name, self.key, role, "--name", name, *options, env=env, prefix=prefix)
         self.daemons.append(daemon)
         return daemon
 
     def start(self, workers: int = 1, *worker_options: str, env: dict[str, str] | None = None) -> Cluster:
-        """One scheduler and some workers, found by address: tests of discovery start theirs by hand."""
+        """Start one scheduler and some workers that join it by address. Discovery tests start their daemons
+        manually.
+        """
         port = free_port()
         self.add("head", "scheduler", "--listen", f"127.0.0.1:{port}", env={"TASKD_NETWORK_MDNS": "false"}).start()
         for number in range(workers):
@@ -261,11 +262,11 @@ class Cluster:
         eventually(lambda: self.head.ok("GET", "/v1/cluster")["workers"] >= count, timeout_s)
 
     def close(self) -> None:
-        """End all processes, the gentle way first."""
+        """Stop all processes, killing those that do not exit gracefully."""
         for daemon in self.daemons:
             if daemon.process is not None:
                 daemon.process.send_signal(signal.SIGTERM)
-                daemon.process.send_signal(signal.SIGINT)  # With a second signal it does not wait for calls.
+                daemon.process.send_signal(signal.SIGINT)  # A second signal skips waiting for calls.
                 daemon.process.send_signal(signal.SIGCONT)  # A test may have paused it.
         for daemon in self.daemons:
             if daemon.process is not None:
@@ -280,33 +281,34 @@ class Cluster:
 
 
 def end_supervisor(home: Path) -> None:
-    """End the supervisor of a worker that was killed, or that has stopped for a restart, and all of its tasks."""
+    """Stop the supervisor left by a killed or restarting worker, and all its tasks."""
     if not (home / "worker" / SOCKET_NAME).exists():
         return
-    # A supervisor that ends before it has accepted the connection resets it.
+    # A supervisor that exits before accepting the connection resets it.
     with socket.socket(socket.AF_UNIX) as connection, contextlib.suppress(ConnectionError, ProcessLookupError):
         os.kill(_connect_to_supervisor(connection, home), signal.SIGTERM)
-        connection.recv(1)  # It has ended.
+        connection.recv(1)  # Returns when it has exited.
 
 
 def supervisor_pid(home: Path) -> int:
-    """The process id of the supervisor of the worker with this state directory."""
+    """Return the supervisor's PID for the worker with this state directory."""
     with socket.socket(socket.AF_UNIX) as connection:
         return _connect_to_supervisor(connection, home)
 
 
 def _connect_to_supervisor(connection: socket.socket, home: Path) -> int:
-    """Returns its process id."""
+    """Connect to the supervisor and return its PID."""
     directory = os.open(home / "worker", os.O_PATH)
     try:
-        connection.connect(f"/proc/self/fd/{directory}/{SOCKET_NAME}")  # A long path does not fit.
+        # The full path may exceed the socket path limit.
+        connection.connect(f"/proc/self/fd/{directory}/{SOCKET_NAME}")
     finally:
         os.close(directory)
     return int.from_bytes(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 4), sys.byteorder)
 
 
 def is_listening(path: Path) -> bool:
-    """Whether a Unix socket accepts connections. Its file exists a moment earlier."""
+    """Whether a Unix socket accepts connections. Its file appears slightly earlier."""
     with socket.socket(socket.AF_UNIX) as probe:
         return probe.connect_ex(str(path)) == 0
 
@@ -318,9 +320,9 @@ def accepts_connections(port: int) -> bool:
 
 
 def free_port() -> int:
-    """A TCP port that nobody uses, and that neither an outgoing connection nor another test gets while we run.
+    """Return an unused TCP port that no outgoing connection or other test will take during this run.
 
-    A daemon binds it later, and gives it up for each restart. So a lock on one byte of a shared file reserves it.
+    A daemon binds it later and releases it on each restart, so it is reserved by locking one byte of a shared file.
     """
     locks = _port_locks()
     while True:
@@ -341,7 +343,7 @@ def _port_locks() -> int:
 
 @contextmanager
 def cluster(directory: Path, workers: int = 1, *options: str, env: dict[str, str] | None = None) -> Iterator[Cluster]:
-    """A started cluster, ended again."""
+    """Start a cluster, and stop it on exit."""
     made = Cluster(directory)
     try:
         yield made.start(workers, *options, env=env)

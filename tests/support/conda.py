@@ -1,4 +1,4 @@
-"""Pythons from conda-forge."""
+"""Python installations from conda-forge."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ TIMEOUT_S = 900
 
 
 def why_no_conda() -> str:
-    """Why these Pythons cannot be had here; empty if they can."""
+    """Return why conda is unavailable, or "" if it is available."""
     return "" if shutil.which("micromamba") else "there is no micromamba"
 
 
 def conda_python(version: str, processor: str = "x86_64") -> Path:
-    """The directory of a Python, which is kept for later runs."""
+    """Return the prefix of a Python installation, which is cached across runs."""
     prefix = cache() / f"conda-{version}-{processor}"
     with cache_lock("conda"):
         if (prefix / "complete").exists():

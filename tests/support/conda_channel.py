@@ -1,4 +1,4 @@
-"""A conda channel on loopback with small made-up packages."""
+"""A conda channel on loopback with small fake packages."""
 
 from __future__ import annotations
 
@@ -16,18 +16,20 @@ from pathlib import Path
 
 
 class Channel(ThreadingHTTPServer):
-    """Users install from `url`, which has a token. Workers have the mirror `worker_url`, which a test can hold."""
+    """Users install from `url`, which contains a token. Workers use the mirror `worker_url`, which a test can block."""
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _ChannelHandler)
         self.url = f"http://ann:hunter2@127.0.0.1:{self.server_port}/t/tk-hunter3/lab"
         self.worker_url = f"http://127.0.0.1:{self.server_port}/mirror"
-        self.packages: dict[str, bytes] = {}  # by the name of the file
-        self.worker_downloads = Counter[str]()  # by the name of the package
-        self.held: set[str] = set()  # the names of the packages for which workers have to wait
+        self.packages: dict[str, bytes] = {}  # By file name.
+        self.worker_downloads = Counter[str]()  # By package name.
+        self.held: set[str] = set()  # Packages whose download blocks.
 
     def add(self, name: str, *depends: str, says: str = "", padding: int = 0) -> str:
-        """Add a package with one program of its name, which prints `says` or that name. Returns its URL."""
+        """Add a package with one executable of the same name, which prints `output` or its name. Return the package
+        URL.
+        """
         program = f"#!/bin/sh\necho {says or name}\nexit\n".encode() + bytes(padding)
         index = {"name": name, "version": "1", "build": "0", "build_number": 0, "subdir": "noarch", "depends": depends}
         listed = {"_path": f"bin/{name}", "path_type": "hardlink", "size_in_bytes": len(program)}
@@ -50,12 +52,12 @@ class Channel(ThreadingHTTPServer):
         (prefix / f"conda-meta/{name}-1-0.json").write_text(json.dumps(record))
 
     def settings(self, directory: Path) -> str:
-        """The path of a .condarc that makes this the mirror of the channel `lab`."""
+        """Write a .condarc that makes this the mirror of the channel `lab`, and return its path."""
         (directory / "condarc.yaml").write_text(f"custom_channels:\n  lab: {self.worker_url}\n")
         return str(directory / "condarc.yaml")
 
     def handle_error(self, request: object, client_address: object) -> None:
-        """Tests kill micromamba while it waits for an answer."""
+        """Ignore errors, because tests kill micromamba in the middle of a request."""
 
 
 class _ChannelHandler(BaseHTTPRequestHandler):

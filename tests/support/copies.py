@@ -1,4 +1,4 @@
-"""Makes and restores copies of a directory with the code of a shim, but with a plain directory as the file store."""
+"""Takes and restores directory snapshots with the shim's code, using a local directory as the file store."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from taskd.worker.supervisor.cgroups import Cgroup
 
 
 class DirectoryStore:
-    """A SnapshotStore."""
+    """A SnapshotStore backed by a directory."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -58,7 +58,7 @@ class DirectoryStore:
 
 
 class CopiedTop:
-    """The top of one attempt, below `home`. Put the sent files into `sent`, and then call `begin`."""
+    """One attempt's sandbox under `home`. Put the input files in `sent`, then call `prepare`."""
 
     def __init__(self, home: Path, store: DirectoryStore) -> None:
         self.top = home / "top"
@@ -71,7 +71,7 @@ class CopiedTop:
         self.sent.mkdir(parents=True)
 
     def begin(self, index_name: str = "") -> SentFiles:
-        """Start from this copy. Without one, start from the directory as it is."""
+        """Restore the snapshot with this index. Without one, start from the directory's current contents."""
         if index_name:
             self.index = decode_index((self.store.path / index_name).read_bytes())
         sent = SentFiles(str(self.top), str(self.sent.parent), self.index.history, bool)
@@ -88,7 +88,7 @@ class CopiedTop:
         return sent
 
     def copy(self) -> StoredSnapshot:
-        """Copy a directory that no process is changing."""
+        """Snapshot the directory, which no process may be changing."""
         self.chunks.discard_stale_packs(self.store)
         self.capture.read_ahead(self.store)
         self.capture.capture()
@@ -103,7 +103,7 @@ class CopiedTop:
 
 @contextmanager
 def new_control_group() -> Iterator[Path]:
-    """A group of cgroup v2. It can freeze even where it has no controllers."""
+    """Create a temporary v2 cgroup. It supports freezing even without controllers."""
     roots = [it for it in ("/sys/fs/cgroup/unified", "/sys/fs/cgroup") if os.access(f"{it}/cgroup.threads", os.W_OK)]
     if not roots:
         pytest.skip("needs the right to make control groups")
@@ -117,7 +117,7 @@ def new_control_group() -> Iterator[Path]:
 
 
 def content_of_tree(top: Path) -> dict[str, object]:
-    """All that a program can see below a directory, apart from inodes and the times of status changes."""
+    """Return everything observable under a directory, except inode numbers and ctimes."""
     found: dict[str, object] = {}
     for parent, directories, files in os.walk(top):
         for path in (Path(parent, name) for name in (*directories, *files)):

@@ -1,6 +1,6 @@
-"""A whole cluster in one thread: real nodes of the core, and plain stand-ins for disk, network, clock and processes.
+"""A single-threaded cluster of real core nodes, with simple fakes for disk, network, clock and processes.
 
-Everything is delivered at once and in order, unless a test holds it back.
+Everything is delivered immediately and in order, unless a test holds it back.
 """
 
 from __future__ import annotations
@@ -52,13 +52,13 @@ def offer(slots: int = 2, **capacity: float) -> msg.Offer:
 
 
 def elsewhere(task_id: bytes) -> msg.AttemptKey:
-    """An attempt that was handed out by a leader of this cluster whose rows nobody has."""
+    """Return a validly signed key for an attempt from a leader whose rows no scheduler has."""
     term = msg.Term(1, 9, 9)
     return msg.AttemptKey(task_id, 1, term, 5, Signer(b"").sign_attempt(task_id, 1, term, 5))
 
 
 class Host:
-    """One machine: the running node, and what survives it."""
+    """One machine: the running node, and the state that survives it."""
 
     def __init__(self, node: Node) -> None:
         self.node = node
@@ -67,7 +67,7 @@ class Host:
         self.journal: list[fx.WriteJournal] = []
         self.running: dict[msg.AttemptKey, fx.LaunchRequest] = {}
         self.began_utc: dict[msg.AttemptKey, float] = {}
-        self.untold: list[msg.AttemptEnded] = []  # that ended while no worker was here
+        self.untold: list[msg.AttemptEnded] = []  # Attempts that finished while no worker was running.
         self.signals: list[fx.Effect] = []
         self.exited: fx.Exit | None = None
         self.held_commits: list[fx.Commit] = []
@@ -77,7 +77,7 @@ class Host:
         self.metadata: dict[msg.MetadataKey, msg.MetadataRow] = {}
 
     def write(self, commit: fx.Commit) -> None:
-        """Put a commit on the disk."""
+        """Apply a commit to the disk."""
         self.term = commit.term or self.term
         for row in commit.inserted:
             assert row.id not in self.rows, "inserted twice"
@@ -123,7 +123,7 @@ class Host:
         )
 
     def read(self, effect: fx.Effect) -> ev.Event:
-        """What the disk answers."""
+        """Execute a read and return its result event."""
         rows = [self.rows[task_id] for task_id in sorted(self.rows)]
         match effect:
             case fx.ReadBacklog(call, after):
@@ -150,7 +150,7 @@ class Host:
 
 
 class World:
-    """Hosts by node id, the time, and everything on its way."""
+    """The hosts by node ID, the clock, and all events in flight."""
 
     def __init__(self) -> None:
         self.now = 1000.0
@@ -173,13 +173,13 @@ class World:
         self.logs: list[fx.Log] = []
         self.forged: list[fx.ReportForgery] = []
         self.runs: list[ScheduledRun] = []
-        self.refuses_runs = ""  # a reason; "full": for now
+        self.refuses_runs = ""  # "full" rejects runs temporarily.
         self._calls = 0
         self._ids = 0
         self._todo: deque[tuple[int, ev.Event]] = deque()
 
     def post(self, node_id: int, event: ev.Event, source: int = 0) -> None:
-        """Put an event on its way to a node, from a peer or (0) from its own machine."""
+        """Queue an event for a node. `source` is a peer, or 0 for the node's own machine."""
         self._todo.append((node_id, event))
 
     # -- Building ------------------------------------------------------------------------------------------------------
@@ -232,7 +232,7 @@ class World:
         return ev.JournalLoaded(term, list(begun), list(ended.values()), proof, newest, held)
 
     def cluster(self, workers: int = 1, **options: object) -> World:
-        """One scheduler (1) that leads and some workers (11, 12, …)."""
+        """Add a leading scheduler (ID 1) and some workers (IDs 11, 12, …)."""
         self.add(1, "scheduler", settings=options.get("settings"))  # type: ignore[arg-type]
         for number in range(workers):
             self.add(11 + number, "worker", offer=options.get("offer"))  # type: ignore[arg-type]
@@ -263,12 +263,12 @@ class World:
         self.settle()
 
     def crash(self, node_id: int) -> None:
-        """The machine crashes: what is in memory is gone, and all its processes."""
+        """Crash the machine, losing its memory and all its processes."""
         self.hosts[node_id].running.clear()
         self.kill(node_id)
 
     def kill(self, node_id: int) -> None:
-        """kill -9 of the daemon. Its supervisor goes on, and so do commands."""
+        """SIGKILL the daemon. Its supervisor and commands keep running."""
         host = self.hosts[node_id]
         host.exited = fx.Exit(137, "killed")
         host.running = {key: begin for key, begin in host.running.items() if begin.spec.type == "command"}
@@ -281,7 +281,7 @@ class World:
         self.settle()
 
     def restart(self, node_id: int) -> Host:
-        """Start again on the same disk."""
+        """Restart the daemon on the same disk."""
         old = self.hosts[node_id]
         node = old.node
         settings = node.scheduler.settings if node.scheduler is not None else SchedulerSettings()
@@ -302,7 +302,7 @@ class World:
         return self._boot(node.info.node_id, node.info.roles, settings, offered, make, node.info.boot + 1)
 
     def wipe(self, node_id: int) -> Host:
-        """Start again on an empty disk; nobody says that it has just made the cluster's key."""
+        """Restart the daemon on an empty disk, and not as the cluster's founder."""
         node = self.hosts[node_id].node
         settings = node.scheduler.settings if node.scheduler is not None else SchedulerSettings()
         self.is_founder = False
@@ -312,14 +312,13 @@ class World:
             self.is_founder = True
 
     def fresh_id(self) -> bytes:
-        """The id of a new task."""
         self._ids += 1
         return UUID(int=self._ids).bytes
 
     # -- Time ----------------------------------------------------------------------------------------------------------
 
     def run(self, seconds: float) -> None:
-        """Let time pass, from deadline to deadline."""
+        """Advance time, stopping at each deadline."""
         end = self.now + seconds
         self.settle()
         while True:
@@ -337,16 +336,16 @@ class World:
         self.settle()
 
     def leap(self, seconds: float) -> None:
-        """Let time pass in one step. Each timer that is due runs once."""
+        """Advance time in one step. Each due timer fires once."""
         self.now += seconds
         self.run(0.0)
 
     def hears(self, node_id: int, event: ev.Event) -> None:
-        """An event reaches a node."""
+        """Pass an event to a node."""
         self.hosts[node_id].node.handle(event, self.now)
 
     def settle(self) -> None:
-        """Deliver everything that is on its way."""
+        """Process events and effects until none are left."""
         for _ in range(100_000):
             if self._todo:
                 node_id, event = self._todo.popleft()
@@ -363,7 +362,7 @@ class World:
         raise AssertionError("the cluster does not settle")
 
     def does(self, node_id: int, host: Host, effect: fx.Effect) -> None:
-        """A node wants something done."""
+        """Execute one effect of a node."""
         match effect:
             case fx.Send(to, message):
                 self.sent.append((node_id, to, message))
@@ -404,7 +403,7 @@ class World:
                 host.exited = effect
 
     def start_run(self, node_id: int, run: ScheduledRun) -> None:
-        """What the API does: make the task of a run, whose id follows from the run."""
+        """Submit the task of a scheduled run with a deterministic ID, as the API does."""
         if self.refuses_runs:
             if self.refuses_runs != "full":
                 self.post(node_id, ev.RunNotStarted(run, "failed", self.refuses_runs))
@@ -419,17 +418,17 @@ class World:
         self.post(node_id, ev.Submitted(self._calls, [ev.NewTask(task_id, spec, encode(spec))], None, run))
 
     def read(self) -> None:
-        """A disk has made the oldest reading that is held."""
+        """Complete the oldest held read."""
         node_id, effect = self.held_reads.pop(0)
         self.post(node_id, self.hosts[node_id].read(effect))
 
     def commit(self, node_id: int) -> None:
-        """The disk of a node is done with its oldest commit."""
+        """Complete a node's oldest held commit."""
         commit = self.hosts[node_id].held_commits.pop(0)
         self.hosts[node_id].write(commit)
         self.post(node_id, ev.Committed(commit.seq))
 
-    # -- Work ----------------------------------------------------------------------------------------------------------
+    # -- Task execution ------------------------------------------------------------------------------------------------
 
     def _begin(self, node_id: int, host: Host, begin: fx.LaunchRequest) -> None:
         self.started.append((node_id, begin))
@@ -447,7 +446,7 @@ class World:
     def end(
         self, task_id: bytes, outcome: Outcome = Outcome.OK, took_s: float = 0.0, report: Report | None = None
     ) -> None:
-        """The process of a running task ends."""
+        """Make the process of a running task exit."""
         for node_id, host in self.hosts.items():
             for key in list(host.running):
                 if key.task_id == task_id:
@@ -469,7 +468,7 @@ class World:
     # -- Clients -------------------------------------------------------------------------------------------------------
 
     def submit(self, count: int = 1, type: str = "command", **options: object) -> list[bytes]:
-        """Submit tasks at the leader; returns their ids."""
+        """Submit tasks to the leader and return their IDs."""
         spec = TaskSpec(type, argv=("true",), submitted_s=self.utc, **options)  # type: ignore[arg-type]
         encoded = encode(spec)
         ids = [self.fresh_id() for _ in range(count)]
@@ -478,17 +477,17 @@ class World:
         return ids
 
     def submit_array(self, count: int, max_concurrent: int = 0, **options: object) -> bytes:
-        """Submit an array of commands with the numbers from 1 on; returns its id."""
+        """Submit an array of commands indexed from 1, and return its ID."""
         array = ArraySpec(((1, count),), max_concurrent)
         spec = TaskSpec("command", argv=("true",), submitted_s=self.utc, array=array, **options)  # type: ignore[arg-type]
-        self._ids += 1 << 80  # The first bytes of an id are its time.
+        self._ids += 1 << 80  # The first bytes of an ID are its timestamp.
         task = ev.NewTask(self.fresh_id()[:6] + b"\x80" + bytes(9), spec, encode(spec))
         self._ids += 1 << 80
         self.ask(lambda call: ev.Submitted(call, [task]))
         return task.id
 
     def ask(self, make: Callable[[int], ev.Event], node_id: int = 1) -> object:
-        """Put a client's wish; returns the reply, or None while there is none."""
+        """Send a client request. Return the reply, or None if it is still pending."""
         self._calls += 1
         self.post(node_id, make(self._calls))
         self.settle()
@@ -498,11 +497,11 @@ class World:
         return self.ask(lambda call: ev.CancelRequested(call, list(ids)))
 
     def set_queue(self, name: str, value: bytes) -> object:
-        """An administrator changes a queue."""
+        """Change a queue's settings."""
         return self.ask(lambda call: ev.MetadataChangeRequested(call, "queue", "", name, value))
 
     def state(self, task_id: bytes) -> TaskState:
-        """As the leader's disk has it."""
+        """Return the task's state on the leader's disk."""
         return TaskState(self.hosts[1].rows[task_id].state)
 
     def record(self, task_id: bytes) -> Record:
@@ -512,7 +511,7 @@ class World:
         return [attempt.outcome for attempt in self.record(task_id).attempts]
 
     def where(self, task_id: bytes) -> list[int]:
-        """The workers that began it, in order."""
+        """Return the workers that started the task, in order."""
         return [node_id for node_id, begin in self.started if begin.key.task_id == task_id]
 
 

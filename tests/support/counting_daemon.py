@@ -1,4 +1,4 @@
-"""`python -m taskd`, which also counts the calls of its functions in the file that $CALL_COUNT names."""
+"""Runs `python -m taskd` and counts its function calls in the file at $CALL_COUNT."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if __name__ == "__main__":
         counter = memoryview(mmap.mmap(file.fileno(), 0)).cast("Q")
 
     def count(frame: FrameType, event: str, argument: object) -> None:
-        """Comprehensions do not count, because they are calls only up to Python 3.11."""
+        """Count a call. Comprehensions are excluded, because they are calls only up to Python 3.11."""
         code = frame.f_code
         if event == "call" and code.co_filename.startswith(PACKAGE) and not code.co_name.endswith("comp>"):
             counter[0] += 1

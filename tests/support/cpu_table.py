@@ -1,7 +1,7 @@
-"""Which test files take the processor's time: a table at the end of each run, the largest first.
+"""A pytest plugin that prints the CPU time of each test file, largest first.
 
-Counted are the process that tests run in, its children, and all others for which these have waited. Unlike a duration,
-CPU time is the same on an idle machine and on a busy one.
+It counts the test process, its children, and the descendants that they have waited for. Unlike wall time, CPU time is
+the same on an idle and a busy machine.
 """
 
 from __future__ import annotations
@@ -16,29 +16,29 @@ from typing import Any
 
 import pytest
 
-SHOWN_S = 1.0  # Files that take less are one line together.
+SHOWN_S = 1.0  # Files that use less are combined into one line.
 OUTPUT = "cpu_s"
 COLLECTION = "collection"
 
 
 def used_s() -> float:
-    """CPU seconds of this process and its children until now."""
+    """Return the CPU seconds used so far by this process and its children."""
     ended = [resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
     return sum(one.ru_utime + one.ru_stime for one in ended) + sum(_used_by_running_s())
 
 
 def _used_by_running_s() -> Iterator[float]:
-    """The same of each child that runs. One of them may be the server that test daemons are forked off."""
+    """Yield the CPU seconds of each running child, such as the fork server for test daemons."""
     for children in Path("/proc/self/task").glob("*/children"):
-        with contextlib.suppress(OSError):  # A thread or a child has just ended.
+        with contextlib.suppress(OSError):  # A thread or a child just exited.
             for pid in children.read_text().split():
-                # Behind the name, which may hold anything, come field 3 and so on; 14 to 17 are times in clock ticks.
+                # Field 3 follows the name, which may contain anything. Fields 14 to 17 are times in clock ticks.
                 fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
                 yield sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
 
 
 class CpuTable:
-    """A plugin. With pytest-xdist there is one in each worker, and one that prints what they have counted."""
+    """The plugin. With pytest-xdist, each worker counts and the controller prints the totals."""
 
     def __init__(self) -> None:
         self._used_s: Counter[str] = Counter()

@@ -1,4 +1,4 @@
-"""A stand-in for NVIDIA's libcuda.so.1, with the functions that `taskd doctor` calls."""
+"""A fake libcuda.so.1 with the functions that `taskd doctor` calls."""
 
 from __future__ import annotations
 
@@ -18,6 +18,6 @@ int cuDevicePrimaryCtxRetain(void **context, int device) { return 0; }
 
 
 def build_cuda_driver(directory: Path) -> None:
-    """Compile the library into this directory. It fails to start while the file `broken` is there."""
+    """Compile the library into this directory. cuInit fails while a file named `broken` exists there."""
     command = ["cc", "-shared", "-fPIC", f'-DBROKEN="{directory}/broken"', "-xc", "-", "-o", "libcuda.so.1"]
     subprocess.run(command, input=_SOURCE, text=True, cwd=directory, check=True)

@@ -1,4 +1,4 @@
-"""An HTTP service for tests, in threads of the test process."""
+"""An HTTP echo service that runs in threads of the test process."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ class _Server(ThreadingHTTPServer):
 
 
 class EchoService:
-    """Answers with its params and with `status`. A status of 0 closes the connection instead."""
+    """Echoes the request body with `status`. A status of 0 closes the connection instead."""
 
     def __init__(self) -> None:
         self.port = free_port()

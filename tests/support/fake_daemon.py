@@ -1,7 +1,7 @@
-"""The real API on a real Unix socket, in front of a ScriptedService: a daemon for the tests of clients.
+"""A daemon for client tests: the real API on a real Unix socket, backed by a ScriptedService.
 
-It records the requests, and can be told to misbehave: `refuse` some requests, `break_stream` after some lines, be
-stopped and started again.
+It records requests and can inject faults: `stub_error` rejects requests, `break_stream` cuts a stream after some lines,
+and the server can be stopped and restarted.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ from taskd.protocol.messages import id_text
 from taskd.schema.tasks import TaskView
 from tests.support.scripted_service import ScriptedService
 
-ANN = Caller("ann", is_admin=True)  # every client, whoever runs the tests
+ANN = Caller("ann", is_admin=True)  # Every client is this user, regardless of who runs the tests.
 
 
 @contextmanager
 def silent_daemon(path: Path) -> Iterator[None]:
-    """One that takes connections and never answers."""
+    """Listen on a socket but never respond."""
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(path))
         listener.listen(16)
@@ -49,7 +49,7 @@ def silent_daemon(path: Path) -> Iterator[None]:
 
 @contextmanager
 def no_descriptors() -> Iterator[None]:
-    """This process cannot open anything."""
+    """Prevent this process from opening any file descriptor."""
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     lowest = os.dup(0)
     os.close(lowest)
@@ -61,7 +61,7 @@ def no_descriptors() -> Iterator[None]:
 
 
 class FakeDaemon:
-    """Starts with the `with` statement, in a thread of its own. A process can have only one at a time."""
+    """Runs in a dedicated thread for the duration of a `with` block. Only one can run per process at a time."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -89,7 +89,7 @@ class FakeDaemon:
     def __exit__(self, *error: object) -> None:
         self._cleanup.close()
 
-    # -- What tests do -------------------------------------------------------------------------------------------------
+    # -- Test controls -------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
         async def serve() -> None:
@@ -99,7 +99,7 @@ class FakeDaemon:
 
     def stop(self) -> None:
         async def close(server: app.ApiServer) -> None:
-            # Otherwise chance would decide whether a request gets a 503 or a broken stream.
+            # Otherwise a request would race between getting a 503 and a broken stream.
             for connection in server.http.connections:
                 connection.abort()
             await server.close(grace_s=0)
@@ -110,53 +110,53 @@ class FakeDaemon:
 
     @property
     def connections(self) -> int:
-        """How many have brought a request."""
+        """The number of connections that have sent a request."""
         return len(self._connections)
 
     @property
     def tasks(self) -> dict[str, TaskView]:
-        """By id, oldest first."""
+        """The tasks by ID, oldest first."""
         return {id_text(row.id): task_view(row, self.service.api) for row in list(self.service.stored.values())}
 
     def answer(self, path: str, response: ApiResponse, times: int = 1) -> None:
-        """Answer the next requests to this path in place of the API."""
+        """Return this response to the next `times` requests to the path, bypassing the API."""
         self._answers[path] += [response] * times
 
     def refuse(self, path: str, status: int, code: str, message: str = "no", times: int = 1, advice: str = "") -> None:
-        """Answer the next requests to this path with an error."""
+        """Return an error to the next `times` requests to the path."""
         error = TaskdError(message, advice=advice)
         error.status, error.code = status, code
         self.answer(path, error_response(error), times)
 
     def answer_normally(self, path: str) -> None:
-        """Drop what is left of `answer` and `refuse` for this path."""
+        """Drop the remaining stubbed responses for the path."""
         self._answers[path] = []
 
     def break_stream(self, *lines: int) -> None:
-        """Cut the connection of the next streams of JSON lines after so many lines each, 0 for at once."""
+        """Cut each of the next JSON-lines streams after the given number of lines; 0 cuts it immediately."""
         self._break_after += lines
 
     def begin(self) -> None:
-        """Let queued tasks begin."""
+        """Start the queued tasks."""
         self.run(self.service.begin())
 
     def write(self, text: str, stream: str = "stdout") -> None:
-        """Have all tasks that are held write something."""
+        """Make all held tasks write output."""
         self.run(self.service.write_output(text, stream))
 
     def release(self, result: Any = None) -> None:
-        """End all tasks that are held."""
+        """Finish all held tasks."""
         self.run(self.service.release(result))
 
     def wait_for(self, check: Callable[[], bool]) -> None:
-        """Until something that requests or tasks change is so."""
+        """Block until `check` is true, rechecking after each request or task change."""
         self.run(self.service.wait_for(check))
 
     def run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
-        """Run it in the daemon's thread."""
+        """Run a coroutine in the daemon's thread and return its result."""
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(30)
 
-    # -- Between the server and the API --------------------------------------------------------------------------------
+    # -- Hooks between the server and the API --------------------------------------------------------------------------
 
     async def _admit(self, peer: socket.socket) -> Caller:
         return ANN

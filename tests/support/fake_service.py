@@ -1,4 +1,4 @@
-"""A small cluster in memory that stands behind the API in tests: tasks move when a test says so."""
+"""An in-memory cluster behind the API, whose tasks change state only when a test says so."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ ROOT = Caller("root", True)
 
 
 class FakeWatch:
-    """Waits for tasks of a FakeService."""
+    """Waits for tasks of a FakeService to finish."""
 
     def __init__(self, service: FakeService, ids: list[bytes]) -> None:
         self._service = service
@@ -131,7 +131,7 @@ class FakeWatch:
             self._news.set()
 
     def stop(self) -> None:
-        """As when the daemon stops."""
+        """End the watch, as a daemon shutdown does."""
         self.waiting.clear()
         self._news.set()
 
@@ -154,7 +154,7 @@ def change_of(row: TaskRow) -> Change:
 
 
 def upload_of(body: bytes) -> StreamedBody:
-    """A body as the routes that take an archive get it."""
+    """Wrap bytes as the streamed body that the archive routes receive."""
 
     async def parts() -> AsyncIterator[bytes]:
         yield body
@@ -170,7 +170,7 @@ class FakeService:
         self.signer = Signer(b"secret")
         self.is_leader = leads
         self.is_stopping = self.reads_only_own_tasks = False
-        self.leader: FakeService | None = None  # whom relay() reaches
+        self.leader: FakeService | None = None  # The target of relay().
         self.relayed: list[ApiRequest] = []
         self.failures = FailedRequests()
         self.restricted_users: dict[str, tuple[str, ...]] = {}
@@ -179,14 +179,14 @@ class FakeService:
         self.audited: list[tuple[ApiRequest, ApiResponse]] = []
         self.allowed_reads = LocalReads.NOTHING
         self.durability: Literal["local", "replicated"] = "local"
-        self.doubted: set[int] = set()  # leaders whose decisions may be superseded
+        self.doubted: set[int] = set()  # Leaders whose decisions may be superseded.
         self.node = self.cluster = self.tasks = self
         self.stored: dict[bytes, TaskRow] = {}
         self.counts: dict[bytes, dict[str, int]] = {}  # of open arrays
         self.reports: dict[bytes, ProgressView] = {}  # progress of running tasks
-        self.why = "busy"  # a task waits
+        self.why = "busy"  # Reported by explain().
         self.watches: list[FakeWatch] = []
-        self.looked = asyncio.Event()  # set when somebody waits for a task
+        self.looked = asyncio.Event()  # Set when a request waits for a task.
         self.nodes_by_id: dict[int, NodeView] = {7: node_view(7, "head", ["scheduler"]), 8: node_view(8, "worker-a")}
         self.node_views: list[NodeView] = list(self.nodes_by_id.values())
         self.wrong_params: dict[str, str] = {}
@@ -200,18 +200,18 @@ class FakeService:
         self.event_queue: asyncio.Queue[EventView | None] = asyncio.Queue()
         self.open_streams = 0
         self.is_ready = True
-        self.refuses = ""  # new tasks, for this reason
+        self.refuses = ""  # If set, new tasks are rejected.
         self.archives: dict[str, bytes] = {}
         self.download_ended = asyncio.Event()
         self.pause: PauseRequest | None = None
         self.named_rows: dict[tuple[str, str, str], MetadataRow] = {}
         self.marks: dict[tuple[str, str], float] = {}
         self.node_id = 7
-        self.without_access: set[str] = set()  # users, and ids of tokens
+        self.without_access: set[str] = set()  # Users and token IDs.
         self.now = NOW_UTC
         self._last = 0
 
-    # -- What tests do -------------------------------------------------------------------------------------------------
+    # -- Test controls -------------------------------------------------------------------------------------------------
 
     async def ask(
         self,
@@ -221,8 +221,7 @@ class FakeService:
         caller: Caller = ALICE,
         is_relayed: bool = False,
     ) -> tuple[int, Any]:
-        """Dispatch a request: the status, and the decoded JSON, or the text of anything else, streams read to the
-        end."""
+        """Dispatch a request and read any stream to the end. Return the status and the decoded JSON or text."""
         response = await self.response(method, target, body, caller, is_relayed=is_relayed)
         raw = response.body
         if response.stream is not None:
@@ -244,21 +243,21 @@ class FakeService:
         )
 
     def request(self, method: str, target: str, body: Any = None, caller: Caller = ALICE) -> ApiRequest:
-        """The request for a target and a body."""
+        """Build an ApiRequest."""
         path, _, text = target.partition("?")
         query = dict(field.split("=", 1) for field in text.split("&")) if text else {}
         raw = body if isinstance(body, bytes) else b"" if body is None else msgspec.json.encode(body)
         return ApiRequest(method, path, query, caller, raw, origin=caller.origin, upload=upload_of(raw))
 
     async def add(self, task: dict[str, Any] | None = None, caller: Caller = ALICE) -> str:
-        """Submit one task; returns its id."""
+        """Submit one task and return its ID."""
         status, answer = await self.ask("POST", "/v1/tasks", task or {"argv": ["true"]}, caller)
         assert status == 200, answer
         task_id: str = answer["ids"][0]
         return task_id
 
     def write(self, array: str, *numbers: int) -> list[str]:
-        """The leader writes these entries of an array."""
+        """Materialize the array tasks with these indexes, and return their IDs."""
         row = self.stored[raw_id(array)]
         entries = ArrayTaskBuilder(row.id, decode_spec(row.spec))
         specs = {array_task_id(row.id, number): entries.spec(number) for number in numbers}
@@ -267,7 +266,7 @@ class FakeService:
         return [id_text(task.id) for task in new]
 
     def start(self, task_id: str, worker: int = 8) -> None:
-        """An attempt begins."""
+        """Start an attempt."""
 
         def change(record: Record) -> TaskState:
             number = len(record.attempts) + 1
@@ -286,7 +285,7 @@ class FakeService:
         *,
         worker: int = 8,
     ) -> None:
-        """The attempt ends (one begins first, if none has); `state` may be one that lets another follow."""
+        """Finish the open attempt, starting one first if needed. A non-final `state` allows another attempt."""
         row = self.stored[raw_id(task_id)]
         attempts = decode_record(row.record).attempts
         if not attempts or attempts[-1].outcome is not None:
@@ -304,7 +303,7 @@ class FakeService:
         self._change(task_id, change)
 
     def change(self, task_id: str, state: TaskState, **fields: Any) -> None:
-        """The task gets this state, and its record these fields."""
+        """Set the task's state and the given fields of its record."""
 
         def change(record: Record) -> TaskState:
             for name, value in fields.items():
@@ -357,7 +356,7 @@ class FakeService:
     def new_task_id(self) -> bytes:
         self._last += 1
         head = int(self.now_utc() * 1000).to_bytes(6) + b"\x70\x00\x80\x00"
-        return head + (self._last << 8).to_bytes(6)  # With room for those that count on from it.
+        return head + (self._last << 8).to_bytes(6)  # Leave a gap for IDs derived by incrementing this one.
 
     def handler(self, type: str) -> tuple[HandlerDefaults, ParamsCheck | None]:
         def check(params: bytes) -> None:
@@ -450,7 +449,7 @@ class FakeService:
 
     async def rows(self, ids: list[bytes]) -> list[TaskRow]:
         assert len(ids) <= 1000
-        await asyncio.sleep(0)  # The database may be far away.
+        await asyncio.sleep(0)  # Simulate database latency.
         return [self.stored[task_id] for task_id in ids if task_id in self.stored]
 
     async def stored_ids(self, tasks: list[NewTask]) -> set[bytes]:
@@ -529,7 +528,7 @@ class FakeService:
         return [key.task_id for key in keys]
 
     async def end_executor(self, executor_id: str) -> None:
-        """There are no workers here."""
+        """Do nothing, because there are no workers."""
 
     async def output(
         self, id: bytes, attempt: int, worker: int, stream: str, offset: int, follow: bool
@@ -666,7 +665,7 @@ class FakeService:
         return [row for row in rows if _matches(row, query)][: query.limit]
 
 
-AsyncBytes = Callable[[int, bool], AsyncIterator[bytes | int]]  # A number is the offset of the next bytes.
+AsyncBytes = Callable[[int, bool], AsyncIterator[bytes | int]]  # An int is the offset of the next bytes.
 
 
 def _usage_columns(row: TaskRow, query: UsageQuery) -> UsageColumns:
@@ -726,7 +725,7 @@ def raw_id(task_id: str) -> bytes:
 
 
 def written(data: bytes) -> AsyncBytes:
-    """The output of an attempt that has written this."""
+    """Return an output source that serves `data`."""
 
     async def read(offset: int, follow: bool) -> AsyncIterator[bytes]:
         for start in range(offset, len(data), 64 << 10):

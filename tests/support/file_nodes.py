@@ -1,4 +1,4 @@
-"""File processes of several nodes on loopback."""
+"""Runs the file servers of several nodes on loopback."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def named(content: bytes) -> str:
 
 
 class Node:
-    """One node: the file process, what its daemon does, and a client."""
+    """A node's file server, with a fake daemon and a client."""
 
     def __init__(self, home: Path, node_id: int, *roles: Role, key: Key = KEY, files_max: int = 1 << 30) -> None:
         self.node_id = node_id
@@ -42,7 +42,7 @@ class Node:
         self.socket = str(home / f"{node_id}.sock")
         self.port = 0
         local = socket.socket(socket.AF_UNIX)
-        Path(self.socket).unlink(missing_ok=True)  # Of an earlier process of this node.
+        Path(self.socket).unlink(missing_ok=True)  # Left by this node's previous process.
         local.bind(self.socket)
         local.listen()
         listeners = [local]
@@ -54,11 +54,11 @@ class Node:
         config = Config(NodeSection(files_max=files_max), scheduler=SchedulerSection(free_disk_min_bytes=0))
         self._control.send(msgspec.msgpack.encode(Setup(info, Keys(key).text, str(self.files), config, SECRET)))
         self._ring = KeyRing(Keys(key), info)
-        self._pid = os.fork()  # Not a new Python, which would take half a second.
+        self._pid = os.fork()  # Starting a new interpreter would take half a second.
         if self._pid == 0:
             try:
                 self._control.close()
-                web_fileresponse.NOSENDFILE = True  # as the daemon sets it, by a variable
+                web_fileresponse.NOSENDFILE = True  # The daemon sets this through an environment variable.
                 for each in listeners:
                     each.setblocking(False)
                 main([str(each.detach()) for each in (theirs, *listeners)])
@@ -68,7 +68,7 @@ class Node:
             each.close()
 
     def stop(self) -> None:
-        """Kill the process, if it still runs."""
+        """Kill the file server if it is still running."""
         if self._control.fileno() < 0:
             return
         os.kill(self._pid, signal.SIGKILL)
@@ -76,18 +76,18 @@ class Node:
         self._control.close()
 
     def lose_daemon(self) -> int:
-        """The daemon dies before it has read an answer. Returns the exit code of the process."""
+        """Simulate the daemon dying with a response unread, and return the file server's exit code."""
         self._control.send(PING)
         self._control.recv(1, socket.MSG_PEEK)
         self._control.close()
         return os.waitstatus_to_exitcode(os.waitpid(self._pid, 0)[1])
 
     def freeze(self) -> None:
-        """The machine goes silent."""
+        """Simulate an unresponsive machine."""
         os.kill(self._pid, signal.SIGSTOP)
 
     def tell(self, leader: Node | None, *schedulers: Node) -> None:
-        """The daemon says who leads and which schedulers it is connected to."""
+        """Send the file server the current leader and the connected schedulers, as the daemon would."""
         ports = (
             FilesPort(it.node_id, f"n{it.node_id}", "127.0.0.1", it.port, KEY.fingerprint, boot=1)
             for it in schedulers
@@ -100,7 +100,7 @@ class Node:
         return msgspec.msgpack.decode(self._control.recv(MESSAGE_BYTES_MAX), type=Comparison)
 
     def answer_claim(self, row: TaskRow) -> None:
-        """The daemon has this row, and answers the next question about an attempt."""
+        """Respond to the next attempt claim as a daemon that has `row` would."""
         self._control.settimeout(30)
         claim = None
         while not isinstance(claim, AttemptClaim):
@@ -108,7 +108,7 @@ class Node:
         self._control.send(msgspec.msgpack.encode(CheckedClaim(claim, verify_claim(claim, row))))
 
     def wait_for_report(self, text: str) -> None:
-        """Wait until the process reports a comparison with others whose problem has this text, or none for ""."""
+        """Wait for a comparison with other schedulers that reports a problem containing `text` (none, if empty)."""
         while True:
             found = self.next_comparison()
             if found.cluster.schedulers and (text in "".join(found.problems.values()) if text else not found.problems):
@@ -117,7 +117,7 @@ class Node:
     def ask(
         self, method: str, name: str, content: bytes | None = None, *, at: Node | None = None, **headers: str
     ) -> tuple[int, bytes]:
-        """A request of a local client; `at`: to the port of another node, with our certificate."""
+        """Send a request to the local socket or, with `at`, to another node's port using this node's certificate."""
         connection = http.client.HTTPConnection("files")
         connection.sock = self.connect(at) if at else socket.socket(socket.AF_UNIX)
         try:
@@ -130,7 +130,7 @@ class Node:
             connection.close()
 
     def connect(self, other: Node, source: str = "127.0.0.1") -> ssl.SSLSocket:
-        """A TLS connection to the port of another node, from the address `source`."""
+        """Open a TLS connection from the address `source` to another node's port."""
         end = socket.create_connection(("127.0.0.1", other.port), source_address=(source, 0))
         return self._ring.current.client.wrap_socket(end, server_hostname=server_name(self._ring.current))
 

@@ -1,4 +1,4 @@
-"""Finds the file process of a daemon."""
+"""Finds the PID of a daemon's file server."""
 
 from __future__ import annotations
 

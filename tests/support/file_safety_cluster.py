@@ -1,4 +1,4 @@
-"""The real side of tests/e2e/test_file_safety.py: machines that reboot, and programs that the test controls."""
+"""The system under test for tests/e2e/test_file_safety.py: rebootable machines and remote-controlled programs."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ class RebootableCluster:
 
     @contextmanager
     def stalled_uploads(self) -> Iterator[None]:
-        """Small files take as long to upload as large ones would."""
+        """Stall uploads, so that small files take as long as large ones would."""
         store = file_process(self.head)
         os.kill(store, signal.SIGSTOP)
         try:
@@ -142,7 +142,7 @@ class RebootableCluster:
         return program
 
     def wait_for_next_attempt(self, previous: Program) -> Program | None:
-        """Returns None if the task has finished instead."""
+        """Return the program of the task's next attempt, or None if the task finishes instead."""
         eventually(lambda: self._has_started(previous.name) or self.task(previous)["state"] not in UNFINISHED)
         return self.wait_for_start(previous.name) if previous.name in self._started else None
 

@@ -91,27 +91,27 @@ class FileSafetyModel:
         return changes
 
     def check_local_files(self, before: Files, after: Files, output: str) -> None:
-        """Each local file survives a command: in place, or in a backup that the command names."""
+        """Check that each local file survives a command, in place or in a backup that its output mentions."""
         places = ["", *_BACKUP_DIRECTORY.findall(output)]
         for path, content in before.items():
             if content not in self._superseded:
                 require(_is_in(after, places, path, content), "a local file was destroyed", path, content)
 
     def check_edits(self, job: JobModel, before: Files, after: Files) -> None:
-        """What the user wrote after the latest submission or retry is a conflict, so a fetch leaves it in place."""
+        """Check that a fetch leaves edits made after the latest submission or retry in place, as conflicts."""
         for path, content in before.items():
             if content in self._user_versions and content != job.sent.get(path) and not path.startswith("."):
                 require(after.get(path) == content, "a fetch replaced a newer edit", path, content)
 
     def check_outputs(self, outputs: Files, project: Files, output: str) -> None:
-        """Each output of a task arrives in its place, or in a directory that the command names."""
+        """Check that each task output reaches its destination, or a conflict directory that the command mentions."""
         conflicts = _CONFLICT_DIRECTORY.findall(output)
         places = ["", *conflicts, *(f"{directory}/{index}" for directory in conflicts for index in (1, 2))]
         for path, content in outputs.items():
             require(_is_in(project, places, path, content), "a declared output was lost", path, content)
 
     def check_deletions(self, job: JobModel, project: Files) -> None:
-        """A sent file that a successful single task has deleted does not stay among its results."""
+        """Check that a sent file that a successful single task deleted is absent from its results."""
         if [task.state for task in job.tasks] == ["succeeded"]:
             (task,) = job.tasks
             for path, content in matching(task.deleted, job.patterns).items():
@@ -119,7 +119,7 @@ class FileSafetyModel:
                     require(project.get(path) != content, "a file that the task deleted survived", path, content)
 
     def check_resumed_directory(self, job: JobModel, task: TaskModel, found: Files, displaced: Files) -> None:
-        """A resumed attempt finds the task's own files and the user's fix, and no other run's state.
+        """Check that a resumed attempt finds the task's own files and the user's fix, and no other run's state.
 
         `displaced` has the files that the command in the attempt's origin returns.
         """
@@ -159,7 +159,7 @@ class FileSafetyModel:
 
 
 def matching(files: Files, patterns: Iterable[str]) -> Files:
-    """The files that match some of PATTERNS."""
+    """Return the files that match any of `patterns`, a subset of PATTERNS."""
     return {
         path: content
         for pattern in patterns

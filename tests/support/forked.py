@@ -1,10 +1,11 @@
-"""Daemons that are forked off a process which has imported taskd already: that saves most of what a start costs.
+"""Starts daemons quickly by forking a process that has already imported taskd.
 
-The server is Python's own, of `multiprocessing`. It starts with the first daemon. The supervisor of a worker's tasks is
-forked off as well. ALTERED_COPY_S is the length of a minute for its copies of checkpoints. ALTERED_CGROUP is
-a control group that counts as delegated to it. ALTERED_HISTORY_S is the length of the year of notable tasks.
-With ALTERED_LATE_FILE_PROCESS, a worker starts its file process only on demand. ALTERED_BOOT_ID names a file
-that replaces the kernel's boot id.
+The `multiprocessing` fork server starts with the first daemon. A worker's supervisor is forked too.
+
+Environment variables alter the daemon. ALTERED_COPY_S replaces one minute in the snapshot intervals. ALTERED_CGROUP is
+a cgroup to treat as delegated to the supervisor. ALTERED_HISTORY_S replaces the one-year lifetime of retained tasks.
+With ALTERED_LATE_FILE_PROCESS, a worker starts its file server only on demand. ALTERED_BOOT_ID is a file that replaces
+the kernel's boot ID.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from taskd.worker.supervisor import main as supervisor_main
 from taskd.worker.supervisor.cgroups import CgroupTree
 from taskd.worker.supervisor.shim import snapshotter
 
-# Among them is what taskd imports when it is needed.
+# Includes modules that taskd imports lazily.
 PRELOADED = ["taskd.cli.commands.start", "taskd.daemon.main", "uvloop", __name__]
 CLONE_NEWNET = 0x40000000
 NAMESPACES = Path("/run/netns")
@@ -47,18 +48,18 @@ class ForkedProcess:
     """`python -m taskd ARGUMENTS`, with the methods of subprocess.Popen that tests need."""
 
     def __init__(self, arguments: list[str], env: dict[str, str], log: Path, namespace: str | None = None) -> None:
-        """`namespace`: the name of a network namespace to run in."""
+        """Start the process, in the network namespace `namespace` if given."""
         self._process = _context.Process(target=_run, args=(arguments, env, log, os.getcwd(), namespace), daemon=True)
         self._process.start()
         assert self._process.pid is not None
         self.pid = self._process.pid
 
     def poll(self) -> int | None:
-        """The exit code, or None while it runs."""
+        """Return the exit code, or None if the process is still running."""
         return self._process.exitcode
 
     def wait(self, timeout: float | None = None) -> int:
-        """The exit code, once it has ended. Raises subprocess.TimeoutExpired."""
+        """Wait for the process and return its exit code, or raise subprocess.TimeoutExpired."""
         self._process.join(timeout)
         code = self.poll()
         if code is None:
@@ -66,22 +67,21 @@ class ForkedProcess:
         return code
 
     def send_signal(self, number: int) -> None:
-        """Send it a signal, unless it has ended."""
+        """Send a signal, unless the process has exited."""
         if self.poll() is None:
             os.kill(self.pid, number)
 
     def kill(self) -> None:
-        """kill -9."""
         self.send_signal(signal.SIGKILL)
 
 
 def _run(arguments: list[str], env: dict[str, str], log: Path, directory: str, namespace: str | None) -> None:
-    """Become the daemon."""
+    """Run the daemon in the forked process."""
     with log.open("ab") as file:
         os.dup2(file.fileno(), 1)
         os.dup2(file.fileno(), 2)
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    os.setpgid(0, 0)  # Ctrl-C can be for it alone.
+    os.setpgid(0, 0)  # So that a test can send Ctrl-C to this daemon only.
     if namespace is not None:
         enter_namespace(namespace)
     os.chdir(directory)
@@ -97,7 +97,8 @@ def _run(arguments: list[str], env: dict[str, str], log: Path, directory: str, n
         archive_deletion.PURGE_S = archive_retention.PURGE_S = 2 * minute_s
         archive_retention.UNREFERENCED_TTL_S = 20 * minute_s  # type: ignore[attr-defined]  # only for the purge
         snapshot_pruning.UNUSED_S *= minute_s / 60
-        snapshotter.SNAPSHOT_SHARE = 1.0  # On a busy machine one copy can take seconds, and the pause after it minutes.
+        # On a busy machine a snapshot can take seconds, and the pause after it minutes.
+        snapshotter.SNAPSHOT_SHARE = 1.0
     if year_s := float(env.get("ALTERED_HISTORY_S", 0)):
         usual = startup.scheduler_settings
         startup.scheduler_settings = lambda config: msgspec.structs.replace(usual(config), history_age_max_s=year_s)
@@ -113,8 +114,10 @@ def _run(arguments: list[str], env: dict[str, str], log: Path, directory: str, n
 
 
 def _fork_supervisor() -> None:
-    """Fork a process that becomes the daemon's supervisor when the daemon starts one. Now, while there are neither
-    threads nor files."""
+    """Pre-fork the process that becomes the supervisor when the daemon starts one.
+
+    Fork now, while the daemon has no threads or open files.
+    """
     order, orders = os.pipe()
     pid = os.fork()
     if pid == 0:
@@ -123,7 +126,7 @@ def _fork_supervisor() -> None:
     start_as_usual = SupervisorClient._spawn_supervisor
 
     def start(supervisor: SupervisorClient) -> _ForkedSupervisor:
-        SupervisorClient._spawn_supervisor = start_as_usual  # type: ignore[method-assign]  # should this one die
+        SupervisorClient._spawn_supervisor = start_as_usual  # type: ignore[method-assign]  # for restarts
         with open(orders, "w") as pipe:
             json.dump([str(supervisor._log_path), msgspec.json.encode(supervisor._settings).decode()], pipe)
         return _ForkedSupervisor(pid)
@@ -132,14 +135,14 @@ def _fork_supervisor() -> None:
 
 
 class _ForkedSupervisor:
-    """With the methods of subprocess.Popen that the worker needs."""
+    """A forked supervisor, with the subset of subprocess.Popen that the worker uses."""
 
     def __init__(self, pid: int) -> None:
         self._pid = pid
         self._has_ended = False
 
     def poll(self) -> int | None:
-        """Not None when it has ended."""
+        """Return 0 if the supervisor has exited, else None."""
         self._has_ended = self._has_ended or os.waitpid(self._pid, os.WNOHANG)[0] != 0
         return 0 if self._has_ended else None
 
@@ -147,11 +150,11 @@ class _ForkedSupervisor:
 def _become_supervisor(order: int) -> NoReturn:
     os.setsid()
     os.dup2(order, 0)
-    os.closerange(3, max(map(int, os.listdir("/proc/self/fd"))) + 1)  # conda's Python closes each number.
+    os.closerange(3, max(map(int, os.listdir("/proc/self/fd"))) + 1)  # conda's Python calls close() per number.
     with open(0, closefd=False) as pipe:
         wanted = pipe.read()
     if not wanted:
-        sys.exit()  # The daemon has ended, or found a supervisor that runs already.
+        sys.exit()  # The daemon exited, or found a running supervisor.
     log, settings = json.loads(wanted)
     for descriptor, path, flags in ((0, os.devnull, os.O_RDONLY), (1, log, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)):
         opened = os.open(path, flags)
@@ -159,7 +162,7 @@ def _become_supervisor(order: int) -> NoReturn:
         os.close(opened)
     os.dup2(1, 2)
     ctypes.CDLL(None).prctl(_PR_SET_NAME, b"supervisor")
-    gc.freeze()  # Otherwise the supervisor looks through all modules of the daemon.
+    gc.freeze()  # Otherwise the garbage collector scans all of the daemon's modules.
     supervisor.main([settings])
     sys.exit()
 

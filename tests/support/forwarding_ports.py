@@ -18,7 +18,7 @@ def taskd(lab: Replicas, verb: str, *words: str) -> list[str]:
 
 @contextmanager
 def forwarded(lab: Replicas, directory: Path, *command: str) -> Iterator[str]:
-    """The local address of a command with --port."""
+    """Run a command with --port and yield the forwarded local URL."""
     words = taskd(lab, "run", "--port", "--", *command)
     with subprocess.Popen(words, cwd=directory, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
         try:

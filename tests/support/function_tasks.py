@@ -1,4 +1,4 @@
-"""Tasks of the type `python`, made without an Executor."""
+"""Builds `python` tasks without an Executor."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from base64 import b64encode
 
 
 def pickled(value: object) -> tuple[bytes, tuple[()]]:
-    """A pickle without buffers, as it travels in a task."""
+    """Pickle a value as a task carries it, with no out-of-band buffers."""
     return pickle.dumps(value), ()
 
 
 def work(*calls: str, initializer: str = "") -> str:
-    """The param `work` of a task that evaluates these texts."""
+    """Return the `work` parameter of a task that evaluates the expressions in `calls`."""
     parts: dict[str, object] = {"function": pickled(eval), "calls": [pickled(((call,), {})) for call in calls]}
     if initializer:
         parts["initializer"] = pickled((exec, (initializer,)))

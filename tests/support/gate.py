@@ -18,7 +18,7 @@ NOT_APPLICABLE = "not applicable: "
 
 
 def weekly_except(sample: Collection[object], cases: Collection[object]) -> list[object]:
-    """Cases for `pytest.mark.parametrize`, of which only `sample` runs in the gate."""
+    """Return cases for `pytest.mark.parametrize`, with all but those in `sample` marked as weekly."""
     assert all(case in cases for case in sample), sample
     return [pytest.param(case, marks=() if case in sample else pytest.mark.weekly) for case in cases]
 

@@ -1,4 +1,4 @@
-"""A gateway and a browser in the event loop of a test, and a daemon on a real socket that remembers all requests."""
+"""An in-process gateway and browser, plus a fake daemon that records requests on a real socket."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ PAGE = "<!doctype html><title>taskd</title>"
 
 
 class Asked(NamedTuple):
-    """A request, as it has reached the daemon."""
+    """A request as the daemon received it."""
 
     method: str
     target: str
@@ -29,7 +29,7 @@ class Asked(NamedTuple):
 
 
 class Upstream:
-    """The daemon. `answers` has functions for paths that need more than an empty object."""
+    """A fake daemon that responds with an empty object, unless `handlers` has a function for the path."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -56,7 +56,7 @@ class Upstream:
 
 
 class Dashboard:
-    """A gateway, the lines that it has printed, and a browser that has opened it."""
+    """A gateway, the lines that it printed, and a browser session connected to it."""
 
     def __init__(self, daemon: Upstream, ui: Path) -> None:
         self.daemon = daemon
@@ -67,23 +67,23 @@ class Dashboard:
 
     @property
     def code(self) -> str:
-        """A new code."""
+        """A fresh sign-in code."""
         return self.gateway.new_address().partition("#code=")[2]
 
     async def sign_in(self, code: str) -> str | None:
-        """Send a code; returns the secret, if it works."""
+        """Exchange a sign-in code for the session secret; return None if it is rejected."""
         async with self.browser.post("/session", json={"code": code}) as answer:
             return (await answer.json())["secret"] if answer.status == 200 else None
 
     async def ask(self, method: str, target: str, **options: Any) -> tuple[int, Any]:
-        """The status and the JSON of an answer."""
+        """Send a request and return the response status and JSON body."""
         async with self.browser.request(method, target, **options) as answer:
             return answer.status, await answer.json()
 
 
 @asynccontextmanager
 async def dashboard(directory: Path) -> AsyncIterator[Dashboard]:
-    """All three, with a page and a file."""
+    """Start a fake daemon, a gateway that serves a page and a script, and a signed-in browser."""
     ui = directory / "ui"
     (ui / "lib").mkdir(parents=True)
     (ui / "index.html").write_text(PAGE)

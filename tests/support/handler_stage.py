@@ -1,4 +1,4 @@
-"""A pool of handler processes on the stage: starts calls, remembers what is told of them, and waits for it."""
+"""Test harness for a handler pool: starts calls, records their events and waits for them."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class HandlerStage(Audience):
         await self.supervisor.close()
 
     async def as_new(self) -> HandlerStage:
-        """Itself, without what an earlier test has left."""
+        """Clear whatever an earlier test left behind, and return self."""
         for child in self.pool._process_manager.children:
             for begin in tuple(child.outstanding.values()):
                 self.pool.kill(begin.key)
@@ -73,27 +73,26 @@ class HandlerStage(Audience):
         return LaunchRequest(new_key(), TaskSpec(type=type, params=msgspec.json.encode(params)))
 
     def start(self, type: str, **params: Any) -> AttemptKey:
-        """Start one call."""
         begin = self.begin(type, **params)
         self.pool.start([begin])
         return begin.key
 
     def start_all(self, *begins: LaunchRequest) -> list[AttemptKey]:
-        """Start calls together, in this order."""
+        """Start calls in one batch, in order."""
         self.pool.start(list(begins))
         return [begin.key for begin in begins]
 
     async def run(self, type: str, **params: Any) -> End:
-        """Make a call and wait for its end."""
+        """Run a call to completion."""
         return await self.end_of(self.start(type, **params))
 
     async def result(self, type: str, **params: Any) -> Any:
-        """What a call returns."""
+        """Run a call and return its decoded result."""
         return result_of(await self.run(type, **params))
 
     @property
     def children(self) -> list[Child]:
-        """The processes that can be given calls."""
+        """The handler processes that accept calls."""
         return [child for child in self.pool._process_manager.children if child.can_accept_calls]
 
     @property
@@ -101,7 +100,7 @@ class HandlerStage(Audience):
         return {child.pid for child in self.children}
 
     async def until_whole(self) -> None:
-        """Wait until there are as many processes as there should be, and no others."""
+        """Wait until the pool has exactly the configured number of processes, all accepting calls."""
         if self.pool.handlers:
             await until(lambda: len(self.children) == self.processes == len(self.pool._process_manager.children))
 
@@ -112,12 +111,11 @@ def result_of(end: End) -> Any:
 
 
 async def until_gone(*pids: int) -> None:
-    """Wait until no such process exists."""
     await until(lambda: not any(map(is_there, pids)))
 
 
 def _can_run(python: str) -> bool:
-    """Whether the task user can run this Python, with taskd."""
+    """Whether the task user can run this interpreter and import taskd."""
     code = f"import sys; sys.path.append({str(MODULES.parents[3])!r}); import taskd.worker.runner.handlers.process"
     who = pwd.getpwnam(USER)
     try:
@@ -132,7 +130,7 @@ def _can_run(python: str) -> bool:
 
 @contextmanager
 def python_for_everybody() -> Iterator[None]:
-    """Start processes of taskd with a Python that every user may run: often the one of a checkout is somebody's own."""
+    """Point `sys.executable` at a Python that any user can run; a checkout's interpreter is often private."""
     if _can_run(sys.executable):
         yield
         return

@@ -13,7 +13,7 @@ from tests.support.cluster import Cluster, Daemon, eventually, free_port
 
 @contextmanager
 def https_cluster(directory: Path, files_max: str) -> Iterator[Cluster]:
-    """The started daemons. `files_max` applies to the leader only. `access_of` gives the access file of each daemon."""
+    """Yield the running cluster. `files_max` applies only to the leader; see `access_file_of` for credentials."""
     made = Cluster(directory)
     address = f"127.0.0.1:{free_port()}"
     try:
@@ -27,7 +27,7 @@ def https_cluster(directory: Path, files_max: str) -> Iterator[Cluster]:
 
 
 def access_of(daemon: Daemon) -> Path:
-    """The access file of the user ana for this daemon."""
+    """Return the path of the user ana's access file for a daemon."""
     return daemon.home.with_suffix(".access")
 
 

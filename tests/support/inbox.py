@@ -25,7 +25,7 @@ class Inbox:
     def __init__(self) -> None:
         self.messages = messages = Queue[tuple[str, str]]()
 
-        self.types: list[str] = []  # of the messages to the webhook, such as "failure"
+        self.types: list[str] = []  # types of the webhook messages, such as "failure"
         types = self.types
 
         class Webhook(BaseHTTPRequestHandler):

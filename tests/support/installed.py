@@ -19,7 +19,7 @@ PYTHON = "/opt/taskd/bin/python"
 
 @contextlib.contextmanager
 def machine_with_service(shared: Path, packages: str = PACKAGES) -> Iterator[Machine]:
-    """The users anna and bert may submit there, and `shared` is /mnt. Skips the test where no machine can boot."""
+    """Boot a machine where the users anna and bert can submit, with `shared` at /mnt; skip the test if impossible."""
     if sysconfig.get_python_version() != "3.11":
         pytest.skip("the machine needs packages for Python 3.11")
     root = why_impossible() or debian_root(packages)
@@ -40,5 +40,5 @@ def machine_with_service(shared: Path, packages: str = PACKAGES) -> Iterator[Mac
 
 
 def as_user(name: str, command: str) -> str:
-    """The line with which root runs a shell command as a user, in that user's home."""
+    """Wrap a shell command so that root runs it in the login shell of the user `name`."""
     return f"runuser --login {name} --command {shlex.quote(command)}"

@@ -1,7 +1,7 @@
 """Two schedulers with real file stores, in one process and on a simulated clock.
 
-The nodes are those of core_world.py. Each has the daemon's own retention of archives, and the code of a file process,
-which speaks TLS to the other one on loopback.
+The nodes come from core_world.py. Each runs the real archive retention and file server code. The file servers talk TLS
+to each other on loopback.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ DAY_S = 86_400.0
 
 
 class RowsOfHost:
-    """The reads of store.base.Store that the retention of archives needs."""
+    """The read methods of store.base.Store that archive retention needs, backed by a simulated host."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
@@ -67,7 +67,7 @@ class RowsOfHost:
 
 
 class LabScheduler:
-    """The files of one scheduler. The lab takes the steps that its daemon and its file process take by timers."""
+    """One scheduler's file store. The lab runs the steps that the daemon and file server normally run on timers."""
 
     def __init__(self, world: World, node_id: int, home: Path, files_max: int) -> None:
         home.mkdir(exist_ok=True)
@@ -85,7 +85,7 @@ class LabScheduler:
         setup = Setup(node, Keys(KEY).text, str(self.directory), config, self.files.process.secret)
         process = self.process = FileServer(setup, self._control)
         http = self._http = web.Server(process._handle)
-        local = self.files.process._listeners[0].dup()  # Its listener closes this one.
+        local = self.files.process._listeners[0].dup()  # UnixListener closes the duplicate.
         remote = self.files.process._listeners[1]
         assert process.ring.current.server is not None
         self._listeners = (
@@ -100,7 +100,7 @@ class LabScheduler:
         return scheduler
 
     def stored(self) -> dict[str, int]:
-        """The sizes of all archives, safe or old."""
+        """Return the size of every stored archive, including evictable ones."""
         paths = [*self.directory.glob("?" * 64), *self.directory.glob("old-*/" + "?" * 64)]
         return {path.name: path.stat().st_size for path in paths}
 
@@ -130,7 +130,7 @@ class LabScheduler:
 
 
 class SimulatedLab:
-    """The schedulers 1 and 2, and a worker."""
+    """Schedulers 1 and 2, and a worker."""
 
     def __init__(self, home: Path, files_max: Sequence[int], settings: SchedulerSettings) -> None:
         self.world = World()
@@ -150,7 +150,7 @@ class SimulatedLab:
         return next(it for it in self.running if it.core.is_leader)
 
     async def connect(self) -> None:
-        """Let the cluster settle after a scheduler has come or gone."""
+        """Let the cluster settle after a scheduler joined or left."""
         self.world.run(30.0)
         for each in self.running:
             others = tuple(it.port for it in self.running if it is not each)
@@ -158,7 +158,7 @@ class SimulatedLab:
 
     async def pass_days(self, days: int) -> None:
         for _ in range(days):
-            self.world.leap(60.0)  # The leader stamps the work of the day.
+            self.world.leap(60.0)  # The leader timestamps the day's work.
             self.world.leap(DAY_S - 65.0)
             self.world.run(5.0)
             for each in self.running:
@@ -167,14 +167,14 @@ class SimulatedLab:
                 await each.retention.purge()
 
     async def send(self, owner: str, content: bytes) -> str:
-        """Store the input of a task that is submitted now."""
+        """Upload an input archive for a task about to be submitted, and return its digest."""
         answer = await self.leader.ask("PUT", named(content), content, **sender_headers(Sender(owner)))
         assert answer.status == 200, answer.body
         assert (await self.leader.ask("POST", named(content))).status == 200
         return named(content)
 
     async def finish(self, task: bytes, content: bytes) -> str:
-        """Let a running task return a file, and return the name of the archive."""
+        """Finish a running task with `content` as its result archive, and return the digest."""
         key = task_key(self.leader.files.process.secret, self.leader.rows[task].owner, "scheduler")
         answer = await self.leader.ask("PUT", named(content), content, Authorization=f"Bearer {key}")
         assert answer.status == 200, answer.body
@@ -183,13 +183,13 @@ class SimulatedLab:
         return named(content)
 
     async def run(self, owner: str, content: bytes, *sent: str) -> bytes:
-        """Run a task that returns this file."""
+        """Run a task that returns `content` as its result archive."""
         (task,) = self.world.submit(owner=owner, files=FilesSpec(sent, ("out",)))
         await self.finish(task, content)
         return task
 
     async def clean(self, task: bytes) -> set[str]:
-        """Returns the archives that stay."""
+        """Clean a task's archives and return those that remain."""
         self.world.run(0.1)
         row = self.leader.rows[task]
         archives = dict.fromkeys(find_archive_names(row.spec, row.record), row.finished_s + 0.01)
@@ -202,7 +202,7 @@ class SimulatedLab:
 async def simulated_lab(
     home: Path, files_max: Sequence[int], settings: SchedulerSettings | None = None
 ) -> AsyncIterator[SimulatedLab]:
-    """`files_max` has a size for each scheduler."""
+    """Yield a connected lab. `files_max` has one limit per scheduler."""
     lab = SimulatedLab(home, files_max, settings or SchedulerSettings())
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(time, "time", lambda: lab.world.utc)

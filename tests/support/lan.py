@@ -1,8 +1,10 @@
-"""A LAN on one machine: hosts are network namespaces with one interface each, on bridges in a namespace of its own.
+"""A LAN on one machine, built from network namespaces and bridges.
 
-Its faults need nothing but `ip`: neither filters nor shapers of packets are in every kernel. A cable is pulled at the
-switch; a LAN is divided by moving cables to another bridge, which nobody's interface notices; and one direction between
-two hosts is cut by having the sender believe in a wrong hardware address.
+Each host is a namespace with one interface. The bridges are in a separate namespace.
+
+Fault injection needs only `ip`, because not every kernel has packet filters or traffic shaping. A host is disconnected
+at its switch port. A partition moves ports to another bridge, which the hosts' interfaces do not notice. A one-way cut
+gives the sender a wrong MAC address for the receiver.
 """
 
 from __future__ import annotations
@@ -16,13 +18,13 @@ import threading
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
-NOBODY = "02:00:00:00:00:01"  # A hardware address that no interface has.
+NOBODY = "02:00:00:00:00:01"
 
 _numbers = itertools.count(1)
 
 
 def why_not() -> str | None:
-    """Why this machine does not permit it, or None."""
+    """Return the reason why this machine cannot build a LAN, or None."""
     if os.geteuid() != 0:
         return "network namespaces need root"
     if shutil.which("ip") is None:
@@ -62,7 +64,7 @@ def _limit(namespace: str, interface: str, bytes_per_s: int) -> None:
 
 
 class Lan:
-    """Hosts numbered from 1, with addresses 10.99.0.N. No IPv6: then one direction is cut with one address."""
+    """Hosts numbered from 1, at 10.99.0.N. IPv6 is off, so that a one-way cut involves only one address."""
 
     def __init__(self, count: int) -> None:
         self._prefix = f"tk{os.getpid()}-{next(_numbers)}"
@@ -72,15 +74,15 @@ class Lan:
         self._one_way: list[tuple[int, int]] = []
 
     def host(self, number: int) -> str:
-        """The name of a host's namespace."""
+        """Return the name of a host's namespace."""
         return f"{self._prefix}-{number}"
 
     def prefix(self, number: int) -> tuple[str, ...]:
-        """What to put before a command to run it on a host."""
+        """Return the argv prefix that runs a command on a host."""
         return ("ip", "netns", "exec", self.host(number))
 
     def up(self) -> None:
-        """Build it."""
+        """Create the namespaces, the bridge and the links."""
         _ip("netns", "add", self._switch)
         bridge = self._bridge(0)
         for number in range(1, self._count + 1):
@@ -94,41 +96,40 @@ class Lan:
             _ip("-n", host, "link", "set", "eth0", "up")
 
     def _bridge(self, index: int) -> str:
-        """The name of one of the bridges, made where it is new."""
+        """Return a bridge's name, creating the bridge if necessary."""
         name = f"br{index}"
         if index >= self._bridges:
-            # Snooping would hold multicast back until somebody asks for it, and nobody here does.
+            # Snooping would block multicast, because there is no querier on this LAN.
             _ip("-n", self._switch, "link", "add", name, "type", "bridge", "mcast_snooping", "0")
             _ip("-n", self._switch, "link", "set", name, "up")
             self._bridges = index + 1
         return name
 
     def limit(self, number: int, bytes_per_s: int) -> None:
-        """Let a host send no faster than this."""
+        """Limit a host's upload rate."""
         _limit(self.host(number), "eth0", bytes_per_s)
 
     def limit_download(self, number: int, bytes_per_s: int) -> None:
-        """Let a host receive no faster than this."""
+        """Limit a host's download rate."""
         _limit(self._switch, f"p{number}", bytes_per_s)
 
     def traffic(self) -> dict[int, tuple[int, int]]:
-        """The bytes that each host has sent and received."""
+        """Return the bytes sent and received per host."""
         links = json.loads(
             subprocess.check_output(["ip", "-n", self._switch, "-s", "-j", "link", "show", "type", "veth"])
         )
         return {int(it["ifname"][1:]): (it["stats64"]["rx"]["bytes"], it["stats64"]["tx"]["bytes"]) for it in links}
 
     def cut(self, number: int) -> None:
-        """Pull a host's cable."""
+        """Disconnect a host from the switch."""
         _ip("-n", self._switch, "link", "set", f"p{number}", "down")
 
     def mend(self, number: int) -> None:
-        """Put it back."""
         _ip("-n", self._switch, "link", "set", f"p{number}", "up")
 
     @contextmanager
     def flapping(self, number: int, period_s: float = 1.0) -> Iterator[None]:
-        """A host's cable is pulled and put back again and again, and is in place at the end."""
+        """Disconnect and reconnect a host repeatedly, leaving it connected on exit."""
         is_over = threading.Event()
 
         def flap() -> None:
@@ -147,7 +148,7 @@ class Lan:
             thread.join()
 
     def cut_one_way(self, sender: int, receiver: int) -> None:
-        """What `sender` sends to `receiver` gets lost, in silence; the other direction works."""
+        """Silently drop packets from `sender` to `receiver`; the other direction still works."""
         self._one_way.append((sender, receiver))
         _ip(
             "-n", self.host(sender), "neigh", "replace", f"10.99.0.{receiver}", "lladdr", NOBODY,
@@ -167,14 +168,14 @@ class Lan:
             _ip("-n", self.host(number), "route", "add", "10.99.0.0/16", "via", f"10.99.{subnet}.254")
 
     def divide(self, *groups: Collection[int]) -> None:
-        """Only hosts of one group hear each other; those in no group are with the first."""
+        """Let hosts reach only their own group. Unlisted hosts stay with the first group."""
         for index, group in enumerate(groups):
             bridge = self._bridge(index)
             for number in group:
                 _ip("-n", self._switch, "link", "set", f"p{number}", "master", bridge)
 
     def heal(self) -> None:
-        """Everybody hears everybody again: cables, directions, bridges."""
+        """Undo all disconnections, one-way cuts and partitions."""
         for sender, receiver in self._one_way:
             _ip("-n", self.host(sender), "neigh", "del", f"10.99.0.{receiver}", "dev", "eth0")
         self._one_way.clear()
@@ -182,14 +183,13 @@ class Lan:
             _ip("-n", self._switch, "link", "set", f"p{number}", "master", "br0", "up")
 
     def down(self) -> None:
-        """Take it away; processes in it must have ended."""
+        """Delete the namespaces. Their processes must have exited."""
         for name in [self._switch, *(self.host(number) for number in range(1, self._count + 1))]:
             subprocess.run(["ip", "netns", "del", name], check=False, capture_output=True)
 
 
 @contextmanager
 def lan(count: int) -> Iterator[Lan]:
-    """A LAN for the length of a test."""
     made = Lan(count)
     try:
         made.up()

@@ -1,4 +1,4 @@
-"""Clients that submit on and on, as applications do while a cluster has its troubles."""
+"""Clients that submit tasks continuously while faults are injected into a cluster."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ from tests.support.cluster import Daemon, UnixConnection, eventually
 
 
 class Load:
-    """One client: submits through one node, waits for the answer, pauses, and again; from `with` to its end.
+    """A client that submits through one node in a loop for the duration of a `with` block.
 
-    It goes on after errors, which the history notes. A pause keeps what is submitted below what the workers can do.
+    It records errors in the history and continues. A pause after each response keeps the submission rate below the
+    workers' throughput.
     """
 
     def __init__(
@@ -28,7 +29,7 @@ class Load:
         tasks_per_request: int = 1,
         path: str = "/v1/tasks",
     ) -> None:
-        self.answers: list[tuple[float, float]] = []  # of each answered request: when it was asked, and answered
+        self.answers: list[tuple[float, float]] = []  # (sent at, responded at) per successful request
         self._history = history
         self._node = node
         self._task = task or history.handler
@@ -57,15 +58,15 @@ class Load:
                     self.answers.append((first.asked, first.answered))
 
     def wait_for(self, count: int, timeout_s: float = 60) -> None:
-        """Wait until so many more requests have been answered."""
+        """Wait for `count` more responses."""
         wanted = len(self.answers) + count
         eventually(lambda: len(self.answers) >= wanted, timeout_s)
 
     def first_answer_after(self, at: float, timeout_s: float = 60) -> float:
-        """When the first request that was made after `at` was answered; both monotonic, in seconds."""
+        """Wait for a response to a request sent after `at`, and return its arrival time. Both times are monotonic."""
 
         def found() -> float:
-            # The newest come last, and the one wanted is among the last.
+            # The list is chronological, so only its tail needs searching.
             return min((answered for asked, answered in self.answers[-100:] if asked > at), default=0.0)
 
         return eventually(found, timeout_s)

@@ -1,6 +1,6 @@
-"""A Debian machine that boots a real systemd: a root made by debootstrap, kept in a cache, run by systemd-nspawn.
+"""A Debian machine that boots real systemd under systemd-nspawn, from a cached debootstrap root.
 
-Each machine is the same root under an overlay in memory, by default with a network that has nothing but `lo`.
+Machines share the root through in-memory overlays. By default their only network interface is `lo`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ COMMAND_TIMEOUT_S = 300.0  # One block of a guide may install on several machine
 
 
 def why_impossible() -> str:
-    """Why no machine can be booted here; empty where one can."""
+    """Return the reason why no machine can be booted here, or an empty string."""
     if os.geteuid() != 0:
         return "booting a machine takes root"
     missing = [tool for tool in TOOLS if shutil.which(tool) is None]
@@ -44,13 +44,13 @@ def why_impossible() -> str:
 
 
 def cache() -> Path:
-    """Where roots are kept between runs."""
+    """Return the directory that caches roots between runs."""
     return Path(os.environ.get("TASKD_TESTS_CACHE", "/var/cache/taskd-tests"))
 
 
 @contextlib.contextmanager
 def cache_lock(name: str) -> Iterator[None]:
-    """Keep other test processes from building the same part of the cache."""
+    """Prevent other test processes from building the same cache entry concurrently."""
     cache().mkdir(parents=True, exist_ok=True)
     with (cache() / f"{name}.lock").open("w") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
@@ -58,7 +58,7 @@ def cache_lock(name: str) -> Iterator[None]:
 
 
 def debian_root(packages: str = PACKAGES, suite: str = SUITE) -> Path | str:
-    """The root of a fresh Debian with systemd, made where it is not there yet; or in words why there is none."""
+    """Return the root of a fresh Debian with systemd, building it if necessary, or an error message."""
     root = cache() / f"{suite}-{packages.replace(',', '-')}"
     with cache_lock(root.name):
         return root if root.exists() else _bootstrap(root, packages, suite)
@@ -80,7 +80,7 @@ def _bootstrap(root: Path, packages: str, suite: str) -> Path | str:
 
 
 def _own_cgroup() -> Path:
-    """Our control group in the unified hierarchy, wherever that is mounted."""
+    """Return this process's cgroup in the unified hierarchy, wherever that is mounted."""
     mounts = (line.split() for line in Path("/proc/self/mounts").read_text().splitlines())
     root = next(path for _, path, kind, *_ in mounts if kind == "cgroup2")
     return Path(root + Path("/proc/self/cgroup").read_text().partition("0::")[2].strip())
@@ -92,11 +92,16 @@ class Machine:
     def __init__(
         self, root: Path, shared: Path, name: str = "taskd-test", namespace: str = "", *, keeps_changes: bool = False
     ) -> None:
-        """`shared`: a directory that the machine sees as /mnt, and cannot write to. `namespace`: its network
-        namespace, if it is to reach other machines. `keeps_changes`: the root is its own, and it writes there."""
+        """Boot the machine.
+
+        Args:
+            shared: A directory to mount read-only at /mnt.
+            namespace: The network namespace to join, in order to reach other machines.
+            is_persistent: Write to `root` itself instead of an overlay. The root must not be shared.
+        """
         self._log = shared.parent / f"{name}.log"
         network = f"--network-namespace-path=/run/netns/{namespace}" if namespace else "--private-network"
-        # Each systemd needs a control group of its own, or it would take the services of another machine for its own.
+        # Each systemd needs a dedicated cgroup, or it would adopt the services of another machine.
         self._cgroup = _own_cgroup() / f"{name}-{secrets.token_hex(4)}"
         self._cgroup.mkdir()
         command = [
@@ -119,13 +124,13 @@ class Machine:
             raise
 
     def run(self, command: str, check: bool = True) -> str:
-        """The standard output of a shell command. Notes on stderr, such as why a task waits, depend on timing."""
+        """Run a shell command and return its stdout. Stderr is omitted because its notes depend on timing."""
         done = self._shell(command)
         assert done.returncode == 0 or not check, f"{command}: {done.returncode}\n{done.stdout}{done.stderr}"
         return done.stdout.strip()
 
     def fails(self, command: str) -> str:
-        """The standard output and error of a command that has to fail."""
+        """Run a shell command that must fail, and return its stdout and stderr."""
         done = self._shell(command)
         assert done.returncode != 0, f"{command} did not fail\n{done.stdout}{done.stderr}"
         return (done.stdout + done.stderr).strip()
@@ -143,7 +148,7 @@ class Machine:
 
     @contextlib.contextmanager
     def slow_loopback(self, bytes_per_s: int) -> Iterator[None]:
-        """The daemons of this machine reach each other at this speed while the block lasts."""
+        """Throttle the loopback interface, over which the machine's daemons communicate."""
         qdisc = ["nsenter", "-t", str(self._init), "-n", "tc", "qdisc"]
         rule = ["tbf", "rate", f"{bytes_per_s}bps", "burst", "128k", "latency", "500ms"]
         subprocess.run([*qdisc, "add", "dev", "lo", "root", *rule], check=True)
@@ -153,7 +158,7 @@ class Machine:
             subprocess.run([*qdisc, "del", "dev", "lo", "root"], check=True)
 
     def power_off(self) -> None:
-        """In good order, with TERM as nspawn has it; by force where that takes too long."""
+        """Shut down cleanly, and kill the machine if that takes too long."""
         if self._process.poll() is None:
             with open(os.devnull, "wb") as null:
                 subprocess.run(
@@ -165,7 +170,7 @@ class Machine:
         self.kill()
 
     def kill(self) -> None:
-        """Pull the plug."""
+        """Kill all of the machine's processes and remove its cgroup."""
         if self._process.poll() is None:
             for pid in descendants(self._process.pid):
                 with contextlib.suppress(ProcessLookupError):
@@ -177,7 +182,7 @@ class Machine:
                 os.rmdir(group)
 
     def inside(self, command: str) -> list[str]:
-        """The arguments that run a shell command on this machine."""
+        """Return the argv that runs a shell command on this machine."""
         return ["nsenter", "-t", str(self._init), "-a", "-r", "-w", "--", "/bin/sh", "-c", command]
 
     def _shell(self, command: str) -> subprocess.CompletedProcess[str]:
@@ -188,7 +193,7 @@ class Machine:
         )  # fmt: skip
 
     def _find_init(self) -> int:
-        """The process that is systemd there. Before it there is a child for a moment that has nspawn's name."""
+        """Wait for the machine's systemd and return its PID. A child named after nspawn briefly precedes it."""
         end = time.monotonic() + BOOT_TIMEOUT_S
         while time.monotonic() < end:
             assert self._process.poll() is None, f"systemd-nspawn ended:\n{self._log.read_text()}"

@@ -1,4 +1,4 @@
-"""Reads the blocks of code in a page of the manual."""
+"""Parses the fenced code blocks of a manual page."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _FENCE = re.compile(
 
 
 class Fence(NamedTuple):
-    """A block of code. `why_not_typed` is the reason in a comment `not typed by tests: …` above it, or empty."""
+    """A code block. `skip_reason` comes from a `not typed by tests: …` comment above it, or is empty."""
 
     language: str
     text: str

@@ -1,4 +1,4 @@
-"""Messages of every kind, for hypothesis."""
+"""Hypothesis strategies and samples for every message type."""
 
 from __future__ import annotations
 

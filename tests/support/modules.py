@@ -1,4 +1,4 @@
-"""The modules of the package, for tests that read the code."""
+"""Lists the package's modules, for tests that inspect the source code."""
 
 from __future__ import annotations
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import re
 
-# Why the task waits, or which step of its start a worker is at.
+# Why the task is waiting, or which startup step the worker has reached.
 _WAIT_NOTE = re.compile(r"^taskd: (task \w{8} is \w+:|\w+ (waits for|gets|unpacks|checks|enters)) .*\n", re.MULTILINE)
 # A project gets this note if the tests run with another Python than the system's, because workers then offer both.
 SECOND_PYTHON_NOTE = "taskd: a worker without Python"
 
 
 def without_wait_notes(stderr: str) -> str:
-    """The stderr of `taskd run`, without the notes that it prints if its task has not started after a second."""
+    """Strip the notes that `taskd run` prints if its task has not started within a second."""
     return _WAIT_NOTE.sub("", stderr)

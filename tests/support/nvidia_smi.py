@@ -33,35 +33,35 @@ exit $status
 
 
 class NvidiaSmi:
-    """The program in `directory`, and the files that it prints."""
+    """A fake nvidia-smi in `directory` that prints files written by the test."""
 
     def __init__(self, directory: Path) -> None:
         directory.mkdir()
         self.directory = directory
-        self.path = f"{directory}:{os.environ['PATH']}"  # the value of PATH that finds it
+        self.path = f"{directory}:{os.environ['PATH']}"  # a PATH value that finds the fake first
         self.write("nvidia-smi", _PROGRAM)
         (directory / "nvidia-smi").chmod(0o755)
         self.heal()
 
     def heal(self) -> None:
-        """Two idle GPUs."""
+        """Report two healthy, idle GPUs."""
         self.gpus(RTX, RTX)
         self.processes()
         self.mig_instances()
         self.before("")
 
     def before(self, script: str) -> None:
-        """What the program does first."""
+        """Set a shell snippet that the fake runs first."""
         self.write("before", script)
 
     def gpus(self, *gpus: str, compute_mode: str = "Default") -> None:
-        """For each GPU: MiB in all, MiB used, percent of load, and model."""
+        """Set the GPUs, each as "total MiB, used MiB, utilization in percent, model"."""
         modes = ["Enabled" if gpu == A100_IN_MIG_MODE else "[N/A]" for gpu in gpus]
         self.write("modes", "".join(f"GPU-{index}f00d, {mode}, {compute_mode}\n" for index, mode in enumerate(modes)))
         self.write("gpus", "".join(f"{index}, GPU-{index}f00d, {gpu}\n" for index, gpu in enumerate(gpus)))
 
     def processes(self, *processes: tuple[int, int | str, int | str, str]) -> None:
-        """For each compute process: the index of its GPU, its id, its MiB, and its program."""
+        """Set the compute processes, each as (GPU index, PID, MiB used, program name)."""
         lines = [f"GPU-{index}f00d, {pid}, {mib}, {name}\n" for index, pid, mib, name in processes]
         self.write("processes", "".join(lines))
 

@@ -1,4 +1,4 @@
-"""The executable that `make binary` has built, for tests on booted machines."""
+"""The executable built by `make binary`, for tests on booted machines."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ PROGRAM = ROOT / "dist" / "taskd-folder"
 
 
 def why_not() -> str:
-    """Why the tests cannot run here; empty where they can."""
+    """Return the reason why the package tests cannot run here, or an empty string."""
     if not (PROGRAM / "taskd").exists():
         return "there is no dist/taskd-folder: make binary"
     sources = (path for path in (ROOT / "taskd").rglob("*") if path.is_file() and path.suffix != ".pyc")
@@ -24,7 +24,7 @@ def why_not() -> str:
 
 
 def raise_version(program: Path, newer: str) -> None:
-    """Give an executable another VERSION of the same length, because building a second one takes a minute."""
+    """Patch an executable's VERSION to another of the same length, because a second build takes a minute."""
     from PyInstaller.archive.readers import CArchiveReader
 
     modules = CArchiveReader(str(program)).open_embedded_archive("PYZ.pyz")
@@ -38,7 +38,7 @@ def raise_version(program: Path, newer: str) -> None:
 
 
 def ran(*command: object) -> str:
-    """What a command prints here."""
+    """Run a command in the repository root and return its stdout."""
     done = subprocess.run([*map(str, command)], cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == 0, done.stderr
     return done.stdout

@@ -1,4 +1,4 @@
-"""A package index on loopback with small made-up packages, and projects that use it."""
+"""A loopback package index with small fake packages, and helpers for projects that use it."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def write(directory, name, value):
 
 
 def wheel(name: str, version: str, *metadata: str, says: str = "") -> tuple[str, bytes]:
-    """The file name and the content of a package whose module has only `VERSION`: its version, or else `says`."""
+    """Return the file name and content of a wheel whose module sets `VERSION` to `reported_version` or `version`."""
     lines = ["Metadata-Version: 2.1", f"Name: {name}", f"Version: {version}", *metadata, ""]
     files = {f"{name}.py": f"VERSION = {says or version!r}\n", f"{name}-{version}.dist-info/METADATA": "\n".join(lines)}
     return _packed(name, version, {path: text.encode() for path, text in files.items()})
@@ -60,7 +60,7 @@ def _packed(name: str, version: str, files: dict[str, bytes]) -> tuple[str, byte
 
 
 def source_files(name: str, expression: str, *requires: str) -> dict[str, str]:
-    """The files of a package whose build computes its `VERSION`. The expression can use `os` and `settings`."""
+    """Return the files of a package whose build sets `VERSION` to `expression`, which may use `os` and `settings`."""
     build = f"[build-system]\nrequires = {list(requires)}\nbuild-backend = 'backend'\nbackend-path = ['.']\n"
     hook = f"""
 def build_wheel(directory, config_settings=None, metadata_directory=None):
@@ -71,7 +71,7 @@ def build_wheel(directory, config_settings=None, metadata_directory=None):
 
 
 def source_archive(name: str, expression: str) -> tuple[str, bytes]:
-    """The file name and the content of a source distribution with `source_files`."""
+    """Return the file name and content of an sdist built from `source_files`."""
     content = io.BytesIO()
     with tarfile.open(fileobj=content, mode="w:gz") as archive:
         for path, text in source_files(name, expression).items():
@@ -83,7 +83,7 @@ def source_archive(name: str, expression: str) -> tuple[str, bytes]:
 
 @functools.cache
 def installed_wheels(*names: str) -> dict[str, bytes]:
-    """Wheels of real packages in pure Python and of their dependencies, made from those that run the tests."""
+    """Repack installed pure-Python packages and their dependencies as wheels."""
     wheels = {}
     for distribution in map(importlib.metadata.distribution, names):
         paths = [path for path in distribution.files or () if path.suffix != ".pyc" and ".." not in path.parts]
@@ -96,18 +96,18 @@ def installed_wheels(*names: str) -> dict[str, bytes]:
 
 
 class Index(ThreadingHTTPServer):
-    """The simple API of PEP 503. Clients use `url`, and workers `worker_url`, which a test can hold or break."""
+    """A PEP 503 simple index. Clients use `url`; workers use `worker_url`, which a test can stall or break."""
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _IndexHandler)
         self.url = f"http://127.0.0.1:{self.server_port}/client"
         self.worker_url = f"http://127.0.0.1:{self.server_port}/worker"
         self.wheels: dict[str, bytes] = {}
-        self.hidden_from_workers: set[str] = set()  # names of packages
-        self.changing: set[str] = set()  # the names of the packages whose files must not be cached
-        self.held_wheels: set[str] = set()  # the names of the packages for whose files workers have to wait
-        self.worker_requests = Counter[str]()  # by the name of the package
-        self.worker_downloads = Counter[str]()  # by the name of the file
+        self.hidden_from_workers: set[str] = set()  # package names
+        self.changing: set[str] = set()  # packages whose files must not be cached
+        self.held_wheels: set[str] = set()  # packages whose worker downloads block
+        self.worker_requests = Counter[str]()  # by package name
+        self.worker_downloads = Counter[str]()  # by file name
         self.is_open_to_workers = threading.Event()
         self.is_open_to_workers.set()
 
@@ -115,7 +115,7 @@ class Index(ThreadingHTTPServer):
         self.wheels.update([wheel(name, version, *metadata)])
 
     def handle_error(self, request: object, client_address: object) -> None:
-        """Tests kill uv while it waits for an answer."""
+        """Ignore errors, because tests kill uv in the middle of requests."""
 
 
 class _IndexHandler(BaseHTTPRequestHandler):
@@ -157,7 +157,7 @@ def _link(directory: str, file: str, content: bytes) -> str:
 
 
 def _content(wheels: dict[str, bytes], file: str) -> bytes:
-    """As on PyPI, the metadata of a wheel is also a file of its own (PEP 658)."""
+    """Return a file's content. As on PyPI, wheel metadata is also served as a separate file (PEP 658)."""
     content = wheels.get(file.removesuffix(".metadata"), b"")
     if not content or not file.endswith(".metadata"):
         return content
@@ -180,7 +180,7 @@ def running_index() -> Iterator[Index]:
 
 
 def fill(directory: Path, files: dict[str, str | bytes]) -> Path:
-    """Make files with these names and contents."""
+    """Write `files` under `directory`, and return the directory."""
     for name, content in files.items():
         path = directory / name
         path.parent.mkdir(parents=True, exist_ok=True)

@@ -1,4 +1,4 @@
-"""The listings of docs/how-to/php.md."""
+"""Extracts the code listings of docs/how-to/php.md."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ _FILE = re.compile(r"[Ww]rite\s+`([^`]+)`[^:]*:\n\n```\w+\n(.*?)^```$", re.MULTI
 
 
 def files(*headings: str) -> dict[str, str]:
-    """The files that these sections tell the reader to write, by path."""
+    """Return the files that the given sections tell the reader to write, by path."""
     sections = {section.partition("\n")[0]: section for section in GUIDE.split("\n## ")}
     return {path: text for heading in headings for path, text in _FILE.findall(sections[heading])}
 
 
 def listing(words: str) -> str:
-    """The only listing that contains these words."""
+    """Return the only listing that contains `phrase`."""
     (text,) = (fence.text for fence in fences(GUIDE) if words in fence.text)
     return text

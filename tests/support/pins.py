@@ -1,4 +1,4 @@
-"""The options with which tests install the pinned versions of packages."""
+"""pip and uv options that install the pinned package versions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`taskd forward` as a process, and what it leaves in the database and in taskd."""
+"""Runs `taskd forward` as a subprocess."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.cluster import eventually
 
 
 class Forwarding:
-    """A running `taskd forward`, ended by `with`."""
+    """A running `taskd forward`, stopped at the end of a `with` block."""
 
     def __init__(self, url: str, socket: Path, *options: str, log: Path) -> None:
         command = [sys.executable, "-m", "taskd", "forward", url, "--socket", str(socket), *options]
@@ -28,15 +28,15 @@ class Forwarding:
 
     @property
     def said(self) -> str:
-        """All that it has printed."""
+        """Everything printed so far."""
         return self._log.read_text()
 
     def wait_for(self, text: str) -> None:
-        """Wait until it has printed this."""
+        """Wait until the output contains `text`."""
         eventually(lambda: text in self.said or self.process.poll() is not None)
         assert text in self.said
 
     def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
-        """End it; returns the exit code."""
+        """Signal the process, wait for it, and return its exit code."""
         self.process.send_signal(number)
         return self.process.wait(30)

@@ -1,4 +1,4 @@
-"""A PostgreSQL server of our own: started, killed and started again, on a Unix socket in a temporary directory."""
+"""A temporary PostgreSQL server on a Unix socket, which tests can crash and restart."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ APPLICATION, FORWARDER, STRANGER = "shop", "taskd-forward", "stranger"
 
 
 def programs() -> Path | None:
-    """The directory of the newest server that is installed."""
+    """Return the bin directory of the newest installed server, or None."""
     found = sorted(Path("/usr/lib/postgresql").glob("*/bin/postgres"), key=lambda path: int(path.parts[-3]))
     if found:
         return found[-1].parent
@@ -34,11 +34,15 @@ def programs() -> Path | None:
 
 
 class Server:
-    """A server with the database `shop` and a few roles. It runs as an unprivileged user, because it must."""
+    """A server with the database `shop` and a few roles. It runs unprivileged, as PostgreSQL requires."""
 
     def __init__(self, is_durable: bool = False, copy_of: Server | None = None) -> None:
-        """`is_durable`: it keeps what it has committed when it is killed. `copy_of`: it follows this server, a moment
-        behind it, until it is promoted."""
+        """Create and start the server.
+
+        Args:
+            is_durable: Enable fsync, so that commits survive a crash.
+            standby_of: Replicate this server asynchronously until promoted.
+        """
         bin_directory = programs()
         assert bin_directory is not None
         self._programs = bin_directory
@@ -58,28 +62,27 @@ class Server:
         self._run("createdb", "-h", str(self.directory), "-U", ADMIN, DATABASE)
 
     def url(self, role: str = FORWARDER, database: str = DATABASE) -> str:
-        """How a role connects."""
+        """Return the connection URL for a role."""
         return f"postgresql://{role}@/{database}?host={self.directory}"
 
     def psql(self, sql: str, role: str = ADMIN) -> str:
-        """What psql prints for these statements."""
+        """Run SQL with psql and return its output."""
         command = ["psql", "-qAtX", "-v", "ON_ERROR_STOP=1", "-h", str(self.directory), "-U", role, DATABASE]
         done = subprocess.run(command, input=sql, capture_output=True, text=True, timeout=60, check=False)
         assert done.returncode == 0, done.stderr
         return done.stdout.strip()
 
     def install(self) -> None:
-        """Create the schema as an administrator does, and the application's role with a table of its own."""
+        """Install the schema as an administrator would, and create the application's role and table."""
         self.psql(f'CREATE ROLE "{APPLICATION}" LOGIN; CREATE ROLE "{STRANGER}" LOGIN;')
         self.psql(f"CREATE TABLE orders (number int, customer text, task uuid); GRANT ALL ON orders TO {APPLICATION}")
         self.psql(outbox_sql(APPLICATION, FORWARDER))
 
     async def connect(self, role: str) -> Any:
-        """A connection to the database."""
         return await asyncpg.connect(self.url(role))
 
     def start(self) -> None:
-        """Start the server and wait until it answers."""
+        """Start the server and wait until it accepts connections."""
         command = [
             str(self._programs / "postgres"), "-D", f"{self.directory}/data", "-k", str(self.directory), "-h", "",
             "-c", "shared_buffers=32MB", *self._options,
@@ -90,7 +93,7 @@ class Server:
         eventually(lambda: subprocess.run(ready, check=False).returncode == 0)
 
     def stop(self) -> None:
-        """End it at once, as a crash does: nothing is written, and connections break."""
+        """Simulate a crash: stop immediately without flushing, and break all connections."""
         assert self._process is not None
         self._process.send_signal(signal.SIGQUIT)
         self._process.wait(30)
@@ -98,7 +101,7 @@ class Server:
 
     @contextmanager
     def frozen(self) -> Iterator[None]:
-        """Stop all its processes during this block. The kernel keeps their connections open."""
+        """Suspend all server processes during the block. The kernel keeps their connections open."""
         assert self._process is not None
         self._process.send_signal(signal.SIGSTOP)
         pids = descendants(self._process.pid)
@@ -111,7 +114,7 @@ class Server:
                 os.kill(pid, signal.SIGCONT)
 
     def close(self) -> None:
-        """End it and remove its files."""
+        """Stop the server and remove its files."""
         if self._process is not None:
             self.stop()
         shutil.rmtree(self.directory)

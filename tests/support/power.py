@@ -1,4 +1,4 @@
-"""A disk that can lose its power: what is only in the page cache is lost. It is an ext4 in a file, and needs root."""
+"""Simulates power loss, which discards the page cache, on a loop-mounted ext4. Needs root."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ WITHOUT_FLUSH = 2
 
 
 class LoopDisk:
-    """Mounted at `directory` while the block lasts."""
+    """An ext4 image, mounted at `directory` for the duration of a `with` block."""
 
     def __init__(self, image: Path, directory: Path, size: str = "2G") -> None:
         self._image = image
@@ -36,7 +36,7 @@ class LoopDisk:
         _run("umount", "--lazy", self._directory)
 
     def cut_power(self) -> None:
-        """Cut at the worst moment: the names of new files are on the disk, and their contents are not."""
+        """Cut power at the worst time: new directory entries are on disk, but the file contents are not."""
         descriptor = os.open(self._directory, os.O_RDONLY)
         try:
             os.fsync(descriptor)  # This commits the journal, as ext4 does every 5 s.
@@ -44,7 +44,7 @@ class LoopDisk:
         finally:
             os.close(descriptor)
         _run("umount", "--lazy", self._directory)
-        # A copy, because the mount namespace of some other process may keep the dead file system alive.
+        # Mount a copy, because another process's mount namespace may keep the dead file system alive.
         copy = self._image.with_suffix(".new")
         _run("cp", "--sparse=always", self._image, copy)
         copy.rename(self._image)

@@ -1,4 +1,4 @@
-"""Checks that a problem is in every place that shows the list of problems, and that it leaves again."""
+"""Asserts that a problem appears everywhere that problems are shown, and that it clears again."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 
 from tests.support.cluster import Daemon, UnixConnection, eventually
 
-APPEARS_S = 30.0  # What docs/reference/problems.md promises.
+APPEARS_S = 30.0  # The limit documented in docs/reference/problems.md.
 LEAVES_S = 90.0
 LOG_CHARS_MAX = 3000
 
@@ -21,21 +21,21 @@ def problems_of(daemon: Daemon, kind: str) -> list[dict[str, Any]]:
 
 
 def assert_shown(daemon: Daemon, kind: str, words: str) -> None:
-    """Wait for a problem of this kind. `words` must then be in `status`, in `doctor` and in the dashboard's data."""
+    """Wait for a problem of `kind`, and assert that `status`, `doctor` and the dashboard data contain `text`."""
     eventually(lambda: words in json.dumps(problems_of(daemon, kind)), APPEARS_S)
     eventually(lambda: words in json.dumps(_dashboard_data(daemon)["problems"]), APPEARS_S)
     status = _taskd(daemon, "status")
     assert "healthy" not in status.stdout
     assert words in " ".join(status.stdout.split())
     assert f'taskd_problems{{kind="{kind}"' in daemon.ok("GET", "/metrics")
-    # This comes last, because it runs a task on each worker, and the end of a task can hide a problem for a moment.
+    # Check doctor last: it runs a task on each worker, and a finishing task can briefly hide a problem.
     doctor = _taskd(daemon, "doctor", "--json")
     assert doctor.returncode == 1
     assert any(words in it["text"] for it in json.loads(doctor.stdout) if it["level"] == "fail"), doctor.stdout
 
 
 def assert_in_status(daemon: Daemon, words: str) -> None:
-    """Wait until `taskd status` prints these words. Unlike `assert_shown`, this works without a leader."""
+    """Wait until `taskd status` prints `text`. Unlike `assert_shown`, this works without a leader."""
     eventually(lambda: words in " ".join(_taskd(daemon, "status").stdout.split()), APPEARS_S)
 
 
@@ -48,7 +48,7 @@ def assert_healthy(daemon: Daemon) -> None:
     """Wait until no problem is left."""
     try:
         eventually(lambda: not daemon.ok("GET", "/v1/cluster")["problems"], LEAVES_S)
-    except BaseException as error:  # also the time limit of the test
+    except BaseException as error:  # includes the test timeout
         error.add_note(f"The log of the daemon names the problems:\n{daemon.log.read_text()[-LOG_CHARS_MAX:]}")
         raise
     eventually(lambda: "healthy" in _taskd(daemon, "status").stdout)

@@ -1,4 +1,4 @@
-"""Clusters of several schedulers: on loopback, or each daemon on a host of a LAN of its own."""
+"""Clusters with several schedulers, on loopback or with each daemon on a separate host of a test LAN."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from tests.e2e.history import History, Report
 from tests.support.cluster import HANDLERS, LOOPBACK, Cluster, Daemon, eventually, free_port
 from tests.support.lan import Lan
 
-WORKER_ID = 100  # Workers have the ids above it, schedulers 1, 2, 3 …
+WORKER_ID = 100  # Worker IDs are above this; scheduler IDs are 1, 2, 3, ...
 
-# Tests are about what happens, not about how long somebody who watches would wait for it.
+# These waits do not affect the behavior under test.
 QUICK = {"TASKD_SCHEDULER_HAND_OVER_AFTER_S": "0", "TASKD_SCHEDULER_EMPTY_WAIT_S": "2"}
 
 
 class Replicas(Cluster):
-    """Schedulers 1, 2, … with these as node ids, workers 1, 2, …, and what their clients know."""
+    """A cluster with a client history. Schedulers are numbered by node ID, and workers from 1."""
 
     def __init__(self, directory: Path, lan: Lan | None = None) -> None:
         super().__init__(directory)
@@ -29,9 +29,10 @@ class Replicas(Cluster):
         self._join: list[str] = []
 
     def build(self, schedulers: int, workers: int, env: dict[str, str] | None = None) -> Replicas:
-        """Start them all, and wait until scheduler 1 leads, its standbys are in sync, and all workers are there.
+        """Start all daemons and wait until scheduler 1 leads, its standbys are in sync and all workers have joined.
 
-        On a LAN, hosts 1, 2, … are the schedulers, then come the workers; they find each other by mDNS, as users' do.
+        On a LAN, the schedulers take hosts 1, 2, ... and the workers follow. They discover each other by mDNS, as in
+        production.
         """
         self.env = {**QUICK, **HANDLERS, **(env or {})}
         if self._lan is None:
@@ -42,7 +43,7 @@ class Replicas(Cluster):
             self.add_scheduler(number)
         for number in range(1, workers + 1):
             self.add_worker(number, host=schedulers + number)
-        self.schedulers[0].start()  # It makes the key.
+        self.schedulers[0].start()  # It generates the cluster key.
         for daemon in self.daemons[1:]:
             daemon.start(wait=False)
         for daemon in self.daemons[1:]:
@@ -51,8 +52,8 @@ class Replicas(Cluster):
         return self
 
     def add_scheduler(self, number: int, name: str = "", host: int = 0) -> Daemon:
-        """A scheduler that is not started yet; `name` and `host` where it is not the only one of that number."""
-        while self._join and not name and len(self._join) < number:  # One that comes later: it dials the others.
+        """Add a scheduler without starting it. Pass `name` and `host` for one that duplicates a node ID."""
+        while self._join and not name and len(self._join) < number:  # A late joiner dials the others.
             self._join.append(f"127.0.0.1:{free_port()}")
         others = [address for index, address in enumerate(self._join, 1) if index != number or name]
         options = [option for address in others for option in ("--join", address)]
@@ -64,7 +65,7 @@ class Replicas(Cluster):
         return made
 
     def add_worker(self, number: int, host: int) -> Daemon:
-        """A worker that is not started yet."""
+        """Add a worker without starting it."""
         options = [option for address in self._join for option in ("--join", address)]
         self.workers.append(self._add(f"worker{number}", "worker", WORKER_ID + number, host, *options))
         return self.workers[-1]
@@ -74,19 +75,19 @@ class Replicas(Cluster):
         return self.add(name, role, "--node-id", str(node_id), *options, prefix=prefix)
 
     def drop(self, daemon: Daemon) -> None:
-        """A daemon that is no part of the cluster any more, ended where it has not."""
+        """Remove a daemon from the cluster, killing it if it is still running."""
         if daemon.process is not None:
             daemon.kill()
         self.daemons.remove(daemon)
 
     @property
     def addresses(self) -> list[str]:
-        """Where the schedulers listen, HOST:PORT, on loopback."""
+        """The schedulers' loopback addresses, as HOST:PORT."""
         return self._join
 
     @property
     def live(self) -> list[Daemon]:
-        """The daemons whose processes run."""
+        """The running daemons."""
         return [daemon for daemon in self.daemons if daemon.process is not None]
 
     @property
@@ -95,23 +96,25 @@ class Replicas(Cluster):
         return [store_of(daemon) for daemon in self.schedulers]
 
     def wait_leader(self, number: int, *seen_by: Daemon) -> None:
-        """Wait until these daemons, or else all that run, follow that scheduler."""
+        """Wait until the daemons `seen_by` (default: all running ones) follow scheduler `number`."""
         nodes = seen_by or tuple(self.live)
         eventually(lambda: all(leader_at(node) == number for node in nodes))
 
     def wait_in_sync(self, *numbers: int) -> None:
-        """Wait until the standbys of these numbers are in sync with the leader that they follow."""
+        """Wait until the given standbys are in sync with their leader."""
         eventually(lambda: all(replication(self.schedulers[number - 1], number) == "in_sync" for number in numbers))
 
     def wait_until_whole(self) -> None:
-        """Wait until scheduler 1 leads, all others are in sync with it, and it has all workers."""
+        """Wait until scheduler 1 leads, all standbys are in sync and all workers have joined."""
         self.wait_leader(1)
         self.wait_in_sync(*range(2, len(self.schedulers) + 1))
         leader = self.schedulers[0]
         eventually(lambda: leader.ok("GET", "/v1/cluster")["workers"] >= len(self.workers))
 
     def settle(self, timeout_s: float = 60) -> Report:
-        """Wait until every task has ended, alike in all stores; nothing may be lost, doubled, or different."""
+        """Wait until all tasks have finished and the stores agree; assert that none is lost, duplicated or
+        divergent.
+        """
         report = self.history.settle(self.stores, timeout_s)
         print(report.figures)
         assert not report.faults, (report.faults, report.figures)
@@ -119,35 +122,38 @@ class Replicas(Cluster):
 
 
 def store_of(daemon: Daemon) -> Path:
-    """A scheduler's database."""
+    """Return the path of a scheduler's database."""
     return daemon.home / "scheduler" / "taskd.db"
 
 
 def wipe(daemon: Daemon) -> None:
-    """What a new disk is like. The daemon must have ended; its process that writes may just be about to."""
+    """Simulate a new disk for a stopped daemon.
+
+    The state is moved instead of deleted, because the daemon's writer process may still be exiting.
+    """
     assert daemon.process is None
     old = daemon.home / daemon.role
     old.rename(Path(tempfile.mkdtemp(prefix="old-", dir=daemon.home)) / daemon.role)
 
 
 def leader_at(node: Daemon) -> int | None:
-    """Whom a node follows."""
+    """Return the ID of the leader that a node follows, or None."""
     try:
         leader: int | None = node.ok("GET", "/v1/cluster?own=1")["leader"]
     except OSError:
-        return None  # It is only just starting.
+        return None  # The daemon is still starting.
     return leader
 
 
 def replication(leader: Daemon, standby: int) -> str | None:
-    """How far a scheduler's copy is, as the leader says: leading, in_sync, catching_up, away."""
+    """Return a scheduler's replication state according to the leader: leading, in_sync, catching_up or away."""
     views = leader.ok("GET", "/v1/cluster")["replicas"]
     word: str | None = next((view["replication"] for view in views if view["node_id"] == standby), None)
     return word
 
 
 def long_command(pids: Path, release: Path) -> str:
-    """Shell that notes its process in a file, and goes on until another file is there."""
+    """Return a shell command that appends its PID to `pids` and runs until `release` exists."""
     return f"echo $$ >> {pids}; until [ -e {release} ]; do sleep 0.05; done"
 
 
@@ -155,7 +161,7 @@ def long_command(pids: Path, release: Path) -> str:
 def replicas(
     directory: Path, schedulers: int, workers: int, lan: Lan | None = None, env: dict[str, str] | None = None
 ) -> Iterator[Replicas]:
-    """A cluster that works, ended again."""
+    """Yield a running, converged cluster."""
     made = Replicas(directory, lan)
     try:
         yield made.build(schedulers, workers, env)

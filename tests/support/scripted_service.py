@@ -1,18 +1,18 @@
 """A FakeService whose tasks run by themselves, on a cluster of the scheduler `head` and the worker `arm`.
 
-What a task does is in its type, or in the first word of its command. It waits neither for a time nor for other tasks.
+A task's type, or the first word of its command, selects its behavior. Start times and dependencies are ignored.
 
     echo             handler: returns params["value"]
     fail             handler: raises ValueError("no luck")
     hold             handler or command: runs until `release` or a cancel
     stubborn         command: runs until `release`
     print TEXT...    command: writes TEXT to stdout, each argument after the first to stderr
-    exit N TEXT...   command: writes each TEXT to stderr and ends with this exit code
-    signal N         command: is ended by this signal
-    timeout, expire  command: ends so
+    exit N TEXT...   command: writes each TEXT to stderr and exits with this exit code
+    signal N         command: is killed by this signal
+    timeout, expire  command: times out or expires
     true             command: exit code 0
 
-Nobody runs any other task.
+Any other task stays queued.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from taskd.schema.tasks import Explanation, NodeFit
 from taskd.version import VERSION
 from tests.support.fake_service import FakeService, raw_id
 
-HEAD, ARM = 1, 2  # node ids
+HEAD, ARM = 1, 2  # node IDs
 
 _HEAD = NodeView(
     HEAD, "head", ["scheduler"], "up", is_leader=True, version=VERSION, address="10.0.0.1:7710", slots=0, running=0,
@@ -59,30 +59,30 @@ _NO_LUCK = ErrorInfo("ValueError", "no luck", "Traceback …\nValueError: no luc
 
 
 def problem(kind: str, text: str, node: str = "", *, advice: str = "repair it", detail: str = "") -> ProblemView:
-    """A problem that has just begun."""
+    """Return a problem that started just now."""
     return ProblemView(kind, ARM if node else None, node, time.time(), text, advice, detail)
 
 
 class ScriptedService(FakeService):
-    """It has the real clock, because clients make ids from theirs."""
+    """A fake service that runs its tasks. It uses the real clock, because clients derive task IDs from theirs."""
 
     def __init__(self) -> None:
         super().__init__()
         self.node_id = HEAD
         self.nodes_by_id = {HEAD: _HEAD, ARM: _ARM}
         self.node_views = [_HEAD, _ARM]
-        self.explanations: list[dict[str, Any]] = []  # the fields of the next ones: the last holds on
-        self.durabilities: list[Literal["local", "replicated"]] = ["replicated"]  # of submissions, likewise
-        self.event_views: list[EventView] = []  # Each reader gets them all.
-        self.events_end = True  # after those; else the stream stays open
-        self.runs_as_owner: bool | None = None  # what a plan says about the worker
-        self.is_busy = False  # new tasks wait until `begin`
+        self.explanations: list[dict[str, Any]] = []  # fields of the next explanations; the last repeats
+        self.durabilities: list[Literal["local", "replicated"]] = ["replicated"]  # likewise, per submission
+        self.event_views: list[EventView] = []  # Every subscriber receives all of them.
+        self.events_end = True  # close the stream after those
+        self.runs_as_owner: bool | None = None  # reported for the worker in plans
+        self.is_busy = False  # new tasks wait for `run_queued`
         self._status = _CLUSTER
         self._queued: list[bytes] = []
         self._written: dict[tuple[bytes, str], bytes] = {}  # by task and stream
         self._changed = asyncio.Condition()
 
-    # -- What tests do -------------------------------------------------------------------------------------------------
+    # -- Test controls -------------------------------------------------------------------------------------------------
 
     def change_cluster(self, **fields: Any) -> None:
         self._status = replace(self._status, **fields)
@@ -106,7 +106,7 @@ class ScriptedService(FakeService):
         await self.notify()
 
     async def wait_for(self, check: Callable[[], bool]) -> None:
-        """Checks again after each `notify`."""
+        """Wait until `check` is true, re-evaluating it after each `notify`."""
         async with self._changed:
             await self._changed.wait_for(check)
 
@@ -114,7 +114,7 @@ class ScriptedService(FakeService):
         async with self._changed:
             self._changed.notify_all()
 
-    # -- What tasks do -------------------------------------------------------------------------------------------------
+    # -- Task behavior -------------------------------------------------------------------------------------------------
 
     def _work(self, task_id: bytes) -> None:
         if self.stored[task_id].state in FINAL:
@@ -169,7 +169,7 @@ class ScriptedService(FakeService):
         self.end(id_text(task_id), replace(report, memory_peak_bytes=12 << 20, cpu_s=0.5), outcome, state, worker=ARM)
 
     async def _settle(self) -> None:
-        """End the arrays whose entries have ended, and tell those who wait."""
+        """Finish the arrays whose tasks have all finished, and notify waiters."""
         for array in self._in_state(TaskState.OPEN):
             count = await self.count(self.stored[array])
             if not count["queued"] + count["running"]:
@@ -186,7 +186,7 @@ class ScriptedService(FakeService):
         return time.time()
 
     def new_task_id(self) -> bytes:
-        return raw_id(new_id())  # From the source of the clients in this process, so that `last` is always the newest.
+        return raw_id(new_id())  # Share the in-process clients' generator, so that `last` is always the newest.
 
     async def submit(
         self, tasks: list[NewTask], run: ScheduledRun | None = None, *, may_use_reserve: bool = False
@@ -249,7 +249,7 @@ class ScriptedService(FakeService):
         await self.wait_for(lambda: self.events_end)
 
     async def live(self, caller: Caller, /) -> AsyncIterator[bytes]:
-        """A digest, and the next one when the worker has changed."""
+        """Yield a summary now and whenever the worker changes."""
         while True:
             arm = self.nodes_by_id[ARM]
             node = LiveNode(

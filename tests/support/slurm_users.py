@@ -1,4 +1,4 @@
-"""What a user of Slurm's commands has set up."""
+"""The environment of a user of taskd's Slurm commands."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.cluster import Daemon
 
 
 def environment_at(node: Daemon) -> dict[str, str]:
-    """The variables of a user at this node, after `taskd slurm install`."""
+    """Run `taskd slurm install` and return the environment of a user on `node`."""
     commands = node.home / "slurm"
     subprocess.run([sys.executable, "-m", "taskd", "slurm", "install", commands], check=True, capture_output=True)
     path = f"{commands}:{Path(sys.executable).parent}:{os.environ['PATH']}"

@@ -14,7 +14,7 @@ import pytest
 
 @contextmanager
 def small_ext4(disk: Path, size_bytes: int) -> Iterator[Path]:
-    """Its blocks are smaller than pages of memory: a file that is mapped may lack some of a page's."""
+    """Mount a small ext4 whose blocks are smaller than memory pages, so a mapped page can be partly unallocated."""
     if os.geteuid() != 0 or shutil.which("mkfs.ext4") is None:
         pytest.skip("mounting a file system needs root and mkfs.ext4")
     image = disk.with_name("image")
@@ -30,7 +30,7 @@ def small_ext4(disk: Path, size_bytes: int) -> Iterator[Path]:
 
 
 def fill(disk: Path) -> None:
-    """Leave no byte free."""
+    """Use up every free byte."""
     with (disk / "big").open("ab", buffering=0) as file:
         for size in (1 << 20, 1 << 10):
             try:

@@ -1,4 +1,4 @@
-"""A worker's runners on a stage: starts attempts, remembers what is told of them, and waits for it."""
+"""Test harness for a worker's runners: starts attempts, records their events and waits for them."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ from taskd.worker.supervisor.process_tree import name_of
 from taskd.worker.supervisor.shim.process import SHIM_NAME
 from taskd.worker.supervisor.workdirs import remove_contents
 
-WAIT_S = 20.0  # Never reached, unless something is broken.
-USER = "nobody"  # whom tasks run as if not as ourselves
+WAIT_S = 20.0  # Reached only if something is broken.
+USER = "nobody"  # the task user in tests that switch users
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it becomes another user")
 
 
 class End:
-    """How an attempt ended."""
+    """The decoded outcome and report of a finished attempt."""
 
     def __init__(self, told: AttemptEnded) -> None:
         self.told = told
@@ -59,11 +59,11 @@ class End:
 
 
 class Audience:
-    """Hears what kinds tell: each attempt must end exactly once."""
+    """Records the events that runners report, and asserts that no attempt starts or finishes twice."""
 
     def __init__(self) -> None:
         self.started: dict[AttemptKey, AttemptStarted] = {}
-        self.progress: dict[AttemptKey, str] = {}  # as people read it
+        self.progress: dict[AttemptKey, str] = {}  # human-readable
         self.ended: dict[AttemptKey, End] = {}
         self.calls = 0
         self._changed = asyncio.Event()
@@ -88,13 +88,13 @@ class Audience:
         self._changed.set()
 
     def forget(self) -> None:
-        """Begin again, when nothing runs."""
+        """Discard the recorded events. No attempt may be running."""
         for told in (self.started, self.progress, self.ended):
             told.clear()
         self.calls = 0
 
     async def until(self, is_so: Callable[[], Any]) -> None:
-        """Wait until what was told makes it so."""
+        """Wait until `predicate` is true, re-evaluating it after each report."""
         async with asyncio.timeout(WAIT_S):
             while not is_so():
                 self._changed.clear()
@@ -115,7 +115,7 @@ class Audience:
 
 
 class Stage(Audience):
-    """Commands on the stage."""
+    """A command runner with its supervisor and output store."""
 
     def __init__(
         self,
@@ -127,8 +127,8 @@ class Stage(Audience):
         worker: str = "",
     ) -> None:
         super().__init__()
-        self.keeps_tasks = False  # They continue when this is closed.
-        self.held: list[RunningAttempt] = []  # what an earlier stage with the same `worker` has left
+        self.keeps_tasks = False  # Leave the tasks running on exit.
+        self.held: list[RunningAttempt] = []  # left by an earlier harness with the same `worker`
         self.user = user
         self.place = WorkerContext(directory, "/run/taskd/taskd.sock", worker or uuid.uuid4().hex)
         self.output = Output(directory)
@@ -151,14 +151,14 @@ class Stage(Audience):
         await self.kind.close()
         await self.supervisor.close()
         if self.keeps_tasks and (process := self.supervisor._process) is not None:
-            process.returncode = 0  # Nobody waits for it.
+            process.returncode = 0  # It is never waited for.
 
     def processes(self) -> list[int]:
-        """What its tasks have started and still runs."""
+        """Return the PIDs of the live processes that tasks started."""
         return [pid for pid in descendants(self.supervisor.pid) if is_alive(pid) and not is_ours(pid)]
 
     def shims(self) -> list[int]:
-        """The living shims of its supervisor."""
+        """Return the PIDs of the supervisor's live shims."""
         return [pid for pid in descendants(self.supervisor.pid) if is_alive(pid) and name_of(pid) == SHIM_NAME]
 
     def start(self, *argv: str, **spec: Any) -> AttemptKey:
@@ -168,7 +168,7 @@ class Stage(Audience):
         return key
 
     async def run(self, *argv: str, **spec: Any) -> End:
-        """Run a task to its end."""
+        """Run a task to completion."""
         return await self.end_of(self.start(*argv, **spec))
 
     def follow(self, key: AttemptKey, stream: Stream = "stdout", offset: int = 0) -> Follower:
@@ -176,7 +176,7 @@ class Stage(Audience):
 
 
 def supervisor_client(place: WorkerContext, user: str = "", configure: Configure | None = None) -> SupervisorClient:
-    """The connection of a new worker to a supervisor of its own."""
+    """Return the client of a new worker for a dedicated supervisor."""
     connect = Connect(VERSION, place.worker, base_environment(), user)
     return SupervisorClient(
         place.directory, connect, configure or Configure(), SupervisorSettings(str(place.directory), user)
@@ -185,7 +185,7 @@ def supervisor_client(place: WorkerContext, user: str = "", configure: Configure
 
 @contextmanager
 def open_directory() -> Iterator[Path]:
-    """A directory that other users can pass through: pytest's own are private."""
+    """Yield a temporary directory that other users can traverse; pytest's are private."""
     path = Path(tempfile.mkdtemp(prefix="taskd-test-", dir="/var/tmp"))  # removed below
     path.chmod(0o711)
     try:
@@ -196,14 +196,14 @@ def open_directory() -> Iterator[Path]:
 
 
 class Follower:
-    """Reads a followed output line by line."""
+    """Reads a followed output stream line by line."""
 
     def __init__(self, chunks: Any) -> None:
         self._chunks = chunks
         self._rest = b""
 
     async def line(self) -> str:
-        """The next line; empty at the end."""
+        """Return the next line, or an empty string at the end of the stream."""
         async with asyncio.timeout(WAIT_S):
             while b"\n" not in self._rest and (chunk := await anext(self._chunks, None)):
                 self._rest += chunk[1]
@@ -211,7 +211,7 @@ class Follower:
         return line.decode()
 
     async def rest(self) -> bytes:
-        """Everything up to the end."""
+        """Read to the end of the stream."""
         async with asyncio.timeout(WAIT_S):
             async for _, data in self._chunks:
                 self._rest += data
@@ -226,7 +226,7 @@ def new_key(number: int = 1) -> AttemptKey:
 
 
 async def until(is_so: Callable[[], Any]) -> None:
-    """Wait until something in the world is so that tells nobody."""
+    """Poll until `predicate` is true."""
     deadline = time.monotonic() + WAIT_S
     while not is_so():
         assert time.monotonic() < deadline, "waited in vain"
@@ -234,22 +234,22 @@ async def until(is_so: Callable[[], Any]) -> None:
 
 
 def child(script: str, *, own_session: bool = False, environment: dict[str, str] | None = None) -> Popen[bytes]:
-    """A process that no runner knows of."""
+    """Start a shell process that no runner tracks."""
     return Popen(["/bin/sh", "-c", script], stdout=PIPE, start_new_session=own_session, env=environment)
 
 
 def let_go(pid: int | str, word: object = "") -> None:
-    """Let a task continue that reads from the pipe `go` in its directory."""
+    """Unblock a task that is reading the FIFO `go` in its working directory."""
     Path(f"/proc/{pid}/cwd/go").write_text(f"{word}\n")
 
 
 def is_there(pid: int) -> bool:
-    """Whether a process exists, be it as a zombie."""
+    """Whether a process exists, even as a zombie."""
     return os.path.exists(f"/proc/{pid}")
 
 
 def is_alive(pid: int) -> bool:
-    """Whether a process exists, and not as a zombie."""
+    """Whether a process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/cmdline").read_bytes() != b""
     except OSError:
@@ -264,14 +264,14 @@ def is_ours(pid: int) -> bool:
 
 
 def parent_of(pid: int) -> int:
-    """0 if the process has ended."""
+    """Return the parent's PID, or 0 if the process is gone."""
     with suppress(OSError, IndexError):
         return int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1])
     return 0
 
 
 def end_supervisors(directory: Path) -> None:
-    """End those that are left in this directory, with their tasks. None has had a fault."""
+    """Kill leftover supervisors of `directory` and their tasks, and assert that none logged a traceback."""
     for name in filter(str.isdigit, os.listdir("/proc")):
         with suppress(OSError):
             command = Path(f"/proc/{name}/cmdline").read_bytes()
@@ -284,7 +284,7 @@ def end_supervisors(directory: Path) -> None:
 
 
 def descendants(pid: int) -> list[int]:
-    """Its children and theirs, those included that nobody has waited for."""
+    """Return the PIDs of all descendants, including zombies."""
     parents = {int(name): parent_of(int(name)) for name in os.listdir("/proc") if name.isdigit()}
     found = [pid]
     for parent in found:
@@ -293,7 +293,7 @@ def descendants(pid: int) -> list[int]:
 
 
 def own_children() -> list[int]:
-    """Child processes of this process, zombies included; not those that fork test daemons (forked.py)."""
+    """Return this process's children, including zombies but not the fork server of forked.py."""
     own = os.getpid()
     found = []
     for name in filter(str.isdigit, os.listdir("/proc")):

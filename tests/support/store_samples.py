@@ -1,4 +1,4 @@
-"""Rows and commits for the tests of stores."""
+"""Sample rows and commits for store tests."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ EMPTY_RECORD = encode(Record([]))
 
 
 def task_id(number: int) -> bytes:
-    """Ids in the order of their numbers."""
+    """Return a task ID that sorts by `number`."""
     return (number << 40).to_bytes(10) + number.to_bytes(6)
 
 
 def task_row(number: int, state: TaskState = TaskState.QUEUED, **columns: Any) -> TaskRow:
-    """A task. Further columns as in TaskRow; `labels` and `env` go into its spec."""
+    """Build a TaskRow with the given column overrides; `labels` and `env` go into its spec."""
     spec = TaskSpec("noop", labels=columns.pop("labels", {}), env=columns.pop("env", {}))
     row = TaskRow(
         id=task_id(number),
@@ -53,7 +53,7 @@ def commit(
     term: Term | None = None,
     **more: Any,
 ) -> Commit:
-    """A commit. Further fields as in Commit."""
+    """Build a Commit with the given field overrides."""
     return Commit(1, term, list(inserted), list(updated), **more)
 
 
@@ -62,13 +62,13 @@ def commit_id(epoch: int, node_id: int, boot: int, lsn: int) -> CommitId:
 
 
 async def unfinished(store: Store) -> list[TaskRow]:
-    """All unfinished tasks, by id."""
+    """Return all unfinished tasks in ID order."""
     states = tuple(state for state in TaskState if not state.is_final)
     return (await store.list(Query(states=states, limit=100_000)))[::-1]
 
 
 async def backlog(store: Store) -> tuple[list[Backlog], list[bytes]]:
-    """What a leader loads, in slices; and where each slice but the last ended."""
+    """Load the backlog as a leader does; return the slices and the cursor after each but the last."""
     parts, ends = [], []
     after: bytes | None = b""
     while after is not None:
@@ -79,11 +79,11 @@ async def backlog(store: Store) -> tuple[list[Backlog], list[bytes]]:
 
 
 def numbers(rows: Iterable[TaskRow]) -> list[int]:
-    """Which tasks these are."""
+    """Return the numbers that were passed to `task_id` for these rows."""
     return [int.from_bytes(row.id[10:]) for row in rows]
 
 
 def node_row(node: NodeRow) -> MetadataRow:
-    """The metadata that describes a node."""
+    """Return the metadata row for a node."""
     changed, created = CommitId(Term(4, 2, (1 << 63) - 1), 9), CommitId(Term(3, 1, 7), 5)
     return MetadataRow("node", "", str(node.node_id), msgspec.json.encode(node), 0.0, node.seen_utc, changed, created)

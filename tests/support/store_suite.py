@@ -1,4 +1,4 @@
-"""What every store must do, whichever database is behind it."""
+"""Contract tests that every store backend must pass."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.store.conftest import OpenStore
 from tests.support.store_samples import commit, node_row, numbers, task_id, task_row, unfinished
 
 S = TaskState
-LATER_S = 1e11  # after the time of every task here
+LATER_S = 1e11  # later than every task here
 UNFINISHED = [state for state in S if not state.is_final]
 
 
@@ -31,7 +31,7 @@ def finished(number: int, state: TaskState = S.SUCCEEDED, **columns):
     return task_row(number, state, finished_s=2.0, **columns)
 
 
-# -- What was committed is there ---------------------------------------------------------------------------------------
+# -- Persistence -------------------------------------------------------------------------------------------------------
 
 
 async def test_a_new_store_is_empty(store: Store):
@@ -112,7 +112,7 @@ async def test_commits_larger_than_any_buffer(store: Store):
     assert await store.list(Query(limit=10_000)) == rows[::-1]
 
 
-# -- All or nothing ----------------------------------------------------------------------------------------------------
+# -- Atomicity ---------------------------------------------------------------------------------------------------------
 
 
 async def test_a_failed_commit_leaves_nothing_and_the_next_one_works(store: Store):
@@ -141,7 +141,7 @@ async def test_a_number_too_large_for_the_database_fails(store: Store):
 
 async def test_a_commit_continues_when_its_caller_is_cancelled(store: Store):
     asking = asyncio.ensure_future(store.commit(commit([task_row(1)])))
-    await asyncio.sleep(0)  # It is on its way now.
+    await asyncio.sleep(0)  # The commit is now in flight.
     asking.cancel()
     await asyncio.wait([asking])
     await store.commit(commit(updated=[task_row(1, S.RUNNING)]))
@@ -158,7 +158,7 @@ async def test_a_closed_store_refuses(store: Store):
         await store.list(Query())
 
 
-# -- Reading by id -----------------------------------------------------------------------------------------------------
+# -- Lookup by ID ------------------------------------------------------------------------------------------------------
 
 
 async def test_rows_come_in_the_order_asked_and_unknown_ones_are_left_out(store: Store):
@@ -252,7 +252,7 @@ ANY_INPUT = settings(max_examples=300, suppress_health_check=[HealthCheck.functi
 
 
 def can_be_said(query: Query) -> bool:
-    """Whether a query is made of Unicode and of numbers of 64 bits."""
+    """Whether all of a query's strings are valid Unicode and all of its integers fit in 64 bits."""
     try:
         "".join((*query.queues, *query.types, *query.owners, *query.names, *sum(query.labels, ()))).encode()
     except UnicodeEncodeError:

@@ -1,4 +1,4 @@
-"""Arrays in every store: their entries are counted, listed and purged apart from other tasks."""
+"""Store contract tests for arrays, whose tasks are counted, listed and purged separately from other tasks."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from tests.support.store_samples import ALL_OLD, commit, task_row
 
 S = TaskState
 MADE_S = 1_790_000_000.0
-LATER_S = 1e11  # after the time of every task here
+LATER_S = 1e11  # later than every task here
 
 
 def submission(after_ms: int) -> bytes:
-    """The id of a task, or of the submission of an array, made so long after MADE_S."""
+    """Return the ID of a task or array submission created `after_ms` after CREATED_S."""
     return (int(MADE_S * 1000) + after_ms).to_bytes(6) + b"\x70" + bytes(9)
 
 
 BEFORE, AFTER = submission(0), submission(2)
-SWEEP, SIBLING = sorted(array_id(submission(1), bytes([digit]) * 16) for digit in (0x11, 0x22))  # Of one millisecond.
+SWEEP, SIBLING = sorted(array_id(submission(1), bytes([digit]) * 16) for digit in (0x11, 0x22))  # Same millisecond.
 
 
 def row(id: bytes, state: TaskState = S.SUCCEEDED, ended_utc: float = 0.0, **columns) -> TaskRow:
-    """A task that ended so many seconds after MADE_S; 0: unfinished, whatever its state."""
+    """Return a row that finished `finished_after_s` after CREATED_S; 0 means unfinished, regardless of state."""
     finished_s = MADE_S + ended_utc if ended_utc else 0.0
     return msgspec.structs.replace(task_row(0, state, finished_s=finished_s, **columns), id=id)
 
@@ -35,7 +35,7 @@ def entries(array: bytes, *numbers: int) -> list[bytes]:
 
 
 async def listed(store: Store, **query) -> list[bytes]:
-    """All pages of a list, with two tasks on a page."""
+    """Return the IDs from all pages of a query, two per page."""
     found: list[bytes] = []
     while page := await store.list(Query(limit=2, before=found[-1] if found else b"", **query)):
         found += [row.id for row in page]
@@ -110,7 +110,7 @@ async def test_short_ids_and_the_newest_task_mean_the_array(store: Store):
 
 
 async def old(store: Store, before_s: float) -> list[bytes]:
-    """What can be purged, in one pass."""
+    """Return the purgeable IDs from one full pass."""
     found: list[bytes] = []
     after: bytes | None = b""
     while after is not None:
@@ -156,7 +156,7 @@ async def test_an_entry_that_still_runs_keeps_its_array(store: Store):
 
 
 async def test_a_task_is_old_only_if_its_commit_is_old_too(store: Store):
-    """By the clock, all these tasks are old."""
+    """By timestamp alone, all of these tasks would be purgeable."""
     (entry,) = entries(SWEEP, 1)
     lsns = {BEFORE: 1, entry: 2, SWEEP: 4, AFTER: 3}
     rows = [msgspec.structs.replace(row(id, ended_utc=5), lsn=lsn) for id, lsn in lsns.items()]

@@ -1,4 +1,4 @@
-"""Every store adds up what attempts have reserved and used, in slices."""
+"""Store contract tests for usage accounting: reserved and used resources, summed in slices."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from taskd.store.base import Store
 from taskd.store.usage import SLICE_BYTES, UsageQuery, UsageSums, WorkerSize
 from tests.support.store_samples import commit, task_row
 
-LARGE, SMALL, AWAY = 1, 2, 3  # node ids
+LARGE, SMALL, AWAY = 1, 2, 3  # node IDs
 SIZES = {LARGE: WorkerSize(4.0, 16.0, 2.0, {"fetch": 8}), SMALL: WorkerSize(1.0, 2.0, 0.0, {})}
 PERIOD = UsageQuery(1000.0, 2000.0, "user", workers=SIZES)
 
@@ -25,7 +25,7 @@ def attempt(
 
 
 def ran(number: int, *attempts: Attempt, spec: TaskSpec | None = None, **columns: Any) -> TaskRow:
-    """A task that ended with its last attempt, or still runs."""
+    """Return the row of a task with these attempts; it is running if the last one has not finished."""
     finished_s = attempts[-1].ended_utc
     state = TaskState.SUCCEEDED if finished_s else TaskState.RUNNING
     row = task_row(number, state, finished_s=finished_s, record=encode(Record(list(attempts))), **columns)

@@ -1,4 +1,4 @@
-"""Another user of this machine, who talks to a daemon."""
+"""Impersonates another local user when talking to a daemon."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ STRANGER = 54321
 
 @contextmanager
 def stranger(uid: int = STRANGER) -> Iterator[None]:
-    """Ask as a user who is not the daemon's."""
+    """Switch to an effective user other than the daemon's during the block. Needs root."""
     groups = os.getgroups()
     os.setgroups(())
     os.setegid(STRANGER)

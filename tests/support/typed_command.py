@@ -1,4 +1,4 @@
-"""Runs a command of taskd as a user types it, in a process of its own."""
+"""Runs a taskd command line in a subprocess."""
 
 from __future__ import annotations
 

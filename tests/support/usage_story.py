@@ -1,4 +1,4 @@
-"""One story about `taskd usage`, for both stores."""
+"""A `taskd usage` scenario shared by both store backends."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from tests.support.replicas import Replicas
 
 HOUR_S = 3600
 GIB = 1 << 30
-# Each attempt holds 400 MiB, computes, sleeps, and appends its own measurements to a file. Entry 1 fails once. The
-# times count from the start of the process, and `_exit` leaves nothing to do after they are taken.
+# Each attempt holds 400 MiB, computes, sleeps, and appends its own measurements to a file. Task 1 fails once. Times
+# count from process start, and `_exit` skips any work after they are taken.
 MEASURES_ITSELF = """
 import json, os, resource, sys, time
 held = b"x" * (400 << 20)
@@ -34,7 +34,7 @@ WORKER = {"TASKD_WORKER_CPUS": "4", "TASKD_WORKER_GPUS": "2", "TASKD_WORKER_MEMO
 
 
 def check_sums_across_a_change_of_leaders(lab: Replicas, directory: Path) -> None:
-    """The leader is killed while the entries of an array run. The old leader later gives the same answer."""
+    """Kill the leader while an array runs, and check the usage totals, also after the old leader returns."""
     first, second = lab.schedulers
     notes = directory / "measured"
     task = {"argv": [sys.executable, "-S", "-c", MEASURES_ITSELF, str(notes)], "cpus": 1.5, "gpus": 1, "memory": "1GiB"}

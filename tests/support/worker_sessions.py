@@ -16,7 +16,7 @@ import pytest
 
 class WorkerSessions:
     def __init__(self) -> None:
-        self._sessions: dict[str, int] = {}  # of the workers that have not finished, by gateway id
+        self._sessions: dict[str, int] = {}  # of unfinished workers, by gateway ID
 
     @pytest.hookimpl(optionalhook=True)
     def pytest_xdist_newgateway(self, gateway: Any) -> None:

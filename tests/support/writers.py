@@ -1,7 +1,7 @@
-"""`python writers.py SEED`: several processes count for ever, each in several files and in several ways.
+"""`python writers.py SEED`: processes that write an increasing counter to files, using many write methods.
 
-Each number goes into all files of a process, in order, and the processes take turns. So at any instant the numbers fall
-by at most one from the first file to the last. A copy that mixes two instants breaks that rule.
+The processes take turns, and each writes every number to all of its files in order. So at any instant the numbers drop
+by at most one from the first file to the last. A snapshot that mixes two instants violates this invariant.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ PROCESSES = 3
 
 
 def names_for(seed: int) -> list[str]:
-    """The files, in the order in which they are written. Each name ends with its way."""
+    """Return the file names in write order. Each suffix is the file's write method."""
     random = Random(seed)
     ways = [*WAYS, *random.choices(WAYS, k=2)]
     random.shuffle(ways)
@@ -30,7 +30,7 @@ def names_for(seed: int) -> list[str]:
 
 
 def check_one_instant(directory: Path, seed: int) -> int:
-    """Fail unless these files can have existed together. Returns the greatest number."""
+    """Assert that the files could have coexisted at one instant, and return the highest number."""
     numbers = [_read_number(directory / name) for name in names_for(seed)]
     assert numbers == sorted(numbers, reverse=True), numbers
     assert numbers[0] - numbers[-1] <= 1, numbers
@@ -92,7 +92,7 @@ def _mapped(path: Path) -> memoryview:
 
 
 def _count_in_new_mapping(path: Path) -> None:
-    _mapped(path)[0] += 1  # On tmpfs, a write after a read leaves the times as they are.
+    _mapped(path)[0] += 1  # On tmpfs, a write after a read does not update the timestamps.
 
 
 def _write_in_place(path: Path, number: int) -> None:
@@ -122,7 +122,7 @@ def main(seed: int) -> None:
         os.read(pipes[rank][0], 1)
         for write in writers:
             write(number)
-            if random.random() < 0.02:  # After such a rest, the times of the files are trusted.
+            if random.random() < 0.02:  # After a pause this long, file timestamps are trusted.
                 time.sleep(0.03)
         if number == 1 and rank == PROCESSES - 1:
             print("all files exist", flush=True)

@@ -1,4 +1,4 @@
-"""Daemons whose clock is wrong, by libfaketime."""
+"""Skews a daemon's clock with libfaketime."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MONTH_S = 30 * 86_400
 
 
 def faked_clock(offset: Path) -> dict[str, str]:
-    """The environment of a process whose clock is wrong by the seconds in this file, such as "+60"."""
+    """Return environment variables that skew a process's clock by the seconds in the file `offset`, such as "+60"."""
     library = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
     if library is None:
         pytest.skip("there is no libfaketime here: apt install faketime")

@@ -1,4 +1,4 @@
-"""Fixtures of the network tests."""
+"""Fixtures for the transport tests."""
 
 from __future__ import annotations
 

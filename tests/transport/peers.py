@@ -1,4 +1,4 @@
-"""Nodes on the loopback interface for the tests of the mesh: real sockets, real TLS, and a record of what is told."""
+"""Loopback nodes for mesh tests, with real sockets, real TLS and recorded events."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from taskd.transport.keyring import Keys
 from taskd.transport.mesh import Mesh, MeshEvent
 from taskd.transport.tls import Key, SchedulerKey
 
-WAIT_S = 20.0  # Never reached, unless something is broken.
+WAIT_S = 20.0  # Reached only if something is broken.
 KEY = SchedulerKey(bytes(range(32)))
 OTHER_KEY = SchedulerKey(bytes(range(1, 33)))
 
 
 class Node:
-    """One node's mesh, and what it tells."""
+    """One node's mesh, with the events, calls and log lines that it reported."""
 
     def __init__(
         self,
@@ -39,9 +39,9 @@ class Node:
             node_id, f"node{node_id}", roles, store_id or secrets.token_bytes(16), boot or secrets.randbits(62), "1.0"
         )
         self.events: list[MeshEvent] = []
-        self.secrets: list[tuple[tuple[bytes, ...], tuple[bytes, ...]]] = []  # of each KeysChanged
+        self.secrets: list[tuple[tuple[bytes, ...], tuple[bytes, ...]]] = []  # one per KeysChanged
         self.calls: list[tuple[int, Message]] = []
-        self.key_roles: dict[int, Role] = {}  # of those that called
+        self.key_roles: dict[int, Role] = {}  # by caller's node ID
         self.lines: list[tuple[str, str, dict[str, Any]]] = []
         self._changed = asyncio.Event()
         self.mesh = Mesh(
@@ -78,11 +78,11 @@ class Node:
         return [event for event in self.events if isinstance(event, PeerDown)]
 
     def refusals(self) -> list[str]:
-        """The reasons in the log, in order."""
+        """Return the logged reasons for rejecting peers, in order."""
         return [fields["reason"] for _, text, fields in self.lines if text == "peer refused"]
 
     async def until(self, is_so: Callable[[], Any]) -> None:
-        """Wait until what the mesh told makes it so."""
+        """Wait until `predicate` is true, re-evaluating it after each event, call or log line."""
         async with asyncio.timeout(WAIT_S):
             while not is_so():
                 self._changed.clear()
@@ -109,7 +109,7 @@ class Node:
 
 
 class Peers:
-    """Starts nodes, and stops them in the end."""
+    """Starts nodes and stops them at teardown."""
 
     def __init__(self) -> None:
         self._nodes: list[Node] = []
@@ -130,7 +130,7 @@ class Peers:
 
 
 async def until(is_so: Callable[[], Any]) -> None:
-    """Wait until something is so that nobody tells."""
+    """Poll until `predicate` is true."""
     async with asyncio.timeout(WAIT_S):
         while not is_so():  # noqa: ASYNC110
             await asyncio.sleep(0.002)

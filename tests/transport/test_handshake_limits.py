@@ -1,4 +1,4 @@
-"""The handshake limiter, the address book and the refusal log: what strangers can use up, and what not."""
+"""The handshake limiter, address book and rejection log bound the resources that unknown peers can consume."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def admitted(handshake_limiter: HandshakeLimiter, host: str, tries: int, now: fl
     return sum(not handshake_limiter.admit(host, now) for _ in range(tries))
 
 
-# -- The gate ----------------------------------------------------------------------------------------------------------
+# -- Handshake limiter -------------------------------------------------------------------------------------------------
 
 
 def test_one_address_has_a_budget_that_comes_back_slowly() -> None:
@@ -99,7 +99,7 @@ def test_addresses_are_grouped_into_sources(host: str, source: str) -> None:
     assert source_of(host) == source
 
 
-# -- Hints -------------------------------------------------------------------------------------------------------------
+# -- Address book ------------------------------------------------------------------------------------------------------
 
 OWN, FALSE = "a" * 32, "f" * 32
 
@@ -109,7 +109,7 @@ def test_a_verified_address_comes_before_announced_addresses() -> None:
     address_book.add(1, OWN, ["10.0.0.1:7710"])
     address_book.on_reached(1, OWN, "10.0.0.1:7710", 0.0)
     address_book.add(1, FALSE, ["6.6.6.6:7710"])
-    address_book.add(1, OWN, ["6.6.6.7:7710"])  # In its own name.
+    address_book.add(1, OWN, ["6.6.6.7:7710"])  # Under its genuine name.
     assert address_book.addresses(1, 0.0) == ("10.0.0.1:7710", "6.6.6.7:7710", "6.6.6.6:7710")
 
 
@@ -120,7 +120,7 @@ def test_a_withdrawn_announcement_removes_only_its_own_addresses() -> None:
     address_book.remove(1, FALSE)
     assert address_book.addresses(1, 0.0) == ("10.0.0.1:7710",)
     address_book.on_reached(1, OWN, "10.0.0.1:7710", 0.0)
-    address_book.remove(1, OWN)  # Said in its name, perhaps by another.
+    address_book.remove(1, OWN)  # Sent under its name, possibly spoofed.
     assert address_book.addresses(1, REDIAL_VERIFIED_S) == ("10.0.0.1:7710",)
     assert address_book.addresses(1, REDIAL_VERIFIED_S + 1) == ()
 
@@ -147,7 +147,7 @@ def test_announced_nodes_evict_each_other_but_not_verified_nodes(monkeypatch: py
     assert address_book.addresses(9, 0.0)
 
 
-# -- The log -----------------------------------------------------------------------------------------------------------
+# -- Rejection log -----------------------------------------------------------------------------------------------------
 
 
 def test_each_source_is_logged_at_most_once_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,7 +21,7 @@ def both(left_s: float = 3600.0) -> Keys:
     return Keys(NEW, OLD, time.time() + left_s)
 
 
-# -- The file ----------------------------------------------------------------------------------------------------------
+# -- Key file ----------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,7 @@ def test_a_file_knows_the_keys_before_it_and_keeps_none_of_them() -> None:
     assert parse_keys(keys.text).lineage == keys.lineage
 
 
-# -- Who talks with whom -----------------------------------------------------------------------------------------------
+# -- Connectivity ------------------------------------------------------------------------------------------------------
 
 HEADS = {"old": Keys(OLD), "both": both(), "new": Keys(NEW)}
 
@@ -156,11 +156,11 @@ async def test_a_key_without_a_grace_counts_from_the_reload_on(peers: Peers, key
     assert head.secrets == [((NEW.signing_secret,), (OLD.signing_secret,))]
     assert not any(down.is_orderly for down in head.downs()), "a worker that leaves in good order loses its tasks"
     with pytest.raises(ConfigError, match="another cluster"):
-        head.mesh.rotation.update_keys(Keys(OLD))  # The file of before is none of ours any more.
+        head.mesh.rotation.update_keys(Keys(OLD))  # The old key file is now foreign.
 
 
 async def test_a_half_open_connection_ends_with_its_key(peers: Peers) -> None:
-    """Its handshake was right when it came."""
+    """The key was still valid during the handshake."""
     head = await peers.start(1, "scheduler", key=OLD)
     hand = Node(2, "worker", key=OLD.worker_key, join=[head])
     hand.mesh.connection_open = lambda connection: None  # type: ignore[method-assign]
@@ -175,7 +175,7 @@ async def test_a_half_open_connection_ends_with_its_key(peers: Peers) -> None:
 
 
 async def test_after_the_grace_period_the_old_key_is_refused_by_the_server(peers: Peers) -> None:
-    """Somebody with the old key passes over what the banner says."""
+    """The client has the old key and ignores the server's banner."""
     head = await peers.start(1, "scheduler", key=Keys(NEW, OLD, time.time() - 1.0))
     thief = Node(2, "worker", key=OLD.worker_key, join=[head])
     thief.mesh.ring.credentials_to_dial = lambda offered: thief.mesh.ring.current  # type: ignore[method-assign]

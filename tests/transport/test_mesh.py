@@ -1,4 +1,4 @@
-"""The mesh on loopback with real TLS: which peers are accepted, and what becomes of connections."""
+"""The mesh on loopback with real TLS: peer authentication and the connection lifecycle."""
 
 from __future__ import annotations
 
@@ -36,21 +36,21 @@ TERM = msg.Term(3, 1, 99)
 
 
 class Stranger:
-    """The other end of a connection that the test speaks by hand, with a plain blocking socket."""
+    """A client that the test drives by hand over a blocking socket."""
 
     def __init__(self, end: socket.socket) -> None:
         self.socket = end
 
     @classmethod
     async def plain(cls, node: Node) -> Stranger:
-        """Plain TCP, after the banner."""
+        """Connect over plain TCP and read the banner."""
         made = cls(socket.create_connection(("127.0.0.1", node.mesh.port), WAIT_S))
         assert await asyncio.to_thread(made.socket.recv, 100) == BANNER + KEY.fingerprint.encode() + b"\n"
         return made
 
     @classmethod
     async def tls(cls, node: Node, context: ssl.SSLContext) -> Stranger:
-        """TLS with this context. Raises OSError."""
+        """Connect and perform a TLS handshake with `context`, or raise OSError."""
         made = await cls.plain(node)
         try:
             made.socket = await asyncio.to_thread(context.wrap_socket, made.socket)
@@ -61,7 +61,7 @@ class Stranger:
 
     @classmethod
     async def worker(cls, node: Node, node_id: int = 66, store_id: bytes = b"") -> Stranger:
-        """A worker of the cluster that says hello and then whatever the test wants."""
+        """Connect as a valid worker and complete the hello exchange."""
         info = msg.NodeInfo(node_id, "odd", ("worker",), store_id or os.urandom(16), node_id, "1.0")
         made = await cls.tls(node, Credentials(KEY.worker_key, info).client)
         made.say(encode(msg.Hello(msg.PROTOCOL_VERSION, "home", info)))
@@ -72,11 +72,11 @@ class Stranger:
         self.socket.sendall(data)
 
     async def end(self) -> bytes:
-        """All that comes until the other side closes."""
+        """Read until the other side closes the connection."""
         return await asyncio.to_thread(read_to_the_end, self.socket)
 
     def abort(self) -> None:
-        """Close as a process that was killed does: with a reset."""
+        """Close with a TCP reset, like a killed process."""
         self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         self.close()
 
@@ -91,13 +91,13 @@ def read_to_the_end(end: socket.socket) -> bytes:
             parts.append(part)
     except TimeoutError:
         raise
-    except OSError:  # A reset is an end; so is an alert of TLS.
+    except OSError:  # A reset or a TLS alert also ends the stream.
         pass
     return b"".join(parts)
 
 
 class FalseScheduler:
-    """A server that a worker is led to: its first caller gets `answer`, in a thread."""
+    """A fake server that passes its first connection to `handle`, in a thread."""
 
     def __init__(self, answer: Callable[[socket.socket], Any]) -> None:
         self._listener = socket.create_server(("127.0.0.1", 0))
@@ -107,7 +107,7 @@ class FalseScheduler:
         self._served = asyncio.get_running_loop().run_in_executor(None, self._serve)
 
     async def served(self) -> None:
-        """Until the caller has gone."""
+        """Wait until the connection has been handled."""
         await self._served
 
     def _serve(self) -> None:
@@ -120,7 +120,7 @@ def goodbyes(data: bytes) -> list[str]:
     return [message.reason for message in FrameReader().feed(data) if isinstance(message, msg.Goodbye)]
 
 
-# -- Good peers --------------------------------------------------------------------------------------------------------
+# -- Valid peers -------------------------------------------------------------------------------------------------------
 
 
 async def test_a_pair_finds_each_other_and_talks(peers: Peers) -> None:
@@ -145,7 +145,7 @@ async def test_a_pair_finds_each_other_and_talks(peers: Peers) -> None:
 
 
 async def test_a_call_comes_with_the_key_that_its_node_has_proved(peers: Peers) -> None:
-    """Not with what the node says: a worker on a scheduler's machine has the same role as any other."""
+    """The role comes from the key, not the hello: a worker on a scheduler's machine claims the same role as others."""
     head = await peers.start(1, "scheduler")
     for node_id, key in ((2, KEY.worker_key), (3, KEY)):
         hand = await peers.start(node_id, "worker", key=key, join=[head])
@@ -156,7 +156,7 @@ async def test_a_call_comes_with_the_key_that_its_node_has_proved(peers: Peers) 
 
 
 def test_a_burst_of_messages_is_handled_in_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On uvloop, which reads on in the same turn as long as there is more."""
+    """uvloop keeps reading within one iteration for as long as data is available."""
     turn, busy, told = 0, [], Node._on_event
 
     def work(node: Node, event: PeerUp | PeerDown | Received) -> None:
@@ -203,7 +203,7 @@ async def test_large_messages_arrive_whole_and_in_order(peers: Peers) -> None:
 async def test_of_two_schedulers_the_higher_id_dials(peers: Peers) -> None:
     one = await peers.start(1, "scheduler")
     two = await peers.start(2, "scheduler")
-    one.mesh.add_hint(2, [two.address])  # Not its part.
+    one.mesh.add_hint(2, [two.address])  # The lower ID does not dial.
     two.mesh.add_hint(1, [one.address])
     await one.until_peers(2)
     await two.until_peers(1)
@@ -211,7 +211,7 @@ async def test_of_two_schedulers_the_higher_id_dials(peers: Peers) -> None:
 
 
 async def test_a_scheduler_sends_the_addresses_of_other_schedulers(peers: Peers) -> None:
-    """So that one name in `join` is enough where multicast does not reach."""
+    """This makes one address in `join` sufficient where multicast is unavailable."""
     one = await peers.start(1, "scheduler")
     early = await peers.start(8, "worker", key=KEY.worker_key, join=[one])
     await early.until_peers(1)
@@ -259,7 +259,7 @@ async def test_clock_offset_and_round_trip_are_known_after_a_moment(peers: Peers
     assert view.clock_offset_s == pytest.approx(0, abs=5)
 
 
-# -- Ends --------------------------------------------------------------------------------------------------------------
+# -- Disconnects -------------------------------------------------------------------------------------------------------
 
 
 async def test_goodbye_is_an_orderly_end(peers: Peers) -> None:
@@ -295,7 +295,7 @@ async def test_a_peer_that_restarts_is_dialled_again_and_known_by_its_boot(peers
 
 
 async def test_a_restarted_worker_replaces_its_dead_connection(peers: Peers) -> None:
-    """Its first process is gone, and nobody has told the head: what has just come from it proves nothing."""
+    """The old process died unnoticed, so its recent traffic does not prove that it is alive."""
     head = await peers.start(1, "scheduler", heartbeat_s=0.5, peer_timeout_s=60)
     store_id = os.urandom(16)
     dead = await Stranger.worker(head, 2, store_id)
@@ -333,10 +333,10 @@ async def test_two_copies_of_one_scheduler_recognise_each_other(peers: Peers) ->
 
 
 async def test_a_node_that_joins_itself_logs_nothing(peers: Peers) -> None:
-    """One taskd.toml serves all machines, so it names this one too."""
+    """All machines share one taskd.toml, so `join` lists this node too."""
     head = await peers.start(1, "scheduler")
     dialer = Dialer(head.mesh, hints_module.AddressBook(), 1.0, Random(1))
-    for _ in range(3):  # Whichever of the two ends hears the other first.
+    for _ in range(3):  # Either end may receive the other's hello first.
         assert await dialer.dial_any([head.address], None) is None
     hand = await peers.start(2, "worker", key=KEY.worker_key, join=[head])
     await hand.until_peers(1)
@@ -428,7 +428,7 @@ async def test_a_sender_waiting_for_a_slow_reader_is_released_on_disconnect(peer
     await asyncio.wait_for(waits[-1], WAIT_S)
 
 
-# -- Strangers ---------------------------------------------------------------------------------------------------------
+# -- Untrusted peers ---------------------------------------------------------------------------------------------------
 
 
 async def refused(node: Node, reason: str) -> None:
@@ -485,7 +485,7 @@ async def test_a_peer_without_tls_is_refused(peers: Peers, data: bytes) -> None:
 
 
 async def test_a_worker_key_does_not_make_a_scheduler(peers: Peers) -> None:
-    """Somebody with a worker's key listens and shows a certificate that says scheduler: nobody believes it."""
+    """An attacker with a worker key listens with a certificate that claims the scheduler role."""
     authority = Authority(_derive_secret(KEY.worker_key.secret, b"worker authority"), "worker")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     descriptor = memfd_create("certificate")
@@ -530,7 +530,7 @@ async def test_a_worker_that_claims_to_be_a_scheduler_is_not_taken_in(peers: Pee
 
 
 async def test_plain_text_injected_before_tls_is_never_read_as_a_message(peers: Peers) -> None:
-    """Somebody on the line adds a hello to the banner, in plain text, and would hand the rest through."""
+    """A man in the middle appends a plaintext hello to the banner, and would relay the rest."""
     head = await peers.start(1, "scheduler")
     hand = await peers.start(2, "worker", key=KEY.worker_key)
     injected = encode(msg.Hello(msg.PROTOCOL_VERSION, "home", head.info)) + encode(msg.Registered(TERM))
@@ -538,7 +538,7 @@ async def test_plain_text_injected_before_tls_is_never_read_as_a_message(peers: 
     await asyncio.get_running_loop().create_connection(lambda: connection, "127.0.0.1", head.mesh.port)
     securing = asyncio.create_task(connection.secure())
     connection.data_received(BANNER + KEY.fingerprint.encode() + b"\n")
-    connection.data_received(injected)  # In the same turn of the loop, before TLS has begun.
+    connection.data_received(injected)  # In the same loop iteration, before TLS starts.
     await securing
     assert connection.closed.done()
     assert hand.refusals() == ["sent unexpected data before the TLS handshake"]
@@ -558,7 +558,7 @@ async def test_a_server_of_something_else_is_no_scheduler(peers: Peers) -> None:
 
 
 async def test_a_scheduler_that_breaks_off_a_handshake_is_not_suspected_of_another_key(peers: Peers) -> None:
-    """An overloaded scheduler does this. The advice to import its key would be wrong."""
+    """An overloaded scheduler aborts handshakes, so advising the user to import its key would be wrong."""
 
     def answer(end: socket.socket) -> None:
         end.sendall(BANNER + KEY.fingerprint.encode() + b"\n")
@@ -623,7 +623,7 @@ async def test_only_the_member_that_breaks_the_rules_is_disconnected(peers: Peer
     await head.until(head.downs)
     (down,) = head.downs()
     assert (down.node_id, down.is_orderly) == (66, False)
-    assert head.received == []  # Not even what came before it in the same bytes: its sender has gone wrong.
+    assert head.received == []  # Even the valid message in the same read is dropped.
     (said,) = goodbyes(await odd.end())
     assert said == f"refused: {down.reason}"
     assert head.refusals() == [down.reason]
@@ -683,7 +683,7 @@ async def test_hints_are_bounded(peers: Peers, monkeypatch: pytest.MonkeyPatch) 
     before = len(asyncio.all_tasks())
     for node_id in range(1, 6):
         hand.mesh.add_hint(node_id, ["127.0.0.1:1"])
-    await until(lambda: len(asyncio.all_tasks()) <= before + 2 * 2)  # Each may be dialling.
+    await until(lambda: len(asyncio.all_tasks()) <= before + 2 * 2)  # Each may be dialing.
 
 
 async def test_an_address_in_use_is_reported(peers: Peers) -> None:

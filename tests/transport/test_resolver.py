@@ -1,4 +1,4 @@
-"""A node that joins by name, with a name server that is slow, silent or does not know the name."""
+"""Joining by hostname when DNS is slow, unresponsive or cannot resolve the name."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ NAME = "head.example.org"
 
 
 class NameServer:
-    """Knows NAME, and answers when it is told to."""
+    """A fake DNS server that resolves only NAME, and blocks until `unblocked` is set."""
 
     def __init__(self) -> None:
         self.questions: list[str] = []

@@ -26,7 +26,7 @@ BOTH = NodeInfo(3, "both", ("scheduler", "worker"), b"b" * 16, 3, "1.0")
 
 
 def worker_authority(key: WorkerKey) -> Authority:
-    """What every machine with a worker key can make."""
+    """Return the certificate authority that any holder of a worker key can derive."""
     return Authority(_derive_secret(key.secret, b"worker authority"), "worker")
 
 
@@ -34,7 +34,7 @@ def der(pem: bytes) -> bytes:
     return x509.load_pem_x509_certificate(pem[pem.index(b"-----BEGIN CERT") :]).public_bytes(Encoding.DER)
 
 
-# -- Texts -------------------------------------------------------------------------------------------------------------
+# -- Key serialization -------------------------------------------------------------------------------------------------
 
 
 def test_key_texts_come_back_as_the_same_keys() -> None:
@@ -88,11 +88,11 @@ def test_authorities_are_the_same_on_every_node_byte_for_byte() -> None:
     assert KEY.worker_key.scheduler_certificate == again.worker_key.scheduler_certificate
     mine, theirs = worker_authority(KEY.worker_key), worker_authority(again.worker_key)
     assert mine.certificate.public_bytes(Encoding.DER) == theirs.certificate.public_bytes(Encoding.DER)
-    # Held for ever: whoever changes how keys are derived cuts every existing cluster in two.
+    # Never change this: a different key derivation would split every existing cluster.
     assert KEY.fingerprint == "eaed92f3a79fa9bd"
 
 
-# -- Files -------------------------------------------------------------------------------------------------------------
+# -- Key files ---------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("key", [KEY, KEY.worker_key], ids=["scheduler", "worker"])
@@ -137,7 +137,7 @@ def test_a_file_that_holds_no_key_is_named(tmp_path: Path) -> None:
 def test_another_key_is_not_overwritten_unless_asked(tmp_path: Path) -> None:
     path = tmp_path / "cluster.key"
     KEY.save(path)
-    KEY.save(path)  # The same one again is no harm.
+    KEY.save(path)  # Saving the same key is idempotent.
     other = SchedulerKey.generate()
     with pytest.raises(ConfigError, match="already holds another key"):
         other.save(path)
@@ -179,7 +179,7 @@ def test_of_first_schedulers_at_the_same_moment_one_makes_the_key(tmp_path: Path
     assert list(tmp_path.iterdir()) == [path]
 
 
-# -- Who is believed ---------------------------------------------------------------------------------------------------
+# -- Certificate identity ----------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("node", [SCHEDULER, BOTH], ids=["scheduler", "both"])
@@ -222,7 +222,7 @@ def test_certificates_forged_with_a_worker_key_are_refused(uri: str, complaint: 
 
 
 def forged(extensions: list[x509.ExtensionType]) -> bytes:
-    """A certificate of the worker authority with other contents than ours."""
+    """Return a certificate with arbitrary extensions, signed by the worker authority."""
     authority = worker_authority(KEY.worker_key)
     now = datetime.now(UTC)
     made = (
@@ -260,7 +260,7 @@ def test_odd_certificates_are_refused_and_break_nothing(extensions: list[x509.Ex
 
 @pytest.mark.parametrize("key", [SchedulerKey(bytes(32)), WorkerKey(bytes(32), KEY.worker_key.scheduler_certificate)])
 def test_a_key_of_zeros_is_refused(key: Key) -> None:
-    """A disk image or a broken generator left it: everybody can guess it."""
+    """Such a key comes from a disk image or a broken generator, and is trivial to guess."""
     with pytest.raises(ConfigError, match="all zeros"):
         parse_key(key.text)
 

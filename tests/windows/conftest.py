@@ -1,6 +1,6 @@
 """Windows Python under Wine, and a daemon on Linux that it reaches over HTTPS.
 
-The Python and the Wine prefix are kept in the virtual environment, so only the first run installs them.
+The Python and the Wine prefix are cached in the virtual environment, so only the first run installs them.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class WindowsPython:
         )
 
     def start(self, *args: str, streams: int = subprocess.PIPE) -> subprocess.Popen[bytes]:
-        """All three standard streams are given, because Python under Wine cannot start with those of pytest."""
+        """Start Python with all three standard streams redirected; under Wine it cannot start with pytest's."""
         return subprocess.Popen([*self.command, *args], env=self.env, stdin=streams, stdout=streams, stderr=streams)
 
     def taskd(self, *args: str, input: bytes = b"") -> subprocess.CompletedProcess[bytes]:
@@ -64,7 +64,7 @@ class WindowsPython:
 
 
 def windows_path(path: Path) -> str:
-    """Wine shows the root directory as the drive Z."""
+    """Convert a path for Wine, which maps the root directory to drive Z."""
     return "Z:" + str(path).replace("/", "\\")
 
 
@@ -81,7 +81,7 @@ def wine_environment() -> dict[str, str]:
 
 @pytest.fixture(scope="package")
 def wine() -> Iterator[None]:
-    """Windows Python is installed, and the background processes of Wine run."""
+    """Install Windows Python if necessary, and keep Wine's background processes running."""
     if platform.machine() != "x86_64":
         pytest.skip("Windows Python needs an x86-64 processor")
     if not shutil.which("wine"):
@@ -92,7 +92,7 @@ def wine() -> Iterator[None]:
         create = ["micromamba", "create", "--yes", "--quiet", "--platform", "win-64", "--prefix", KEPT / "python"]
         subprocess.run([*create, "--file", Path(__file__).with_name("environment.yml")], check=True)
     (KEPT / "prefix").mkdir(exist_ok=True)
-    # Started now, the background processes do not inherit the pipes of a test, which would then stay open.
+    # Start the background processes now, or they would inherit a test's pipes and hold them open.
     subprocess.run(["wineserver", "--persistent"], env=wine_environment(), check=False)
     try:
         subprocess.run(["wine", "wineboot"], env=wine_environment(), check=True)
@@ -103,7 +103,7 @@ def wine() -> Iterator[None]:
 
 @pytest.fixture(scope="package")
 def packages(wine: None) -> Path:
-    """The dependencies in pyproject.toml, as Windows gets them. pip would evaluate their markers for Linux."""
+    """Install the project's dependencies for Windows with uv; pip would evaluate their markers for Linux."""
     install = [sys.executable, "-m", "uv", "pip", "install", "--quiet", "--only-binary", ":all:", *UV_PINS]
     for_windows = ["--python-platform", "windows", "--python-version", "3.11"]
     subprocess.run([*install, *for_windows, "--target", KEPT / "packages", "-r", ROOT / "pyproject.toml"], check=True)
@@ -112,7 +112,7 @@ def packages(wine: None) -> Path:
 
 @pytest.fixture(scope="package")
 def access(wine: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """The access file of an administrator, for a daemon that runs."""
+    """Start a daemon and yield an administrator's access file for it."""
     home = tmp_path_factory.mktemp("daemon")
     config = home / "taskd.toml"
     config.write_text(

@@ -16,7 +16,7 @@ from tests.windows.conftest import TIMEOUT_S, WindowsPython, windows_path
 
 pytestmark = pytest.mark.timeout(600)  # The first test installs Python.
 
-ALL_BYTES = bytes(range(256)) + b"\r\n\x1a\n"  # A file in text mode would change line ends, and end at Ctrl-Z.
+ALL_BYTES = bytes(range(256)) + b"\r\n\x1a\n"  # Text mode would translate line endings and stop at Ctrl-Z.
 
 
 def test_list_prints_utf8(windows: WindowsPython) -> None:
@@ -117,7 +117,7 @@ def test_ctrl_c_ends_a_wait_for_a_result(windows: WindowsPython) -> None:
     with windows.start("-c", source) as process:
         try:
             assert process.stdout.readline() == b"waits\r\n"
-            windows.taskd("list")  # Meanwhile the program begins to wait.
+            windows.taskd("list")  # Give the program time to start waiting.
             process.send_signal(signal.SIGINT)
             assert process.wait(TIMEOUT_S) == 0
         finally:
@@ -133,7 +133,7 @@ def test_a_console_gets_unicode_but_no_control_sequences(windows: WindowsPython)
     shown = b""
     with windows.start("-c", source, streams=theirs):
         os.close(theirs)
-        with suppress(OSError):  # Linux reports the end of a terminal as an error.
+        with suppress(OSError):  # Linux reports EOF on a pty as an error.
             while part := os.read(ours, 4096):
                 shown += part
     os.close(ours)
@@ -162,7 +162,7 @@ def test_other_commands_work(windows: WindowsPython, line: str) -> None:
 
 
 def test_a_schedule_follows_the_local_clock(windows: WindowsPython) -> None:
-    windows.env["TZ"] = "JST-9"  # This sets the clock, but is not the name of a zone.
+    windows.env["TZ"] = "JST-9"  # Sets the UTC offset, but is not a zone name.
     added = windows.taskd("schedule", "add", "nightly", "--cron", "30 4 * * *", "--", "true")
     assert b"T04:30:00+09:00" in added.stdout, added
 

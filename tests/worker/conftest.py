@@ -1,4 +1,4 @@
-"""Fixtures of the runner tests."""
+"""Fixtures for the runner tests."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from tests.support.stage import USER, Stage, end_supervisors, needs_root, open_d
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def shared_handlers(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[HandlerStage]:
-    """One handler process for all tests of a module that leave it whole, or have another take its place."""
+    """A handler process shared by a module's tests, which must leave it usable or let it be replaced."""
     async with HandlerStage(tmp_path_factory.mktemp("handlers")) as stage:
         yield stage
 
 
 @pytest.fixture
 def directory() -> Iterator[Path]:
-    """One that every user can pass through. At the end no supervisor is left there."""
+    """A directory that any user can traverse. Teardown kills the supervisors left in it."""
     with open_directory() as directory:
         yield directory
         end_supervisors(directory)
@@ -31,8 +31,10 @@ def directory() -> Iterator[Path]:
     scope="package", loop_scope="package", params=["", pytest.param(USER, marks=needs_root)], ids=["self", USER]
 )
 async def stage(request: pytest.FixtureRequest) -> AsyncIterator[Stage]:
-    """One for many tests, which must say so: `pytestmark = pytest.mark.asyncio(loop_scope="package")`. Tasks run as
-    our own user, and then as another one."""
+    """A shared harness, parametrized to run tasks as the current user and as another user.
+
+    Test modules that use it must set `pytestmark = pytest.mark.asyncio(loop_scope="package")`.
+    """
     with open_directory() as directory, pytest.MonkeyPatch.context() as patch:
         patch.setenv("DATABASE_PASSWORD", "secret")
         patch.setenv("LC_TIME", "C")

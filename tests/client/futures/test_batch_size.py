@@ -1,4 +1,4 @@
-"""How many calls of a `map` share a task."""
+"""Adaptive batch sizing for `map`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from taskd.client.futures.batch_size import BatchSizer
 
 
 def tasks_of(call_s: float, calls: int, slots: int = 2) -> list[int]:
-    """The sizes of the tasks of one map, on a simulated cluster."""
+    """Simulate one `map` and return the size of each batch."""
     sizer, now_utc, sizes = BatchSizer(slots), 0.0, []
     running: list[tuple[float, int]] = []
     while calls or running:

@@ -1,4 +1,4 @@
-"""Which calls share a task, and what becomes of those that are cancelled."""
+"""Batching of calls into tasks, and cancellation of batched calls."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ CALL = PickledCall("abs", Pickled(b"function"), Pickled(b"arguments"), NO_VARIAB
 
 
 def add(batch: CallBatch, count: int, size_max: int = 8) -> list[Future]:
-    """The futures of so many calls; fewer if the batch takes no more."""
+    """Add up to `count` calls and return the futures of those that the batch accepted."""
     made = [Future() for _ in range(count)]
     return [future for future in made if batch.add(CALL, size_max, future)]
 

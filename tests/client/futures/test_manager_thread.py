@@ -1,4 +1,4 @@
-"""Whatever the daemon answers, each batch ends, and it runs twice only where that is allowed."""
+"""Every batch completes however the daemon responds, and runs twice only if that is allowed."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ WAIT_S = 30.0
 
 
 class ScriptedCodec:
-    """A TaskCodec for the fake daemon. The name of a call is the type of its task, and its value is the task's id."""
+    """A TaskCodec for the fake daemon: a call's name is its task type, and its result is the task ID."""
 
     def encode(self, calls: list[PickledCall], task_id: str) -> tuple[bytes, list[Blob]]:
         return json.dumps({"id": task_id, "type": calls[0].name, "params": {"value": {}}}).encode(), []
@@ -68,7 +68,7 @@ def submit(manager: ManagerThread, task_type: str) -> Future:
 
 
 def start_held_call(manager: ManagerThread, daemon: FakeDaemon) -> Future:
-    """Submit a call that runs until `daemon.release`, in a request of its own."""
+    """Submit, in a separate request, a call that runs until `daemon.release`."""
     future = submit(manager, "hold")
     daemon.wait_for(lambda: future.task_id in daemon.tasks)
     return future

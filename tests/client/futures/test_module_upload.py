@@ -1,4 +1,4 @@
-"""Which modules travel to the workers."""
+"""Selection of the modules that are shipped to workers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from taskd.errors import TooLarge
 
 @pytest.fixture
 def project(tmp_path, monkeypatch):
-    """A directory with modules, in sys.path."""
+    """A directory of modules on sys.path."""
     (tmp_path / "shapes").mkdir()
     (tmp_path / "shapes/__init__.py").write_text("")
     (tmp_path / "shapes/round.py").write_text("PI = 3")
@@ -32,7 +32,7 @@ def project(tmp_path, monkeypatch):
 
 
 def names(archive: bytes, project: Path) -> set[str]:
-    """What an archive has of the project."""
+    """Return the archive's paths that are under `project`, relative to it."""
     paths = (Path("/", name) for name in zipfile.ZipFile(io.BytesIO(archive)).namelist())
     return {str(path.relative_to(project)) for path in paths if path.is_relative_to(project)}
 

@@ -1,4 +1,4 @@
-"""How calls have ended, as the client reads it."""
+"""Client-side decoding of call outcomes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from taskd.schema.tasks import ErrorView
 
 
 def ended(*endings: object) -> Outcomes:
-    """The outcomes of calls without warnings."""
+    """Build the outcomes of calls that emitted no warnings."""
     return Outcomes("0" * 36, 0.5, [(ending, []) for ending in endings])
 
 

@@ -1,4 +1,4 @@
-"""What a call needs on a worker to be loaded."""
+"""Unpickling calls on a worker that is missing some of the client's modules."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""However a program is started, it gives a handler the type that a worker offers after importing the module."""
+"""A handler's default task type must match what the worker advertises, however the client program is started."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ WITH_HANDLERS = ("app.py", "shop/tasks.py", "shop/__main__.py", "shop/mail/__ini
 
 @pytest.fixture(scope="module")
 def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    root = tmp_path_factory.mktemp("my-project")  # This name cannot be imported, so its __init__.py does not count.
+    root = tmp_path_factory.mktemp("my-project")  # Not an importable name, so its __init__.py is ignored.
     others = {"__init__.py": "", "shop/__init__.py": "", "views.py": "from shop.tasks import *\nshow()"}
     for name, text in (dict.fromkeys(WITH_HANDLERS, MODULE) | others).items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)

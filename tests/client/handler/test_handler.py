@@ -1,4 +1,4 @@
-"""Declaring handlers: what becomes of hints and defaults, what is refused, and modules that do not load."""
+"""Handler declaration: type hints and defaults, validation, and modules that fail to load."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from taskd.testing import TaskInTest, as_task
 
 @pytest.fixture(autouse=True)
 def registry(monkeypatch: pytest.MonkeyPatch) -> dict[str, Handler]:
-    """An empty registry, and no classes of other tests."""
+    """Isolate the test from handlers and TaskHandler subclasses defined by other tests."""
     fresh: dict[str, Handler] = {}
     monkeypatch.setattr(handler_module, "_registry", fresh)
     known = set(handler_module._subclasses(TaskHandler))
@@ -223,7 +223,7 @@ def test_two_handlers_of_one_type_are_refused_and_the_first_stays(registry: dict
     task("same")(resize)
     with pytest.raises(HandlerError, match="two handlers are of type 'same'"):
         task("same")(lambda: None)
-    task("same")(resize)  # The same one again: its module was imported under two names.
+    task("same")(resize)  # Registering the same function again is allowed: its module may be imported under two names.
     assert registry["same"].function is resize
 
 

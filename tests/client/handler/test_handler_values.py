@@ -1,4 +1,4 @@
-"""Every parameter reaches a handler unchanged, or is refused. The same holds for results, in their JSON form."""
+"""Parameters and results either round-trip unchanged (results in their JSON form) or are rejected."""
 
 from __future__ import annotations
 
@@ -155,7 +155,7 @@ def parameters_with(hint: Any) -> Parameters:
 
 
 def received(hint: Any, value: Any) -> Any:
-    """What a handler gets: through the encoder of the client, the check of the leader and the decoder of the worker."""
+    """Pass `value` through the client's encoder, the leader's validation and the worker's decoder, and return it."""
     _, task = submission.encode_task(b'{"type":"it"', {"value": value})
     params = task.partition(b',"params":')[2][:-1]
     parameters = parameters_with(hint)
@@ -166,12 +166,12 @@ def received(hint: Any, value: Any) -> Any:
 
 
 def returned(value: Any) -> Any:
-    """What the client gets if a handler returns this."""
+    """Return what the client receives when a handler returns `value`."""
     return decode_result(b'{"id":"","state":"","result":%b}' % to_json(value, "result", is_result=True)).result
 
 
 def exact(value: Any) -> Any:
-    """Equal only for equal values of equal types: unlike `==`, it distinguishes 1 from 1.0, and 0.0 from -0.0."""
+    """Return a type-strict comparison key. Unlike `==`, it distinguishes 1 from 1.0 and 0.0 from -0.0."""
     if isinstance(value, dict):
         return type(value), [(exact(key), exact(item)) for key, item in value.items()]
     if isinstance(value, set | frozenset):
@@ -186,7 +186,7 @@ def exact(value: Any) -> Any:
 
 
 def has_reason_for_refusal(value: Any) -> bool:
-    """Whether it contains NaN, infinity or half a character."""
+    """Whether `value` contains NaN, infinity or a lone surrogate."""
     if isinstance(value, float):
         return not math.isfinite(value)
     if isinstance(value, str | Path):

@@ -1,4 +1,4 @@
-"""`function.submit`, the options of `@task`, and the recorder for tests of applications."""
+"""`function.submit`, `@task` options, and the task recorder for application tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The cluster on which the tables of this folder follow advice."""
+"""The shared cluster on which this directory's cases follow the advice in taskd's messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Advice about keys, settings, state and daemons. Each case has its own, so it may damage them."""
+"""Tests advice about keys, settings, state and daemons. Each case gets its own, so it may corrupt them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The advice of the commands that submit and inspect tasks, typed into a shell."""
+"""Tests the advice from the commands that submit and inspect tasks by following it in a shell."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.support.cluster import free_port
 
 SIM = "echo 'echo ran $1' >sim; chmod +x sim; "
 SWEEP = "taskd submit --array 1-2 --fetch 'm{}' --wait touch 'm{}'; "
-# Presses Ctrl-C as soon as the client has printed the id and waits for the daemon.
+# Sends Ctrl-C once the client has printed the ID and is waiting for the daemon.
 INTERRUPT = """interrupt() {
     taskd queue pause held
     { until test -s id && grep -q sleeping /proc/$$/status; do sleep 0.3; done; kill -INT $$; } &

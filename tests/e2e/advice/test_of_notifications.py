@@ -1,4 +1,4 @@
-"""The commands at the end of a notification, typed into a shell."""
+"""Tests the commands suggested at the end of a notification by running them in a shell."""
 
 from __future__ import annotations
 

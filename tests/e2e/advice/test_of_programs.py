@@ -1,4 +1,4 @@
-"""The advice that a Python program gets from the client, the Executor, its handlers and the HTTP API."""
+"""Tests the advice that programs get from the client, the Executor, handlers and the HTTP API."""
 
 from __future__ import annotations
 
@@ -230,7 +230,7 @@ REQUESTS = {
 
 
 def python_in(directory: Path, bash: Bash, ending: str = "") -> Bash:
-    """Runs a program. Tracebacks are left out, because they show the source of a message."""
+    """Return a function that runs Python code. Tracebacks are suppressed because they quote the message's source."""
 
     def run(code: str) -> tuple[int, str]:
         (directory / "program.py").write_text(f"{IMPORTS}sys.tracebacklimit = 0\n{code}\n{ending}")

@@ -1,4 +1,4 @@
-"""The advice of Slurm's commands, typed into a shell."""
+"""Tests the advice from the Slurm-compatible commands by following it in a shell."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Prints one line of JSON that describes a directory: the mode, the time and the content of each name in it."""
+"""Prints a directory tree as one line of JSON: the mode, mtime and content hash of each entry."""
 
 import hashlib
 import json

@@ -1,6 +1,6 @@
-"""A main program that changes between its calls, as a notebook does. Each call must give what a direct call gives.
+"""A main program that changes between Executor calls, like a notebook. Each call must match a direct call.
 
-It prints the names of the cases that have passed, as JSON.
+Prints the names of the passed cases as JSON.
 """
 
 import json

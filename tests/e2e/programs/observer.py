@@ -1,4 +1,4 @@
-"""Tells what the process of a task sees. As a program it prints that; handlers and functions call `observe`."""
+"""Reports a task process's environment. Run as a program, it prints JSON; handlers and functions call `observe`."""
 
 import json
 import os

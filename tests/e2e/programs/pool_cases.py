@@ -1,4 +1,4 @@
-"""A main program that uses a pool of processes in many ways. It prints what each case gives, as JSON.
+"""A main program that exercises a process pool and prints each case's result as JSON.
 
 Its argument is "standard" for ProcessPoolExecutor, or "taskd".
 """
@@ -25,7 +25,7 @@ from numpy.random import rand
 from pool_settings import OPTIONS, UNSET, option, set_option
 
 CASES = {}
-MANY = 200  # Enough for calls to share tasks.
+MANY = 200  # Enough that calls are batched into tasks.
 
 
 def case(function):
@@ -63,7 +63,7 @@ def a_seed_in_a_call_has_its_effect(pool):
     return list(pool.map(seeded, [1, 2, 1]))
 
 
-# -- Each call has its own objects -------------------------------------------------------------------------------------
+# -- Object isolation between calls ------------------------------------------------------------------------------------
 
 
 def grow(values, _=None):
@@ -113,7 +113,7 @@ def a_result_is_copied_when_its_call_returns(pool):
     return list(pool.map(fill, range(MANY)))
 
 
-# -- Names of the main program -----------------------------------------------------------------------------------------
+# -- Names defined in __main__ -----------------------------------------------------------------------------------------
 
 
 @functools.cache
@@ -312,7 +312,7 @@ def map_takes_no_more_items_than_zip(pool):
     return list(pool.map(max, numbers, range(10))), next(numbers)
 
 
-# -- The state of a process --------------------------------------------------------------------------------------------
+# -- Per-process state -------------------------------------------------------------------------------------------------
 
 weights = [1.0]
 optimizer = {"parameters": weights}
@@ -415,6 +415,6 @@ def an_argument_that_cannot_be_pickled_fails_in_its_place(pool):
 
 
 if __name__ == "__main__":
-    warnings.simplefilter("ignore", DeprecationWarning)  # about fork in a program with threads
+    warnings.simplefilter("ignore", DeprecationWarning)  # about forking a multithreaded program
     with make_pool(2) as shared_pool:
         print(json.dumps({name: until_error(map(run, [shared_pool])) for name, run in CASES.items()}))

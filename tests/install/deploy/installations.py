@@ -1,7 +1,7 @@
-"""Installs, changes, upgrades and removes the service of a booted machine, and checks the machine after each step.
+"""Installs, reconfigures, upgrades and removes the service on a booted machine, checking it after each step.
 
-The rule: after a step, an ordinary user's `taskd run -- true` works, or the step has said what is missing.
-anna administers lab1, and bert is her colleague. lab2 is the machine for `node add`.
+Invariant: after every step, either an ordinary user's `taskd run -- true` works, or the step reported what is missing.
+anna administers lab1, and bert is her colleague. lab2 is the target of `node add`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ UV = "/mnt/uv --quiet --config-file /mnt/uv.toml"
 _INTO_VENV = (
     "{uv} venv --allow-existing {path} && {uv} pip install --compile-bytecode --link-mode copy -p {path} ./taskd"
 )
-# The path of each form of taskd, and the line that installs or upgrades it.
+# For each distribution format: the path of taskd, and the command that installs or upgrades it.
 SOURCES = {
     "uv tool": ("~/.local/share/uv/tools/taskd-cluster/bin/taskd", f"{UV} tool install --force --reinstall ./taskd"),
     "venv": ("~/venv/bin/taskd", _INTO_VENV.format(uv=UV, path="~/venv")),
@@ -30,7 +30,7 @@ SOURCES = {
     "package": ("/usr/bin/taskd", "sudo SYSTEMD_LOG_LEVEL=warning dpkg -i /mnt/*.deb"),
 }
 RUN_IN_PLACE = ("venv of root", "package")
-# All that an installation writes, and the processes of the daemons.
+# Lists every file that an installation writes, and the daemon processes.
 _SNAPSHOT = """
 find /etc /usr/local/bin /usr/local/lib/taskd/current /home/anna/.config /home/anna/.local/bin \
     /home/anna/.local/share/taskd/programs/current -path '*taskd*' \
@@ -41,21 +41,21 @@ grep -lsz -e '^--rol[e]$' /proc/[0-9]*/cmdline
 
 
 class Installations:
-    """The steps, and a model of what they have made of lab1."""
+    """The installation steps, and a model of the resulting state of lab1."""
 
     def __init__(self, lab: Lab) -> None:
         self._lab = lab
         self._version = VERSION
         self._source_versions: dict[str, str] = {}
-        self._source = ""  # from which the service was installed
+        self._source = ""  # the format from which the service was installed
         self._roles: set[str] = set()
         self._is_system = False
         self._has_lab2 = False
-        self._has_kept_data = False  # True: a removal has kept the key and the tasks of this kind of service.
+        self._has_kept_data = False  # Whether an uninstall kept the key and the tasks of this kind of service.
         lab[1].run("useradd --create-home --shell /bin/bash bert")
 
     def take_random_step(self, chance: random.Random) -> None:
-        """Take one of the steps that a person could take now."""
+        """Take a random step that is possible in the current state."""
         possible = ["install"]
         if self._roles:
             possible += ["install", "again", "again", "remove role", "upgrade", "uninstall"]
@@ -84,7 +84,7 @@ class Installations:
     def install(self, source: str, roles: str, *, is_system: bool) -> None:
         line = f"{'sudo ' if is_system else ''}{self._provide(source)} install --now"
         said = self._type(f"{line} --role {roles} || echo refused")
-        if said.endswith("refused"):  # A service takes over only all roles of an earlier one.
+        if said.endswith("refused"):  # A service can only take over all roles of an earlier one together.
             assert f"use --role {BOTH}" in said
             roles = BOTH
             said = self._type(f"{line} --role {roles}")
@@ -100,7 +100,7 @@ class Installations:
         self._check()
 
     def install_again(self) -> None:
-        """With the same taskd, and with the command that the installation has made. Nothing may change."""
+        """Reinstall with the original taskd and with the installed command, and assert that nothing changes."""
         before = self._lab[1].run(_SNAPSHOT, check=False)
         for taskd in (SOURCES[self._source][0], self._installed_command()):
             said = self._type(f"{self._sudo}{taskd} install --now --role {','.join(sorted(self._roles))}")
@@ -123,7 +123,7 @@ class Installations:
         self._check()
 
     def upgrade(self) -> None:
-        """As the guide says for this form of taskd."""
+        """Upgrade as the guide describes for the current distribution format."""
         self._version = f"{int(self._version[0]) + 1}{self._version[1:]}"
         taskd = self._provide(self._source)
         has_leader = "scheduler" in self._roles
@@ -150,7 +150,7 @@ class Installations:
             self._is_system = False
 
     def remove_unused_package(self) -> None:
-        """Even a purge must leave a service alone that runs another program."""
+        """Remove the Debian package. Even a purge must not affect a service that runs another installation."""
         if self._roles and self._is_system:
             assert "sudo taskd install" in self._type("sudo dpkg --purge taskd-cluster")
             self._check()
@@ -195,7 +195,7 @@ class Installations:
                 assert f'"version": "{self._version}"' in line
 
     def _provide(self, source: str) -> str:
-        """Bring the present version of one form of taskd to lab1. Returns its path."""
+        """Put the current version of taskd on lab1 in the format `source`, and return its path."""
         path, line = SOURCES[source]
         if self._source_versions.get(source) == self._version:
             return path
@@ -222,7 +222,7 @@ class Installations:
         return path
 
     def _type(self, line: str) -> str:
-        """What anna sees. pytest shows the whole dialogue if a step fails."""
+        """Run a command in anna's login shell and return its output. pytest shows the transcript if a step fails."""
         print(f"$ {line}", flush=True)
         said = at_login(self._lab, "anna", line)
         print(said, flush=True)

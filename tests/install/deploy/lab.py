@@ -1,6 +1,6 @@
-"""A lab of booted Debian machines with sshd and no route out. They keep their disks over a reboot.
+"""A lab of booted Debian machines with sshd and no external network. Their disks persist across reboots.
 
-The user anna works on lab1, and logs in to the others with a key.
+The user anna works on lab1 and logs in to the others with an SSH key.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def address(number: int) -> str:
 
 
 class Lab:
-    """`lab[2]` is the machine lab2."""
+    """The booted machines, indexed by number: `lab[2]` is lab2."""
 
     def __init__(self, directory: Path, network: Lan) -> None:
         self.directory = directory
@@ -59,7 +59,7 @@ class Lab:
             machine.kill()
 
     def anna(self, line: str, *, number: int = 1) -> str:
-        """The output and the errors of a line that anna types, which has to succeed."""
+        """Run a shell command as anna, assert that it succeeds, and return its stdout and stderr."""
         return self[number].run(as_anna(line))
 
     def anna_fails(self, line: str, *, number: int = 1) -> str:
@@ -69,7 +69,7 @@ class Lab:
         return self[1].until(as_anna(line), timeout_s)
 
     def install_tool(self, name: str, edit: str = "true") -> None:
-        """Give anna a new taskd on lab1. `edit` is a line that changes its package."""
+        """Install a new taskd for anna on lab1. `edit` is a shell command that modifies its package."""
         (self.shared / "taskd.tar.gz").write_bytes(self.program.archive())
         (self.shared / "unpack.sh").write_text(self.program.unpack_script(f"{TOOLS}/{name}", "/usr/bin/python3"))
         copy = f"{TOOLS}/{name}/{self.program.name}"
@@ -84,13 +84,13 @@ def as_anna(line: str) -> str:
 
 
 def at_login(lab: Lab, user: str, *lines: str) -> str:
-    """What a new login on lab1 prints for these lines. Each has to succeed."""
+    """Run commands in a new login shell on lab1 and return their output. Each must succeed."""
     script = "\n".join(["set -e", "export XDG_RUNTIME_DIR=/run/user/$(id -u)", *lines])
     return lab[1].run(f"runuser --login {user} --command {shlex.quote(script)} 2>&1")
 
 
 def share_checkout(lab: Lab) -> None:
-    """Give the machines the files of this checkout, in /mnt/taskd."""
+    """Share this checkout with the machines as /mnt/taskd."""
     root = Path(__file__).parents[3]
     names = subprocess.check_output(["git", "ls-files", "-co", "--exclude-standard"], cwd=root, text=True)
     files = filter(Path.is_file, (root / name for name in names.splitlines()))
@@ -102,7 +102,7 @@ def wait_until_up(lab: Lab, nodes: int) -> None:
 
 
 def start_long_commands(lab: Lab, names: list[str]) -> list[str]:
-    """One command on each machine, which runs until `end_long_commands`."""
+    """Start a task on each named machine that runs until `finish_long_commands`, and return the IDs."""
     waiting = "until [ -e /var/lib/released ]; do sleep 0.2; done"
     ids = [lab.anna(f"taskd submit --constraint node={name} --shell '{waiting}'") for name in names]
     for task_id in ids:
@@ -122,7 +122,7 @@ def end_long_commands(lab: Lab, numbers: list[int], ids: list[str]) -> None:
 
 @contextmanager
 def booted_lab(roots: Sequence[Path], directory: Path) -> Iterator[Lab]:
-    """`roots` are the systems of the machines, usually COUNT. None has taskd yet."""
+    """Boot one machine per root file system in `roots` (usually MACHINE_COUNT of them), none with taskd installed."""
     with ExitStack() as stack:
         network = stack.enter_context(lan(len(roots)))
         if len(roots) == COUNT:
@@ -148,7 +148,7 @@ def booted_lab(roots: Sequence[Path], directory: Path) -> Iterator[Lab]:
 
 @contextmanager
 def lab_with_executable(directory: Path) -> Iterator[Lab]:
-    """Two machines without taskd, which see the executable in /mnt/folder."""
+    """Boot two machines without taskd, with the standalone executable shared at /mnt/folder."""
     base = debian_root(PACKAGES)
     if isinstance(base, str):
         pytest.skip(base)

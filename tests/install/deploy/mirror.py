@@ -1,6 +1,6 @@
-"""A directory that stands in for the internet of the first machine: wheels, and Pythons in the form of uv's downloads.
+"""A local mirror that replaces the internet for the first machine: wheels, and Python builds in uv's download format.
 
-uv's own Pythons are on GitHub, which the tests cannot reach. Those of conda-forge can be moved too.
+uv's Python builds are on GitHub, which the tests cannot reach. Those from conda-forge are relocatable too.
 """
 
 from __future__ import annotations
@@ -20,7 +20,9 @@ RELEASES = "https://github.com/astral-sh/python-build-standalone/releases/downlo
 
 
 def fill_mirror(directory: Path, processor: str, seen_as: Path) -> dict[str, str]:
-    """Returns the variables that let uv use it, on a machine that has the directory at `seen_as`."""
+    """Populate the mirror and return the environment variables that point uv at it, where it is mounted at
+    `seen_as`.
+    """
     download_wheels(directory / "wheels", processor)
     with tarfile.open(directory / "python.tar.gz", "w:gz", compresslevel=1) as archive:
         archive.add(conda_python(PYTHON_VERSION, processor), "python", filter=_as_in_uvs_download)
@@ -37,7 +39,7 @@ def fill_mirror(directory: Path, processor: str, seen_as: Path) -> dict[str, str
 
 
 def download_wheels(directory: Path, processor: str, *others: str) -> None:
-    """The wheels that building and running taskd needs, and those of `others`."""
+    """Download the wheels needed to build and run taskd, and those of `others`."""
     tags = ["manylinux_2_28", "manylinux_2_27", "manylinux_2_26", "manylinux_2_24", "manylinux2014", "manylinux1"]
     platforms = [f"--platform={tag}_{processor}" for tag in tags]
     options = ["--quiet", "--quiet", "--only-binary=:all:", "--no-deps", f"--dest={directory}", *platforms]

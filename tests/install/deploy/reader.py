@@ -1,4 +1,4 @@
-"""A reader who types the commands of a how-to guide into terminals on booted machines."""
+"""Simulates a reader who types the commands of a how-to guide into terminals on booted machines."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ Value = TypeVar("Value")
 
 @dataclass(frozen=True)
 class Story:
-    """What a guide takes for granted. Where a key is a command, its beginning is enough.
+    """The setup that a guide assumes, and how to run and check it. Commands are matched by prefix.
 
     Attributes:
-        files: The reader's own files, by their paths in the working directory. Those with `#!` are executable.
-        changes: Replacements in the page: fewer tasks, the names of this lab, and `…` for output that differs.
-        before: By command: a line that anna types on lab1 first, because the text between the blocks asks for it.
-        answers: By command: the end of a question, and what the reader answers.
-        running: By command that does not end: the text that shows that it works. It runs until the end of the page.
-        failing: The commands that end with an exit code other than 0.
-        check: A line that must succeed at the end, in the terminal of the last command.
-        has_failed_tasks: The page shows tasks that fail. Otherwise each of its tasks must succeed or be cancelled.
-        machine: Where the commands are typed, unless a comment says otherwise.
-        is_root: The page asks for a shell of root.
+        files: The reader's files, by path in the working directory. Those starting with `#!` are executable.
+        replacements: Substitutions in the page: fewer tasks, this lab's host names, and `…` for output that varies.
+        before: By command: a shell command that anna first runs on lab1, because the guide's prose calls for it.
+        prompts: By command: the end of an interactive prompt, and the reply to type.
+        running: By long-running command: the output that shows that it works. It runs until the end of the page.
+        failing: The commands that are expected to exit with a nonzero code.
+        check: A shell command that must succeed at the end, in the terminal of the last command.
+        has_failed_tasks: Whether the page shows failing tasks. If not, all tasks must succeed or be cancelled.
+        machine: Where the commands are run, unless a comment in the page says otherwise.
+        is_root: Whether the page requires a root shell.
     """
 
     files: Mapping[str, str] = field(default_factory=dict)
@@ -58,7 +58,7 @@ class Story:
 
 
 class Reader:
-    """Has a terminal with a shell on each machine, and opens another one when a command keeps the first."""
+    """Runs a guide's commands in one terminal per machine, and opens another when a command keeps running."""
 
     def __init__(self, lab: Lab, story: Story, directory: str) -> None:
         self._lab = lab
@@ -129,7 +129,7 @@ def _wait_for(terminal: Terminal, text: str, step: Step) -> None:
 
 
 def _wait_for_prompt(terminal: Terminal) -> tuple[str, int]:
-    """Returns what the command has printed, and its exit code."""
+    """Wait for the shell prompt and return the command's output and exit code."""
     terminal.read_until(lambda screen: bool(_PROMPT.search(screen)), COMMAND_TIMEOUT_S)
     prompt = _PROMPT.search(terminal.screen)
     assert prompt is not None, terminal.screen

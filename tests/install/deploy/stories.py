@@ -1,7 +1,7 @@
-"""For each how-to guide, what its reader already has. tests/install/deploy/test_guides.py types the guides with these.
+"""The setup that each how-to guide assumes. tests/install/deploy/test_guides.py runs the guides with these scenarios.
 
-lab1 to lab3 are a cluster of the system service, and anna is its administrator. lab4 has taskd for anna
-alone, and no daemon.
+lab1 to lab3 form a cluster that runs the system service, with anna as its administrator. lab4 has taskd installed only
+for anna, and no daemon.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ import time
 from tests.install.deploy.reader import GUIDES, Story
 from tests.support.markdown import fences
 
-# Pages whose commands other tests type.
+# Pages whose commands are run by other tests.
 TYPED_ELSEWHERE = {
     "deploy-an-application.md": "tests/install/deploy/test_application.py",
     "php.md": "tests/install/deploy/test_php.py",
 }
 
-# Programs that the guides name. These stand-ins fail unless taskd has brought their input.
+# Stubs for the programs that the guides use. They fail unless taskd has transferred their input.
 PROGRAMS = {
     "apptainer": 'shift 3; exec "$@"',
     "convert": 'cp "$1" "$2"',
@@ -40,7 +40,7 @@ NOTHING = "#!/bin/sh"
 PROJECT = {"requirements.txt": "six", "train.py": "import six"}
 HANDLER = "from taskd import task\n\n\n@task\ndef confirm() -> None: ...\n"
 SIM = "import sys\nopen(f'result-{sys.argv[-1]}.csv', 'w').close()"
-# Its first run leaves a state and a lock. A later run succeeds only with that state, and without the lock.
+# The first run leaves a state file and a lock. A later run succeeds only if it finds the state but not the lock.
 CRASHING_TRAINING = """import os
 os.makedirs(".snakemake/locks")
 if not os.path.exists("state"):
@@ -49,27 +49,27 @@ if not os.path.exists("state"):
 os.rename("state", "model.pt")
 """
 READY = "is ready for tasks"
-# The machines of the lab share no disk. With this line, all tasks run on lab1.
+# The lab machines share no disk, so this command makes all tasks run on lab1.
 ONE_DISK = "taskd node drain lab2 && taskd node drain lab3"
 HTTPS = r"""sudo sed -i '/^\[api\]/a listen = [":7711"]' /etc/taskd/taskd.toml"""
 ROOT_SHELL = "sudo --preserve-env=PROMPT_COMMAND bash --norc --noediting"
-# The restart ends the idle process that ben's system user would have for another minute.
+# The restart kills the idle process that ben's system user would otherwise keep for another minute.
 BENS_TASK = "sudo -u ben taskd run --constraint node=lab1 -- true && sudo systemctl restart taskd-tasks"
 ROOT_LOGINS = "for host in lab2 lab3; do ssh $host sudo cp -r .ssh /root; done"
 
 
 def block(page: str, words: str) -> str:
-    """The first block of a page that has these words."""
+    """Return the first code block of `page` that contains `text`."""
     return next(fence.text for fence in fences((GUIDES / page).read_text()) if words in fence.text)
 
 
 def shared(directory: str) -> str:
-    """A line that makes a shared directory with the reader's files."""
+    """Return a shell command that creates a shared directory with the reader's files."""
     return f"{ONE_DISK} && sudo mkdir -p {directory} && sudo cp -r . {directory} && sudo chmod -R a+rwX {directory}"
 
 
 def setting(file: str) -> str:
-    """A line that adds a table to the settings of lab1."""
+    """Return a shell command that appends `file` to the settings of lab1 and reloads them."""
     return f"cat {file} | sudo tee -a /etc/taskd/taskd.toml && sudo taskd reload"
 
 
@@ -295,7 +295,7 @@ IN_THE_CLUSTER = {
             ".gitignore": ".env\nruns/",
         },
         changes={
-            "taskd: lab3 installs 41 packages": "…",  # One package may be there before the client asks.
+            "taskd: lab3 installs 41 packages": "…",  # A single package may be installed before the client polls.
             "14 files": "6 files",
             "41 packages": "1 package",
             "--script train.py": "--script script.py",
@@ -420,7 +420,7 @@ IN_OPT = (
 IN_THE_CHECKOUT = "cp -r /mnt/taskd/. /mnt/dist ."
 REFUSED_TASK = """SELECT taskd_outbox.submit('{"type": "confirm"}')"""
 
-# These begin with machines that have no taskd.
+# These start from machines without taskd.
 ON_NEW_MACHINES = {
     "install.md": Story(
         changes={

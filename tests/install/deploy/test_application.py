@@ -1,4 +1,4 @@
-"""Types docs/how-to/deploy-an-application.md on booted machines. The tests share one lab, and run in this order."""
+"""Runs docs/how-to/deploy-an-application.md on booted machines. The tests share one lab and run in order."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The bundle for another processor. No worker can run under qemu-user, which has no subreapers."""
+"""The bundle for another CPU architecture. No worker can run under qemu-user, which does not support subreapers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The README's lines, on machines of different ages. The tests share one lab, and run in this order.
+"""The README's commands on machines with different OS releases. The tests share one lab and run in order.
 
 lab2 is like lab1. lab3 has a newer Python, lab4 has none, and lab5 has an older C library, Python and systemd.
 """
@@ -67,7 +67,7 @@ def test_the_lines_of_the_readme_make_a_shared_cluster_and_none_is_undone(lab: L
     own = [step.command for step in steps_of(install)]
     (shared,) = (step.command for step in steps_of(section))
     clone = "cp -r /mnt/taskd . && cd taskd"
-    lab[1].run("loginctl disable-linger anna")  # The installation has to enable it, without root.
+    lab[1].run("loginctl disable-linger anna")  # The installer must enable lingering itself, without root.
 
     said = at_login(lab, "anna", clone, *own, "taskd run --name earlier -- true", "taskd key fingerprint")
     assert "\nready: lab1 runs tasks for you alone. Next: taskd run -- hostname\n" in said
@@ -88,7 +88,7 @@ def test_the_lines_of_the_readme_make_a_shared_cluster_and_none_is_undone(lab: L
     lab.anna("mv .config/taskd/cluster.key .")
     assert "your own service cannot be taken over" in lab.anna_fails(shared)
     lab.anna("mv cluster.key .config/taskd")
-    lab[1].run("mkdir -p /etc/tmpfiles.d/taskd.conf")  # This interrupts it, when the user's service has stopped.
+    lab[1].run("mkdir -p /etc/tmpfiles.d/taskd.conf")  # Interrupts the installation after the user service has stopped.
     lab.anna_fails(shared)
     lab[1].run("rmdir /etc/tmpfiles.d/taskd.conf")
 
@@ -182,5 +182,6 @@ def test_a_first_machine_with_uvs_python_needs_no_download_of_it(lab: Lab) -> No
     lab.anna(". /mnt/mirror.sh && cp -r /mnt/taskd . && /mnt/uv tool install --python 3.11 ./taskd", number=4)
     said = lab.anna('sudo "$(which taskd)" install --role scheduler,worker --now', number=4)
     assert said.startswith("ready: lab4")
-    lab.anna("/mnt/uv tool install --reinstall --python 3.11 ./taskd", number=4)  # Root has left nothing in the way.
+    # Checks that root left no files in the way.
+    lab.anna("/mnt/uv tool install --reinstall --python 3.11 ./taskd", number=4)
     assert lab.anna("taskd run -- hostname 2>/dev/null", number=4) == "lab4"

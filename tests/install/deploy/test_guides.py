@@ -1,4 +1,4 @@
-"""Types the commands of the how-to guides on booted machines, and compares the output that the pages show."""
+"""Runs the commands of the how-to guides on booted machines, and checks their output against the pages."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.package import PROGRAM, ran, why_not
 from tests.support.package_index import fill
 
 MACHINES = range(1, COUNT + 1)
-# The guides reserve more than the computer of the tests has.
+# The guides request more resources than the test host has.
 LARGE_MACHINE = """[Service]
 Environment=TASKD_WORKER_CPUS=16 TASKD_WORKER_MEMORY=64GiB TASKD_WORKER_GPUS=2 TASKD_WORKER_SLOTS=4
 """
@@ -38,7 +38,7 @@ def wheels(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """What `make deb` and `make binary` leave in dist/."""
+    """The files that `make deb` and `make binary` write to dist/."""
     directory = tmp_path_factory.mktemp("built") / "dist"
     directory.mkdir()
     ran(sys.executable, "packaging/deb.py", "--program", PROGRAM, "--output", directory, "--compression=none")
@@ -48,7 +48,9 @@ def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @contextmanager
 def new_lab(directory: Path, wheels: Path) -> Iterator[Lab]:
-    """Each machine has uv, a package index, and a checkout in anna's home directory. lab1 also has PostgreSQL."""
+    """Boot a lab in which each machine has uv, a package index and a checkout in anna's home. lab1 also has
+    PostgreSQL.
+    """
     first = debian_root(f"{PACKAGES},python3-venv,postgresql")
     other = debian_root(f"{PACKAGES},python3-venv")
     if isinstance(first, str) or isinstance(other, str):

@@ -1,4 +1,4 @@
-"""`taskd install` on booted machines, from each form of taskd and in any order. This needs `make binary`."""
+"""`taskd install` on booted machines, from every distribution format and in random order. Requires `make binary`."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def installations(lab: Lab, wheels: Path) -> Installations:
 
 
 def next_step(said: str) -> str:
-    """The command that the last line advises."""
+    """Return the command that the last line of `output` suggests."""
     assert said.splitlines()[-1].startswith("installed, but "), said
     return said.rpartition("Next: ")[2]
 
@@ -70,14 +70,14 @@ def next_step(said: str) -> str:
 @pytest.mark.parametrize("seed", weekly_except(SEEDS[1:3], SEEDS))
 def test_after_each_step_a_task_runs_or_the_step_says_what_is_missing(installations: Installations, seed: int) -> None:
     chance = random.Random(seed)
-    # Ten seeds in a row begin with each form of taskd, for each kind of service.
+    # Any ten consecutive seeds cover every combination of distribution format and kind of service.
     installations.install(list(SOURCES)[seed % len(SOURCES)], BOTH, is_system=seed % 2 == 0)
     for _ in range(STEPS):
         installations.take_random_step(chance)
 
 
 def test_the_readme_leads_to_a_service_that_answers_when_the_leader_has_stopped(lab: Lab) -> None:
-    """Here lab2 is the first machine, because anna can log in there from lab1."""
+    """lab2 is the first machine here, because anna can log in to it from lab1."""
     readme = (ROOT / "README.md").read_text()
     commands = [step.command for step in steps_of(readme)]
     (join,) = (command.replace("lab1", "lab2") for command in commands if command.startswith("ssh "))

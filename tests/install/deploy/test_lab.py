@@ -1,4 +1,4 @@
-"""The life of a cluster that is managed from one keyboard. The tests share one lab, and run in this order."""
+"""The lifecycle of a cluster managed from a single machine. The tests share one lab and run in order."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ pytestmark = [
 TRACES = "ls -d /usr/local/*/taskd /etc/taskd /var/lib/taskd /etc/systemd/system/taskd* 2>/dev/null"
 NEXT_VERSION = """sed -i 's/^VERSION = .*/VERSION = "99.0"/' version.py &&
     sed -i -E 's/^PROTOCOL_VERSION = ([0-9]+)/PROTOCOL_VERSION = \\1 + 1/' protocol/messages.py"""
-# In place of ssh: it notes its arguments, and kills the caller and itself in the middle of the call number $STOP_AT.
+# Wraps ssh: logs its arguments, and kills itself and its caller in the middle of call number $STOP_AT.
 SSH_WRAPPER = """#!/bin/sh
 echo "$@" >> ~/ssh-calls
 if [ "$(wc -l < ~/ssh-calls)" = "$STOP_AT" ]; then (sleep 0.3; kill -9 $PPID $$) & fi
@@ -52,14 +52,14 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
 
 
 def at_terminal(line: str, answer: str) -> str:
-    """The line at a terminal, where the answer is typed at the first question."""
+    """Wrap `line` so that it runs in a terminal, with `reply` typed at the first prompt."""
     asked = "until grep -qsE 'Password|y/N' typescript; do sleep 0.1; done"
     ended = "until [ -e ended ]; do sleep 0.1; done"
     return f"rm -f typescript ended; ({asked}; echo {answer}; {ended}) | script -qfc '{line}; touch ended'"
 
 
 def start_by_hand(lab: Lab, taskd: str, number: int) -> None:
-    lab[number].run("loginctl enable-linger anna")  # in place of her login, which makes her runtime directory
+    lab[number].run("loginctl enable-linger anna")  # instead of a login, which would create her runtime directory
     lab[number].until("test -d /run/user/1000")
     lab.anna(f"setsid -f {taskd} start --role scheduler,worker > log 2>&1", number=number)
     lab.anna(f"until {taskd} run --name earlier -- true; do sleep 0.2; done", number=number)
@@ -152,7 +152,7 @@ def test_an_upgrade_under_load_interrupts_nothing_and_later_reaches_a_machine_th
     old = "~/tools/first/*/taskd"
     lab.anna(f"ln -sf {old} .local/bin/taskd")
     long_ids = start_long_commands(lab, ["lab1", "lab2", "lab3", "lab5"])
-    # This load outlasts the longest time that a command may take here.
+    # This load outlasts the command timeout of these tests.
     array = lab.anna("taskd submit --each n=1-800 --shell '[ -e /var/lib/upgraded ] || sleep 2.$n'").splitlines()[0]
     lab.anna("ln -sf ~/tools/next/*/taskd .local/bin/taskd")
 

@@ -1,4 +1,4 @@
-"""The first machine has the Debian package, and the others get copies of its program. This needs `make binary`."""
+"""The first machine has the Debian package, and installs its program on the others. Requires `make binary`."""
 
 from __future__ import annotations
 

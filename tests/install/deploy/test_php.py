@@ -1,4 +1,4 @@
-"""docs/how-to/php.md, unchanged, on three booted machines. The tests share one lab, and run in this order.
+"""Runs docs/how-to/php.md verbatim on three booted machines. The tests share one lab and run in order.
 
 lab1 and lab2 have a scheduler and a worker, and lab3 has only a worker.
 """
@@ -77,7 +77,7 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
 
 
 def type_listings(lab: Lab, number: int, *lines: str) -> str:
-    """Run lines in one bash as anna, and return the last line of the output."""
+    """Run `lines` as one bash script as anna, and return the last line of its output."""
     fill(lab.shared, {"typed.sh": "\n".join(["set -em", *lines])})
     return lab.anna("bash /mnt/typed.sh", number=number).rpartition("\n")[2]
 
@@ -123,7 +123,9 @@ def instances(lab: Lab) -> dict[str, str]:
 
 
 def wait_for_all_instances(lab: Lab) -> None:
-    """An instance that has recovered is reported as failing until its next call."""
+    """Wait until all instances are back. A recovered instance counts as failing until its next call, so that is
+    accepted.
+    """
     wait_until_up(lab, NODE_COUNT)
     for number in MACHINES:
         lab[number].until("systemctl is-active shop-tasks")
@@ -158,7 +160,7 @@ def kill(lab: Lab, number: int, unit: str) -> None:
 
 
 def take_php_down(lab: Lab) -> None:
-    """Without a drain, so that nginx responds with 502 and the calls use their retries."""
+    """Stop PHP for OUTAGE_S without draining, so that nginx responds with 502 and the calls use their retries."""
     directory = "/run/systemd/system/shop-tasks.service.d"
     for number in MACHINES:
         lab[number].run(f"mkdir {directory} && printf '[Service]\\nExecStop=\\nRestart=no\\n' > {directory}/down.conf")

@@ -1,6 +1,6 @@
 """A PHP service and a Node service on three booted machines. The tests share one lab, and run in this order.
 
-lab1 and lab2 have a scheduler and a worker, so their taskd.sock leads to the scheduler. lab3 has only a worker.
+lab1 and lab2 have a scheduler and a worker, so their taskd.sock points to the scheduler. lab3 has only a worker.
 Each service logs the task ID at the start of a call, and keeps its calls open while its file `hold` exists.
 """
 
@@ -170,7 +170,7 @@ def wait_until_healthy(lab: Lab) -> None:
 
 
 def curl(user: str, method: str, path: str, body: Any = None, socket: str = "taskd.sock") -> str:
-    """The command line for one request of this user."""
+    """Return a curl command that makes one API request as `user`."""
     arguments = ["runuser", "--user", user, "--", "curl", "--silent", "--show-error", "--fail-with-body"]
     arguments += ["--unix-socket", f"/run/taskd/{socket}", "--request", method, f"http://taskd{path}"]
     if body is not None:
@@ -183,7 +183,7 @@ def request(machine: Machine, user: str, method: str, path: str, body: Any = Non
 
 
 def health(machine: Machine, service: str) -> dict[str, str]:
-    """The health of a service's instances by node, as its own user sees it."""
+    """Return the health of a service's instances by node, as seen by the service's user."""
     found = json.loads(machine.until(curl(USERS[service], "GET", "/v1/services")))
     return {instance["node"]: instance["health"] for instance in found["instances"]}
 
@@ -194,7 +194,7 @@ def wait_for_all_instances(lab: Lab) -> None:
 
 
 def calls(lab: Lab, service: str) -> list[str]:
-    """The task IDs that all instances have logged."""
+    """Return the task IDs logged by all instances of `service`."""
     logs = lab.directory.glob(f"lab*/root/srv/{service}/calls")
     return [task_id for log in logs for task_id in log.read_text().split()]
 
@@ -211,7 +211,7 @@ def submit_until(is_over: threading.Event, machine: Machine, service: str) -> li
 
 @contextmanager
 def load(lab: Lab, *services: str, number: int = 1) -> Iterator[None]:
-    """Submit tasks on one machine while the block lasts. Each must succeed, and reach its service exactly once."""
+    """Keep submitting tasks during the block, then assert that each succeeded and reached its service exactly once."""
     earlier = {service: Counter(calls(lab, service)) for service in services}
     is_over = threading.Event()
     with ThreadPoolExecutor(len(services)) as threads:
@@ -233,7 +233,7 @@ def load(lab: Lab, *services: str, number: int = 1) -> Iterator[None]:
 
 def wait_for_results(machine: Machine, service: str, ids: list[str]) -> list[Any]:
     results = []
-    ids_max = 1000  # The request is one argument of a shell, which Linux limits to 128 KiB.
+    ids_max = 1000  # The request is a single shell argument, which Linux limits to 128 KiB.
     for start in range(0, len(ids), ids_max):
         body = {"ids": ids[start : start + ids_max], "timeout": WAIT_S}
         waited = json.loads(machine.until(curl(USERS[service], "POST", "/v1/tasks/wait", body)))
@@ -244,7 +244,7 @@ def wait_for_results(machine: Machine, service: str, ids: list[str]) -> list[Any
 
 @contextmanager
 def open_calls(lab: Lab, number: int, *services: str) -> Iterator[None]:
-    """Wait until these services on one machine have open calls, and keep those open while the block lasts."""
+    """Wait until these services on one machine have open calls, and hold the calls open during the block."""
     directories = [lab.directory / f"lab{number}/root/srv/{service}" for service in services]
     for directory in directories:
         (directory / "hold").touch()
@@ -361,7 +361,7 @@ def test_after_rebooting_everything_nothing_has_to_register_again(lab: Lab) -> N
 
 
 def test_the_same_restart_without_deregistration_fails_the_open_call(lab: Lab) -> None:
-    """The control for the rolling deploy: php-fpm does not finish its requests when it restarts."""
+    """Control experiment for the rolling deploy: php-fpm drops its open requests when it restarts."""
     task = {"type": "shop.mail", "constraints": ["node=lab1"]}
     lab[1].run("touch /srv/shop/hold")  # Before the submission, or the only call could finish too early.
     ids = request(lab[1], "www-data", "POST", "/v1/tasks", task)["ids"]

@@ -1,4 +1,4 @@
-"""The address of --notify, the user's setting, and the text of messages."""
+"""The --notify address, its client setting, and the text of notifications."""
 
 from __future__ import annotations
 
@@ -166,7 +166,7 @@ def test_a_slow_server_gets_its_time() -> None:
     class Slow(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
             self.rfile.read(int(self.headers["Content-Length"]))
-            time.sleep(5)  # longer than Apprise waits by itself
+            time.sleep(5)  # longer than Apprise's default timeout
             self.send_response(200)
             self.end_headers()
 

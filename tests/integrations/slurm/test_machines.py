@@ -1,4 +1,4 @@
-"""Workers as the nodes of Slurm."""
+"""Workers presented as Slurm nodes."""
 
 from __future__ import annotations
 

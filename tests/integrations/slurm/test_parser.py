@@ -1,4 +1,4 @@
-"""How the command lines of Slurm's commands are read."""
+"""Argument parsing of the Slurm commands."""
 
 from __future__ import annotations
 

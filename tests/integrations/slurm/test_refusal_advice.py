@@ -1,4 +1,4 @@
-"""What sbatch advises in a refusal is accepted, and gives the job that was meant."""
+"""Following the advice in an sbatch rejection yields valid options and the intended job."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from taskd.integrations.slurm.parser import OptionValues
 from tests.support.advice import Remedy
 
 JOB = "100000420"
-# The field of the job that is compared, and the texts after #SBATCH.
+# Keyed by the job field to compare. The option strings are the text after #SBATCH.
 REMEDIES = {
     "after": {
         "after the start of a job": Remedy(

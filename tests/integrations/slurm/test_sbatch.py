@@ -1,4 +1,4 @@
-"""What sbatch makes of a job script and its options."""
+"""How sbatch translates a job script and its options into a task."""
 
 from __future__ import annotations
 

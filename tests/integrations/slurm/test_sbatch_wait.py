@@ -1,4 +1,4 @@
-"""`sbatch --wait` ends when its job ends, and not when one request ends."""
+"""`sbatch --wait` returns when its job finishes, not when a single wait request does."""
 
 from __future__ import annotations
 

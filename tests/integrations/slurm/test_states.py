@@ -1,4 +1,4 @@
-"""The names of job states in filters."""
+"""Job state names in filters."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The values of Slurm's options."""
+"""Parsing of Slurm option values."""
 
 from __future__ import annotations
 

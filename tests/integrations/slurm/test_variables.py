@@ -1,4 +1,4 @@
-"""Slurm's input environment variables act as their options do."""
+"""Slurm's input environment variables behave like the corresponding options."""
 
 from __future__ import annotations
 

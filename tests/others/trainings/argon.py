@@ -1,4 +1,4 @@
-"""Writes the input of GROMACS: 64 atoms of argon in a box."""
+"""Writes the GROMACS input files: 64 argon atoms in a box."""
 
 from itertools import product
 from pathlib import Path

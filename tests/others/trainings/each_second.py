@@ -1,4 +1,4 @@
-"""Writes a file each second, and skips the files that exist."""
+"""Writes one file per second, skipping files that already exist."""
 
 from pathlib import Path
 

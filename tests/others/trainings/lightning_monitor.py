@@ -1,4 +1,6 @@
-"""A training that crashes once after its best epoch. Lightning forgets that epoch if its real path changes."""
+"""A training run that crashes once after its best epoch. Lightning loses track of that epoch if its real path
+changes.
+"""
 
 import os
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Stands in for the hard work of a step, and reports the progress. From a shell: `python pace.py STEP`."""
+"""Simulates the work of a step and reports progress. From a shell: `python pace.py STEP`."""
 
 import os
 import sys
@@ -6,7 +6,7 @@ import time
 
 
 def begin(step):
-    """Call this when all earlier steps are saved. The step is slow while the file $SLOW exists."""
+    """Report the start of a step, and sleep if the file $SLOW exists. Call only once all earlier steps are saved."""
     print(f"\nstep {step} of start {os.environ['START']}.", flush=True)
     if os.path.exists(os.environ["SLOW"]):
         time.sleep(float(os.environ["STEP_S"]))

@@ -8,8 +8,8 @@ import pace
 
 CHECKPOINT_STEPS = 100  # nstlist in argon.py
 stopping = []
-signal.signal(signal.SIGTERM, lambda *_: stopping.append(True))  # GROMACS needs some more steps to stop.
-sys.stdin.reconfigure(newline=None)  # Lines of progress end with a carriage return.
+signal.signal(signal.SIGTERM, lambda *_: stopping.append(True))  # GROMACS needs a few more steps to stop.
+sys.stdin.reconfigure(newline=None)  # Progress lines end with a carriage return.
 for line in sys.stdin:
     if progress := re.match(r"step (\d+)", line):
         checkpoints, rest = divmod(int(progress[1]), CHECKPOINT_STEPS)

@@ -1,4 +1,6 @@
-"""A training in plain PyTorch that saves in place after each epoch. With `--at-term` it also saves at TERM."""
+"""A plain PyTorch training run that overwrites its checkpoint after each epoch. With `--at-term` it also saves on
+SIGTERM.
+"""
 
 import hashlib
 import os

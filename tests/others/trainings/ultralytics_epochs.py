@@ -1,4 +1,4 @@
-"""Prints how far the models of with_ultralytics.py were trained. Their weights depend on when it was interrupted."""
+"""Prints how far with_ultralytics.py trained its models. The weights themselves depend on when it was interrupted."""
 
 import torch
 

@@ -1,4 +1,4 @@
-"""emcee changes an HDF5 file in place for each step. The file also holds the state of the random numbers."""
+"""emcee updates an HDF5 file in place at each step. The file also stores the RNG state."""
 
 import emcee
 import numpy as np

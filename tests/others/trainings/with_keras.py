@@ -1,4 +1,4 @@
-"""Keras keeps its backup apart from the result, and deletes the backup at the end."""
+"""Keras stores its backup separately from the result, and deletes it when training completes."""
 
 import keras
 import numpy as np

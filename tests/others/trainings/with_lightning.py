@@ -1,4 +1,4 @@
-"""A training that leaves saving, logging and TERM to Lightning."""
+"""A training run that leaves checkpointing, logging and SIGTERM handling to Lightning."""
 
 import hashlib
 

@@ -1,4 +1,4 @@
-"""Optuna keeps an SQLite database open, and changes it in place for each trial."""
+"""Optuna keeps an SQLite database open, and updates it in place for each trial."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Hugging Face's Trainer remembers its best checkpoint by an absolute path, and deletes the others."""
+"""Hugging Face's Trainer references its best checkpoint by absolute path, and deletes the others."""
 
 from pathlib import Path
 

@@ -37,7 +37,7 @@ def test_different_causes_stay_apart_and_a_single_message_stays_whole() -> None:
     [
         ([(0.0, 100.0)] * 5, [950.0, 980.0], 280),
         ([(0.0, 100.0)] * 4, [950.0, 980.0], None),
-        ([(0.0, 1.0)] * 50, [960.0, 999.0], None),  # The quick tasks have ended first.
+        ([(0.0, 1.0)] * 50, [960.0, 999.0], None),  # Only the quick tasks have finished.
         ([(990.0 + second, 990.1 + second) for second in range(10)], [1000.0, 1000.0], 5),
     ],
 )

@@ -1,4 +1,4 @@
-"""When cron patterns are due, in the nights when the clocks change."""
+"""Cron patterns across daylight saving time transitions."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import pytest
 
 from taskd.util.formats.cron import find_next, next_after
 
-# Local times from midnight to 06:59; + is the second time of an hour that comes twice.
+# Local times from midnight to 06:59; + marks the second occurrence of a repeated hour.
 NIGHTS = {
-    # There is no 02:00 to 02:59.
+    # 02:00 to 02:59 is skipped.
     ("Europe/Berlin", "2026-03-29"): {
         "30 2 * * *": "03:00",
         "0 * * * *": "00:00 01:00 03:00 04:00 05:00 06:00",
@@ -19,7 +19,7 @@ NIGHTS = {
         "0 */3 * * *": "00:00 03:00 06:00",
         "15 6 * * sun": "06:15",
     },
-    # 02:00 to 02:59 comes twice.
+    # 02:00 to 02:59 is repeated.
     ("Europe/Berlin", "2026-10-25"): {
         "30 2 * * *": "02:30",
         "0 * * * *": "00:00 01:00 02:00 02:00+ 03:00 04:00 05:00 06:00",
@@ -34,7 +34,7 @@ NIGHTS = {
         "0 */3 * * *": "00:00 03:00 06:00",
         "15 6 * * sun": "06:15",
     },
-    # 01:00 to 01:59 comes twice.
+    # 01:00 to 01:59 is repeated.
     ("America/New_York", "2026-11-01"): {
         "30 2 * * *": "02:30",
         "0 * * * *": "00:00 01:00 01:00+ 02:00 03:00 04:00 05:00 06:00",

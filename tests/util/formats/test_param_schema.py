@@ -1,4 +1,4 @@
-"""Checking params against a schema from another machine: the same answers as the worker's, and nothing that hurts."""
+"""Validating params against an untrusted schema from another machine is safe and agrees with the worker."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ def test_limits_of_the_schema_are_enforced() -> None:
     }  # fmt: skip
     checker = ParamsValidator(json.dumps(schema).encode())
     assert checker.check(b'{"number": 9, "text": "aa", "list": [1.5]}') is None
-    assert checker.check(b'{"text": "b!"}') is None  # Patterns are not run: they come from another machine.
+    assert checker.check(b'{"text": "b!"}') is None  # Patterns are untrusted and never evaluated.
     for params in (b'{"number": 0}', b'{"number": 10}', b'{"number": 4}', b'{"text": "aaa"}', b'{"list": []}'):
         assert checker.check(params) is not None, params
     assert checker.check(b"") is None

@@ -1,4 +1,4 @@
-"""Checks of params: as strict as the schema where that can be said, never stricter than the handler, and harmless."""
+"""Param validation is as strict as the schema allows, never stricter than the handler, and safe."""
 
 from __future__ import annotations
 
@@ -163,7 +163,7 @@ def test_a_check_is_never_stricter_than_the_handler(name):
         assert checker.check(params) is None, value
 
 
-# What only the handler knows: patterns, formats, and more than one round of what contains itself.
+# Only the handler can check these: patterns, formats and deep recursion.
 LEFT_TO_THE_HANDLER = {
     "pattern", "bytes", "short_bytes", "datetime", "date", "time", "duration", "decimal", "uuid", "tree", "int_keys",
     "float_multiple", "set", "bounded_set", "pair", "row", "any",

@@ -1,4 +1,4 @@
-"""What is left of a URL in a variable of a conda environment."""
+"""Stripping credentials from URLs in the variables of a conda environment."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the error about a value advises is accepted, and gives the value that was meant."""
+"""Following the advice in an invalid-value error yields the intended value."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from taskd.util.formats.json_form import to_json
 from taskd.util.formats.notify_address import load_notify_service
 from tests.support.advice import Remedy
 
-# Expressions of Python, whose values are sent as JSON.
+# Python expressions whose values are sent as JSON.
 REMEDIES = {
     "a file name that is not Unicode": Remedy(r"'\udcff'", r"with (\S+)\(\)", r"ADVICE('\udcff')", ["/w=="]),
     "equal keys": Remedy("{1: 0, '1': 0}", "rename one", "{1: 0, 'one': 0}", [{"1": 0, "one": 0}]),

@@ -1,4 +1,4 @@
-"""The system calls that taskd makes itself, because some builds of Python lack them."""
+"""System calls that taskd wraps itself, because some Python builds do not provide them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Calls that touch a disk that hangs."""
+"""File system calls on a hung disk."""
 
 from __future__ import annotations
 

@@ -16,12 +16,12 @@ from taskd.api.server.unix_socket import open_socket
 from taskd.errors import ConfigError
 from taskd.util.system.private_files import read_private, save_private
 
-pytestmark = pytest.mark.timeout(10)  # What waits here waits for ever.
+pytestmark = pytest.mark.timeout(10)  # A regression here blocks forever.
 
 
 @pytest.fixture
 def locked(tmp_path: Path) -> Iterator[Path]:
-    """A directory that another user holds a lock on: everybody may who can list it."""
+    """A directory that someone else has locked, which any user who can list it may do."""
     descriptor = os.open(tmp_path, os.O_RDONLY)
     fcntl.flock(descriptor, fcntl.LOCK_EX)
     yield tmp_path
@@ -53,7 +53,7 @@ def test_a_secret_that_another_user_has_put_there_is_refused(tmp_path: Path) -> 
     os.chown(path, 54321, 54321)
     with pytest.raises(ConfigError, match="belongs to another user"):
         read_private(path)
-    os.chown(tmp_path, 54321, 54321)  # The directory of a service's user.
+    os.chown(tmp_path, 54321, 54321)  # As for a service user's directory.
     assert read_private(path) == "secret\n"
 
 

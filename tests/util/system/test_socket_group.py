@@ -1,4 +1,4 @@
-"""A refusal of the service's socket names the one command that helps."""
+"""When access to the service socket is denied, the advice gives the command that fixes it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The pool of a daemon, on a machine whose limit of processes is reached."""
+"""The daemon's thread pool on a machine that has reached its process limit."""
 
 from __future__ import annotations
 

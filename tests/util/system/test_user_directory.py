@@ -1,4 +1,4 @@
-"""Look-ups of users and groups while their directory hangs."""
+"""User and group lookups while the directory service hangs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LOCAL, REMOTE, OTHER_REMOTE = 1000, 5000, 5001
 
 
 class Server:
-    """A directory whose users from REMOTE on need a server."""
+    """A fake directory service. Lookups of UIDs from REMOTE up block until `unblocked` is set."""
 
     def __init__(self) -> None:
         self.answers = threading.Event()

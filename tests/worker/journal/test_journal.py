@@ -51,7 +51,7 @@ def opened(path: Path) -> Iterator[Journal]:
 
 
 def loaded(path: Path) -> tuple[Term | None, list[int], list[int]]:
-    """The term, the interrupted and the unacknowledged attempts, as the next process finds them."""
+    """Reopen the journal and return its term, interrupted attempts and unacknowledged attempts."""
     with opened(path) as journal:
         found = journal.load()
     return found.term, [k.lsn for k in found.interrupted], [ended.key.lsn for ended in found.unacknowledged]
@@ -63,7 +63,7 @@ def write(path: Path, *changes: WriteJournal) -> None:
             journal.append(one)
 
 
-# -- What it remembers -------------------------------------------------------------------------------------------------
+# -- Persistence -------------------------------------------------------------------------------------------------------
 
 
 def test_a_new_journal_is_empty_and_private(path: Path):
@@ -89,7 +89,7 @@ def test_a_new_journal_is_empty_and_private(path: Path):
 def test_the_next_process_loads_the_written_changes(path: Path, changes: list[WriteJournal], expected):
     write(path, *changes)
     assert loaded(path) == expected
-    assert loaded(path) == expected  # Looking changes nothing.
+    assert loaded(path) == expected  # Loading has no side effects.
 
 
 def test_outcomes_come_back_whole(path: Path):
@@ -129,19 +129,22 @@ def test_it_outlives_its_process_without_any_sync(path: Path):
 HISTORY = [change(begun=[n], ended=[n - 1] if n else [], acknowledged=[n - 2] if n > 1 else []) for n in range(6)]
 STATES = [
     (None, [n] if n >= 0 else [], [n - 1] if n > 0 else []) for n in range(-1, len(HISTORY))
-]  # after none, one, two … records
+]  # after 0, 1, 2, ... records
 
 
 @pytest.fixture(scope="module")
 def history(tmp_path_factory) -> bytes:
-    """The bytes of a journal with HISTORY in it."""
+    """The bytes of a journal that contains HISTORY."""
     path = tmp_path_factory.mktemp("history") / "journal"
     write(path, *HISTORY)
     return path.read_bytes()
 
 
 def reopened(directory: Path, content: bytes) -> tuple[tuple, Path]:
-    """What is found in a journal of this content; it is appended to afterwards, and what was found is still there."""
+    """Load a journal with this content, and check that a later append preserves what was loaded.
+
+    Returns the loaded state and the path to which damaged data would be moved.
+    """
     path = directory / "journal"
     path.write_bytes(content)
     found = loaded(path)
@@ -155,7 +158,7 @@ def test_a_truncated_journal_loads_its_complete_records(tmp_path: Path, history:
     for length in range(len(history) + 1):
         found, damaged = reopened(tmp_path, history[:length])
         assert found in STATES
-        assert not damaged.exists()  # A torn end is no damage.
+        assert not damaged.exists()  # A torn tail is not corruption.
         reached.add(STATES.index(found))
     assert reached == set(range(len(STATES)))
 
@@ -218,7 +221,7 @@ def test_a_journal_that_cannot_be_opened(tmp_path: Path, make):
         Journal.open(path)
 
 
-# -- Syncing and writing anew ------------------------------------------------------------------------------------------
+# -- Syncing and compaction --------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -249,7 +252,7 @@ async def test_the_first_sync_makes_the_name_durable_too(path: Path, fsyncs: lis
 
 
 async def settle(journal: Journal) -> None:
-    """Until the thread has nothing to do."""
+    """Wait until the journal's background thread is idle."""
     while journal._job is not None:
         await asyncio.wait([journal._job])
     await asyncio.sleep(0)
@@ -257,7 +260,7 @@ async def settle(journal: Journal) -> None:
 
 @pytest.fixture
 def small(monkeypatch) -> int:
-    """The journal is written anew from so many bytes on."""
+    """Lower the compaction threshold and return it, in bytes."""
     monkeypatch.setattr(journal_module, "COMPACT_BYTES", 20_000)
     return 20_000
 
@@ -272,9 +275,9 @@ async def test_a_large_journal_is_compacted(path: Path, small: int, fsyncs: list
             journal.append(change(ended=[number], acknowledged=[number - 1] if number else []))
             await settle(journal)
         assert os.stat(path).st_size < small + 200
-        assert set(fsyncs) == {"journal.new"}  # Durable before it took the place of the old one.
+        assert set(fsyncs) == {"journal.new"}  # Durable before it replaces the old file.
         await journal.sync()
-        assert fsyncs[-2:] == ["journal", path.parent.name]  # And its name with it.
+        assert fsyncs[-2:] == ["journal", path.parent.name]  # The directory entry is synced too.
     assert os.listdir(path.parent) == ["journal"]
     assert loaded(path) == (TERM, [1000, 1001], [2000, 2001, 999])
 
@@ -294,7 +297,7 @@ async def test_entries_appended_during_compaction_are_kept(path: Path, small: in
     with opened(path) as journal:
         journal.append(change(ended=[1]))
         journal.append(change(ended=[2], report=bytes(small)))
-        assert journal._job is not None  # It is being written anew.
+        assert journal._job is not None  # Compaction is running.
         journal.append(change(ended=[3], acknowledged=[1]))
         journal.append(change(begun=[4], acknowledged=[2]))
         await settle(journal)
@@ -339,11 +342,11 @@ async def test_a_leftover_compaction_file_is_ignored(path: Path, small: int):
     assert loaded(path) == (None, [], [1, 2])
 
 
-# -- A disk that fails -------------------------------------------------------------------------------------------------
+# -- Disk failures -----------------------------------------------------------------------------------------------------
 
 
 class Faults:
-    """Makes calls of the system fail: `write` (after that many bytes), `fdatasync`, `fsync`."""
+    """Injects failures into `write` (after `write_bytes` bytes), `fdatasync` and `fsync`."""
 
     def __init__(self, monkeypatch) -> None:
         self.write_bytes: int | None = None
@@ -431,7 +434,7 @@ async def test_a_failed_fsync_is_never_tried_again_on_the_same_file(path: Path, 
         journal.append(change(acknowledged=[1]))
         await journal.sync()
         assert os.stat(path).st_ino != file
-        assert faults.calls == ["fsync", "fdatasync", "fsync"]  # of the new file, of what came after, of the name
+        assert faults.calls == ["fsync", "fdatasync", "fsync"]  # the new file, later appends, the directory
         await journal.sync()
     assert loaded(path) == (None, [], [2])
 
@@ -442,7 +445,7 @@ async def test_a_full_disk_postpones_compaction(path: Path, small: int, faults: 
         journal.append(change(ended=[1], report=bytes(small)))
         await settle(journal)
         journal.append(change(ended=[2]))
-        assert journal._job is None  # Not at every append.
+        assert journal._job is None  # Not retried on every append.
         faults.fails = set()
         journal.append(change(acknowledged=[1], ended=[3], report=bytes(small)))
         await settle(journal)
@@ -453,6 +456,6 @@ async def test_a_full_disk_postpones_compaction(path: Path, small: int, faults: 
 
 async def test_syncs_at_the_same_time_take_turns(path: Path, small: int):
     with opened(path) as journal:
-        journal.append(change(ended=[1], report=bytes(small)))  # And it is being written anew.
+        journal.append(change(ended=[1], report=bytes(small)))  # This starts a compaction.
         await asyncio.gather(*(journal.sync() for _ in range(5)))
     assert loaded(path) == (None, [], [1])

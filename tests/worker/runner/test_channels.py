@@ -1,4 +1,4 @@
-"""The connections of a worker to its processes, when these keep what they get or a message cannot be sent."""
+"""A worker's channels to its processes, when a process does not read or a send fails."""
 
 from __future__ import annotations
 
@@ -31,6 +31,6 @@ async def test_a_message_that_cannot_be_sent_ends_its_channel() -> None:
     with theirs:
         ended = asyncio.get_running_loop().create_future()
         channel = FrameChannel(AsyncioWatcher(), FrameStream(ours), print, ended.set_result)
-        channel.send(b"start", [os.open(os.devnull, os.O_RDONLY) for _ in range(254)])  # One more than Linux takes.
+        channel.send(b"start", [os.open(os.devnull, os.O_RDONLY) for _ in range(254)])  # One over the Linux limit.
         assert (await ended).startswith("cannot send a message")
         assert theirs.recv(1) == b""

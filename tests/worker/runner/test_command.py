@@ -1,4 +1,4 @@
-"""Commands as real processes, of our own user and of another: what a task gets, and how its end is reported."""
+"""Commands as real processes, run as the current user and as another: their environment and reported outcome."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ LIBC_SIGNALS = 1 << 31 | 1 << 32
 
 @pytest.fixture
 def place() -> Iterator[Path]:
-    """A directory where every user may do everything."""
+    """A world-writable directory."""
     with open_directory() as directory:
         directory.chmod(0o777)
         yield directory
@@ -223,7 +223,7 @@ async def test_a_failed_start_says_why_and_has_the_exit_code_of_a_shell(stage: S
     assert stage.processes() == []
 
 
-# -- Small files for taskd ---------------------------------------------------------------------------------------------
+# -- Result, error and progress files ----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -292,14 +292,14 @@ async def test_all_output_arrives_from_a_large_pipe_of_small_packets(stage: Stag
 
 
 async def test_files_that_are_not_the_tasks_own_are_not_read(stage: Stage, place: Path) -> None:
-    """Links, pipes, and files that only the supervisor may read."""
+    """Covers symlinks, FIFOs, and files that only the supervisor may read."""
     for script in ("mkfifo $FILE", "ln -s /etc/passwd $FILE", ": > $FILE"):
         end = await stage.run(shell=f"for FILE in $TASKD_ERROR_FILE $TASKD_RESULT_FILE; do {script}; done; exit 1")
         assert (end.report.exit_code, end.report.error, end.report.result) == (1, None, b"")
     if stage.user:
         (place / "secret").write_text("root's own")
         (place / "secret").chmod(0o600)
-        # As where the kernel lets anybody link anything: root does it for the task.
+        # Simulate a kernel that allows hard links to any file: root moves the file on the task's behalf.
         key = stage.start(shell="echo $TASKD_ERROR_FILE; until [ -e $TASKD_ERROR_FILE ]; do sleep 0.01; done; exit 1")
         (place / "secret").rename(await stage.follow(key).line())
         assert (await stage.end_of(key)).report.error is None
@@ -316,7 +316,7 @@ async def test_progress_continues_on_a_worker_where_nothing_else_happens(stage: 
 
 
 async def test_a_running_command_reports_progress(stage: Stage) -> None:
-    """While others have a progress file that is none."""
+    """Other tasks have invalid progress files at the same time."""
     wrong = [stage.start(shell=f"{it} $TASKD_PROGRESS_FILE; sleep 99") for it in ("mkfifo", "ln -s /etc/passwd", ": >")]
     key = stage.start(shell="echo 3/10 files > $TASKD_PROGRESS_FILE; sleep 99")
     assert await stage.progress_of(key) == "30% files"
@@ -326,14 +326,14 @@ async def test_a_running_command_reports_progress(stage: Stage) -> None:
         await stage.end_of(each)
 
 
-# -- What it uses, and many at once ------------------------------------------------------------------------------------
+# -- Resource usage and concurrency ------------------------------------------------------------------------------------
 
 
 async def test_usage_is_the_tasks_own(stage: Stage) -> None:
     grow = "import sys; x = b'x' * int(sys.argv[1])"
     big = await stage.run(PYTHON, "-c", grow, str(99 << 20), resources={"memory": 1000 << 30})
     assert (big.outcome, big.report.memory_peak_bytes > 99 << 20, big.report.cpu_s > 0) == (Outcome.OK, True, True)
-    # A process starts with the peak of the one that started it, which would be told of every small one.
+    # A child inherits its parent's peak RSS, which must not be reported for small tasks.
     assert (await stage.run("true")).report.memory_peak_bytes == 0
 
 

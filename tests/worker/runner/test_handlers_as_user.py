@@ -1,4 +1,4 @@
-"""Handlers as another user: calls go on as ever, with a temporary directory that only this user can enter."""
+"""Handlers running as another user, with a temporary directory private to that user."""
 
 from __future__ import annotations
 

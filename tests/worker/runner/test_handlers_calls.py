@@ -1,4 +1,4 @@
-"""Handlers in real processes: what a call gets, and how its end is reported."""
+"""Handlers in real processes: a call's environment and its reported outcome."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.support.handler_stage import MODULES, HandlerStage, result_of
 from tests.support.stage import descendants, new_key, until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
-# Concurrent calls have no output of their own, share a crash, and must not block the event loop.
+# Concurrent calls have no separate output, crash together, and must not block the event loop.
 only_one_at_a_time = pytest.mark.parametrize("stage", ["one at a time"], indirect=True)
 
 
@@ -46,7 +46,7 @@ async def concurrent_stage(tmp_path_factory: pytest.TempPathFactory) -> AsyncIte
 
 @pytest.fixture(params=["one at a time", "concurrency"])
 def stage(request: pytest.FixtureRequest, plain_stage: HandlerStage, concurrent_stage: HandlerStage) -> HandlerStage:
-    """Calls with a `concurrency` take another path, which has to behave in the same way."""
+    """Run each test with serial and with concurrent handlers, whose separate code paths must behave alike."""
     return concurrent_stage if request.param == "concurrency" else plain_stage
 
 
@@ -206,7 +206,7 @@ async def test_any_exception_costs_one_attempt(stage: HandlerStage, type: str, h
     assert stage.pids == pids
 
 
-# -- Surroundings ------------------------------------------------------------------------------------------------------
+# -- Call environment --------------------------------------------------------------------------------------------------
 
 
 async def test_a_process_has_its_own_group_and_inherits_only_the_variables_of_the_daemon(
@@ -297,7 +297,7 @@ async def test_each_call_has_what_it_printed(stage: HandlerStage) -> None:
         (b"one\n", b"bad\n"),
         (b"", b""),
         (b"half a line", b""),
-        (b"raw", b""),  # Python writes whole lines; the rest at the end.
+        (b"raw", b""),  # Python flushes whole lines, and the rest on return.
         (b"from a child\n", b""),
     ]
     sizes = [(report.stdout_bytes, report.stderr_bytes) for report in reports]
@@ -313,7 +313,7 @@ async def test_each_call_has_what_it_printed(stage: HandlerStage) -> None:
 @only_one_at_a_time
 async def test_of_much_output_the_end_is_kept(stage: HandlerStage) -> None:
     text = "".join(f"{number}\n" for number in range(300_000))
-    for _ in range(2):  # The second time in a file that has grown.
+    for _ in range(2):  # The second call writes to an already large file.
         end = await stage.run("say", out=text)
         assert end.report.stdout_bytes == len(text)
         assert end.report.stdout_tail == text[-OUTPUT_TAIL_BYTES:].encode()

@@ -20,7 +20,7 @@ from tests.support.handler_stage import HandlerStage, result_of, until_gone
 from tests.support.stage import is_alive, is_there, new_key, own_children, until
 
 ROOT = Path(__file__).parents[3]
-ENDED = (Outcome.SIGNAL, Outcome.EXCEPTION, Outcome.PREEMPTED)  # Broken off, cancelled, or never begun.
+ENDED = (Outcome.SIGNAL, Outcome.EXCEPTION, Outcome.PREEMPTED)  # Interrupted, cancelled, or never started.
 
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -31,7 +31,7 @@ async def stage(shared_handlers: HandlerStage) -> HandlerStage:
     return await shared_handlers.as_new()
 
 
-# -- Deaths ------------------------------------------------------------------------------------------------------------
+# -- Crashes -----------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -65,9 +65,9 @@ async def test_a_crash_says_where(stage: HandlerStage) -> None:
 
 
 async def test_other_calls_run_once_when_a_process_dies(stage: HandlerStage, tmp_path: Path) -> None:
-    """Those before it keep their results though these were not sent yet, and those behind it begin elsewhere."""
+    """Earlier calls keep their results, even unsent ones, and later calls start in another process."""
     mark = str(tmp_path / "mark")
-    # First many good ones: only calls of a type that is known to be short leave results unsent.
+    # Warm up first: results are only buffered for types that are known to be short.
     await stage.end_of(stage.start_all(*(stage.begin("vanish") for _ in range(100)))[-1])
     begins = [stage.begin("vanish", mark=mark) for _ in range(200)]
     begins[100] = stage.begin("vanish", how="kill")
@@ -145,7 +145,7 @@ asyncio.run(main())
     os.kill(supervisor, signal.SIGTERM)
 
 
-# -- To be ended -------------------------------------------------------------------------------------------------------
+# -- Termination -------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("is_one_of_many", [False, True])
@@ -242,7 +242,7 @@ async def test_calls_that_wait_for_a_process_are_given_back_and_do_not_run(stage
 
 
 async def test_a_terminated_call_does_not_start_in_another_process(stage: HandlerStage, tmp_path: Path) -> None:
-    """Its process dies before it can answer."""
+    """The process dies before it can respond to the termination request."""
     mark = tmp_path / "mark"
     first, second, third = stage.start_all(
         stage.begin("spin"), stage.begin("vanish", mark=str(mark)), stage.begin("add", left=1)
@@ -264,7 +264,7 @@ async def test_ending_a_finishing_call_does_not_fail_other_calls(stage: HandlerS
         await stage.end_of(first)
         getattr(stage.pool, end)(second)
         assert (await stage.end_of(second)).outcome in (Outcome.OK, Outcome.SIGNAL, Outcome.PREEMPTED)
-        # Begun in the very moment in which its process was killed: lost, which counts against no retry.
+        # A call that starts just as its process is killed is lost, which does not use up a retry.
         assert (await stage.end_of(third)).outcome in (Outcome.OK, Outcome.LOST)
 
 
@@ -272,13 +272,13 @@ async def test_ending_a_finishing_call_does_not_fail_other_calls(stage: HandlerS
 async def test_a_call_may_be_ended_while_it_begins(stage: HandlerStage, type: str) -> None:
     for _ in range(10):
         key = stage.start(type, mark="/dev/null")
-        await asyncio.sleep(0)  # It is on its way, and the wish to end it right behind.
+        await asyncio.sleep(0)  # The call is in flight, with the termination request right behind it.
         stage.pool.terminate(key)
         assert (await stage.end_of(key)).outcome in ENDED
 
 
 async def test_calls_can_be_ended_at_any_stage(stage: HandlerStage) -> None:
-    """Before, while and after it begins, and all of them at once: each is told once, and the pool is whole."""
+    """Terminate running and queued calls together: each is reported once, and the pool recovers."""
     begins = [stage.begin("spin") for _ in range(5)] + [stage.begin("sleep_async", mark="/dev/null") for _ in range(5)]
     keys = stage.start_all(*begins)
     for key in keys:

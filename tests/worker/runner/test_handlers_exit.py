@@ -1,4 +1,4 @@
-"""After SystemExit, a handler's process takes no new calls, and ends after its running ones."""
+"""After SystemExit, a handler process accepts no new calls, and exits once its running calls finish."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Many calls: in order, complete, none held up by another, and processes replaced when they are worn out."""
+"""Handler pool under load: ordering, head-of-line blocking and process recycling."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def test_thousands_of_calls_end_in_order_and_complete(stage: HandlerStage)
 
 
 async def test_each_process_makes_its_calls_in_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    # On a busy machine any call can look long. The calls behind it would then move to the other process.
+    # On a busy machine any call can look stuck, and the calls queued behind it would move to the other process.
     monkeypatch.setattr(pool, "STUCK_S", math.inf)
     async with HandlerStage(tmp_path, processes=2) as stage:
         begins = [stage.begin("process") for _ in range(200)]
@@ -88,7 +88,7 @@ async def test_results_do_not_wait_behind_a_slow_call(stage: HandlerStage, tmp_p
 def _say(pipe: str, text: str) -> bool:
     try:
         descriptor = os.open(pipe, os.O_WRONLY | os.O_NONBLOCK)
-    except OSError:  # Nobody reads yet.
+    except OSError:  # No reader yet.
         return False
     os.write(descriptor, text.encode())
     os.close(descriptor)
@@ -115,7 +115,7 @@ async def test_the_leader_can_take_back_queued_calls_but_not_a_running_one(stage
 
 
 async def test_a_recalled_call_does_not_run_twice(tmp_path: Path) -> None:
-    """Not even what a process had not read yet, when it was asked for it."""
+    """This includes calls that the process had not yet read when they were recalled."""
     pipes = [str(tmp_path / "first"), str(tmp_path / "second")]
     mark = tmp_path / "mark"
     for pipe in pipes:
@@ -157,7 +157,7 @@ async def test_a_call_that_prints_for_ever_does_not_fill_the_memory(stage: Handl
     assert (await stage.end_of(key)).report.stdout_bytes > 64 * RETAINED_BYTES_MAX
 
 
-# -- Wear --------------------------------------------------------------------------------------------------------------
+# -- Recycling ---------------------------------------------------------------------------------------------------------
 
 
 async def test_a_process_is_replaced_after_its_calls(tmp_path: Path) -> None:
@@ -217,7 +217,7 @@ async def test_memory_that_is_shared_with_the_daemon_cannot_be_cut_off(stage: Ha
 async def test_each_process_has_temporary_files_of_its_own(stage: HandlerStage) -> None:
     made, mode = await stage.result("make_temporary_file")
     assert mode == 0o700
-    assert os.path.exists(made)  # noqa: ASYNC240  # a look
+    assert os.path.exists(made)  # noqa: ASYNC240 # a quick stat
     (child,) = stage.children
     child.kill()
     await until(lambda: not os.path.exists(made))

@@ -1,4 +1,4 @@
-"""A handler process that takes no calls is replaced. One that is busy in a long call is not."""
+"""An unresponsive handler process is replaced; one that is busy with a long call is not."""
 
 from __future__ import annotations
 

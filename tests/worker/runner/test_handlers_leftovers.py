@@ -1,4 +1,4 @@
-"""What a call leaves running ends with it, the helpers of its module stay, and its memory limit holds."""
+"""A call's leftovers are cleaned up, module-level helpers survive, and per-call memory limits apply."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a reload has found stays true, in whatever order the handler processes get ready."""
+"""The result of a reload does not depend on the order in which handler processes become ready."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ BROKEN = Ready((), (LoadFailure("app", "SyntaxError"),), pid=1, has_failed_steps
 
 
 class ScriptedChild:
-    """A handler process that gets ready when the test says so."""
+    """A fake handler process that the test marks as ready."""
 
     def __init__(self, setup: Setup) -> None:
         self.setup = setup
@@ -50,7 +50,7 @@ async def reload(manager: ProcessManager, ready: Ready) -> bool:
 
 
 async def manager_with_starting_process() -> tuple[ProcessManager, Any, Any]:
-    """The manager, its process that takes calls, and one that is still importing the modules."""
+    """Return a manager, its ready process, and a process that is still importing modules."""
     start_child: Any = ScriptedChild
     manager = ProcessManager(start_child, SETUP, count=2)
     assert await reload(manager, GOOD)

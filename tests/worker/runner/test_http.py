@@ -44,7 +44,7 @@ from tests.support.stage import (
 
 
 class Service:
-    """A service with one path for each way to answer."""
+    """An HTTP service with one path per kind of response."""
 
     def __init__(self) -> None:
         self.requests: list[web.Request] = []
@@ -179,7 +179,7 @@ class Service:
 
 
 class Calls(Audience):
-    """HTTP calls on the stage."""
+    """An HTTP runner and the service that it calls."""
 
     def __init__(self, calls: HttpCalls) -> None:
         super().__init__()
@@ -374,7 +374,7 @@ async def test_an_attempt_sends_one_request_when_the_connection_breaks(calls: Ca
 
 
 async def call_raw_server(calls: Calls, answer: bytes, *, resets: bool = False) -> End:
-    """Call a server that sends these bytes, and then closes or resets the connection."""
+    """Call a server that sends `raw_response`, and then closes or resets the connection."""
     loop = asyncio.get_running_loop()
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.setblocking(False)
@@ -391,7 +391,7 @@ async def call_raw_server(calls: Calls, answer: bytes, *, resets: bool = False) 
 @pytest.mark.parametrize("chunk_bytes", [RESULT_BYTES_MAX // 2, RESULT_BYTES_MAX * 2])
 async def test_a_malformed_body_ends_the_call(calls: Calls, chunk_bytes: int) -> None:
     head = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
-    chunk = b"%x\r\n%s\r\n" % (chunk_bytes, b"x" * chunk_bytes)  # So large that the head is read before the fault.
+    chunk = b"%x\r\n%s\r\n" % (chunk_bytes, b"x" * chunk_bytes)  # Large, so the headers are read before the error.
     end = await call_raw_server(calls, head + chunk + b"Traceback (most recent call last):\r\n")
     assert end.outcome is Outcome.EXCEPTION
     assert end.error.message.endswith("the response body is not valid HTTP")

@@ -1,4 +1,4 @@
-"""What tasks write: read while they run, read afterwards, bounded, and removed in time."""
+"""Task output: live and later reads, size limits and retention."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def output(tmp_path: Path) -> Output:
 
 
 def _say(capture: Capture, text: bytes, stream: Stream = "stdout") -> None:
-    """As its task does."""
+    """Append output, as the task would."""
     with open(capture.paths[stream], "ab") as file:
         file.write(text)
 
@@ -67,7 +67,7 @@ async def test_output_is_read_while_it_grows_and_afterwards(stage: Stage) -> Non
     follower = stage.follow(key)
     pid = await follower.line()
     start = len(pid) + 1
-    with open(f"/proc/{pid}/cwd/words", "w", buffering=1) as words:  # noqa: ASYNC230 - opens at once: the task reads it
+    with open(f"/proc/{pid}/cwd/words", "w", buffering=1) as words:  # noqa: ASYNC230 - the task is reading, so open() returns
         for word in ("one", "two"):
             words.write(f"{word}\n")
             assert await follower.line() == f"got {word}"
@@ -219,7 +219,7 @@ async def test_output_of_a_killed_daemon_is_taken_in(tmp_path: Path) -> None:
 
 
 async def test_output_is_kept_until_the_outcome_is_journaled(tmp_path: Path) -> None:
-    """The daemon dies after the end of the first one, while the second one runs."""
+    """The daemon dies after the first attempt finishes, while the second is running."""
     dead = Output(tmp_path)
     await dead.open([])
     ended, running = new_key(), new_key()
@@ -250,14 +250,14 @@ async def test_output_that_cannot_be_kept_leaves_its_tail(
     assert _end(output, again).stdout_tail == b"next"
 
 
-# -- The archive -------------------------------------------------------------------------------------------------------
+# -- Retained output ---------------------------------------------------------------------------------------------------
 
 
 async def test_follower_gets_a_short_output_whose_file_is_removed(output: Output) -> None:
     first, second = new_key(), new_key()
     capture = _begin(output, first)
     reading = asyncio.ensure_future(_all(output.stream(first.task_id, 1, "stdout", 2, follow=True)))
-    await asyncio.sleep(0)  # Now it has the file open and waits.
+    await asyncio.sleep(0)  # The follower now has the file open and is waiting.
     _say(capture, b"first")
     _end(output, capture)
     again = _begin(output, second)

@@ -1,4 +1,4 @@
-"""Functions of clients in processes that are kept: who shares one, and how calls end."""
+"""Client functions in reusable Python processes: process sharing and call outcomes."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ PYTHON = "/usr/bin/python3"  # Every user may run it.
 
 
 class PythonStage(Audience):
-    """A worker with two slots. Tests send `eval`, and Python as text."""
+    """A Python runner with two slots. Tasks call `eval` on source strings."""
 
     def __init__(self, directory: Path, user: str) -> None:
         super().__init__()
@@ -44,7 +44,7 @@ class PythonStage(Audience):
     def start(
         self, *calls: str, params: dict[str, str] | None = None, initializer: str = "", **spec: Any
     ) -> AttemptKey:
-        """Start a task that evaluates these texts."""
+        """Start a task that evaluates the expressions in `calls`."""
         given = {"python": PYTHON, "work": work(*calls, initializer=initializer)}
         begin = LaunchRequest(
             new_key(), TaskSpec(type="python", params=msgspec.json.encode(given | (params or {})), **spec)
@@ -56,19 +56,19 @@ class PythonStage(Audience):
         return await self.end_of(self.start(*calls, **options))
 
     async def values(self, *calls: str, **options: Any) -> list[Any]:
-        """What these calls return."""
+        """Run a task that must succeed, and return the values of its calls."""
         end = await self.end(*calls, **options)
         assert end.outcome is Outcome.OK, end.report
         return [value for _, value in outcomes(end)]
 
     async def pid(self, **options: Any) -> int:
-        """The process that such a task has."""
+        """Return the PID of the process that runs a task with these options."""
         [pid] = await self.values("__import__('os').getpid()", **options)
         return int(pid)
 
 
 def outcomes(end: End) -> list[tuple[bool, Any]]:
-    """For each call: whether it has returned, and its value or the description of its error."""
+    """Return, per call, whether it returned, and its value or error description."""
     calls = pickle.loads(b64decode(msgspec.json.decode(end.report.result)["calls"]))
     return [(True, pickle.loads(ending)) if isinstance(ending, bytes) else (False, ending) for ending, _ in calls]
 
@@ -86,7 +86,7 @@ async def stage(request: pytest.FixtureRequest, directory: Path) -> AsyncIterato
 @pytest.mark.usefixtures("quick_hangs")
 async def test_a_process_that_takes_no_call_is_replaced_and_a_busy_one_is_not(stage: PythonStage) -> None:
     pid = await stage.pid()
-    await stage.values("__import__('ctypes').PyDLL(None).sleep(2)")  # This call holds the interpreter lock.
+    await stage.values("__import__('ctypes').PyDLL(None).sleep(2)")  # This call holds the GIL.
     os.kill(pid, signal.SIGSTOP)
     assert (await stage.end("1")).outcome is Outcome.PREEMPTED
     assert await stage.pid() != pid
@@ -123,7 +123,7 @@ async def test_only_tasks_of_one_kind_share_a_process(stage: PythonStage, monkey
         pid = await stage.pid(**{"owner": "ana", **other})
         assert pid not in seen, other
         seen.add(pid)
-    await until(lambda: sum(map(is_there, seen)) == 2)  # As many as slots: the others had to make room.
+    await until(lambda: sum(map(is_there, seen)) == 2)  # One per slot; the others were evicted.
 
     monkeypatch.setattr(python, "IDLE_S", 0.0)
     last = await stage.pid()

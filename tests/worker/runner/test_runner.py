@@ -1,4 +1,4 @@
-"""The runner, which passes each type of task to its own executor."""
+"""The top-level runner, which dispatches each task type to its runner."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.stage import new_key, own_children, supervisor_client
 
 
 class Witness:
-    """A kind that writes down what it is asked to do."""
+    """A fake runner that records its method calls."""
 
     def __init__(self, name: str, diary: list[str], fails: bool = False) -> None:
         self.name = name

@@ -1,4 +1,4 @@
-"""Secrets: who gets them, where they arrive, and what is refused."""
+"""Secrets: access control, validation and injection into tasks."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ def test_files_that_others_can_touch_are_refused(vault: Vault, tmp_path: Path) -
 
 
 def test_a_secret_can_be_denied_to_holders_of_the_worker_key(vault: Vault) -> None:
-    """They can submit in the name of any user, and read the output."""
+    """Holders of the worker key can submit as any user and read the output."""
     vault.add("key", access='users = ["alice"]\norigin = "scheduler"')
     assert vault.value("key") == VALUE
     foreign = TaskSpec("command", owner="alice", secrets={"KEY": "key"}, origin="worker")
@@ -147,7 +147,7 @@ async def test_a_worker_without_secrets_says_so(tmp_path: Path) -> None:
     assert await Secrets(tmp_path / "none").resolve(plain := TaskSpec("command")) is plain
 
 
-# -- Where they arrive -------------------------------------------------------------------------------------------------
+# -- Injection into tasks ----------------------------------------------------------------------------------------------
 
 
 def begin(type: str, **spec: Any) -> LaunchRequest:
@@ -167,7 +167,7 @@ async def test_a_command_gets_a_secret_only_in_its_variable(vault: Vault, tmp_pa
 
 
 async def of_no_program(vault: Vault, stage: Stage) -> None:
-    """Start what is not there, with a secret as its PATH."""
+    """Start a nonexistent program with a secret as its PATH, and check that the report does not leak it."""
     vault.add("key")
     spec = TaskSpec("command", owner="alice", argv=("no-such-program",), secrets={"PATH": "key"})
     known = await vault.into(LaunchRequest(new_key(), spec))

@@ -1,4 +1,4 @@
-"""The run queue of a worker: which attempts fit next to the running ones."""
+"""A worker's run queue: which attempts can start alongside the running ones."""
 
 from __future__ import annotations
 

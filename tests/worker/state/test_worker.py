@@ -1,4 +1,4 @@
-"""The worker by itself: what it takes, starts, ends and reports, seen as effects."""
+"""The worker state machine in isolation, observed through its effects."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ NOW = 100.0
 
 
 class Bench:
-    """One worker (11), its leader (1), and what the worker asked for."""
+    """Drives a worker (node 11) whose leader is node 1, and returns the worker's effects."""
 
     def __init__(self, offered: msg.Offer | None = None, is_registered: bool = True) -> None:
         self.worker = Worker(info(11, "worker"), offered or offer(2), float, float)
@@ -74,7 +74,7 @@ def bench() -> Bench:
 
 
 def of(kind: type, effects: list[fx.Effect]) -> list[object]:
-    """The effects of a kind, or the messages of one that were sent."""
+    """Return the effects of type `kind` or, if it is a message type, the sent messages of that type."""
     if issubclass(kind, msg.Message):
         return [it.message for it in effects if isinstance(it, fx.Send) and type(it.message) is kind]
     return [it for it in effects if type(it) is kind]
@@ -159,7 +159,7 @@ def test_a_registration_lists_all_attempts_and_pending_outcomes(bench: Bench) ->
 
 
 def test_attempts_from_two_leaders_fit_into_messages() -> None:
-    """None is longer than a leader takes, and what a worker cannot name does not run there."""
+    """No message exceeds the leader's limit, and attempts that the worker cannot list never run on it."""
     most = msg.ATTEMPTS_MAX
     bench = Bench(offer(most))
     owed, given = bench.keys(most), bench.keys(most + 3)
@@ -227,7 +227,7 @@ def test_the_inventory_names_everything_and_comes_while_registered(bench: Bench)
 
 
 def test_attempts_start_in_the_order_in_which_the_leader_sent_them(bench: Bench) -> None:
-    """It knows whose turn it is, and the worker does not."""
+    """Only the leader knows the fair order; the worker must not reorder by priority."""
     bench = Bench(offer(1))
     blocking, first, second = bench.keys(3)
     bench.run(blocking)
@@ -299,7 +299,7 @@ def test_an_outcome_is_written_down_before_it_is_sent_and_forgotten_when_acknowl
 
 
 def told(effects: list[fx.Effect]) -> list[msg.AttemptKey]:
-    """The attempts that the leader hears of as ended."""
+    """Return the attempts that were reported to the leader as finished."""
     return [ended.key for message in of(msg.Finished, effects) for ended in message.attempts]  # type: ignore[attr-defined]
 
 
@@ -412,7 +412,7 @@ def test_large_reports_go_in_several_messages() -> None:
     assert [len(message.attempts) for message in messages] == [2, 2, 1]
 
 
-# -- Ends --------------------------------------------------------------------------------------------------------------
+# -- Timeouts and cancellation -----------------------------------------------------------------------------------------
 
 
 def test_a_time_limit_counts_from_the_start_and_not_from_its_report(bench: Bench) -> None:
@@ -567,7 +567,7 @@ def test_attempts_that_the_supervisor_kept_continue() -> None:
 
 
 def test_the_time_limit_of_a_command_is_left_to_its_shim(bench: Bench) -> None:
-    """The worker cannot know whether the command still runs, or its results are being sent."""
+    """The worker cannot tell whether the command is still running or is uploading its results."""
     (key,) = bench.keys()
     bench.run(key, timeout_s=1.0)
     bench.progress(started=[key])

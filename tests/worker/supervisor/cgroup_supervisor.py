@@ -1,4 +1,4 @@
-"""A tree of plain files that behaves like the kernel's control groups, and a supervisor that uses such a tree."""
+"""A fake cgroup tree made of regular files, and a supervisor that uses it."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ FILES = {
 
 
 class Kernel:
-    """Fills in a new group's files when its directory is made, and removes them with it."""
+    """Emulates cgroupfs: creates a cgroup's files on mkdir, and moves them to `removed` on rmdir."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -41,7 +41,7 @@ class Kernel:
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        """In this block, this process makes and removes all directories through this kernel."""
+        """Route this process's `os.mkdir` and `os.rmdir` through the fake during the block."""
         os.mkdir, os.rmdir = self.mkdir, self.rmdir  # type: ignore[assignment]
         try:
             yield
@@ -61,11 +61,11 @@ class Kernel:
             self._rmdir(path, dir_fd=dir_fd)
 
     def last(self, name: str, file: str) -> str:
-        """What was in a file of a group that is removed."""
+        """Return the final content of a removed cgroup's file."""
         return (self.removed / name / file).read_text().strip()
 
     def group(self, path: str) -> Path:
-        """A group that is there, with this process in it."""
+        """Create a cgroup that contains this process, and return its path."""
         os.makedirs(self.root / path, exist_ok=True)
         (self.root / path / "cgroup.procs").write_text(f"{os.getpid()}\n")
         self.membership.write_text(f"12:pids:/x\n0::/{path}\n")
@@ -76,7 +76,7 @@ class Kernel:
 
 
 def main(arguments: list[str]) -> None:
-    """The program `supervisor`, with the control groups of the tree that ROOT_VARIABLE names."""
+    """Run the supervisor against the fake cgroup tree at the path in ROOT_VARIABLE."""
     kernel = Kernel(Path(os.environ[ROOT_VARIABLE]))
     vars(supervisor)["delegated"] = lambda: CgroupTree(kernel.root, frozenset(CONTROLLERS))
     with kernel.installed():

@@ -1,4 +1,4 @@
-"""Shims share the directories of the cache, and must notice one that a crash has left half filled."""
+"""Shims share cache directories, and must detect one that a crash left partly filled."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from taskd.worker.supervisor.shim.cached_directory import abandoned_markers, fil
 def test_only_a_filling_that_was_interrupted_or_has_failed_is_distrusted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(linux, "sync_file_system", lambda _: None)  # It takes long on a busy machine.
+    monkeypatch.setattr(linux, "sync_file_system", lambda _: None)  # Slow on a busy machine.
     downloads = tmp_path / "downloads"
     downloads.mkdir()
     with filling(str(downloads)):

@@ -1,4 +1,4 @@
-"""Which reports of a shim count as progress of a delivery."""
+"""Which shim reports count as delivery progress."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SIZE_BYTES = 4 << 20
 
 
 def try_and_fail(delivery: Delivery, now: float) -> int:
-    """Send all bytes, which the store then cannot keep. Returns the activity that the worker sees meanwhile."""
+    """Simulate a full upload that the store then rejects, and return the activity value that the worker sees."""
     delivery.record_progress(DeliveryProgress(1, SIZE_BYTES, "model", "sends", 1.0), now)
     report = delivery.take_report(now + 1.0)
     delivery.record_progress(DeliveryProgress(1, SIZE_BYTES, "model", "sends", 0.0, "the disk is full"), now + 1.0)

@@ -1,4 +1,4 @@
-"""Which missing directories are the fault of the machine, and which may be typing errors."""
+"""Distinguishing directories that are missing because of an absent mount from likely typos."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from taskd.worker.supervisor.shim.command import NotStarted, require_program
 
 @pytest.fixture
 def nas(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """An empty mount point that /etc/fstab names. Its neighbours are mounted, or are not meant to be."""
+    """An unmounted mount point listed in /etc/fstab, among others that are mounted, noauto or automounted."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "fstab").write_text(
         f"# nas:/old {tmp_path}/old nfs defaults\n\n/dev/sda2 none swap sw\n"

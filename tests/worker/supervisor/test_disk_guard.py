@@ -1,4 +1,4 @@
-"""Which task has to end because it fills the disk. That it is ended is tested on a full disk (integration)."""
+"""Which task the disk guard picks to kill for filling the disk. Integration tests cover the kill itself."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MIB = 1 << 20
 
 
 class SmallDisk:
-    """A disk of 1 GiB with private directories, and its guard. Each look of the guard is some seconds later."""
+    """A fake 1 GiB disk with scratch directories, and a guard that does not pause between checks."""
 
     def __init__(self, path: Path, monkeypatch: pytest.MonkeyPatch, free_mib: int) -> None:
         self.free_mib = free_mib

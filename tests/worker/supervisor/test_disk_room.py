@@ -1,4 +1,4 @@
-"""When a disk is under pressure, and how much room the supervisor asks for after a task has failed on a full disk."""
+"""Disk pressure detection, and how much space the supervisor requests after a task fails on a full disk."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ FULL = DiskState(device=1, total=DiskUsage(200 * MIB), free=NO_USAGE)
 def test_a_guessed_need_spares_a_quarter_of_the_other_files(
     had_mib: int, wanted_mib: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The task has written 40 MiB. Other tasks have filled the rest of the room that it had at its start."""
+    """The task wrote 40 MiB. Other tasks used the rest of the space that was free when it started."""
     monkeypatch.setattr(disk_space, "measure_disk", lambda path: FULL)
     requests: list[FreeSpaceRequest] = []
     room = disk_space.DiskSpaceMonitor(Mock(), "tasks", "cache", requests.append)

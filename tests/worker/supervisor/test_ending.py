@@ -1,4 +1,4 @@
-"""How attempts are ended, and that nothing they started outlives them."""
+"""Terminating attempts, and cleaning up every process that they started."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from tests.worker.programs import DAEMON, HIDDEN, PYTHON
 
 pytestmark = pytest.mark.asyncio(loop_scope="package")
 
-# Besides a child in its group, and one in a group of its own. All but that ignore TERM.
+# A child in the task's process group, one in another group, and a daemon. All but the second ignore SIGTERM.
 FAMILY = f"trap '' TERM; sleep 1000 & echo $!; timeout 1000 sleep 1000 & echo $!; {DAEMON}"
 
 
 async def _start(stage: Stage, script: str, lines: int, **spec: Any) -> tuple[AttemptKey, list[int]]:
-    """Start a task that prints process ids."""
+    """Start a task and read `lines` PIDs from its output."""
     key = stage.start(shell=script, **spec)
     follower = stage.follow(key)
     pids = [int(await follower.line()) for _ in range(lines)]
@@ -124,7 +124,7 @@ async def test_a_command_that_had_exited_before_terminate_has_succeeded(stage: S
     key, (shell, pid) = await _start(stage, "mkfifo go; echo $$; (read a < go; echo late) & echo $!; exec sleep 0.2", 2)
     await until(lambda: not is_there(shell))
     stage.kind.terminate(key)
-    await stage.run("true")  # So the supervisor has passed it on.
+    await stage.run("true")  # A round trip ensures that the supervisor forwarded it.
     let_go(pid)
     end = await stage.end_of(key)
     assert (end.outcome, end.stdout.split()[-1]) == (Outcome.OK, "late")

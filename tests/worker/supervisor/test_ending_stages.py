@@ -1,4 +1,4 @@
-"""The state machine that ends an attempt."""
+"""The state machine that terminates an attempt."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A user of the pool can be freed between the moment at which it is chosen and the start of its process."""
+"""A pool user's lease can end after the user is chosen but before its process starts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Control groups, on a tree of plain files that behaves like the kernel's as far as it is used."""
+"""Cgroup handling, tested against a fake cgroup tree of regular files."""
 
 from __future__ import annotations
 
@@ -114,10 +114,10 @@ def test_idle_processors_are_shared_where_that_is_wished(kernel: Kernel) -> None
 
 @pytest.fixture
 def supervised(kernel: Kernel, directory: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The directory of a supervisor that has these control groups.
+    """The directory for a supervisor that uses the fake cgroup tree.
 
-    The supervisor has to be a new program. In a fork of this process, libuv would close two descriptors by their
-    numbers at each further fork, and in a shim these numbers belong to the files of a task.
+    The supervisor must be exec'd. In a fork of this process, libuv would close two file descriptors by number on every
+    further fork, and in a shim those numbers belong to a task's files.
     """
     monkeypatch.setitem(subprograms.PROGRAMS, "supervisor", cgroup_supervisor.__name__)
     monkeypatch.setenv(cgroup_supervisor.ROOT_VARIABLE, str(kernel.root))

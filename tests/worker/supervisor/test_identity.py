@@ -1,4 +1,4 @@
-"""Who tasks run as: never root, and a submitter only where root's unit and the user database agree."""
+"""Task users: never root, and the submitter only if both the root-owned unit and the user database allow it."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from taskd.worker.supervisor.children import ChildProcesses
 from taskd.worker.supervisor.user_lookup import UserLookup
 from taskd.worker.supervisor.users import TaskIdentity, check_submitter
 
-NOBODY = pwd.getpwnam("nobody")  # The one user with a high id that each machine has.
+NOBODY = pwd.getpwnam("nobody")  # The only user with a high UID that exists on every machine.
 GROUP = grp.getgrgid(NOBODY.pw_gid).gr_name
 
 
 @pytest.fixture
 def loop() -> Iterator[Loop]:
-    """It takes over SIGCHLD, and this process becomes a sub-reaper. Both are undone afterwards."""
+    """A Loop, which handles SIGCHLD and makes this process a subreaper. Teardown undoes both."""
     yield Loop()
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.set_wakeup_fd(-1)

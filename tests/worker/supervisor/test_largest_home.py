@@ -1,4 +1,4 @@
-"""When a disk is short, a problem names the largest home, and its advice empties that home."""
+"""On low disk space, a problem identifies the largest home directory and advises how to empty it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from taskd.worker.supervisor.largest_home import LargestHomeCheck
 
 
 class Helpers:
-    """Runs a helper in this process, and reports its end when the test says so."""
+    """Runs a helper in this process, and delivers its result when the test calls `finish`."""
 
     def query_helper(self, work: Callable[[], bytes], time_max_s: float, on_answer: Callable[[bytes], None]) -> None:
         self.end = partial(on_answer, work())

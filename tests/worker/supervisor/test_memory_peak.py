@@ -1,4 +1,4 @@
-"""The peak of memory without control groups. tests/guest has the same with them, and the kernel's kills."""
+"""Peak memory measurement without cgroups. tests/guest covers cgroups and the OOM killer."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ PROGRAMS = {
 @pytest.mark.parametrize("name", PROGRAMS)
 async def test_the_peak_is_what_all_processes_need(name: str, directory: Path) -> None:
     async with Stage(directory) as stage:
-        # The shim samples at intervals, so the program has to stay for a while.
+        # The shim samples periodically, so the program must keep running for a while.
         ended = await stage.run(sys.executable, "-S", "-c", f"import mmap, os, time; {PROGRAMS[name]}; time.sleep(4)")
     assert ended.report.memory_peak_bytes == pytest.approx(200 * MIB, rel=0.15)
 

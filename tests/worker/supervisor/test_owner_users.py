@@ -1,4 +1,4 @@
-"""Each pair of owner and origin borrows one user of the pool. tests/install/test_booted.py has real users."""
+"""Each (owner, origin) pair leases one pool user. tests/install/test_booted.py covers real users."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""The rule that root never resolves a path that a task or its submitter can change: links in it may lead anywhere by
-then, and root may go there."""
+"""Root never resolves a path that a task or its submitter controls, because symlinks could redirect it anywhere."""
 
 from __future__ import annotations
 
@@ -32,7 +31,7 @@ def files(directory: Path) -> Iterator[AskingFiles]:
 
 @pytest.fixture
 def docs(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A directory that all may read, in one that is closed. The worker was started there, and so is its supervisor."""
+    """A world-readable directory inside a private one. It is the cwd of the worker and its supervisor."""
     home = directory / "home"
     (home / "docs").mkdir(parents=True)
     (home / "docs" / "diary").write_text("dear diary")
@@ -71,7 +70,7 @@ async def test_root_resolves_no_path_of_a_task(stage: Stage, files: AskingFiles)
 
 async def test_no_path_leads_into_a_closed_directory(stage: Stage, files: AskingFiles, docs: Path) -> None:
     def exchange(user: int, process: int, name: str) -> None:
-        """As a task could at the right moment."""
+        """Swap the symlink, as a task could in a race."""
         files.files["link"] = str(docs) if user == 0 else "place"
 
     files.on_request = exchange

@@ -1,4 +1,4 @@
-"""Each copy is one instant of a running program, and the program does not notice the pauses."""
+"""Each snapshot captures one instant of a running program, and the program does not notice being paused."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.support.copies import CopiedTop, DirectoryStore, content_of_tree, new
 
 
 class Shim:
-    """Runs a test in a process of its own, which may pause all its descendants."""
+    """Runs a test in a separate process, so that it can pause all of its descendants."""
 
     def __init__(self, group: Cgroup | None) -> None:
         self._group = group

@@ -1,4 +1,4 @@
-"""A forwarded port never leads to the program of another user."""
+"""A forwarded port never connects to another user's process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Descendants are found in the kernel's lists of children, and also where a kernel has no such lists."""
+"""Finding descendants, with and without the kernel's `children` lists in /proc."""
 
 from __future__ import annotations
 

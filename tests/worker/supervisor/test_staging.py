@@ -1,4 +1,4 @@
-"""A shim brings a command its files and sends its results, here with a fake file process."""
+"""A shim stages a command's input files and uploads its results, tested against a fake file server."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ LARGE = "head -c 10000 /dev/urandom > result"  # Too large for a report.
 
 
 class FakeFiles(socketserver.ThreadingUnixStreamServer):
-    """Stores archives by name. Before it does, it answers with each status in `refusals`."""
+    """A fake file server that stores archives, after first failing once with each status in `error_statuses`."""
 
     daemon_threads = True
 
@@ -46,7 +46,7 @@ class FakeFiles(socketserver.ThreadingUnixStreamServer):
         self.requests = 0
 
     def keep(self, *paths: object) -> str:
-        """Keep the archive of these files, and return its name."""
+        """Store an archive of `paths` and return its digest."""
         file = io.BytesIO()
         tally = HashingWriter(file)
         write_paths(paths, tally)
@@ -79,7 +79,7 @@ class Handler(BaseHTTPRequestHandler):
 
 
 class FilesStage(Stage):
-    """Commands get their files from the fake, as they do from the worker's cache."""
+    """A harness that gives commands their archives from the fake, in place of the worker's cache."""
 
     def __init__(self, directory: Path, files: FakeFiles) -> None:
         super().__init__(directory, files=(str(files.server_address), KEY))
@@ -115,7 +115,7 @@ async def stage(files: FakeFiles, directory: Path) -> AsyncIterator[Stage]:
 
 
 def returned(end: End, files: FakeFiles) -> list[str]:
-    """The names of the files that an attempt has returned."""
+    """Return the names of the files that an attempt returned."""
     assert end.report.files is not None, end.report
     data = end.report.files.data
     body = files.archives[end.report.files.name] if data is None else decompress(data)
@@ -127,7 +127,7 @@ def returned(end: End, files: FakeFiles) -> list[str]:
 
 @pytest.fixture
 def sim(tmp_path: Path) -> Path:
-    """A program with a file next to it."""
+    """A directory with a program and its data file."""
     (tmp_path / "sim").mkdir()
     (tmp_path / "sim/run").write_text("#!/bin/sh\ncat data && echo $1 > result-$1.csv && eval $2\n")
     (tmp_path / "sim/run").chmod(0o755)
@@ -155,7 +155,7 @@ async def test_the_command_gets_its_input_whole(stage, files):
 async def test_results_are_sent_whether_it_succeeds_or_fails(stage, files, sim, last, outcome):
     end = await stage.run("./run", "7", last, files=FilesSpec((files.keep(sim),), ("*",)), cwd="sim")
     assert (end.outcome, end.stdout) == (outcome, "data\n")
-    assert returned(end, files) == ["sim/result-7.csv"]  # Not what was sent.
+    assert returned(end, files) == ["sim/result-7.csv"]  # Sent files are excluded.
 
 
 async def test_temporary_files_are_not_results_and_no_results_are_not_an_error(stage, files):

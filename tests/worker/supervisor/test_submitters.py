@@ -29,12 +29,12 @@ from taskd.worker.supervisor.supervised import SupervisedProcess
 from tests.support.function_tasks import work
 from tests.support.stage import USER, WAIT_S, Stage, needs_root, new_key, open_directory
 
-FIXED_USER = "daemon"  # of what has no submitter: handlers
+FIXED_USER = "daemon"  # for processes without a submitter, such as handlers
 GROUP = grp.getgrgid(pwd.getpwnam(USER).pw_gid).gr_name
 
 
 class LabStage(Stage):
-    """Commands of a worker with the task user `@submitter`."""
+    """A command harness for a worker whose task user is `@submitter`."""
 
     def __init__(self, directory: Path, submitters: str = GROUP, processes_max: int = 16_384) -> None:
         super().__init__(directory)
@@ -147,7 +147,7 @@ async def test_a_supervisor_without_the_option_runs_nothing_as_submitters() -> N
 
 
 def test_an_attempt_that_is_ended_while_its_user_is_looked_up_does_not_start() -> None:
-    """With a real supervisor, the lookup can be quicker than the next message."""
+    """Uses mocks, because with a real supervisor the lookup can finish before the next message arrives."""
     unused = Mock()
     ends: list[ProcessExited] = []
     start = StartProcess("attempt", b"", is_command=True, user=USER)

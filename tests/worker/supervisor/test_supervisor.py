@@ -1,4 +1,4 @@
-"""Tasks outlive their worker, but not their shim or the supervisor. Whatever happens to these, attempts end."""
+"""Tasks outlive their worker, but not their shim or supervisor. If either dies, the attempt still finishes."""
 
 from __future__ import annotations
 
@@ -234,7 +234,7 @@ async def test_a_shim_and_its_directory_serve_one_owner_and_origin_and_go_when_i
         assert len(everything) == len(set(everything))
         assert len(everything) < 2 * 30, "shims are used again"
         await until(lambda: not os.listdir(directory / "tasks") and not stage.shims())
-        # Each count may include a file that the supervisor has open only for a moment.
+        # Either count may include a file that the supervisor has open only briefly.
         await until(lambda: len(os.listdir(f"/proc/{stage.supervisor.pid}/fd")) <= opened)
         assert os.listdir(directory / "running") == []
 
@@ -250,7 +250,7 @@ async def test_a_task_gets_nothing_through_the_descriptors_of_its_shim(directory
 
 async def test_an_exception_in_a_shim_ends_its_attempt(directory: Path) -> None:
     async with Stage(directory) as stage:
-        end = await stage.run("true", cwd="a\0b")  # The API lets no such directory through.
+        end = await stage.run("true", cwd="a\0b")  # The API would reject this cwd.
         assert (end.outcome, end.error.type) == (Outcome.EXCEPTION, "ShimFailed")
         assert "embedded null" in end.error.traceback
         assert (await stage.run("true")).outcome is Outcome.OK
@@ -271,7 +271,7 @@ async def test_a_disk_that_does_not_answer_holds_up_no_other_command(directory: 
         stuck = [stage.start(f"{disk.path}/program") for _ in range(3)]
         stuck += [stage.start("program", env=path) for _ in range(3)]
         stuck += [stage.start(shell="echo it ran", cwd=f"{disk.path}/place") for _ in range(3)]
-        killed = stage.start(f"{disk.path}/waits")  # A short program could end before the signal reaches it.
+        killed = stage.start(f"{disk.path}/waits")  # A short program could exit before the signal reaches it.
         for _ in range(20):
             assert (await stage.run("true")).outcome is Outcome.OK
         stage.kind.kill(killed)
@@ -287,7 +287,7 @@ async def test_an_attempt_that_hangs_on_a_disk_ends_when_it_is_killed_or_out_of_
 ) -> None:
     disk.answers.clear()
     async with Stage(directory, user=USER) as stage:
-        # The file system takes one request. Processes that wait for the others can be killed.
+        # The file system accepts one request. Processes blocked on later requests remain killable.
         first = stage.start("true", cwd=f"{disk.path}/place")
         await until(lambda: disk.askers)
         late = stage.start("true", cwd=str(disk.path), timeout_s=0.1, grace_s=0.1)

@@ -1,4 +1,4 @@
-"""The supervisor as a system service: which workers it serves, and that bad input does no harm."""
+"""The supervisor as a system service: which workers it accepts, and its tolerance of malformed input."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ CONNECT = msg.Connect("1", "1" * 32, {})
 
 @pytest.fixture
 async def service(directory: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[subprocess.Popen[bytes]]:
-    """Its socket is in `directory`."""
+    """A running supervisor service whose socket is in `directory`."""
     path = directory / "tasks.sock"
     command = [sys.executable, "-m", "taskd", "supervisor", "--user", USER, "--directory", str(directory / "own")]
     with (directory / "supervisor.log").open("wb") as log:
@@ -58,7 +58,7 @@ async def test_workers_are_served_one_after_the_other(service: subprocess.Popen[
     for _ in range(2):
         with open_directory() as state:
             async with Stage(state, user=USER) as stage:
-                stage.keeps_tasks = True  # Otherwise the supervisor leaves, and the service manager starts another one.
+                stage.keeps_tasks = True  # Otherwise the supervisor exits, for systemd to restart it.
                 end = await stage.run(shell="id -un; pwd")
                 assert end.stdout.startswith(f"{USER}\n{directory / 'own'}")
     with pytest.raises(ConfigError, match="task_user is 'daemon'"):

@@ -1,4 +1,4 @@
-"""After an upgrade, an old supervisor serves a newer worker. With another protocol, it only finishes its tasks."""
+"""After an upgrade, an old supervisor serves a newer worker; if the protocol changed, it only finishes its tasks."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from taskd.worker.supervisor import messages as msg
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 from tests.support.stage import Stage, until
 
-# What a supervisor needs to start a process. After a change of these types, raise PROTOCOL, and write both here.
+# The types that a supervisor needs to start a process. After changing them, bump PROTOCOL and update the checksum.
 STARTING = msg.Configure | msg.StartProcess, msg.CommandLine, msg.ReadRequest
 STARTING_CHECKSUM = {20: 1494303803}
 
-# The messages about tasks that are running, with their fields in order. Only add names at the ends.
+# Messages about running tasks, with their fields in order. Fields may only be appended.
 FIELDS = {
     msg.Connect: "version worker environment user",
     msg.SignalProcess: "name number target",
@@ -58,13 +58,13 @@ async def test_a_supervisor_serves_a_worker_with_more_fields_and_messages(
 
 
 def test_the_protocol_changes_with_the_way_to_start_a_process() -> None:
-    """Otherwise an old supervisor would ignore a new option of a task."""
+    """Otherwise an old supervisor would silently ignore a new task option."""
     checksum = zlib.crc32(" ".join(name for kind in STARTING for name in field_names(type_info(kind))).encode())
     assert {msg.PROTOCOL: checksum} == STARTING_CHECKSUM
 
 
 def field_names(kind: object) -> Iterator[str]:
-    """The names of all fields of a type, and of the types inside it."""
+    """Yield the field names of a type and of all types nested in it."""
     if isinstance(kind, Field):
         yield kind.name
     if isinstance(kind, Field | Type):
@@ -102,7 +102,8 @@ async def test_a_supervisor_with_another_protocol_is_asked_again_if_it_has_not_l
         key = before.start("sh", "-c", f"until test -e {directory}/go; do sleep 0.05; done")
         await before.start_of(key)
         before.keeps_tasks = True
-    requests = chain([msg.Probe()], repeat(msg.Leave()))  # It ignores the first one, as while a process still exits.
+    # It ignores the first request, as it does while a process is exiting.
+    requests = chain([msg.Probe()], repeat(msg.Leave()))
     with monkeypatch.context() as upgraded:
         upgraded.setattr(msg, "PROTOCOL", msg.PROTOCOL + 1)
         upgraded.setattr(msg, "Leave", lambda: next(requests))

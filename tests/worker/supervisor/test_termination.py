@@ -1,4 +1,4 @@
-"""A program that saves at TERM can do so below any wrapper."""
+"""A program that saves its state on SIGTERM can do so under any wrapper."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.worker.programs import PYTHON
 
 pytestmark = pytest.mark.asyncio(loop_scope="package")
 
-# It needs its helper process after TERM, as a training needs those of its DataLoader.
+# It needs its helper process after SIGTERM, as a training run needs its DataLoader workers.
 TRAINING = """
 import os, signal, subprocess, sys
 signal.signal(signal.SIGTERM, lambda *_: None)

@@ -13,7 +13,7 @@ from taskd import task
 
 @task("alone")
 def alone(seconds: int) -> int:
-    ctypes.PyDLL(None).sleep(seconds)  # This call holds the interpreter lock.
+    ctypes.PyDLL(None).sleep(seconds)  # This call holds the GIL.
     return os.getpid()
 
 

@@ -1,4 +1,4 @@
-"""A handler whose calls all have a file open at the same time, as they would have a connection."""
+"""A handler whose concurrent calls each hold a file descriptor, as they would for a connection."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A module whose import does not end."""
+"""A module whose import hangs."""
 
 import time
 

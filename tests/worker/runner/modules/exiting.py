@@ -1,4 +1,4 @@
-"""A module that is a script."""
+"""A module that calls `sys.exit` on import, like a script."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""A module with a handler that cannot be loaded whole."""
+"""A module whose import fails after it has registered a handler."""
 
 from taskd import task
 

@@ -1,4 +1,4 @@
-"""Its import never ends if a file exists, and removes that file."""
+"""A module whose import hangs once: if a marker file exists, it removes the file and blocks."""
 
 import os
 import threading

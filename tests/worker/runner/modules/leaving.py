@@ -1,4 +1,4 @@
-"""A module that ends the process that loads it."""
+"""A module that terminates the process that imports it."""
 
 import os
 import sys

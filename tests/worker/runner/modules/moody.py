@@ -1,4 +1,4 @@
-"""A module that ends its process as long as a file exists; TASKD_SOCKET tells where."""
+"""A module whose import terminates the process while the file $TASKD_SOCKET.bad exists."""
 
 import os
 

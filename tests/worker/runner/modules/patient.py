@@ -1,4 +1,4 @@
-"""A module whose import takes until a file is there; TASKD_SOCKET tells where."""
+"""A module whose import blocks until the file $TASKD_SOCKET.go exists."""
 
 import os
 import time

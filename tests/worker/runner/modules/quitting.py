@@ -1,4 +1,4 @@
-"""Handlers that call `sys.exit`, and handlers that report their process."""
+"""Handlers that call `sys.exit` or return their PID."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""Handlers that the tests of the pool have its processes run."""
+"""Handlers for the handler pool tests."""
 
 from __future__ import annotations
 
@@ -149,7 +149,7 @@ def choosy(choice: Choosy) -> None: ...
 
 
 class Buffer:
-    """Stands for a large value, or an open file."""
+    """Stands in for a large value or an open file."""
 
 
 _buffers = weakref.WeakSet[Buffer]()
@@ -227,7 +227,7 @@ def vanish(how: str = "", status: int = 0, mark: str = "") -> None:
 
 
 def append(mark: str) -> None:
-    """One byte for each call, by whichever process."""
+    """Append one byte to `mark`, to count calls across processes."""
     descriptor = os.open(mark, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
     os.write(descriptor, b"x")
     os.close(descriptor)
@@ -265,7 +265,7 @@ def catch_everything(begun: str) -> str:
 
 @task("wait_for")
 def wait_for(path: str = "") -> str:
-    """Returns when somebody writes to a pipe."""
+    """Block until the FIFO at `path` is written, and return the data."""
     if path:
         with open(path) as pipe:
             return pipe.read()
@@ -352,7 +352,7 @@ _held = b""
 
 @task("fork")
 def fork(how: str) -> int:
-    """What the child does must not be taken for what this process does."""
+    """Fork a child, whose exit must not be mistaken for the result of this call."""
     child = os.fork()
     if child == 0:
         if how == "raise":
@@ -390,7 +390,7 @@ def redirect_stdout(path: str, size: int) -> None:
 
 @task("start_others")
 def start_others(path: str) -> None:
-    """Leaves a process in the group and one in a session of its own, and does not end."""
+    """Start one process in this process group and one in a new session, then block."""
     inside = subprocess.Popen(["sleep", "1000"])
     outside = subprocess.Popen(["sleep", "1000"], start_new_session=True)
     Path(path).write_text(f"{inside.pid} {outside.pid}")
@@ -399,7 +399,7 @@ def start_others(path: str) -> None:
 
 @task("scribble")
 def scribble() -> None:
-    """Writes to pipes that are not its own."""
+    """Write garbage to every open pipe."""
     for name in os.listdir("/proc/self/fd"):
         with contextlib.suppress(OSError):
             if os.readlink(f"/proc/self/fd/{name}").startswith("pipe:"):
@@ -415,7 +415,7 @@ def tell_secret(name: str) -> list[Any]:
 
 @task("cut_off_page")
 def cut_off_page() -> str:
-    """Try to make the memory that is shared with the daemon smaller, which would end the daemon when it reads it."""
+    """Try to truncate the page shared with the daemon, which would crash the daemon on its next read."""
     for name in os.listdir("/proc/self/fd"):
         with contextlib.suppress(FileNotFoundError):
             if "taskd-handler-page" in os.readlink(f"/proc/self/fd/{name}"):
@@ -436,7 +436,7 @@ def make_temporary_file() -> tuple[str, int]:
 
 @task("identity")
 def identity() -> dict[str, Any]:
-    """Who a call is, and where."""
+    """Return the call's PID, credentials and temporary directory."""
     status = dict(line.split(":\t", 1) for line in Path("/proc/self/status").read_text().splitlines() if ":\t" in line)
     return {
         "pid": os.getpid(), "uid": os.getuid(), "gid": os.getgid(), "capabilities": int(status["CapEff"], 16),

@@ -1,4 +1,4 @@
-"""Handlers that leave something running, and helpers of the module that must stay."""
+"""Handlers that leave processes or tasks running, and module-level helpers that must survive the cleanup."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def leave_orphan() -> int:
 @task("wait_for_child")
 async def wait_for_child(begun: Path) -> None:
     child = await asyncio.create_subprocess_exec("sleep", "1000")
-    begun.write_text(str(child.pid))  # noqa: ASYNC240  # it takes no time
+    begun.write_text(str(child.pid))  # noqa: ASYNC240 # fast enough
     await child.wait()
 
 
@@ -81,7 +81,7 @@ async def _wait(mark: Path) -> None:
     try:
         await asyncio.sleep(1000)
     finally:
-        mark.touch()  # noqa: ASYNC240  # it takes no time
+        mark.touch()  # noqa: ASYNC240 # fast enough
 
 
 @task("fail_in_gather")
@@ -95,7 +95,7 @@ async def _rows(mark: Path) -> AsyncIterator[int]:
         yield 2
     finally:
         await asyncio.sleep(0)
-        mark.touch()  # noqa: ASYNC240  # it takes no time
+        mark.touch()  # noqa: ASYNC240 # fast enough
 
 
 @task("leave_generator")
