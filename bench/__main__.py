@@ -32,7 +32,7 @@ def main(kind: str = "bench", name: str = "", *arguments: str) -> None:
         print(f"make {kind} NAME={other:<13} {summary}")
     print("\nARGS=--help shows the options of each.")
     if name:
-        sys.exit(f"there is no {name!r}")
+        sys.exit(f"unknown name {name!r}")
 
 
 if __name__ == "__main__":

@@ -61,9 +61,7 @@ def rates(directory: Path, count: int) -> Iterator[Figure]:
         client.throughput(made.head, NOOP, WARM)
         pairs = [(rate(made.head, count), client.throughput(made.head, NOOP, count)) for _ in range(ROUNDS)]
     plain = median([plain for _, plain in pairs])
-    yield Figure(
-        f"{count:,} entries of an array", median([entries for entries, _ in pairs]), "/s", plain, "plain tasks"
-    )
+    yield Figure(f"{count:,} array tasks", median([entries for entries, _ in pairs]), "/s", plain, "plain tasks")
 
 
 def grid(directory: Path, entries: int) -> Iterator[Figure]:
@@ -77,7 +75,7 @@ def grid(directory: Path, entries: int) -> Iterator[Figure]:
 
         each = ("--each", "lr=1-100", "--each", f"seed=1-{entries // 100}")
         submit = ("submit", *each, "--", "train", "{lr}", "{seed}")
-        yield Figure(f"taskd submit --each, {entries:,} entries", figures.seconds(taskd, *submit), "s", 1.0, "goal")
+        yield Figure(f"taskd submit --each, {entries:,} tasks", figures.seconds(taskd, *submit), "s", 1.0, "goal")
         taskd("wait", "--quiet", "last")
         took_s = median([figures.seconds(taskd, "results", "last") for _ in range(ROUNDS)])
         yield Figure("taskd results", took_s, "s", 3.0, "goal")

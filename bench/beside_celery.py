@@ -73,7 +73,7 @@ def waiting_calls(directory: Path, scale: float) -> Iterator[Figure]:
         client.submit("wait_one_second").result()
         start = time.monotonic()
         client.wait([client.submit("wait_one_second") for _ in range(count)])
-        yield Figure(f"taskd: {count:,} calls of 1 s, {CONCURRENCY} at once", time.monotonic() - start, "s")
+        yield Figure(f"taskd: {count:,} calls of 1 s, {CONCURRENCY} concurrent", time.monotonic() - start, "s")
         worker = made.daemons[-1]
         assert worker.process is not None
         used = memory_mib(worker.process.pid, supervisor_pid(worker.home))
@@ -126,4 +126,4 @@ def celery_waiting_calls(directory: Path, scale: float) -> Iterator[Figure]:
 
 
 if __name__ == "__main__":
-    figures.main("beside_celery", __doc__, [waiting_calls, noops, celery_noops, celery_waiting_calls])
+    figures.main("versus_celery", __doc__, [waiting_calls, noops, celery_noops, celery_waiting_calls])

@@ -124,28 +124,32 @@ def bulk(directory: Path, seconds: float) -> tuple[list[Figure], list[str]]:
         if (view["term"], view["leader"]) != (1, 1):
             wrong.append(f"the leader changed: it is {view['leader']} in term {view['term']}")
         if not done["200"]:
-            wrong.append("no list was accepted")
+            wrong.append("no batch was accepted")
         if p99_ms > P99_MS_MAX:
             wrong.append(f"single submissions take {p99_ms:.0f} ms (p99): at most {P99_MS_MAX:.0f} are allowed")
         found = [
-            Figure("tasks accepted in lists", done["200"] * TASKS / seconds, "/s", rows_per_s, "rows into SQLite"),
+            Figure("tasks accepted in batches", done["200"] * TASKS / seconds, "/s", rows_per_s, "rows into SQLite"),
             Figure("single submission in peace, p50", median(peace) * 1e3, "ms"),
             Figure("single submission in peace, p99", percentile(peace, 99) * 1e3, "ms"),
-            Figure("single submission beside lists, p50", median(samples) * 1e3, "ms", median(busy) * 1e3, "busy CPUs"),
-            Figure("single submission beside lists, p99", p99_ms, "ms", percentile(busy, 99) * 1e3, "busy CPUs"),
-            Figure("single submission beside lists, longest", max(samples) * 1e3, "ms", max(busy) * 1e3, "busy CPUs"),
-            Figure("single submissions beside lists", len(samples), ""),
-            Figure("leader's event loop late, p99 at most", lag_ms(leader), "ms"),
+            Figure(
+                "single submission under bulk load, p50", median(samples) * 1e3, "ms", median(busy) * 1e3, "busy CPUs"
+            ),
+            Figure("single submission under bulk load, p99", p99_ms, "ms", percentile(busy, 99) * 1e3, "busy CPUs"),
+            Figure(
+                "single submission under bulk load, longest", max(samples) * 1e3, "ms", max(busy) * 1e3, "busy CPUs"
+            ),
+            Figure("single submissions under bulk load", len(samples), ""),
+            Figure("leader's event loop lag, p99 at most", lag_ms(leader), "ms"),
             Figure("leader's memory", rss_bytes(leader) / 2**20, "MiB"),
         ]
-    print(f"answers to lists: {dict(done)}; standbys: {', '.join(map(str, in_sync))}; load: {os.getloadavg()}")
+    print(f"responses to batches: {dict(done)}; standbys: {', '.join(map(str, in_sync))}; load: {os.getloadavg()}")
     return found, wrong
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.bulk", description=__doc__)
-    parser.add_argument("--minutes", type=float, default=5.0, help="how long lists are submitted (default 5)")
-    parser.add_argument("--json", type=Path, default=figures.RESULTS / "bulk.json", help="the file for the figures")
+    parser.add_argument("--minutes", type=float, default=5.0, help="how long to submit batches (default 5)")
+    parser.add_argument("--json", type=Path, default=figures.RESULTS / "bulk.json", help="output file for the results")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="taskd-bulk-") as directory:
         Path(directory).chmod(0o755)  # For the other user.
@@ -153,7 +157,7 @@ def main() -> int:
     figures.show("One user's large submissions", found)
     figures.keep(found, options.json)
     for text in wrong:
-        print(f"WRONG: {text}")
+        print(f"FAILED: {text}")
     return 1 if wrong else 0
 
 

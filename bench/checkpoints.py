@@ -127,7 +127,7 @@ def main() -> None:
     kinds = "saves: 5 GB that never change, and 200 MB each minute; grows: an open file of 5 GB; small: 100,000 files"
     parser.add_argument("--kind", choices=("saves", "grows", "small"), default="saves", help=kinds)
     parser.add_argument("--minutes", type=int, default=20)
-    parser.add_argument("--busy", type=int, default=len(of_worker), help="how many other programs compute meanwhile")
+    parser.add_argument("--busy", type=int, default=len(of_worker), help="number of competing CPU-bound processes")
     options = parser.parse_args()
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -149,13 +149,13 @@ def main() -> None:
             seconds_without_copy += detail.snapshotted is None
             observer.watch_for_a_second()
         task.result()
-    print(f"the task had no copy for its first {ages_s.pop(None, 0):.0f} s")
-    print(f"greatest ages of the {len(ages_s)} copies: {', '.join(f'{age_s:.0f}' for age_s in ages_s.values())} s")
-    print(f"the task took {observer.slowdown():.3f} times as long, on a worker with {len(of_worker)} processor(s)")
+    print(f"the task had no snapshot for its first {ages_s.pop(None, 0):.0f} s")
+    print(f"maximum ages of the {len(ages_s)} snapshots: {', '.join(f'{age_s:.0f}' for age_s in ages_s.values())} s")
+    print(f"the task took {observer.slowdown():.3f} times as long, on a worker with {len(of_worker)} CPU(s)")
     if seconds_without_copy < len(observer.shares):
-        print(f"after the first copy: {observer.slowdown(seconds_without_copy):.3f} times")
+        print(f"after the first snapshot: {observer.slowdown(seconds_without_copy):.3f} times")
     cost = sum(share for _, share in observer.shares) / len(observer.shares)
-    print(f"paused for {sum(observer.pauses_s):.1f} s in all; the worker used {cost:.1%} of a processor")
+    print(f"paused for {sum(observer.pauses_s):.1f} s in total; the worker used {cost:.1%} of a processor")
     print(f"longest pause: {max(observer.pauses_s, default=0):.2f} s, measured in steps of {LOOK_S} s")
     print(f"sent: {sum(observer.sent.values()) / 1e6:,.0f} MB; in the store: {observer.store_bytes_max / 1e6:,.0f} MB")
     print(f"largest process of taskd: {observer.memory_bytes_max >> 20} MiB")

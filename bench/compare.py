@@ -76,14 +76,14 @@ def compare(job: str, other: Version, ours: Version, rounds: int) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.compare", description=__doc__)
     parser.add_argument("revision", help="the commit to compare with")
-    parser.add_argument("--rounds", type=int, default=12, help="turns of each version at each job (default 12)")
+    parser.add_argument("--rounds", type=int, default=12, help="rounds per version and job (default 12)")
     parser.add_argument("--job", action="append", choices=workloads.JOBS, help="only this job")
     options = parser.parse_args()
     found = subprocess.run(
         ["git", "rev-parse", "--short", f"{options.revision}^{{commit}}"], capture_output=True, text=True, check=False
     )
     if found.returncode:
-        parser.error(f"there is no commit {options.revision!r}")
+        parser.error(f"unknown commit {options.revision!r}")
     commit = found.stdout.strip()
     working_tree = "git ls-files -z --cached --others --exclude-standard | tar -c --null --ignore-failed-read -T -"
     with running("other", f"git archive {commit}") as other, running("ours", working_tree) as ours:

@@ -79,7 +79,7 @@ def measure_long_output(daemons: list[Daemon], visitor: Visitor) -> None:
             daemon.is_ready()
             slowest_s = max(slowest_s, time.monotonic() - asked_at)
         visitor.page.wait_for_timeout(200)
-    print(f"1 GB: all read after {time.monotonic() - started_at:.0f} s; slowest answer of a daemon {slowest_s:.3f} s")
+    print(f"1 GB: all read after {time.monotonic() - started_at:.0f} s; slowest daemon response {slowest_s:.3f} s")
 
 
 def main() -> None:

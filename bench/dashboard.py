@@ -70,7 +70,7 @@ def millions(directory: Path, scale: float) -> Iterator[Figure]:
                     opened = Visitor(other.new_page(), f"{visitor.address}#{place}").page
                     opened.evaluate("requestAnimationFrame = () => 1; document.body.style.display = 'none'")
                 yield Figure(f"CPU of the leader, {PAGES} pages {place}", busy_percent(head), "%", alone, "no page")
-                yield Figure("  answers for one of them meanwhile", opened.evaluate(ANSWERS, WATCHED_S), "")
+                yield Figure("  responses to one of them", opened.evaluate(ANSWERS, WATCHED_S), "")
 
 
 def heap_mib(page: Any) -> float:

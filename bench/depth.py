@@ -158,8 +158,8 @@ def compare(queue: Queue, shortest: Queue, turns: int) -> Figures:
         rates.append((queue.worked_off_per_s() if queue is not shortest else beside, beside))
     return {
         **queue.figures,
-        "worked off /s": median([rate for rate, _ in rates]),
-        "% of the shortest, in turn": median([100 * rate / beside for rate, beside in rates]),
+        "completed /s": median([rate for rate, _ in rates]),
+        "% of the shortest queue's rate": median([100 * rate / beside for rate, beside in rates]),
         "RSS MiB, working": rss_bytes(queue.head) / 2**20,
     }
 
@@ -171,7 +171,7 @@ def plot(figures: dict[int, Figures], path: Path) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     depths = sorted(figures)
     _, rate = plt.subplots(figsize=(7, 4))
-    rate.plot(depths, [figures[depth]["worked off /s"] for depth in depths], "o-", label="worked off /s")
+    rate.plot(depths, [figures[depth]["completed /s"] for depth in depths], "o-", label="completed /s")
     rate.set(xscale="log", xlabel="tasks queued", ylabel="tasks /s", ylim=(0, None))
     memory = rate.twinx()
     memory.plot(depths, [figures[depth]["RSS MiB, queued"] for depth in depths], "s--", color="C1", label="RSS MiB")
@@ -184,8 +184,8 @@ def plot(figures: dict[int, Figures], path: Path) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--depths", type=int, nargs="*", default=DEPTHS, help=f"tasks queued (default {DEPTHS})")
-    parser.add_argument("--turns", type=int, default=TURNS, help=f"of each (default {TURNS})")
-    parser.add_argument("--json", type=Path, default=RESULTS, help=f"the file for the figures (default {RESULTS})")
+    parser.add_argument("--turns", type=int, default=TURNS, help=f"rounds per depth (default {TURNS})")
+    parser.add_argument("--json", type=Path, default=RESULTS, help=f"output file for the results (default {RESULTS})")
     parser.add_argument("--plot", type=Path, default=PLOT, help=f"a file for a plot: PNG or SVG (default {PLOT})")
     parser.add_argument("--directory", type=Path, help="where the daemons keep their state (default: a temporary one)")
     options = parser.parse_args()
@@ -198,7 +198,7 @@ def main() -> None:
             is_shortest = depth == shortest.depth
             with nullcontext(shortest) if is_shortest else closing(Queue(Path(directory) / str(depth), depth)) as queue:
                 figures[depth] = compare(queue, shortest, options.turns)
-            print(f"{depth:,} queued: {figures[depth]['worked off /s']:,.0f} /s", file=sys.stderr)
+            print(f"{depth:,} queued: {figures[depth]['completed /s']:,.0f} /s", file=sys.stderr)
     table = Table(title=f"Long queues on {os.cpu_count()} CPUs, Python {platform.python_version()}")
     table.add_column("queued")
     for depth in figures:

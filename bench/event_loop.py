@@ -34,7 +34,7 @@ TASK = {"type": "resize", "params": {"width": 640}, "labels": {"run": "17"}, "co
 
 
 def test_large_requests_hold_up_no_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Daemon, "module", "bench.slow_turns")
+    monkeypatch.setattr(Daemon, "module", "bench.slow_iterations")
     monkeypatch.setattr(Daemon, "is_forked", False)
     with replicas(tmp_path, 2, 0) as made:
         leader, standby = made.schedulers
@@ -141,7 +141,7 @@ RARE = {"tasks": {"argv": ["true"]}, "cron": "* * */28 2 6#5"}  # Its next run i
 
 def test_many_schedules_and_shapes_hold_up_no_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Use the per-user schedule quota and the cluster-wide shape limit. The test runs as an administrator."""
-    monkeypatch.setattr(Daemon, "module", "bench.slow_turns")
+    monkeypatch.setattr(Daemon, "module", "bench.slow_iterations")
     monkeypatch.setattr(Daemon, "is_forked", False)
     with replicas(tmp_path, 2, 1) as made:
         leader, standby = made.schedulers

@@ -48,10 +48,10 @@ def costs(name: str, pool: futures.Executor, count: int) -> Iterator[Figure]:
     list(pool.map(spin, range(1000)))
     yield Figure(f"{name}: map(abs), {count:,} items", count / seconds(lambda: [*pool.map(abs, range(count))]), "/s")
     rate = count / seconds(lambda: [*pool.map(spin, range(count))])
-    yield Figure("  calls of 1 ms", rate, "/s", SLOTS * 1000, "two processors")
+    yield Figure("  calls of 1 ms", rate, "/s", SLOTS * 1000, "two CPUs")
     took_s = seconds(lambda: [call.result() for call in [pool.submit(abs, number) for number in range(count)]])
-    yield Figure("  submit for each", count / took_s, "/s")
-    yield Figure("  one call after the other", median_ms(lambda: pool.submit(abs, 1).result()), "ms")
+    yield Figure("  one submit per item", count / took_s, "/s")
+    yield Figure("  sequential calls", median_ms(lambda: pool.submit(abs, 1).result()), "ms")
 
 
 def ours(directory: Path, scale: float) -> Iterator[Figure]:
@@ -66,7 +66,7 @@ def ours(directory: Path, scale: float) -> Iterator[Figure]:
             call = pool.submit(lambda: (pid.symlink_to(Path("/proc/self").resolve()), time.sleep(20)))  # type: ignore[func-returns-value]
             eventually(pid.exists)
             call.cancel()
-            yield Figure("  a cancelled call is gone", seconds(eventually, lambda: not pid.exists()) * 1e3, "ms")
+            yield Figure("  until a cancelled call exits", seconds(eventually, lambda: not pid.exists()) * 1e3, "ms")
             made.head.ok("PUT", "/v1/queues/default", {"paused": True})
             tracemalloc.start()
             pending = [pool.submit(abs, number) for number in range(count // 10)]
@@ -89,8 +89,8 @@ def others(_: Path, scale: float) -> Iterator[Figure]:
         took_s = seconds(parallel, map(joblib.delayed(abs), range(5 * count)))
         yield Figure(f"joblib with loky: abs, {5 * count:,} items", 5 * count / took_s, "/s")
         rate = count / seconds(parallel, map(joblib.delayed(spin), range(count)))
-        yield Figure("  calls of 1 ms", rate, "/s", SLOTS * 1000, "two processors")
-        yield Figure("  one call after the other", median_ms(lambda: parallel([joblib.delayed(abs)(1)])), "ms")
+        yield Figure("  calls of 1 ms", rate, "/s", SLOTS * 1000, "two CPUs")
+        yield Figure("  sequential calls", median_ms(lambda: parallel([joblib.delayed(abs)(1)])), "ms")
     with distributed.Client(n_workers=SLOTS, threads_per_worker=1, host="127.0.0.1", dashboard_address=None) as dask:
         yield from costs("Dask", dask.get_executor(pure=False), count // 4)
 

@@ -69,12 +69,12 @@ def main(module: str, description: str, parts: Sequence[Callable[[Path, float], 
     by_name = {part.__name__: part for part in parts}
     parser = argparse.ArgumentParser(prog=f"python -m bench.{module}", description=description)
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"which of {', '.join(by_name)} (default: all)")
-    parser.add_argument("--scale", type=float, default=1.0, help="fewer or more tasks (default 1)")
-    parser.add_argument("--json", type=Path, default=RESULTS / f"{module}.json", help="the file for the figures")
+    parser.add_argument("--scale", type=float, default=1.0, help="scale factor for the number of tasks (default 1)")
+    parser.add_argument("--json", type=Path, default=RESULTS / f"{module}.json", help="output file for the results")
     parser.add_argument("--directory", type=Path, help="where the daemons keep their state (default: a temporary one)")
     options = parser.parse_args()
     if unknown := set(options.parts) - set(by_name):
-        parser.error(f"there is no part {', '.join(sorted(unknown))}")
+        parser.error(f"unknown part: {', '.join(sorted(unknown))}")
     found: list[Figure] = []
     for name in options.parts or by_name:
         with tempfile.TemporaryDirectory(prefix="taskd-bench-", dir=options.directory) as directory:

@@ -186,19 +186,19 @@ def flood(directory: Path, seconds: float) -> tuple[list[Figure], list[str]]:
         if view["term"] != 1 or view["leader"] != 1:
             wrong.append(f"the leader changed: {view['leader']} {view['term']}")
         if lost:
-            wrong.append(f"{lost} times a peer was taken for dead")
+            wrong.append(f"{lost} times a peer was declared dead")
         found = [
-            Figure("connections of strangers", attempts / seconds, "a second"),
+            Figure("attacker connections", attempts / seconds, "a second"),
             Figure("submission in peace, p50", median(peace) * 1e3, "ms"),
             Figure("submission in peace, p99", percentile(peace, 99) * 1e3, "ms"),
             Figure("submission in a flood elsewhere, p99", percentile(elsewhere, 99) * 1e3, "ms"),
             Figure("submission in the flood, p50", median(flooded) * 1e3, "ms"),
             Figure("submission in the flood, p99", percentile(flooded, 99) * 1e3, "ms"),
-            Figure("  times that in peace", percentile(flooded, 99) / percentile(peace, 99), "", 3.0, "at most"),
+            Figure("  relative to no flood", percentile(flooded, 99) / percentile(peace, 99), "", 3.0, "at most"),
             Figure("leader's CPU in the flood", 100 * cpu_share, "% of one"),
-            Figure("leader's event loop late, p99 at most", lag_ms(leader), "ms"),
+            Figure("leader's event loop lag, p99 at most", lag_ms(leader), "ms"),
             Figure("leader's memory", rss_bytes(leader) / 2**20, "MiB"),
-            Figure("peers taken for dead", lost, ""),
+            Figure("peers declared dead", lost, ""),
         ]
     return found, wrong
 
@@ -206,7 +206,7 @@ def flood(directory: Path, seconds: float) -> tuple[list[Figure], list[str]]:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.flood", description=__doc__)
     parser.add_argument("--seconds", type=float, default=60.0, help="how long the flood lasts (default 60)")
-    parser.add_argument("--json", type=Path, default=figures.RESULTS / "flood.json", help="the file for the figures")
+    parser.add_argument("--json", type=Path, default=figures.RESULTS / "flood.json", help="output file for the results")
     parser.add_argument("--attack", type=int, metavar="PORT", help=argparse.SUPPRESS)
     parser.add_argument("--source", help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -218,10 +218,10 @@ def main() -> int:
         return 0
     with tempfile.TemporaryDirectory(prefix="taskd-flood-") as directory:
         found, wrong = flood(Path(directory), options.seconds)
-    figures.show("A flood of strangers", found)
+    figures.show("Connection flood", found)
     figures.keep(found, options.json)
     for text in wrong:
-        print(f"WRONG: {text}")
+        print(f"FAILED: {text}")
     return 1 if wrong else 0
 
 

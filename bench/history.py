@@ -126,7 +126,7 @@ def sqlite(directory: Path, scale: float) -> Iterator[Figure]:
         for cluster in (history, young):
             fill(cluster, int(OWNERS * HISTORY_ROWS_MAX * scale), is_history=cluster is history)
         yield compare(f"the purge of {PURGED:,} tasks", purge_s)
-        yield compare("  once a day, over all ids", partial(purge_s, reads_all=True))
+        yield compare("  once a day, over all IDs", partial(purge_s, reads_all=True))
         for cluster in (history, young):
             for scheduler in cluster.schedulers:
                 scheduler.start()

@@ -102,7 +102,7 @@ def fill(leader: Daemon, attack: Attack, amount: int, full: str) -> int:
         elif error == full:
             amount //= 10
         elif error != "rate_limited":
-            raise RuntimeError(f"{attack.__name__} was answered with {error}")
+            raise RuntimeError(f"{attack.__name__} failed with {error}")
     return accepted
 
 
@@ -130,9 +130,9 @@ def hammering(leader: Daemon, seconds: float) -> Iterator[None]:
     yield
     for process in processes:
         process.join()
-        print(f"answers to more {answers.get()}")
+        print(f"responses to requests for more {answers.get()}")
     if any(process.exitcode for process in processes):
-        raise RuntimeError("an attack has ended early")
+        raise RuntimeError("an attack exited early")
 
 
 # -- The other user ----------------------------------------------------------------------------------------------------
@@ -186,8 +186,8 @@ def measure(directory: Path, options: argparse.Namespace) -> tuple[list[Figure],
     wrong = [] if is_unchanged else [f"the leader changed: it is {views[0]['leader']} in term {views[0]['term']}"]
     found = [Figure("rounds of the other user", len(attacked["submission"]), "")]
     for name, samples in attacked.items():
-        found.append(Figure(f"{name}, p50", median(samples) * 1e3, "ms", median(peace[name]) * 1e3, "in peace"))
-        found.append(Figure(f"{name}, longest", max(samples) * 1e3, "ms", max(peace[name]) * 1e3, "in peace"))
+        found.append(Figure(f"{name}, p50", median(samples) * 1e3, "ms", median(peace[name]) * 1e3, "baseline"))
+        found.append(Figure(f"{name}, longest", max(samples) * 1e3, "ms", max(peace[name]) * 1e3, "baseline"))
         if max(samples) > ANSWER_S_MAX:
             wrong.append(f"a {name} took {max(samples):.2f} s: at most {ANSWER_S_MAX:.0f} s is allowed")
     return found, wrong
@@ -197,17 +197,17 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.hostile_user", description=__doc__)
     parser.add_argument("--seconds", type=float, default=20.0, help="how long the other user works (default 20)")
     parser.add_argument("--queued-max", type=int, default=1_000_000, help="[scheduler] queued_max (default 1000000)")
-    parser.add_argument("--json", type=Path, default=figures.RESULTS / "hostile_user.json", help="for the figures")
+    parser.add_argument("--json", type=Path, default=figures.RESULTS / "hostile_user.json", help="output file")
     options = parser.parse_args()
     if os.geteuid() != 0:
         parser.error("this benchmark needs root, to be two users")
     with tempfile.TemporaryDirectory(prefix="taskd-hostile-") as directory:
         Path(directory).chmod(0o755)  # For both users.
         found, wrong = measure(Path(directory), options)
-    figures.show("Another user, while one user takes everything", found)
+    figures.show("Another user, while one user exhausts every quota", found)
     figures.keep(found, options.json)
     for text in wrong:
-        print(f"WRONG: {text}")
+        print(f"FAILED: {text}")
     return 1 if wrong else 0
 
 

@@ -111,7 +111,7 @@ def beside_ssh(directory: Path, scale: float) -> Iterator[Figure]:
             assert process.stderr is not None
             port = next(int(found[1]) for line in process.stderr if (found := re.search(rb":(\d+)/ forwards", line)))
             yield Figure(f"a download of {mebibytes} MiB", download_mib_per_s(network, port), "MiB/s", by_ssh, "ssh")
-        yield Figure("peers that were taken for dead", lost_peers(made), "")
+        yield Figure("peers declared dead", lost_peers(made), "")
 
 
 if __name__ == "__main__":

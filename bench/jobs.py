@@ -88,7 +88,7 @@ def project(directory: Path, scale: float) -> Iterator[Figure]:
         sweep = [workloads.TASKD, "submit", *options, "--array", f"1-{ENTRIES}", "--wait", "--", "sleep", "1"]
         subprocess.run(sweep, cwd=root, env=variables, capture_output=True, check=True)
         copies = len(list(directory.glob("worker*/worker/**/data/0")))
-        yield Figure(f"copies of the data after {ENTRIES} entries", copies, "", workloads.WORKERS, "workers")
+        yield Figure(f"copies of the data after {ENTRIES} tasks", copies, "", workloads.WORKERS, "workers")
         remote = (workloads.TASKD, "run", *options, "--", "python", "train.py")
         until_first_line(*remote)  # The data has now been unchanged for long enough that its digest is cached.
         extra_s = [until_first_line(*remote) - until_first_line(sys.executable, "train.py") for _ in range(ROUNDS)]

@@ -194,7 +194,7 @@ def main() -> None:
     print(print_timeline.__doc__)
     with testbed() as bed:
         for host, place in (SCHEDULER, "the scheduler's machine"), (SUBMITTER, "another machine"):
-            print(f"typed on {place}")
+            print(f"submitted from {place}")
             for name in names:
                 JOBS[name](bed, host)
 

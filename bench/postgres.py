@@ -54,7 +54,7 @@ def kill_leader(made: Replicas) -> None:
 def assert_alive(made: Replicas) -> None:
     for daemon in made.daemons:
         assert daemon.process is not None
-        assert daemon.process.poll() is None, f"{daemon.home.name} has ended:\n{daemon.log.read_text()[-3000:]}"
+        assert daemon.process.poll() is None, f"{daemon.home.name} exited:\n{daemon.log.read_text()[-3000:]}"
 
 
 def succeeded(made: Replicas) -> list[str]:
@@ -200,7 +200,7 @@ def failovers(directory: Path, scale: float) -> Iterator[Figure]:
                 address.symlink_to(standby.directory)
                 primary = standby
                 wait_for_more(acknowledged)
-    yield Figure(f"{count} promotions of a standby that lacks commits: tasks, none lost", len(acknowledged), "")
+    yield Figure(f"{count} promotions of a lagging standby: tasks, none lost", len(acknowledged), "")
 
 
 def move(directory: Path, scale: float) -> Iterator[Figure]:

@@ -75,8 +75,8 @@ def rates(directory: Path, scale: float) -> Iterator[Figure]:
         used = cpu_s(made.head)
         alone = client.throughput(made.head, NOOP, count)
         yield Figure("durable no-ops, two workers", alone, "/s", *ceiling)
-        yield Figure("  CPU of the leader for each", (cpu_s(made.head) - used) / count * 1e6, "µs")
-        yield Figure("  event loop late, p99 at most", lag_ms(made.head), "ms")
+        yield Figure("  leader CPU per task", (cpu_s(made.head) - used) / count * 1e6, "µs")
+        yield Figure("  event loop lag, p99 at most", lag_ms(made.head), "ms")
         yield Figure("durable submissions in bulk", client.submissions(made.head, 2 * count), "/s", *ceiling)
     with replicas(directory / "standby", 2, 2, env={**HANDLERS, "TASKD_WORKER_SLOTS": "1"}) as made:
         client.throughput(made.head, NOOP, WARM)
@@ -104,7 +104,7 @@ def postgres(directory: Path, scale: float) -> Iterator[Figure]:
             rates[is_shared].append(client.throughput(made.head, NOOP, count))
             singles[is_shared].append(median(client.latencies_s(made.head, NOOP, samples)) * 1e3)
     yield Figure("no-ops, tasks in PostgreSQL", median(rates[True]), "/s", median(rates[False]), "own database")
-    yield Figure("  one after the other, p50", median(singles[True]), "ms", median(singles[False]), "own database")
+    yield Figure("  sequential, p50", median(singles[True]), "ms", median(singles[False]), "own database")
 
 
 def limits(directory: Path, scale: float) -> Iterator[Figure]:
@@ -127,9 +127,9 @@ def latencies(directory: Path, scale: float) -> Iterator[Figure]:
     with cluster(directory / "latency", 2, env={**HANDLERS, "TASKD_WORKER_SLOTS": "1"}) as made:
         client.throughput(made.head, NOOP, WARM)
         samples = client.latencies_s(made.head, NOOP, max(100, int(3_000 * scale)))
-        yield from spread("one task after the other", samples, syncs, "fdatasync")
+        yield from spread("sequential tasks", samples, syncs, "fdatasync")
         most = uvloop.run(client.closed_loop_per_s(made.head, NOOP, AT_ONCE, 5 * min(scale, 1)))
-        yield Figure(f"one task a request, {AT_ONCE} clients", most, "/s")
+        yield Figure(f"one task per request, {AT_ONCE} clients", most, "/s")
         count = max(500, int(15_000 * scale))
         samples = uvloop.run(client.open_loop_s(made.head, NOOP, LOAD * most, 4 * AT_ONCE, count))
         yield from spread(f"at {LOAD:.0%} of that, open loop", samples, echoes, "TLS echo")

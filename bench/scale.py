@@ -100,7 +100,7 @@ def fan_out(directory: Path, tasks: int, task_s: float) -> Figures:
         used_s = cpu_s(made.head) - used_s
     ideal_s = tasks * task_s / FAN_OUT_WORKERS
     return {
-        "tasks of so many ms": task_s * 1e3,
+        "task duration ms": task_s * 1e3,
         "tasks": tasks,
         "s until all results are known": seconds,
         "s of the tasks themselves": ideal_s,
@@ -129,7 +129,7 @@ def main() -> None:
     parser.add_argument(
         "--fan-out", type=int, default=100_000, metavar="TASKS", help="of the shortest tasks (default 100,000; 0: none)"
     )
-    parser.add_argument("--json", type=Path, default=RESULTS, help=f"the file for the figures (default {RESULTS})")
+    parser.add_argument("--json", type=Path, default=RESULTS, help=f"output file for the results (default {RESULTS})")
     options = parser.parse_args()
     rows: list[Figures] = []
     spread: list[Figures] = []

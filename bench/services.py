@@ -49,15 +49,15 @@ Balancer = Callable[[Path, Sequence[PhpInstance], int], AbstractContextManager[C
 
 
 def answers_500(directory: Path, scale: float) -> Iterator[Figure]:
-    return _one_breaks(directory, scale, "500", "one answers 500")
+    return _one_breaks(directory, scale, "500", "one returns 500")
 
 
 def answers_404(directory: Path, scale: float) -> Iterator[Figure]:
-    return _one_breaks(directory, scale, "404", "one answers 404")
+    return _one_breaks(directory, scale, "404", "one returns 404")
 
 
 def answers_503(directory: Path, scale: float) -> Iterator[Figure]:
-    return _one_breaks(directory, scale, "503", "one answers 503")
+    return _one_breaks(directory, scale, "503", "one returns 503")
 
 
 def closed(directory: Path, scale: float) -> Iterator[Figure]:
@@ -99,7 +99,7 @@ def bad_inputs(directory: Path, scale: float) -> Iterator[Figure]:
 
 def outage(directory: Path, scale: float) -> Iterator[Figure]:
     """All instances return 503 for a minute. A proxy cannot queue calls, so it is expected to fail them."""
-    name = f"all answer 503 for {OUTAGE_S:.0f} s, no retry"
+    name = f"all return 503 for {OUTAGE_S:.0f} s, no retry"
     return _compare(name, partial(_measure, directory, scale, "503", retries=0, is_everywhere=True))
 
 
@@ -165,7 +165,7 @@ def _healthy(directory: Path, scale: float, title: str, registered_types: int) -
                 direct_s.append(seconds(_call_healthy, direct, count, wait_ms))
             ratio = median(ours / theirs for ours, theirs in zip(ours_s, direct_s, strict=True))
             yield Figure(f"{title}, {count:,} {name}", median(ours_s), "s", median(direct_s), "directly")
-            yield Figure(f"{title}, {name}: median of neighbouring turns", ratio, "times as long")
+            yield Figure(f"{title}, {name}: median ratio of adjacent rounds", ratio, "times as long")
 
 
 def _one_breaks(directory: Path, scale: float, fault: str, name: str) -> Iterator[Figure]:
@@ -229,7 +229,7 @@ def _measure_with_full_worker(directory: Path, calls: Sequence[Params], balancer
 
 def _call_healthy(call: Caller, count: int, wait_ms: int) -> None:
     failed = call([{"wait_ms": wait_ms}] * count)
-    assert failed == 0, f"{failed} calls of healthy instances have failed"
+    assert failed == 0, f"{failed} calls to healthy instances failed"
 
 
 @contextmanager

@@ -36,7 +36,9 @@ def numbers(directory: Path, scale: float) -> Iterator[Figure]:
             found.extend(shell(line, environment_at(node), directory))
 
         yield Figure(f"{count:,} calls of sbatch", seconds(loop, made.head, count), "s")
-        yield Figure("  on four nodes at once", seconds(lambda: [*pool.map(loop, made.daemons, [count // 4] * 4)]), "s")
+        yield Figure(
+            "  on four nodes concurrently", seconds(lambda: [*pool.map(loop, made.daemons, [count // 4] * 4)]), "s"
+        )
         assert len({*found}) == 2 * count
         assert sorted(shell("squeue -h -o %i", environment_at(made.head), directory)) == sorted(found)
 

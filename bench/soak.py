@@ -103,7 +103,7 @@ class Clients:
         self._is_over.set()
         for thread in self._threads:
             thread.join(DRAIN_S)
-            assert not thread.is_alive(), "a client waits for tasks that do not end"
+            assert not thread.is_alive(), "a client is waiting for tasks that never finish"
 
     def _work(self) -> None:
         waiting: list[threading.Thread] = []
@@ -123,7 +123,7 @@ class Clients:
                 waiting.pop(0).join()
         for thread in waiting:
             thread.join(DRAIN_S)
-            assert not thread.is_alive(), "tasks do not end"
+            assert not thread.is_alive(), "tasks did not finish"
 
     def _batch(self, number: int) -> None:
         tasks = [{**task, "name": f"{name}-{number}"} for name, count, task, _ in KINDS for _ in range(count)]
@@ -191,7 +191,7 @@ class Clients:
                 reason = repr(error)
             with self.account.lock:
                 self.account.asked_again += 1
-            assert time.monotonic() < end, f"no node answers: {reason}"
+            assert time.monotonic() < end, f"no node is responding: {reason}"
             time.sleep(RETRY_S)
 
 
@@ -288,7 +288,10 @@ def soak(directory: Path, minutes: float, share: float, seed: int) -> tuple[list
                 time.sleep(DOWN_S)
                 watch.restarted(victim)
                 victim.start(wait=False)
-                say(f"{(now - begun) / 60:5.1f} min: {victim.home.name} killed; {clients.account.ended:,} tasks ended")
+                say(
+                    f"{(now - begun) / 60:5.1f} min: {victim.home.name} killed; "
+                    f"{clients.account.ended:,} tasks finished"
+                )
             time.sleep(SAMPLE_EVERY_S)
             ended_by_themselves += revive(made.daemons, watch)
         clients.stop()
@@ -302,18 +305,18 @@ def soak(directory: Path, minutes: float, share: float, seed: int) -> tuple[list
     expected = account.batches * BATCH
     lost = expected - counts["tasks"]
     made_figures = [
-        Figure("tasks submitted and ended", expected, ""),
-        Figure("  a second", expected / seconds, "/s", most, "no-op tasks at most"),
+        Figure("tasks submitted and finished", expected, ""),
+        Figure("  per second", expected / seconds, "/s", most, "no-op tasks at most"),
         Figure("kills", sum(kills.values()), ""),
         Figure("lost", lost, ""),
-        Figure("ended otherwise than they must", len(account.wrong), ""),
+        Figure("finished in an unexpected state", len(account.wrong), ""),
         Figure("late results of second runs", counts["late results"], ""),
         Figure("attempts", counts["attempts"] / 2, ""),
         Figure("requests asked again", account.asked_again, ""),
         Figure("batches begun late", account.late_batches, ""),
         Figure("submission, p50", percentile(account.submitted_s, 50) * 1e3, "ms"),
         Figure("submission, p99", percentile(account.submitted_s, 99) * 1e3, "ms"),
-        Figure("batch ended (the delayed after 2 s), p99", percentile(account.result_s, 99), "s"),
+        Figure("batch finished (includes a 2 s delay), p99", percentile(account.result_s, 99), "s"),
         *trends(watch.samples, made.workers[-1].home.name),
     ]
     return made_figures, [*ended_by_themselves, *account.wrong[:20], *wrong[:20]]
@@ -345,7 +348,7 @@ def trends(samples: list[Sample], spared: str) -> list[Figure]:
         found += [
             Figure(f"memory of {name}, p50 of the last half", percentile([it for _, it in sizes[middle:]], 50), "MiB"),
             Figure("  growth", growth_per_h(sizes[len(sizes) // 6 :]), "MiB/h"),
-            Figure(f"descriptors of {name}, most", max(it.descriptors for it in ours), ""),
+            Figure(f"descriptors of {name}, max", max(it.descriptors for it in ours), ""),
             Figure("  growth", growth_per_h([(it.at, it.descriptors) for it in ours][len(ours) // 6 :]), "/h"),
         ]
     return found
@@ -357,10 +360,12 @@ def say(text: str) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.soak", description=__doc__)
-    parser.add_argument("--minutes", type=float, default=30.0, help="for how long (default 30)")
-    parser.add_argument("--share", type=float, default=0.5, help="of the most that it can do (default 0.5)")
-    parser.add_argument("--seed", type=int, default=1, help="which daemons are killed")
-    parser.add_argument("--json", type=Path, default=figures.RESULTS / "soak.json", help="the file for the figures")
+    parser.add_argument("--minutes", type=float, default=30.0, help="duration (default 30)")
+    parser.add_argument(
+        "--share", type=float, default=0.5, help="load, as a fraction of the maximum throughput (default 0.5)"
+    )
+    parser.add_argument("--seed", type=int, default=1, help="random seed that selects the daemons to kill")
+    parser.add_argument("--json", type=Path, default=figures.RESULTS / "soak.json", help="output file for the results")
     parser.add_argument("--directory", type=Path, help="where the daemons keep their state (default: a temporary one)")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="taskd-soak-", dir=options.directory) as directory:
@@ -368,7 +373,7 @@ def main() -> int:
     figures.show("A cluster whose daemons are killed", found)
     figures.keep(found, options.json)
     for text in wrong:
-        print(f"WRONG: {text}")
+        print(f"FAILED: {text}")
     return 1 if wrong else 0
 
 

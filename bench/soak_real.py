@@ -133,7 +133,7 @@ def check_slow_transfer(quiet: Machine, task: str) -> None:
     quiet.run(f"cd /srv/slow && taskd wait -q --timeout 60s {task} && taskd fetch {task} && cmp data/large copy")
     shown = json.loads(quiet.run(f"taskd show --json {task}"))
     assert [attempt["outcome"] for attempt in shown["attempts"]] == ["ok"], shown["attempts"]
-    print(f"slow: its file went there and back in {shown['finished'] - shown['submitted']:.0f} s")
+    print(f"slow: the file's round trip took {shown['finished'] - shown['submitted']:.0f} s")
 
 
 def open_streams(quiet: Machine, node: str, pause_s: float, seconds: int) -> None:
@@ -147,7 +147,7 @@ def open_streams(quiet: Machine, node: str, pause_s: float, seconds: int) -> Non
 def check_streams(quiet: Machine, node: str) -> None:
     quiet.until(f"! systemctl is-active streams-{node}", timeout_s=600)
     report = quiet.run(f"cat /srv/streams-{node}")
-    assert report.startswith("open\nslowest answers"), report
+    assert report.startswith("open\nslowest responses"), report
     print(f"{node}: {report.splitlines()[-1]}")
 
 
@@ -161,7 +161,7 @@ def watch(quiet: Machine, busy: Machine, task: str, sweeps: list[Future[int]], e
         states = quiet.run("systemctl is-failed streams-quiet streams-busy", check=False)
         assert "failed" not in states, quiet.run("tail -n 50 /srv/streams-*")
         fraction = json.loads(quiet.run(f"taskd show --json {task}"))["progress"]["fraction"]
-        assert fraction > last_fraction, f"the progress has stopped at {fraction}"
+        assert fraction > last_fraction, f"progress stalled at {fraction}"
         last_fraction = fraction
         load = Path("/proc/loadavg").read_text().split()[0]
         print(
@@ -200,7 +200,7 @@ def soak(quiet: Machine, busy: Machine, slow: Machine, shared: Machine, seconds:
         finally:
             stop.set()
         count = sum(sweep.result() for sweep in sweeps)
-        assert sharing.result() or seconds < soak_sharing.GIVES_WAY_WITHIN_S, "no training has given way"
+        assert sharing.result() or seconds < soak_sharing.GIVES_WAY_WITHIN_S, "no training run was preempted"
 
     quiet.until(f"taskd wait -q --timeout 60s {task}", timeout_s=seconds)
     check_slow_transfer(quiet, transfer)
@@ -211,8 +211,8 @@ def soak(quiet: Machine, busy: Machine, slow: Machine, shared: Machine, seconds:
     assert quiet.run(f"taskd logs {task} 2>&1").splitlines() == [f"step {step}" for step in steps]
     assert quiet.run("taskd run --constraint quiet -- echo still there") == "still there"
     starts = Counter(busy.run(f"cat {STARTS}").split())
-    assert max(starts.values()) == 1, f"attempts have started twice: {starts.most_common(3)}"
-    assert len(starts) == count, f"{count} tasks have needed {len(starts)} attempts"
+    assert max(starts.values()) == 1, f"attempts started twice: {starts.most_common(3)}"
+    assert len(starts) == count, f"{count} tasks needed {len(starts)} attempts"
     for machine, first in zip((quiet, busy, shared), before, strict=True):
         last = idle_usage(machine)
         print(f"before {first}\nafter  {last}")

@@ -66,7 +66,7 @@ def share_gpus(leader: Machine, worker: Machine, stop: threading.Event) -> int:
         _taskd(leader, TAKER, f"fetch {visit} note-{number}")
         assert leader.run(f"cat /home/{TAKER}/note-{number}") == visit
     preemptions = sum(_check_training(leader, number) for number in numbers)
-    print(f"shared: trainings gave way {preemptions} times, for {len(visits)} tasks of another user")
+    print(f"shared: training runs were preempted {preemptions} times, for {len(visits)} tasks of another user")
     return preemptions
 
 

@@ -46,9 +46,9 @@ def read_until(descriptor: int, pattern: bytes) -> re.Match[bytes]:
     while not (found := re.search(pattern, data)):
         assert select.select([descriptor], [], [], ANSWER_S_MAX)[0], f"no {pattern!r} after {data!r}"
         more = os.read(descriptor, 4096)
-        assert more, f"the stream has ended after {data!r}"
+        assert more, f"the stream closed after {data!r}"
         data += more
-    assert b"again" not in data, f"the client had to connect again: {data!r}"
+    assert b"again" not in data, f"the client had to reconnect: {data!r}"
     return found
 
 
@@ -94,7 +94,7 @@ def main() -> None:
     for stream in reversed(streams):
         stream.client.terminate()
         stream.client.wait(ANSWER_S_MAX)
-    print("slowest answers:", ", ".join(f"{stream.name} {seconds:.3f} s" for stream, seconds in slowest_s.items()))
+    print("slowest responses:", ", ".join(f"{stream.name} {seconds:.3f} s" for stream, seconds in slowest_s.items()))
 
 
 if __name__ == "__main__":

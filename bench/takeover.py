@@ -78,7 +78,9 @@ def verdict(made: Replicas, name: str) -> Figures:
     return {
         f"{name}: tasks answered": report.answered,
         f"{name}: lost": len(report.lost),
-        f"{name}: results not one, or not equal": len(report.unequal) + len(report.doubled) + len(report.unfinished),
+        f"{name}: missing, duplicate or divergent results": len(report.unequal)
+        + len(report.doubled)
+        + len(report.unfinished),
         f"{name}: second runs": report.second_runs,
         f"{name}: one attempt run twice": len(report.restarted),
         f"{name}: client errors": len(errors),
@@ -138,7 +140,7 @@ def cuts(directory: Path, count: int) -> Figures:
     """Measure outages after disconnecting the leader's host from the network."""
     reason = why_not()
     if reason is not None:
-        console.print(f"links are not cut: {reason}")
+        console.print(f"skipping link cuts: {reason}")
         return {}
     with lan(4) as network, replicas(directory, 2, 2, network, NEVER_BACK) as made:
         outages = failures(
@@ -180,7 +182,9 @@ def standby_kills(directory: Path, count: int) -> Figures:
             results.append(max(longest([it for it in load.answers if it[1] > at]) for load in ended))
             standby.start()
             made.wait_in_sync(2)
-            said = f"standby killed {round_number}/{count}: answers {answers[-1]:.3f} s, results {results[-1]:.3f} s"
+            said = (
+                f"standby killed {round_number}/{count}: submissions {answers[-1]:.3f} s, results {results[-1]:.3f} s"
+            )
             console.print(said, style="dim")
         return {
             **spread("standby killed, stall of submissions:", answers),
@@ -218,7 +222,7 @@ def hand_overs(directory: Path, count: int) -> Figures:
                 said = f"hand-over {round_number}/{count}: stop {stops[-1]:.3f} s, return {returns[-1]:.3f} s"
                 console.print(said, style="dim")
         return {
-            **spread("lower id returns, stall of submissions:", returns),
+            **spread("failback to the lower ID, stall of submissions:", returns),
             **spread("leader stops, stall of submissions:", stops),
             **verdict(made, "hand-overs"),
         }
@@ -317,13 +321,13 @@ def standby_cost(directory: Path, tasks: int) -> Figures:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--kills", type=int, default=50, help="of the leader's process (default 50; 0: none)")
-    parser.add_argument("--standby-kills", type=int, default=10, help="of the only standby (default 10; 0: none)")
-    parser.add_argument("--cuts", type=int, default=20, help="of the leader's link (default 20; 0: none)")
+    parser.add_argument("--kills", type=int, default=50, help="number of leader kills (default 50; 0: none)")
+    parser.add_argument("--standby-kills", type=int, default=10, help="number of standby kills (default 10; 0: none)")
+    parser.add_argument("--cuts", type=int, default=20, help="number of leader link cuts (default 20; 0: none)")
     parser.add_argument("--returns", type=int, default=20, help="planned hand-overs, there and back (default 20)")
     parser.add_argument("--catch-up", type=int, default=200_000, metavar="TASKS", help="(default 200,000; 0: none)")
-    parser.add_argument("--throughput", type=int, default=20_000, metavar="TASKS", help="a turn (default 20,000)")
-    parser.add_argument("--json", type=Path, default=RESULTS, help=f"the file for the figures (default {RESULTS})")
+    parser.add_argument("--throughput", type=int, default=20_000, metavar="TASKS", help="per round (default 20,000)")
+    parser.add_argument("--json", type=Path, default=RESULTS, help=f"output file for the results (default {RESULTS})")
     parser.add_argument("--directory", type=Path, help="where the daemons keep their state (default: a temporary one)")
     options = parser.parse_args()
     parts: list[tuple[Callable[[Path, int], Figures], int]] = [
@@ -339,7 +343,7 @@ def main() -> None:
         if amount:
             with tempfile.TemporaryDirectory(prefix="taskd-bench-", dir=options.directory) as directory:
                 figures |= part(Path(directory), amount)
-    table = Table(title=f"Changes of leaders on {os.cpu_count()} CPUs, Python {platform.python_version()}")
+    table = Table(title=f"Leader changes on {os.cpu_count()} CPUs, Python {platform.python_version()}")
     table.add_column("figure")
     table.add_column("value", justify="right")
     for name, value in figures.items():

@@ -174,7 +174,7 @@ def main() -> None:
     parser.add_argument("--join", required=True, help="HOST:PORT of the scheduler")
     parser.add_argument("--count", type=int, default=10, help="how many workers")
     parser.add_argument("--first", type=int, default=0, help="the number of the first one")
-    parser.add_argument("--slots", type=int, default=1, help="of each")
+    parser.add_argument("--slots", type=int, default=1, help="slots per worker")
     parser.add_argument("--task-s", type=float, default=0.0, help="how long each task takes")
     parser.add_argument("--result", default="", help="JSON that each task prints and returns")
     arguments = parser.parse_args()

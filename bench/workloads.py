@@ -130,7 +130,7 @@ def started(directory: Path, slots: int = 0) -> Iterator[Workloads]:
 def _wait_until(is_ready: Callable[[], bool]) -> None:
     deadline = time.monotonic() + START_S_MAX
     while not is_ready():
-        assert time.monotonic() < deadline, "the cluster does not start"
+        assert time.monotonic() < deadline, "the cluster did not start"
         time.sleep(0.05)
 
 

@@ -50,14 +50,16 @@ Description: task service for the machines of a LAN
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Make the Debian package of taskd.")
-    parser.add_argument("--program", type=Path, required=True, help="the folder with the executable `taskd`")
-    parser.add_argument("--output", type=Path, default=Path("dist"), help="where the package is put")
-    parser.add_argument("--compression", default="xz", choices=["xz", "none"], help="none is quick, and large")
+    parser = argparse.ArgumentParser(description="Build taskd's Debian package.")
+    parser.add_argument(
+        "--program", type=Path, required=True, help="the directory that contains the `taskd` executable"
+    )
+    parser.add_argument("--output", type=Path, default=Path("dist"), help="output directory")
+    parser.add_argument("--compression", default="xz", choices=["xz", "none"], help="none is faster but larger")
     options = parser.parse_args()
     executable = options.program / "taskd"
     if not os.access(executable, os.X_OK):
-        sys.exit(f"deb.py: there is no program {executable}: `make binary` makes it")
+        sys.exit(f"deb.py: {executable} not found; run `make binary` first")
     sys.stdout.write(f"{build(options.program, options.output, options.compression)}\n")
 
 

@@ -16,15 +16,18 @@ from taskd.cli.main import SECTIONS, cli
 from taskd.version import VERSION
 
 FILES = (
-    ("/etc/taskd/taskd.toml", "The settings; the file says what each is for. `taskd config check` checks it."),
+    (
+        "/etc/taskd/taskd.toml",
+        "The configuration file, with a comment on each setting. `taskd config check` validates it.",
+    ),
     ("/var/lib/taskd", "Tasks, outputs and the cluster key of the services."),
-    ("/run/taskd/taskd.sock", "Where local clients ask; group taskd may."),
+    ("/run/taskd/taskd.sock", "The API socket for local clients, accessible to the group taskd."),
 )
 VARIABLES = (
-    ("TASKD_SOCKET", "The socket of the daemon to ask."),
+    ("TASKD_SOCKET", "The socket of the daemon to connect to."),
     ("TASKD_ACCESS", "An access file, for a daemon on another machine."),
-    ("TASKD_SECTION_KEY", "A setting, above the file: TASKD_WORKER_SLOTS=4 is slots in [worker]."),
-    ("NO_COLOR", "No colours."),
+    ("TASKD_SECTION_KEY", "Overrides a setting in the file: TASKD_WORKER_SLOTS=4 sets slots in [worker]."),
+    ("NO_COLOR", "Disables colors."),
 )
 
 

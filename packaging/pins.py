@@ -53,7 +53,7 @@ def renew(options: list[str]) -> None:
     held_back = versions(resolve("--extra=binary", *options)) - versions(pins)
     if unexpected := sorted(pin for pin in held_back if pin.partition("==")[0] not in MAY_BE_HELD_BACK):
         sys.exit(
-            f"a package for tests keeps the executable from getting {', '.join(unexpected)}: "
+            f"a test dependency prevents the executable from using {', '.join(unexpected)}: "
             "change that requirement in pyproject.toml, or add to MAY_BE_HELD_BACK in packaging/pins.py"
         )
     PINS.write_text(file_text(pins))

@@ -26,7 +26,7 @@ BUILD_SDIST = "import sys; from setuptools import build_meta; build_meta.build_s
 def main() -> None:
     parser = argparse.ArgumentParser(description="Collect the files of a release of taskd.")
     parser.add_argument("--executable", type=Path, required=True, help="the executable as one file")
-    parser.add_argument("--folder", type=Path, required=True, help="the executable as a folder")
+    parser.add_argument("--folder", type=Path, required=True, help="the executable as a directory")
     parser.add_argument("--output", type=Path, required=True, help="a new directory for the files")
     options = parser.parse_args()
     output = options.output.resolve()

@@ -51,7 +51,7 @@ def tests_for(name: str) -> tuple[str, ...]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--python", action="append", choices=PYTHONS, help="may be repeated (default: all)")
-    parser.add_argument("--jobs", default="2", help="how many tests run at once")
+    parser.add_argument("--jobs", default="2", help="number of tests to run in parallel")
     parser.add_argument("tests", nargs="*")
     options = parser.parse_args()
     if why := why_no_conda():

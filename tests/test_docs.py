@@ -60,7 +60,7 @@ def test_links_lead_somewhere(path):
             continue  # External links are not reachable everywhere.
         file, _, anchor = target.partition("#")
         linked = (path.parent / file).resolve() if file else path
-        assert linked.is_relative_to(ROOT), f"{target} leads out of the project"
+        assert linked.is_relative_to(ROOT), f"{target} points outside the project"
         assert linked.exists(), f"{target} does not exist"
         if anchor:
             assert anchor in anchors(linked.read_text()), f"{target}: there is no such heading"

@@ -123,27 +123,27 @@ ALLOWED: dict[str, tuple[str, ...]] = {
 
 # Additional imports, as (layer, module): reason. They must be lazy or type-only, so other commands do not pay for them.
 EXCEPTIONS: dict[tuple[str, str], str] = {
-    ("taskd.testing", "taskd.api.submit.validate"): "`recorded_tasks` refuses what a cluster refuses",
-    ("taskd.cli", "taskd.integrations.forwarder"): "`taskd forward` needs asyncpg, which is not everywhere",
+    ("taskd.testing", "taskd.api.submit.validate"): "`recorded_tasks` rejects what a cluster rejects",
+    ("taskd.cli", "taskd.integrations.forwarder"): "`taskd forward` needs asyncpg, which is optional",
     ("taskd.cli", "taskd.daemon.main"): "`taskd start` becomes the daemon",
     (
         "taskd.cli",
         "taskd.install.deploy",
-    ): "`taskd node add` and its kin work on other machines, without a daemon there",
-    ("taskd.cli", "taskd.dashboard"): "`taskd dashboard` becomes the server for the browser",
+    ): "`taskd node add` and related commands manage machines that have no daemon",
+    ("taskd.cli", "taskd.dashboard"): "`taskd dashboard` becomes the web server",
     ("taskd.cli", "taskd.worker.supervisor.main"): "`taskd supervisor` becomes the supervisor",
     (
         "taskd.cli",
         "taskd.config",
     ): "`taskd config check` and `taskd start` read the settings, `taskd key` their key file",
-    ("taskd.cli", "taskd.api.server.https"): "`taskd token` says which certificate the daemon shows, without a daemon",
+    ("taskd.cli", "taskd.api.server.https"): "`taskd token` reports the daemon's certificate, without a daemon",
     ("taskd.cli", "taskd.daemon.admin.restore"): "`taskd restore` puts a state directory in place, without a daemon",
     ("taskd.cli", "taskd.daemon.admin.migrate"): "`taskd store` moves the tasks of a scheduler, without a daemon",
-    ("taskd.cli", "taskd.store.cluster_name"): "`taskd doctor` says which cluster a state directory belongs to",
-    ("taskd.cli", "taskd.store.obsolete_state"): "`taskd doctor` says why a daemon refuses its state directory",
+    ("taskd.cli", "taskd.store.cluster_name"): "`taskd doctor` reports which cluster a state directory belongs to",
+    ("taskd.cli", "taskd.store.obsolete_state"): "`taskd doctor` reports why a daemon rejects its state directory",
     ("taskd.cli", "taskd.transport.tls"): "`taskd key` shows and imports keys, without a daemon",
     ("taskd.cli", "taskd.transport.keyring"): "`taskd key` replaces keys, without a daemon",
-    ("taskd.cli", "taskd.discovery"): "`taskd doctor` says which addresses mDNS would use, without a daemon",
+    ("taskd.cli", "taskd.discovery"): "`taskd doctor` reports which addresses mDNS would use, without a daemon",
 }
 
 # Pure code receives time and randomness as arguments, and does no I/O.

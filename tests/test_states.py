@@ -29,6 +29,6 @@ NOT_DRAWN = {
 
 def test_the_diagram_of_states_is_the_table_of_transitions() -> None:
     steps = {(state, then) for state in TRANSITIONS for then in TRANSITIONS[state]}
-    assert steps >= NOT_DRAWN, "a step in the table above no longer exists"
+    assert steps >= NOT_DRAWN, "a transition in NOT_DRAWN no longer exists"
     arrows = " ".join(re.findall(r'data-steps="([^"]+)"', DIAGRAM.read_text()))
     assert set(arrows.split()) == {f"{state.display_name}:{then.display_name}" for state, then in steps - NOT_DRAWN}

@@ -30,7 +30,7 @@ def main() -> None:
     if is_internal:
         module = PROGRAMS.get("".join(sys.argv[2:3]))
         if module is None:
-            sys.exit(f"taskd: {INTERNAL_OPTION} is for taskd itself")
+            sys.exit(f"taskd: {INTERNAL_OPTION} is for internal use only")
         import_module(module).main(sys.argv[3:])
     else:
         import_module("taskd.cli.main").main()

@@ -20,5 +20,5 @@ async def spec_of(service: FakeService, **task: Any) -> TaskSpec:
 async def refused(service: FakeService, *tasks: dict[str, Any]) -> tuple[int, str | None, str]:
     """Submit tasks that must be rejected, and return the status, field and message. Several are sent as a list."""
     status, answer = await service.ask("POST", "/v1/tasks", tasks[0] if len(tasks) == 1 else list(tasks))
-    assert service.submissions == [], "nothing may be taken"
+    assert service.submissions == [], "no task may be accepted"
     return status, answer["error"].get("field"), answer["error"]["message"]

@@ -412,7 +412,7 @@ async def test_a_slow_reader_holds_the_stream_back(service: FakeService, path: P
             seen = given
             for _ in range(100):
                 await asyncio.sleep(0)
-        assert given < 1000, "no more than the buffers on the way hold"
+        assert given < 1000, "no more than fits in the buffers"
         await http.close()
         await _until(lambda: not service.open_streams)
 
@@ -458,7 +458,7 @@ async def test_large_bodies_of_one_user_wait_for_each_other(
             other = await Http.open(path)
             assert (await other.ask("POST", "/v1/tasks", body))[0] == 429
             await other.close()
-        assert service.failures.problems() == [], "a full share is not a fault of the daemon"
+        assert service.failures.problems() == [], "an exhausted quota is not a daemon failure"
         slow.writer.write(body[-1:])
         assert (await slow.answer())[0] == 200
         assert (await slow.ask("POST", "/v1/tasks", body))[0] == 200
@@ -516,7 +516,7 @@ async def test_the_server_stops_gracefully(service: FakeService, path: Path) -> 
     assert not os.path.exists(path)  # noqa: ASYNC240 (a local stat)
     is_durable.set()
     status, _, _ = await submitting.answer()
-    assert status == 200, "what is being done is done"
+    assert status == 200, "in-flight requests complete"
     status, headers, raw = await waiting.answer()
     assert (status, headers["connection"]) == (503, "close")
     assert b"is stopping" in raw
@@ -535,7 +535,7 @@ async def test_a_second_daemon_is_refused_and_a_later_one_is_not(service: FakeSe
     with pytest.raises(ConfigError, match="already in use"):
         await serve(FakeService(), path)
     http = await Http.open(path)
-    assert (await http.ask("GET", "/healthz"))[0] == 200, "the first one goes on"
+    assert (await http.ask("GET", "/healthz"))[0] == 200, "the first daemon keeps serving"
     await http.close()
     await server.close()
     async with connected(service, path) as again:

@@ -86,7 +86,7 @@ async def test_the_same_request_makes_the_same_array(service: FakeService) -> No
     second = await service.ask("POST", "/v1/tasks", task)
     assert (first[1]["ids"], first[1]["existing"]) == (second[1]["ids"], 0)
     assert (second[1]["existing"], len(service.stored)) == (1, 1)
-    assert (await service.ask("GET", f"/v1/tasks/{own}"))[0] == 404, "only the id in the answer names the array"
+    assert (await service.ask("GET", f"/v1/tasks/{own}"))[0] == 404, "only the ID in the response identifies the array"
     for _ in range(2):
         assert (await service.ask("POST", "/v1/tasks?idempotency_key=k", {"argv": ["a"], "array": {"numbers": "1"}}))[
             0
@@ -253,7 +253,7 @@ async def test_a_deleted_entry_of_an_old_array_is_not_called_cancelled(service: 
     status, answer = await service.ask("GET", f"/v1/tasks/{array}/results")
     assert (status, answer["error"]["message"].endswith("is offline")) == (404, True)
     assert (await service.ask("GET", f"/v1/tasks/{array}.1"))[0] == 404
-    assert (await service.ask("GET", f"/v1/tasks/{array}.2"))[0] == 404, "a sweep goes as a whole"
+    assert (await service.ask("GET", f"/v1/tasks/{array}.2"))[0] == 404, "a sweep expires as a whole"
     assert (await service.ask("GET", "/v1/tasks"))[1]["tasks"] == []
 
 
@@ -277,7 +277,7 @@ async def test_entries_are_selected_by_array_and_number(service: FakeService) ->
     assert (await service.ask("POST", "/v1/tasks/cancel", {"ids": [f"{array}.2-3"]}))[1]["ids"] == [ids[2], ids[1]]
     service.counts[raw_id(array)] = COUNT
     queued = {"in": array, "states": ["queued"]}
-    assert (await service.ask("POST", "/v1/tasks/cancel", queued))[0] == 409, "the entries to come would run"
+    assert (await service.ask("POST", "/v1/tasks/cancel", queued))[0] == 409, "the unmaterialized tasks would run"
     service.counts[raw_id(array)] = {**COUNT, "to_come": 0}
     assert (await service.ask("POST", "/v1/tasks/cancel", {"in": array}))[1]["ids"] == [ids[0]]
     for wrong, status in ((f"{array}.6-9", 404), (f"{array}.2-1", 400)):

@@ -65,7 +65,7 @@ async def test_only_administrators_reload_a_node_or_set_the_variables_of_a_handl
 
 
 async def test_a_pause_is_for_administrators_and_the_pause_group(service: FakeService) -> None:
-    assert (await service.ask("POST", "/v1/node/pause", None, ALICE))[0] == 403, "any task could ask for this"
+    assert (await service.ask("POST", "/v1/node/pause", None, ALICE))[0] == 403, "any task could send this request"
     at_the_desk = replace(ALICE, may_pause=True)
     status, answer = await service.ask("POST", "/v1/node/pause", {"duration": 60}, at_the_desk)
     assert (status, answer["unavailable_reason"], service.pause) == (200, "paused by alice", PauseRequest(60))

@@ -42,7 +42,7 @@ def test_methods() -> None:
     with pytest.raises(MethodNotAllowed, match="/v1/tasks takes POST and GET, not PUT"):
         find_route("PUT", "/v1/tasks")
     assert allowed_methods("/v1/tasks") == ("POST", "GET")
-    assert allowed_methods("/v1/tasks/cancel") == ("POST",), "a fixed word goes before an id"
+    assert allowed_methods("/v1/tasks/cancel") == ("POST",), "a literal segment takes precedence over an ID"
 
 
 async def test_errors_have_one_form(service: FakeService) -> None:

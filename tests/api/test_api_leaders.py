@@ -40,7 +40,7 @@ async def test_a_request_makes_the_same_task_ids_on_any_leader(service: FakeServ
     assert sorted(service.stored)[0] == sent.first_id
     assert b'"existing":0' in again.body, "to the client they are new"
     assert (await dispatch(REQUEST, standby)).status == 200
-    assert len(service.stored) == 4, "another request makes others"
+    assert len(service.stored) == 4, "another request creates new tasks"
 
 
 @pytest.mark.parametrize("error", [NoLeader(), Stopping()])
@@ -122,7 +122,7 @@ async def test_the_answer_reports_the_durability(service: FakeService, durabilit
 async def test_results_that_may_be_superseded_are_marked(service: FakeService) -> None:
     task = await service.add()
     service.doubted.add(TERM.node_id)
-    assert (await service.ask("GET", f"/v1/tasks/{task}"))[1]["provisional"] is False, "it has not ended"
+    assert (await service.ask("GET", f"/v1/tasks/{task}"))[1]["provisional"] is False, "it has not finished"
     service.end(task)
     assert (await service.ask("GET", f"/v1/tasks/{task}"))[1]["provisional"] is True
     assert (await service.ask("GET", "/v1/tasks"))[1]["tasks"][0]["provisional"] is True

@@ -63,7 +63,7 @@ async def test_a_short_output_comes_from_the_record(service: FakeService) -> Non
         ("output?attempt=1", b"hello\n"),
     ]:
         assert await raw(service, f"/v1/tasks/{task}/{target}") == (200, data), target
-    assert service.output_calls == [], "no worker is asked"
+    assert service.output_calls == [], "no worker is queried"
 
 
 async def test_a_long_output_comes_from_the_worker(service: FakeService) -> None:
@@ -74,7 +74,7 @@ async def test_a_long_output_comes_from_the_worker(service: FakeService) -> None
     assert await raw(service, f"/v1/tasks/{task}/output?offset=1000") == (200, LONG[1000:])
     assert service.output_calls == [(1, "stdout", 0, False), (1, "stdout", 1000, False)]
     assert await raw(service, f"/v1/tasks/{task}/output?offset={len(LONG) - 10}") == (200, LONG[-10:])
-    assert len(service.output_calls) == 2, "the end is in the record"
+    assert len(service.output_calls) == 2, "the tail is in the record"
 
 
 @pytest.mark.parametrize("worker", [None, failing(Unavailable()), failing(NotFound())])

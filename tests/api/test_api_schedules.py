@@ -95,7 +95,7 @@ async def test_a_run_is_named_by_its_moment_and_waits_for_the_last_one(service: 
     assert await start_run(first, service) is None
     made = sorted(service.stored)
     assert await start_run(first, service) is None
-    assert sorted(service.stored) == made, "another leader makes the same tasks"
+    assert sorted(service.stored) == made, "another leader creates the same tasks"
     assert len(made) == 2
     assert int.from_bytes(made[0][:6]) == (NOW_UTC + 10) * 1000
     assert {decode_spec(row.spec).owner for row in service.stored.values()} == {"alice"}
@@ -184,7 +184,7 @@ async def test_a_schedule_is_paused_when_its_owner_has_left(service: FakeService
     assert not service.stored
     await pause_and_resume_as_root(service)
     await start_run(due(service, NOW_UTC + 20), service)
-    assert len(service.stored) == 1, "the administrator has taken the schedule on"
+    assert len(service.stored) == 1, "the administrator has reauthorized the schedule"
     assert (await service.ask("GET", PATH))[1]["paused_reason"] == ""
 
 

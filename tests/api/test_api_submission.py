@@ -197,7 +197,7 @@ async def test_thousands_in_one_request_keep_their_order(service: FakeService) -
     assert [task["number"] for task in map(json.loads, (new.spec.params for new in service.submissions[0]))] == [
         *range(3000)
     ]
-    assert len(service.submissions) == 1, "all are taken in one step"
+    assert len(service.submissions) == 1, "all are accepted in one step"
 
 
 # -- Idempotency -------------------------------------------------------------------------------------------------------

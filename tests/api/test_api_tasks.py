@@ -65,7 +65,7 @@ async def test_a_task_has_finished_when_its_attempt_ended_although_no_leader_hea
     assert answer["finished"] == answer["attempts"][0]["ended"]
     service.stored[raw_id(task)] = replace(service.stored[raw_id(task)], finished_s=NOW_UTC - 600)
     _, answer = await service.ask("GET", f"/v1/tasks/{task}")
-    assert answer["finished"] == NOW_UTC - 600, "a worker whose clock is ahead is not believed"
+    assert answer["finished"] == NOW_UTC - 600, "a worker whose clock is ahead is not trusted"
 
 
 @pytest.mark.parametrize(

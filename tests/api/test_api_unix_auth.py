@@ -27,7 +27,7 @@ from tests.support.fake_service import FakeService
 STRANGER = 54321  # A UID without an account.
 MEMBERS, ADMINS = 5000, 5001
 
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can become somebody else")
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can switch users")
 
 
 class FakePeer:

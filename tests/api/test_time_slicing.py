@@ -25,8 +25,8 @@ async def test_others_have_their_turn_after_each_step(monkeypatch: pytest.Monkey
     while not all(each.done() for each in lists):
         seen.append(len(done))
         await asyncio.sleep(0)
-    assert max(later - earlier for earlier, later in pairwise(seen)) == 1, "one step in each turn"
-    assert done[:4] == [0, 1000, 1, 1001], "in turns"
+    assert max(later - earlier for earlier, later in pairwise(seen)) == 1, "one step per loop iteration"
+    assert done[:4] == [0, 1000, 1, 1001], "round-robin"
     assert await lists[1] == [-number for number in range(1000, 1100)]
 
 

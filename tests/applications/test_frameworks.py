@@ -74,7 +74,7 @@ def ask(url: str, data: bytes | None = None) -> tuple[int, Any]:
 @pytest.fixture
 def database() -> Iterator[Server]:
     if programs() is None:
-        pytest.skip("there is no PostgreSQL server here: apt install postgresql")
+        pytest.skip("PostgreSQL is not installed: apt install postgresql")
     server = Server(is_durable=True)
     yield server
     server.close()

@@ -81,7 +81,7 @@ class Intruder:
         for message in self._messages():
             if isinstance(message, kind):
                 return message
-        raise AssertionError(f"the connection ended before {kind.__name__}")
+        raise AssertionError(f"the connection closed before {kind.__name__}")
 
     def end(self) -> str:
         """Wait for the connection to close, and return the Goodbye reason, or "closed" if there was none."""

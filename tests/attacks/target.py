@@ -62,7 +62,7 @@ class Target:
             if "peer refused" in line
         ]
         nodes = [source for source in set(sources) if sources.count(source) > 2]
-        assert not nodes, f"more than a line for an address and a node there: {nodes}"
+        assert not nodes, f"too many rejection log lines for these addresses: {nodes}"
         peak = next(line for line in Path(f"/proc/{self.pid}/status").read_text().splitlines() if "VmHWM" in line)
         assert int(peak.split()[1]) < RSS_KIB_MAX
 

@@ -112,7 +112,7 @@ def test_task_contents_cannot_control_the_terminal(daemon: Daemon) -> None:
         assert result.returncode == 0, result
         assert not CONTROL.search(result.stdout.decode()), (arguments, result.stdout)
     (line, *_) = taskd(daemon, "list", "--json").stdout.splitlines()
-    assert json.loads(line), "programs get all of it, as JSON writes it"
+    assert json.loads(line), "scripts get the full content, JSON-escaped"
 
 
 def test_inspecting_commands_never_print_the_key(daemon: Daemon, tmp_path: Path) -> None:

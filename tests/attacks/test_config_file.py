@@ -145,7 +145,7 @@ def test_odd_paths_are_handled(make: Callable[[Path], object], says: str, tmp_pa
     assert code == (0 if says == FINE else 1)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="others may do to themselves what they like")
+@pytest.mark.skipif(os.geteuid() != 0, reason="the check applies only to root")
 def test_root_refuses_a_world_writable_config(tmp_path: Path, checked: Checked) -> None:
     path, handlers = tmp_path / "taskd.toml", tmp_path / "handlers"
     handlers.mkdir()

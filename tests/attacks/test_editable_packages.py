@@ -21,7 +21,7 @@ from taskd.install.linked_code import check_linked_code
 from tests.support.cluster import eventually, is_listening
 from tests.support.stage import open_directory
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away, and start the supervisor")
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can chown files and start the supervisor")
 
 AUTHOR = 65534
 

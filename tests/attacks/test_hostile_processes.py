@@ -158,7 +158,7 @@ def test_no_process_harms_the_worker_or_other_users(cluster: Replicas, service: 
 
 
 def test_a_function_can_neither_freeze_nor_flood_its_worker(cluster: Replicas, service: str) -> None:
-    acts = ("largest_answer", "lingering_socket", "many_descriptors", "answer_of_a_function")
+    acts = ("largest_response", "lingering_socket", "many_descriptors", "function_response")
     withstands(cluster, service, "function", [seed for seed, act in enumerate(ACTS) if act.__name__ in acts])
 
 

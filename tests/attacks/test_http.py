@@ -211,7 +211,7 @@ def test_hostile_requests_get_the_expected_answer(row: str, target: Daemon) -> N
     assert answered(target, request) == expected
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to be somebody else")
+@pytest.mark.skipif(os.geteuid() != 0, reason="requires root to switch users")
 @pytest.mark.parametrize("row", STRANGERS)
 def test_requests_of_a_stranger(row: str, target: Daemon) -> None:
     request, expected = STRANGERS[row]

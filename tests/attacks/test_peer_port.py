@@ -84,7 +84,7 @@ def many(count: int, *data: bytes) -> Callable[[Target], str]:
                 for part in data:
                     made.say(part)
                 held.append(made)
-            assert target.worker.answers(), "a node is kept away"
+            assert target.worker.answers(), "a legitimate node is locked out"
             return held[0].end()
         finally:
             for made in held:
@@ -161,7 +161,7 @@ def test_a_peer_without_a_key_is_disconnected(target: Target, attack: Callable[[
 
 def test_strangers_have_done_no_harm(target: Target) -> None:
     target.check()
-    assert len(target.head.ok("GET", "/v1/nodes")["nodes"]) == 2, "a node that never was"
+    assert len(target.head.ok("GET", "/v1/nodes")["nodes"]) == 2, "an attacker was registered as a node"
 
 
 # -- With a stolen worker key ------------------------------------------------------------------------------------------

@@ -84,7 +84,7 @@ def target() -> Iterator[Target]:
         try:
             yield target
             assert target.pid == pid
-            assert daemon.is_ready(), "it serves as before"
+            assert daemon.is_ready(), "the daemon must still be ready"
             assert _rss_bytes(pid) < RSS_BYTES_MAX
             assert daemon.stop() == 0
             eventually(lambda: not _processes_of(USER, has_shims=True))
@@ -245,7 +245,7 @@ def test_the_path_of_the_results_of_earlier_tasks_is_useless_to_other_users(targ
 
 def test_a_task_runs_as_the_configured_user(target: Target) -> None:
     end, output = target.run(argv=["id", "-un"])
-    assert (end["state"], output) == ("succeeded", f"{USER}\n"), "or all rows prove nothing"
+    assert (end["state"], output) == ("succeeded", f"{USER}\n"), "otherwise the attack cases prove nothing"
 
 
 def test_forged_taskd_variables_are_refused_or_overridden(target: Target) -> None:

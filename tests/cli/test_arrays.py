@@ -112,7 +112,7 @@ def test_after_names_whole_ids(taskd: Taskd, daemon: FakeDaemon) -> None:
     assert taskd("submit", "--after", "last", "--after", f"any:{sweep[-8:]}.2", "--", "true").code == 0
     entry = next(task.id for task in daemon.tasks.values() if task.index == 2)
     assert daemon.bodies[-2]["after"] == [sweep, f"any:{entry}"]
-    assert first != sweep, "the leader makes the ids of arrays"
+    assert first != sweep, "the leader assigns array IDs"
     taskd("run", "--after", sweep, "--", "true")
     assert [body["after"] for body in daemon.bodies if body and body.get("argv") == ["true"]][1:] == [[sweep]]
 

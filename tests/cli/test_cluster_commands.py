@@ -181,7 +181,7 @@ def test_a_drain_can_wait_for_the_last_task(
     ran = taskd("node", "drain", "arm", "--wait")
     assert (ran.code, ran.out) == (code, f"arm is {end}\n")
     assert asked == ["draining", "draining"]
-    assert taskd("node", "drain", "arm").code == 0, "nobody waits"
+    assert taskd("node", "drain", "arm").code == 0, "does not block without --wait"
 
 
 def test_a_node_that_is_away_is_forgotten(taskd: Taskd, daemon: FakeDaemon) -> None:
@@ -386,7 +386,7 @@ def test_settings_are_checked_as_a_daemon_would(taskd: Taskd, home: Path, monkey
     ran = taskd("config", "check", str(file))
     assert ran.code == 1
     assert "[worker] slot" in ran.err
-    assert "worker.slot" not in ran.err, "the message names its settings itself"
+    assert "worker.slot" not in ran.err, "the message already identifies the setting"
     monkeypatch.setenv("TASKD_WORKER_SLOTS", "many")
     assert "TASKD_WORKER_SLOTS" in taskd("config", "check").err
     assert taskd("config", "check", str(home / "none.toml")).code == 1
@@ -574,7 +574,7 @@ def test_the_doctor_looks_at_the_port(
 
         daemon.stop()  # While the daemon responds, doctor assumes that it owns the port.
         monkeypatch.setattr(doctor_machine, "PORT_TIMEOUT_S", 0.05)
-        assert findings(taskd)[1]["port"][0] == "warn", "it waits for its client to speak first"
+        assert findings(taskd)[1]["port"][0] == "warn", "this server waits for the client to send first"
         with server.accept()[0]:
             pass
         for greeting, level in ((b"taskd1 f00d\n", "ok"), (b"SSH-2.0\r\n", "warn"), (b"", "warn")):

@@ -55,8 +55,8 @@ def test_the_help_lists_the_commands_of_the_readme_and_the_whole_help_all(taskd:
 
 # Commands without --json, grouped by reason.
 WITHOUT_JSON = {
-    "prints the bytes that a task has written": ("run", "logs", "exec"),
-    "prints a text that another program reads as it is": ("key show", "token create", "completion"),
+    "prints a task's raw output": ("run", "logs", "exec"),
+    "prints text that another program reads verbatim": ("key show", "token create", "completion"),
     "runs until it is stopped": ("start", "dashboard"),
     "only confirms a change": (
         "key create",
@@ -105,7 +105,9 @@ def test_every_command_has_help(taskd: Taskd, command: tuple[str, ...]) -> None:
     assert (ran.code, ran.err) == (0, "")
     assert ran.out.startswith("Usage: taskd " + " ".join(command))
     assert "  -h, --help" in ran.out
-    assert [line for line in ran.out.splitlines() if len(line) > 80] == [], "a terminal would break these lines"
+    assert [line for line in ran.out.splitlines() if len(line) > 80] == [], (
+        "these lines would wrap in an 80-column terminal"
+    )
 
 
 def test_the_version(taskd: Taskd) -> None:

@@ -317,7 +317,7 @@ def test_foreign_text_cannot_control_the_terminal(taskd: Taskd, daemon: FakeDaem
     page = taskd("show", "last").out
     assert "\x1b" not in page
     assert "stdout:\n  x\\x1b[2Jy\n" in page
-    assert taskd("logs", "last").out == "x\x1b[2Jy\n", "the output itself is passed on as it is"
+    assert taskd("logs", "last").out == "x\x1b[2Jy\n", "logs passes the output through unchanged"
 
 
 def test_list_is_short_by_default(taskd: Taskd, daemon: FakeDaemon) -> None:
@@ -375,7 +375,7 @@ def test_show_of_a_task_that_two_leaders_ran(taskd: Taskd, daemon: FakeDaemon) -
     assert "provisional  it finished while a scheduler was offline" in page
     assert json.loads(taskd("wait", "last", "--json").out)["provisional"] is True
     for text in ("history", "started by node"):
-        assert text not in page, "one attempt after the other"
+        assert text not in page, "the attempts were sequential"
     daemon.service.doubted.clear()
     assert "history" not in page_with(replace(failed, outcome=Outcome.LOST), second), "its worker was lost"
     page = page_with(failed, second)
@@ -447,7 +447,7 @@ def test_explain_gives_a_reason_for_every_node(taskd: Taskd, daemon: FakeDaemon)
     text = "2 of its tasks are running, 42 are waiting"
     daemon.service.explanations = [{"reason": "Entries", "text": text, "position": 0, "until": None, "nodes": []}]
     ran = taskd("explain", "last")
-    assert ran.out.splitlines()[0].endswith("42 are waiting"), "a word for programs would only confuse here"
+    assert ran.out.splitlines()[0].endswith("42 are waiting"), "the machine-readable reason code is omitted here"
     daemon.service.explanations[0].update(reason="Resources", text="every worker is busy, and 1 task comes first")
     assert taskd("explain", "last").out.count("comes first") == 1
 

@@ -12,7 +12,7 @@ def test_the_bar_shows_the_rate_and_is_erased_at_the_end() -> None:
     assert bar.update(1, 80 * MIB, 10.0) is None
     assert bar.update(20 * MIB, 80 * MIB, 12.0) == "files [#####---------------] 20MiB of 80MiB  10MiB/s"
     assert bar.update(0, 0, 13.0) == ""
-    assert bar.update(1, 80 * MIB, 20.0) is None, "the next transfer has its own start"
+    assert bar.update(1, 80 * MIB, 20.0) is None, "the next transfer restarts the timer"
     assert bar.update(0, 0, 20.1) is None, "a short transfer writes nothing"
 
 

@@ -57,7 +57,7 @@ def test_a_batch_is_one_request(daemon: FakeDaemon) -> None:
         (asked,) = daemon.bodies
         assert [task.get("after") for task in asked] == [None, [build.id], None, None, [f"any:{own_id}"]]
         assert [build.result(), *(handle.result() for handle in more)] == [1, 2, 3]
-        assert scan.id != own_id, "the leader makes the ids of arrays"
+        assert scan.id != own_id, "the leader assigns array IDs"
         assert len(list(scan.failed())) == 2
         assert batch.submit("echo", value=4).result() == 4, "after the block it is an ordinary client"
 

@@ -159,7 +159,7 @@ def test_a_poll_finds_ended_tasks(client: Client, daemon: FakeDaemon, timeout: f
     sent = len(daemon.tasks)
     with pytest.raises(TimeoutError):
         list(client.map("echo", [{}], timeout=timeout))
-    assert len(daemon.tasks) == sent, "nobody has time for a task that is still to be submitted"
+    assert len(daemon.tasks) == sent, "no task is submitted after the timeout has expired"
 
 
 @pytest.mark.parametrize("timeout", [30 * 86_400, math.inf, 1e10, 1e300])
@@ -402,7 +402,7 @@ def test_submit_many_and_wait_for_some(client: Client, daemon: FakeDaemon) -> No
     done, pending = client.wait([held, *handles], timeout=0.01)
     assert (done, pending) == (handles, [held])
     assert [handle.result() for handle in handles] == list(range(4500))
-    assert daemon.requests[-1] == "POST /v1/tasks/wait", "results that are known are not asked for again"
+    assert daemon.requests[-1] == "POST /v1/tasks/wait", "cached results are not requested again"
 
 
 def test_as_completed_gives_each_handle_once(client: Client, daemon: FakeDaemon) -> None:

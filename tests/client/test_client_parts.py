@@ -90,7 +90,7 @@ def test_a_reader_asks_only_for_missing_results() -> None:
     endless = Deadline(None)
     assert reader.next_request(endless).target == "/v1/tasks?stream=1"
     assert reader.feed(b'{"id":"a","state":"succeeded"}\n{"id":"a","state":"failed"}\n') == [Result("a", "succeeded")]
-    assert reader.next_request(endless).target == "/v1/tasks?stream=1", "it was not heard that the tasks were taken"
+    assert reader.next_request(endless).target == "/v1/tasks?stream=1", "the submission has not been acknowledged yet"
     assert reader.feed(b'{"ids":["a","b"],"durability":"local"}\n{"pending":1}\n{"id":"c","state":"failed"}\n') == []
     call = reader.next_request(endless)
     assert (call.target, call.body) == ("/v1/tasks/wait", b'{"ids":["b"],"timeout":86400.0,"stream":true}')
@@ -131,7 +131,7 @@ def test_a_window_does_not_hold_results_without_bound() -> None:
     first = window.next_chunk()
     assert first is not None
     window.on_results([Result(task_id, "succeeded") for task_id in first.ids[1:]])
-    assert not window.has_capacity, "what waits for the first one is too much already"
+    assert not window.has_capacity, "too many results are buffered behind the first"
     assert len(window.on_results([Result(first.ids[0], "succeeded")])) == 100_000
     assert window.has_capacity
 
@@ -156,7 +156,7 @@ def test_only_transient_errors_are_retried() -> None:
     assert not is_retryable(full, True, True)
     assert is_retryable(gone, False, True), "nothing was sent"
     assert not any(is_retryable(error, False, True) for error in (lost, leaderless))
-    assert not is_retryable(gone, True, False), "a daemon that never answered is missing, not restarting"
+    assert not is_retryable(gone, True, False), "a daemon that never responded is missing, not restarting"
 
 
 def test_deadlines() -> None:

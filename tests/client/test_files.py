@@ -247,7 +247,7 @@ def test_an_interrupted_fetch_warns_if_its_backup_is_the_next_to_go(
     assert "the next fetch deletes its largest files" in caplog.text
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="it needs root")
+@pytest.mark.skipif(os.geteuid() != 0, reason="requires root")
 def test_the_backups_of_another_user_are_neither_used_nor_trimmed() -> None:
     planted = Path(BACKUP_NAME, "20200101-000000-abcdef")
     planted.mkdir(parents=True)

@@ -342,11 +342,11 @@ def test_the_shipped_file_has_every_setting_with_its_default_and_reason():
             key = f"{section}.{name}"
             found.append(key)
             assert SETTINGS[key].read(value) == value_of(Config(), key), key
-            assert why.startswith("# "), f"say above {key} what it is for"
+            assert why.startswith("# "), f"add a comment above {key} that explains it"
         why = line
     missing = [key for key in SETTINGS if key not in found]
     assert not missing, f"add to config/taskd.toml, each with its default and a line about it: {missing}"
-    assert found == list(SETTINGS), "config/taskd.toml has another order than settings.py"
+    assert found == list(SETTINGS), "the order in config/taskd.toml differs from settings.py"
 
 
 @pytest.mark.parametrize(("text", "gpus"), [("2", 2.0), ("0,2", ("0", "2"))])

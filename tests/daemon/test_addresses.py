@@ -106,7 +106,7 @@ def test_old_and_surplus_addresses_are_dropped(tmp_path: Path) -> None:
     assert "10.0.0.1" not in known
     assert known["10.0.0.2"] < 60.0
     assert "10.1.0.0" in known
-    assert "10.1.16.99" not in known, "the latest are kept"
+    assert "10.1.16.99" not in known, "the most recent are kept"
 
 
 @pytest.mark.parametrize("text", ["", "no", "[]", '{"hosts": {"a": "b"}}', '{"schedulers": {"a": "b"}}', "\xff"])
@@ -135,4 +135,4 @@ async def test_a_worker_that_restarts_knows_where_the_schedulers_were(tmp_path: 
     again = Net()
     AddressPersister(path, again).load()
     assert again.address_book.recent_addresses(now) == {1: "10.0.0.1:7710"}
-    assert again.address_book.is_verified(1), "so that it is dialled often"
+    assert again.address_book.is_verified(1), "verified addresses are dialed more often"

@@ -201,7 +201,7 @@ async def test_a_stream_goes_at_its_readers_pace_and_loses_nothing() -> None:
     async with joined(source.answer) as pair:
         response = await pair.ask()
         await loop_turns(500)
-        assert source.given * len(source.part) <= AHEAD + CHUNK, "a reader that does not read holds up the source"
+        assert source.given * len(source.part) <= AHEAD + CHUNK, "a stalled reader applies backpressure to the source"
         assert response.stream is not None
         parts = []
         async for part in response.stream:
@@ -334,7 +334,7 @@ async def test_many_peers_together_hold_no_more_than_all_may(monkeypatch: pytest
         peers = Peers(group, answer)
         for node_id in range(10):
             peers.begin(node_id, 1, bytes(CHUNK))
-        assert peers.statuses == {(node_id, 1): 429 for node_id in range(4, 10)}, "the first ones stay"
+        assert peers.statuses == {(node_id, 1): 429 for node_id in range(4, 10)}, "the first calls are kept"
         assert peers.calls.open_count == 4
         peers.begin(11, 1, last=True)  # No body, so it uses no buffer space.
         await loop_turns()
@@ -343,10 +343,10 @@ async def test_many_peers_together_hold_no_more_than_all_may(monkeypatch: pytest
             peers.calls.on_peer_down(node_id)
         peers.begin(12, 1, bytes(4 * CHUNK), last=True)
         await loop_turns()
-        assert peers.statuses[12, 1] == 201, "what has gone takes no room"
+        assert peers.statuses[12, 1] == 201, "a disconnect frees buffer space"
         peers.begin(13, 1, bytes(4 * CHUNK), last=True)
         await loop_turns()
-        assert peers.statuses[13, 1] == 201, "what was answered takes no room"
+        assert peers.statuses[13, 1] == 201, "a response frees buffer space"
         assert peers.calls.open_count == 0
 
 
@@ -382,7 +382,7 @@ async def test_stalled_bodies_are_dropped_to_make_space(monkeypatch: pytest.Monk
         assert peers.statuses == {(2, 1): 429, (3, 1): 429}
         peers.begin(5, 1, bytes(CHUNK), last=True)
         peers.begin(6, 1, bytes(CHUNK), last=True)
-        assert peers.statuses == {(2, 1): 429, (3, 1): 429, (6, 1): 429}, "nothing is left that could make room"
+        assert peers.statuses == {(2, 1): 429, (3, 1): 429, (6, 1): 429}, "no incomplete body is left to drop"
         release.set()
         await loop_turns()
         assert {node_id for (node_id, _), status in peers.statuses.items() if status == 201} == {1, 4, 5}
@@ -403,7 +403,7 @@ async def test_a_body_that_does_not_end_in_time_is_given_up(monkeypatch: pytest.
         peers.go_on(1, 1, b"too late", last=True)
         release.set()
         await loop_turns()
-        assert peers.statuses == {(1, 1): 408, (2, 1): 201, (3, 1): 201}, "an answer may take as long as it likes"
+        assert peers.statuses == {(1, 1): 408, (2, 1): 201, (3, 1): 201}, "the body timeout does not apply to responses"
         assert peers.calls.open_count == 0
 
 

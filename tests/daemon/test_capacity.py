@@ -102,7 +102,7 @@ def test_processes_are_limited_by_the_machine_and_by_the_group(machine):
     assert usable_pids(machine({**files, "sys/fs/cgroup/box/pids.max": "500\n"})) == 500
     assert usable_pids(machine({**files, "sys/fs/cgroup/box/pids.max": "max\n"})) == 4194304
     settings = load(Path("/dev/null"), {}, {"worker.resources": {"pids": 50}}).worker
-    assert build_offer(settings, (), machine(files)).capacity["pids"] == 50_000, "the operator's word counts"
+    assert build_offer(settings, (), machine(files)).capacity["pids"] == 50_000, "the configured value takes precedence"
 
 
 def test_an_unknown_distribution_has_no_label(machine):

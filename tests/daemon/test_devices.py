@@ -41,7 +41,7 @@ def worker(count: int = 0, **settings: object) -> Devices:
 def test_no_two_tasks_have_one_gpu_also_after_a_restart_of_the_worker() -> None:
     before = worker(2)
     first = before.assign_to(begin(1, "0", 1))
-    assert before.assign_to(first) == first, "it comes twice if it waits for files in between"
+    assert before.assign_to(first) == first, "a launch request is assigned twice if it waits for files in between"
     after = worker()
     after.hold(first.key, first.spec)
     after.set_gpus(cards("ab"))
@@ -57,7 +57,7 @@ def test_libraries_see_the_gpus_of_the_task_and_no_others() -> None:
     env = devices.assign_to(begin(3)).spec.env
     assert (env.get(GPUS), env["CUDA_VISIBLE_DEVICES"]) == (None, "-1")
     handler_env = devices.assign_to(begin(5, "0", 0.5, "train")).spec.env
-    assert handler_env.keys() == {GPUS, UUIDS_VARIABLE}, "a handler process sees all"
+    assert handler_env.keys() == {GPUS, UUIDS_VARIABLE}, "a handler process sees all GPUs"
 
 
 def test_a_worker_without_gpus_adds_nothing() -> None:
@@ -76,8 +76,8 @@ def test_a_task_keeps_its_card_when_the_numbers_shift() -> None:
     devices.assign_to(begin(1, "0", 1))
     second = devices.assign_to(begin(2, "1", 1))
     devices.set_gpus(cards("bc"))
-    assert devices.gpu_start_failure(second), "if it has not started yet, its number is now that of another card"
-    assert devices.assign_to(begin(3, "0", 1)).type == MACHINE_ERROR, "picked before the numbers shifted"
+    assert devices.gpu_start_failure(second), "its GPU index now refers to another card, so it must not start"
+    assert devices.assign_to(begin(3, "0", 1)).type == MACHINE_ERROR, "picked before the indexes shifted"
     devices.assign_to(begin(3, "1", 1))
     devices.set_gpus(cards("dabc"))
     assert [devices.held[key(number)].names for number in (1, 2, 3)] == [("1",), ("2",), ("3",)]

@@ -98,7 +98,9 @@ def test_a_broken_driver_withholds_all_gpus_until_it_answers_well(machine, scrip
     machine.assert_offers(["0", "1"])
     machine.smi.before(script)
     machine.assert_offers([], words, remedy)
-    assert machine.inventory.labels()["gpu.memory"] == "24GiB", "so that a task with a constraint waits for it"
+    assert machine.inventory.labels()["gpu.memory"] == "24GiB", (
+        "the label stays, so that a task with this constraint waits"
+    )
     machine.smi.before("kill -SEGV $$")
     machine.assert_offers([], words, "does not notice")
     machine.smi.heal()

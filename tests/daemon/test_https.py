@@ -55,7 +55,7 @@ async def test_a_broken_certificate_is_logged_once_and_waited_for(
         assert not waiting.done()
         certificate.write_bytes(good)
         await waiting
-    assert lines.empty(), "the same trouble is not said again"
+    assert lines.empty(), "the same error is logged only once"
     with pytest.raises(OSError, match="in use"):
         socket.create_server(("127.0.0.1", int(address.rpartition(":")[2])))
     await https.close()

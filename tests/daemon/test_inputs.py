@@ -184,7 +184,7 @@ async def test_a_command_starts_when_its_files_have_arrived(stage: Stage) -> Non
     ]
     stage.inputs.start(begins)
     await asyncio.sleep(0)
-    assert not stage.begun, "its time limit does not contain the download"
+    assert not stage.begun, "the download does not count toward the time limit"
     stage.has_files.set()
     await until(lambda: bool(stage.begun))
     assert stage.begun == begins[:1]

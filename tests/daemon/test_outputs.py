@@ -26,7 +26,7 @@ class EndlessWorker:
     async def parts(self) -> AsyncIterator[bytes]:
         while True:
             self.sent_bytes += len(self.part)
-            assert self.sent_bytes <= 2 * FRAME_BYTES_MAX, "the answer is read without a bound"
+            assert self.sent_bytes <= 2 * FRAME_BYTES_MAX, "the response is read without a limit"
             yield self.part
 
 

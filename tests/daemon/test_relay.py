@@ -220,7 +220,7 @@ async def test_the_accepted_line_of_a_submission_is_sent_once(cluster: Cluster) 
     assert await read(response) == accepted + line("a")
     _, again = cluster.asked[-1]
     assert again.first_id == request.first_id
-    assert 0 < float(again.query["wait"]) <= 30, "for the time that is left"
+    assert 0 < float(again.query["wait"]) <= 30, "only the remaining time is requested"
 
 
 async def test_an_error_of_the_next_leader_is_the_last_line(cluster: Cluster) -> None:

@@ -70,12 +70,12 @@ async def test_a_backup_holds_the_state_at_the_time_it_was_made(backup, tmp_path
     assert (done.node_id, done.moved_to, done.manifest.node_name) == (NODE, None, "head")
     with contextlib.closing(SQLiteStore(done.directory / "taskd.db")) as store:
         assert [row.id for row in await unfinished(store)] == [task_id(1), task_id(2), task_id(3)]
-        assert store.store_id.hex() != done.manifest.store_id, "the store that was copied may still live"
+        assert store.store_id.hex() != done.manifest.store_id, "the original store may still be in use"
         loaded = await store.load()
         assert (loaded.term, loaded.version_vector) == (commit_id(3, NODE, 7, 0).term, [commit_id(3, NODE, 7, 5)])
-        assert loaded.is_empty, "it looks for others first, as an empty disk does"
+        assert loaded.is_empty, "it looks for other schedulers first, like an empty store"
         await store.commit(commit(term=commit_id(4, NODE, 8, 0).term))
-        assert not (await store.load()).is_empty, "it has known a leader since"
+        assert not (await store.load()).is_empty, "it has seen a leader since the restore"
     with contextlib.closing(StateDirectory(tmp_path / "new", ["scheduler"])) as state:
         assert load_or_create_identity(state, 0, MADE_S).node_id == NODE
     assert (done.directory / "taskd.db").stat().st_mode & 0o777 == 0o600

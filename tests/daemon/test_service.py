@@ -313,7 +313,7 @@ async def test_an_absent_scheduler_shows_when_it_was_last_seen(stage: Stage) -> 
     (view,) = (one for one in stage.service.status().replicas if one.node_id == OTHER)
     assert (view.name, view.seen) == ("renamed", 1030.0)
     stage.now_utc = 1030.0 + 10 * OUT_OF_SYNC_S_MAX
-    assert [one.node_id for one in stage.service.status().replicas] == [OWN, OTHER], "there is still only one copy"
+    assert [one.node_id for one in stage.service.status().replicas] == [OWN, OTHER], "there is still only one replica"
     stage.scheduler.nodes.forget([OTHER], stage.now_utc)
     assert [one.node_id for one in stage.service.status().replicas] == [OWN]
     assert stage.service.status().reason == "no worker is connected"

@@ -155,7 +155,7 @@ async def test_a_commit_waits_for_space_on_a_full_disk(
         store.commits[-1][1].set_exception(DatabaseFull("the disk is full"))
         await until(lambda: len(store.commits) > tried)  # noqa: B023  # awaited before it changes
         assert head.is_waiting_for_space
-        assert not head.is_commit_late, "the database has answered"
+        assert not head.is_commit_late, "the database has responded"
     assert not answer.done()
     assert store.commits[-1][0] is store.commits[-2][0]
     store.commits[-1][1].set_result(None)
@@ -233,7 +233,7 @@ async def test_a_clock_change_is_reported_to_the_node(head: Shell, monkeypatch: 
     real_time = time.time
     before_s = head.utc()
     head._read_clock()
-    assert told == [], "a clock that runs as it should is no news"
+    assert told == [], "a steady clock produces no event"
     monkeypatch.setattr(shell_module.time, "time", lambda: real_time() + 3600.0)
     head._read_clock()
     head._read_clock()
@@ -335,7 +335,7 @@ async def test_the_newest_id_includes_tasks_of_other_schedulers(head: Shell, mon
     assert head.newest_id == (9).to_bytes(16)
     await until(head._commits.empty)
     head._commit(fx.Commit(2, replicated=[row(8)], updated=[row(12)]))
-    assert head.newest_id == (9).to_bytes(16), "what is updated is known already"
+    assert head.newest_id == (9).to_bytes(16), "updated rows are already known"
 
 
 async def test_losing_leadership_ends_the_event_streams(head: Shell) -> None:
@@ -370,7 +370,7 @@ async def test_a_failing_journal_is_logged_once_and_work_continues(
 
     for number in (1, 2, 3):
         await run(number)
-    assert runner.written == [], "the supervisor must keep these ends"
+    assert runner.written == [], "the supervisor must retain these results"
     worker.journal.failure = None
     await run(4)
     assert [it.key for it in runner.written] == [it.key for it in runner.started]

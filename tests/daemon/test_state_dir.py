@@ -144,7 +144,7 @@ def test_the_identity_is_not_written_through_a_link(tmp_path):
     assert not (tmp_path / "state/scheduler/node.json").is_symlink()
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="takes another user's link")
+@pytest.mark.skipif(os.geteuid() != 0, reason="requires root to create another user's symlink")
 def test_a_directory_that_another_user_has_linked_is_refused(tmp_path):
     (tmp_path / "elsewhere").mkdir()
     (tmp_path / "state").mkdir()

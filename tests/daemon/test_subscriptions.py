@@ -53,7 +53,7 @@ async def test_a_watch_receives_only_final_states() -> None:
     subscriptions.announce([change(1), change(2, TaskState.FAILED)])
     assert [one.id for one in await waiting] == [id_of(1), id_of(2)]
     assert watch.open == 0
-    assert await watch.next(LONG_S) == [], "nothing is open: no reason to wait"
+    assert await watch.next(LONG_S) == [], "no tasks are pending, so this must not block"
     assert not subscriptions._watches
 
 
@@ -148,9 +148,9 @@ async def test_a_slow_reader_is_cut_off_with_an_error(monkeypatch: pytest.Monkey
     await first
     subscriptions.announce([change(number) for number in range(1, 9)])
     (stream,) = subscriptions._streams
-    assert not stream.is_closed, "a reader that has read everything may get any number at once"
+    assert not stream.is_closed, "a caught-up reader accepts a batch of any size"
     subscriptions.announce([change(9)])
-    assert len(stream._batches) == 1, "what nobody will read is not kept"
+    assert len(stream._batches) == 1, "events that will never be read must be dropped"
     subscriptions.announce([change(10)])
     (events,) = [events async for events in slow]
     assert [(event.kind, event.at) for event in events] == [("gap", 1.0)]

@@ -67,7 +67,7 @@ def test_the_digest_groups_the_wait_reasons_of_explain() -> None:
     assert (found[0].text, found[0].first) == (
         explain(world.scheduler, world.scheduler.task_cache.tasks[huge]).text, id_text(huge)
     )  # fmt: skip
-    assert (found[0].left_s, found[1].left_s) == (None, None), "earlier tasks say nothing about those that run"
+    assert (found[0].left_s, found[1].left_s) == (None, None), "finished tasks must not predict the running ones"
 
 
 def test_tasks_of_an_array_wait_before_they_are_written() -> None:

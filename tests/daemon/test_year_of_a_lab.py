@@ -107,7 +107,7 @@ class LabYear:
             assert self._cleaned.isdisjoint(stored), "something deleted is still there"
             assert sum(stored.values()) + FILE_OVERHEAD_BYTES * len(stored) <= STORE_BYTES
         stored = self.lab.leader.stored()
-        assert of_ana <= stored.keys(), "the owner who has least has lost a result"
+        assert of_ana <= stored.keys(), "the owner with the least usage lost a result"
         if day in range(SWEEP.stop, STANDBY_AWAY.stop):
             assert sum(stored.values()) > 0.8 * STORE_BYTES, "results were deleted although there was room"
 

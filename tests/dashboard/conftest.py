@@ -78,7 +78,7 @@ def browser() -> Iterator[Any]:
     """Headless Chromium."""
     program = os.environ.get("CHROMIUM") or shutil.which("chromium") or shutil.which("google-chrome")
     if program is None:
-        pytest.skip("there is no chromium: apt install chromium")
+        pytest.skip("chromium is missing: apt install chromium")
     playwright = pytest.importorskip("playwright.sync_api", reason="playwright is missing: pip install -e '.[web]'")
     if not AXE.exists():
         pytest.skip("axe-core is missing: make test-web installs it")

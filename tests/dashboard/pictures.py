@@ -182,7 +182,9 @@ def visited_cluster(browser: Any, slots: int) -> Iterator[tuple[Cluster, Visitor
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--all", type=Path, metavar="DIRECTORY", help="write each page in each state there")
+    parser.add_argument(
+        "--all", type=Path, metavar="DIRECTORY", help="capture every page in every state into DIRECTORY"
+    )
     directory = parser.parse_args().all
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))

@@ -159,12 +159,12 @@ async def test_a_port_in_use_says_what_to_type(lab: Dashboard) -> None:
 def test_a_code_works_once_and_for_a_minute() -> None:
     session = BrowserSession()
     first, second = session.new_code(0.0), session.new_code(1.0)
-    assert session.exchange(first, 2.0) is None, "there is a newer one"
+    assert session.exchange(first, 2.0) is None, "superseded by a newer code"
     secret = session.exchange(second, 2.0)
     assert secret is not None
-    assert session.exchange(second, 2.0) is None, "it was used"
+    assert session.exchange(second, 2.0) is None, "already used"
     assert session.exchange("", 2.0) is None
-    assert session.exchange(session.new_code(3.0), 3.0 + CODE_TTL_S) is None, "it is too old"
+    assert session.exchange(session.new_code(3.0), 3.0 + CODE_TTL_S) is None, "expired"
     assert session.accepts(f"Bearer {secret}")
     for wrong in ("", "Bearer ", secret, f"bearer {secret}", f"Bearer {secret}, Bearer x", "Bearer \udcff"):
         assert not session.accepts(wrong)

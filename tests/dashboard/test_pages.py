@@ -66,7 +66,7 @@ def test_new_tasks_and_output_appear_within_a_second(visit: Visit, lab: Replicas
     )
     begun = time.monotonic()
     page.get_by_role("link", name="fresh", exact=True).wait_for()
-    print(f"a task was on the page after {time.monotonic() - begun:.2f} s")
+    print(f"task appeared on the page after {time.monotonic() - begun:.2f} s")
     page.get_by_role("link", name="fresh", exact=True).click()
     page.get_by_text("second").wait_for()
     page.get_by_role("button", name="cancel").click()

@@ -25,7 +25,7 @@ def ssh(tmp_path: Path) -> list[str]:
     """An ssh command that logs in to this machine through a dedicated sshd on a pipe."""
     sshd = shutil.which("sshd", path="/usr/sbin:/usr/bin")
     if sshd is None or (os.geteuid() == 0 and not Path("/run/sshd").exists()):
-        pytest.skip("there is no sshd, or no /run/sshd: apt install openssh-server")
+        pytest.skip("sshd or /run/sshd is missing: apt install openssh-server")
     key = tmp_path / "key"
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
     config = tmp_path / "sshd_config"

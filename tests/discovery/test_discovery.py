@@ -79,7 +79,9 @@ def test_public_addresses_are_dialled_in_our_own_network_only(address: str, is_d
     """
     campus = adapter("eth0", "131.159.0.5")
     assert can_dial(address, networks(["131.159.0.5"], [LOOPBACK, campus])) == is_dialled
-    assert can_dial("127.0.0.1", networks(["127.0.0.1"], [LOOPBACK, campus])), "where we are alone"
+    assert can_dial("127.0.0.1", networks(["127.0.0.1"], [LOOPBACK, campus])), (
+        "loopback is allowed on a machine with no network"
+    )
 
 
 class Listener:

@@ -65,7 +65,7 @@ def configure(network: Lan, host: int, commands: list[str]) -> None:
     ip = ["ip", "-n", network.host(host), "-batch", "-"]
     done = subprocess.run(ip, input="\n".join(commands), capture_output=True, text=True, check=False)
     if "Unknown device type" in done.stderr:
-        pytest.skip(NOT_APPLICABLE + "this kernel lacks the type of interface")
+        pytest.skip(NOT_APPLICABLE + "this kernel does not support this interface type")
     assert done.returncode == 0, done.stderr
 
 

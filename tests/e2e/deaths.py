@@ -31,13 +31,13 @@ def die_between_two_steps(whole: Replicas, story: Story, point: str, *, is_outag
     with Load(history, whole.workers[1]) as load, Load(history, whole.workers[1], lambda: history.handler(0.05)):
         load.wait_for(5)
         victim = story(whole, {VARIABLE: point})
-        assert victim.wait_exit() == -signal.SIGKILL, f"{victim.home.name} came to {point}, and died of it"
+        assert victim.wait_exit() == -signal.SIGKILL, f"{victim.home.name} should have been killed at {point}"
         _bring_back(whole)
         whole.wait_until_whole()
         load.wait_for(5)
     whole.settle()
     if not is_outage:
-        assert history.errors_since(begin) == [], "one scheduler was there all the time"
+        assert history.errors_since(begin) == [], "one scheduler was up the whole time"
 
 
 def _bring_back(whole: Replicas) -> None:

@@ -207,7 +207,7 @@ class History:
         runs = self._runs()
         for task_id in sorted(known):
             self._check_task(report, task_id, [store.get(task_id) for store in kept], runs.pop(task_id, []))
-        report.unrecorded += [f"{task_id}: of no known task" for task_id in runs]
+        report.unrecorded += [f"{task_id}: unknown task" for task_id in runs]
         return report
 
     def _runs(self) -> dict[str, list[str]]:

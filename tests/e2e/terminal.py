@@ -129,7 +129,7 @@ class Terminal:
         end_s = time.monotonic() + timeout_s
         while not is_enough(self.screen):
             is_readable, _, _ = select.select([self._master], [], [], max(end_s - time.monotonic(), 0))
-            assert is_readable, f"`{self._command}` has only printed:\n{self.screen}"
+            assert is_readable, f"`{self._command}` timed out after printing:\n{self.screen}"
             try:
                 self._output += os.read(self._master, 1 << 16)
             except OSError:  # Linux reports a closed terminal as an error.

@@ -58,7 +58,7 @@ def test_a_worker_key_does_not_lead_to_the_scheduler_key(machines: tuple[Daemon,
     assert workers_of(second, [waits]) == {"second"}
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become somebody else")
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can switch users")
 def test_a_root_worker_without_a_task_user_refuses_other_users(machines: tuple[Daemon, Daemon]) -> None:
     first, _ = machines
     with stranger():

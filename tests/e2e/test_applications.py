@@ -326,7 +326,7 @@ def test_twenty_deploys_under_load_interrupt_no_call(app: Application) -> None:
     assert started == [["ok"]] * len(handles)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="a namespace of processes needs root")
+@pytest.mark.skipif(os.geteuid() != 0, reason="PID namespaces require root")
 def test_as_process_1_taskd_collects_orphans_and_stops_at_term(tmp_path: Path) -> None:
     with started_application(tmp_path, ("unshare", "--pid", "--fork", "--mount-proc", "--kill-child")) as app:
         assert app.daemon.process is not None

@@ -62,7 +62,7 @@ def test_both_sides_of_a_divided_network_go_on_with_an_array(tmp_path, network: 
         for side in made.workers:
             eventually(lambda side=side: succeeded(side, array) >= 4000)  # type: ignore[misc]
         network.heal()
-        assert second.wait_exit() == -signal.SIGKILL, "it died between two pages"
+        assert second.wait_exit() == -signal.SIGKILL, "expected a crash between two pages"
         second.start()
         made.wait_until_whole()
         assert first.ok("GET", f"/v1/tasks/{array}/result?wait=600")["reason"] == "6000 succeeded"

@@ -35,7 +35,7 @@ def test_a_single_scheduler_goes_on_from_its_backup(fresh: Cluster, tmp_path: Pa
     assert made.returncode == 0, made.stderr
     assert json.loads(made.stdout)["node_name"] == "node"
     assert file.stat().st_mode & 0o777 == 0o600
-    assert taskd("backup", str(file), socket=node.socket).returncode == 1, "it exists"
+    assert taskd("backup", str(file), socket=node.socket).returncode == 1, "must not overwrite an existing backup"
     refused = taskd("restore", str(file), "--state-dir", str(node.home), "--key-file", str(node.key), "--force")
     assert refused.returncode == 1
     assert "another daemon" in refused.stderr
@@ -48,9 +48,9 @@ def test_a_single_scheduler_goes_on_from_its_backup(fresh: Cluster, tmp_path: Pa
     node.start()
     view = node.ok("GET", "/v1/cluster")
     assert view["term"] > epoch
-    assert node.ask("GET", f"/v1/tasks/{later[0]}")[0] == 404, "what came after the backup is not in it"
+    assert node.ask("GET", f"/v1/tasks/{later[0]}")[0] == 404, "tasks newer than the backup are gone"
     assert node.wait([*ended, *waiting])[waiting[0]]["state"] == "succeeded"
-    assert (tmp_path / "ended").read_text() == "run\n", "what had ended is not run again"
+    assert (tmp_path / "ended").read_text() == "run\n", "finished tasks must not run again"
 
 
 def test_a_task_that_outlives_its_row_is_a_problem_until_it_ends(fresh: Cluster, tmp_path: Path) -> None:

@@ -24,7 +24,7 @@ from tests.support.gate import NOT_APPLICABLE
 from tests.support.problems import assert_healthy, assert_shown
 from tests.support.stage import USER, open_directory
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it mounts and sets limits")
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root to mount file systems and set limits")
 
 BROKEN = "worker1"
 SLOTS = {"TASKD_WORKER_SLOTS": "2"}
@@ -43,7 +43,7 @@ def lab() -> Iterator[Cluster]:
         if subprocess.run(
             ["mount", "-t", "tmpfs", "-o", "size=8m,nr_inodes=500", "tmpfs", disk], check=False
         ).returncode:
-            pytest.skip("no file system can be mounted here")
+            pytest.skip("cannot mount file systems here")
         cluster = Cluster(directory)
         try:
             yield cluster
@@ -246,7 +246,7 @@ def without_new_processes(pid: int) -> Iterator[None]:
     try:
         group.mkdir()
     except OSError:
-        pytest.skip(NOT_APPLICABLE + "needs the controller `pids` of control groups version 1")
+        pytest.skip(NOT_APPLICABLE + "needs the cgroup v1 `pids` controller")
     try:
         (group / "cgroup.procs").write_text(str(pid))
         (group / "pids.max").write_text("1")

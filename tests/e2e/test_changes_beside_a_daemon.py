@@ -134,7 +134,7 @@ def test_a_certificate_that_is_not_valid_now(fresh: Cluster, tmp_path: Path, mon
     head.stop()
     head.start()
     assert_in_status(head, "head: the HTTPS certificate is not valid before")
-    assert reload(head) == (0, ""), "a certificate that is already served does not stop a deployment"
+    assert reload(head) == (0, ""), "an unchanged certificate must not fail a reload"
 
 
 @pytest.mark.parametrize("number", [0, 1], ids=["leader", "standby"])

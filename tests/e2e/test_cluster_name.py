@@ -68,7 +68,7 @@ def test_a_renamed_cluster_keeps_its_tasks_and_nodes(fresh: Cluster) -> None:
     assert [result["state"] for result in results.values()] == ["succeeded"] * 2
     assert len(head.ok("GET", "/v1/nodes")["nodes"]) == 2
     head.stop()
-    assert head.start(wait=False).wait_exit() == 2, "now the old name is refused"
+    assert head.start(wait=False).wait_exit() == 2, "the old name must now be rejected"
 
 
 def test_a_machine_moves_to_another_cluster_without_its_tasks(fresh: Cluster) -> None:

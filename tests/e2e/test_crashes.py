@@ -45,9 +45,9 @@ def test_kill_of_the_scheduler_loses_nothing_and_restarts_nothing_needlessly(fre
     release.touch()
     check_record(head, long)
     pids = (tmp_path / "long").read_text().split()
-    assert len(pids) == 2, "commands that ran through the restart were not started again"
+    assert len(pids) == 2, "commands running across the restart must not be restarted"
     assert len(runs(tmp_path / "marks")) == TASKS
-    assert max(runs(tmp_path / "marks")) == 1, "workers kept what they had: no second run"
+    assert max(runs(tmp_path / "marks")) == 1, "workers must keep their tasks, so none runs twice"
 
 
 def test_kill_of_a_worker_moves_its_work(fresh: Cluster, tmp_path: Path) -> None:

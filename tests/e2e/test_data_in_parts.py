@@ -94,7 +94,7 @@ def test_a_new_version_shares_the_files_of_its_old_parts(shared) -> None:
 
         by_task(client, "chmod u+w set/0000; echo changed > set/0000")
         Path("set/1500c").touch()
-        assert by_task(client) == by_hand(), "a changed file is not taken over"
+        assert by_task(client) == by_hand(), "a modified file must not be reused"
 
 
 def kill_worker(made: Replicas) -> None:
@@ -147,9 +147,9 @@ def test_a_machine_dies_at_each_step(made: Replicas, step: str, kill: Callable[[
         arrived = archives_of(standby)
         kill(made)
         assert output.result() == by_hand()
-    assert arrived.items() <= archives_of(standby).items(), "what has arrived stays"
+    assert arrived.items() <= archives_of(standby).items(), "received parts must be retained"
     rounds = [moved for moved, following in pairwise(sent_bytes) if not following]
-    assert sum(rounds) < 1.5 * FILES * 9728, "only the parts that were on their way are sent again"
+    assert sum(rounds) < 1.5 * FILES * 9728, "only in-flight parts may be resent"
 
 
 @needs_root

@@ -232,7 +232,7 @@ def test_the_field_has_its_effect_or_is_refused(carried: Carried, name: str):
     assert name in carried.rows, f"add a row for `{name}` to tests/e2e/option_rows.py"
     row = carried.rows[name]
     assert row.cli is not None or row.json is not None, "the row does not use the command line"
-    assert row.python is not None or name not in OPTION_NAMES, "the row does not use the option of Python"
+    assert row.python is not None or name not in OPTION_NAMES, "the row does not use the Python option"
     for case in carried.cases[name]:
         which = f"a {case.type} from {case.way}"
         if case.type not in row.types:
@@ -242,8 +242,10 @@ def test_the_field_has_its_effect_or_is_refused(carried: Carried, name: str):
         if row.runs:
             seen = carried.user.seen_by(case)
             if row.effect is not None and case.type in row.has_effect_in:
-                assert row.effect(seen), f"{which} has not noticed it"
+                assert row.effect(seen), f"{which} did not observe the field"
         shown = json.loads(carried.user.types("show", "--json", case.task_id)[1])
         for key, value in row.shown.items():
-            assert shown.get(key) if value is SET else shown.get(key) == value, f"`show --json` lacks it for {which}"
+            assert shown.get(key) if value is SET else shown.get(key) == value, (
+                f"`show --json` omits the field for {which}"
+            )
         assert row.printed in carried.user.types("show", case.task_id)[1], f"`show` does not print it for {which}"

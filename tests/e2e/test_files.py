@@ -40,7 +40,7 @@ def test_files_survive_the_death_of_the_leader(tmp_path: Path) -> None:
 
         eventually(can_have_files)
         stores = [daemon.home / "scheduler" / "files" for daemon in made.schedulers]
-        assert not any(store.exists() for store in stores), "nobody has sent files, so no process has started"
+        assert not any(store.exists() for store in stores), "no file server should start before files are sent"
 
         status, answer = ask(one, "PUT", CONTENT)
         assert (status, json.loads(answer)) == (200, {"copies": 2})
@@ -74,7 +74,7 @@ def process_of(daemon: Daemon) -> int:
         with suppress(OSError):
             if b"taskd.fileserver.main" in (path / "cmdline").read_bytes() and home in (path / "environ").read_bytes():
                 return int(path.name)
-    raise AssertionError("no process")
+    raise AssertionError("file server not found")
 
 
 def test_the_file_process_comes_back(tmp_path: Path) -> None:

@@ -30,7 +30,7 @@ SETTINGS = {
 }
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="a second user takes root")
+@pytest.mark.skipif(os.geteuid() != 0, reason="acting as a second user requires root")
 @pytest.mark.parametrize("step", ["waiting", "saving", "saved", "running"])
 def test_one_task_gives_way_and_resumes(step: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Daemon, "module", "tests.e2e.altered")

@@ -93,7 +93,7 @@ def test_a_handler_does_not_remember_the_broken_driver(fresh: Cluster, tmp_path:
         assert waiting.result() == 0
 
 
-@pytest.mark.skipif(shutil.which("cc") is None, reason="there is no C compiler")
+@pytest.mark.skipif(shutil.which("cc") is None, reason="needs a C compiler")
 def test_doctor_says_what_cuda_has_answered_in_a_task(fresh: Cluster, tmp_path: Path, taskd: Taskd) -> None:  # noqa: F811
     def doctor() -> str:
         return " ".join(taskd("doctor", "--socket", str(node.socket)).out.split())

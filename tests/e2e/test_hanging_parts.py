@@ -196,7 +196,7 @@ def test_a_process_that_cannot_be_killed_is_a_problem(made: Cluster, tmp_path: P
 
     mount = "truncate -s 16M image && mkfs.ext4 -q image && mkdir disk && mount -o loop image disk"
     if subprocess.run(["sh", "-c", mount], check=False).returncode:
-        pytest.skip("no file system can be mounted")
+        pytest.skip("cannot mount file systems here")
     with ExitStack() as stack, Client(made.head.socket) as client:
         stack.callback(subprocess.run, ["umount", "--lazy", "disk"], check=True)
         with ExitStack() as frozen:

@@ -125,7 +125,7 @@ def test_no_daemon_is_lost_and_unrelated_tasks_run(fresh: Cluster, disk: Path) -
     assert status_over_https(port, token) == 200
     for daemon in (head, worker):
         assert "lost" not in daemon.log.read_text().replace(str(disk.parent), "")
-        assert "configuration reloaded" in daemon.log.read_text(), "the reload has followed the recovery"
+        assert "configuration reloaded" in daemon.log.read_text(), "the reload must complete after recovery"
 
 
 def test_a_worker_starts_while_a_directory_in_its_path_hangs(fresh: Cluster, disk: Path) -> None:

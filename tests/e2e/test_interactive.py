@@ -62,7 +62,7 @@ def running(client: Client, tmp_path: Path) -> Iterator[Handle]:
 @pytest.fixture
 def terminal(lab: Replicas, tmp_path: Path) -> Iterator[Tmux]:
     if not shutil.which("tmux"):
-        pytest.skip("there is no tmux")
+        pytest.skip("tmux is not installed")
     with tmux(tmp_path, {"TASKD_SOCKET": str(lab.schedulers[1].socket)}) as opened:
         opened.type("before=$(stty -g)")
         yield opened
@@ -160,7 +160,7 @@ def test_a_shell_has_a_size_job_control_and_an_exit_code(terminal: Tmux) -> None
     expect_end(terminal, 3)
 
 
-@pytest.mark.skipif(not (shutil.which("vim") and shutil.which("top")), reason="there is no vim or top")
+@pytest.mark.skipif(not (shutil.which("vim") and shutil.which("top")), reason="vim or top is not installed")
 def test_vim_top_and_python_work(terminal: Tmux, tmp_path: Path) -> None:
     terminal.type(f"taskd run -t -- vim -u NONE -N {tmp_path}/note", "^~")
     terminal.press("i", "grün", "Escape")
@@ -277,7 +277,7 @@ def test_a_reset_stays_a_reset_and_the_last_data_of_a_task_arrives(lab: Replicas
 
 def test_srun_gives_a_job_a_terminal(lab: Replicas, tmp_path: Path) -> None:
     if not shutil.which("tmux"):
-        pytest.skip("there is no tmux")
+        pytest.skip("tmux is not installed")
     with tmux(tmp_path, environment_at(lab.schedulers[1])) as terminal:
         terminal.type("before=$(stty -g)")
         terminal.type(f"srun --pty {SHELL}", "remote>")

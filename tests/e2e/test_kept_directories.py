@@ -108,7 +108,7 @@ def test_the_printed_command_writes_nothing_above_this_directory() -> None:
 
 
 @pytest.mark.usefixtures("lab")
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory away")
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can chown a directory")
 def test_the_directory_of_another_system_user_is_not_read() -> None:
     top = Path(taskd("run --send sent --shell", "echo 1 >left; pwd").stdout.strip()).parent
     os.chown(top, 65534, -1)
@@ -329,7 +329,7 @@ def test_exec_starts_in_the_directory_of_a_task_that_had_no_private_one(option: 
     assert taskd("exec last -- pwd").stdout == f"{Path.cwd()}\n"
 
 
-@pytest.mark.skipif(not shutil.which("tmux"), reason="there is no tmux")
+@pytest.mark.skipif(not shutil.which("tmux"), reason="tmux is not installed")
 def test_exec_waits_for_its_resources_and_reproduces_a_failure_under_pdb(client: Client, tmp_path: Path) -> None:
     Path("mean.py").write_text("import sys\nrows = open(sys.argv[1]).read().split()\nprint(1 / len(rows))\n")
     Path("1.txt").write_text("row")
@@ -389,7 +389,7 @@ def small(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
     monkeypatch.chdir(tmp_path)
     (disk := tmp_path / "hand/worker/tasks").mkdir(0o700, parents=True)
     if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=200m,nr_inodes=2000", "none", disk], check=False).returncode:
-        pytest.skip("no file system can be mounted here")
+        pytest.skip("cannot mount file systems here")
     try:
         with https_cluster(tmp_path, "1GiB") as made:
             monkeypatch.setenv("TASKD_SOCKET", str(made.head.socket))

@@ -78,7 +78,7 @@ def test_a_key_is_replaced_and_no_task_notices(fresh: Cluster) -> None:
     assert lines[0].startswith("worker key of cluster ")
     assert lines[1].startswith("previous key ")
     assert both.split()[0] not in "".join(lines)
-    assert head.log.read_text().count("worker registered") == 2, "a reload closes nothing"
+    assert head.log.read_text().count("worker registered") == 2, "a reload must not close connections"
 
     def nodes_with_new_key() -> set[str]:
         return {node["name"] for node in head.ok("GET", "/v1/nodes")["nodes"] if node["fingerprint"] in lines[0]}
@@ -123,7 +123,7 @@ def test_a_stolen_key_is_worthless_from_the_reload_on(fresh: Cluster, commands: 
 
     other = taskd("key", "show", "--role", "worker", "--key-file", str(fresh.key))
     said = taskd("key", "import", "--key-file", str(fresh.directory / "hand.key"), text=other)
-    assert "stored the worker key" in said, "it is the next one of this cluster, and needs no force"
+    assert "stored the worker key" in said, "this cluster's next key must not need --force"
     reload(hand, "cluster key reloaded")
     eventually(lambda: head.ok("GET", "/v1/cluster")["workers"] == 1)
     (task,) = head.submit({"argv": ["true"]})

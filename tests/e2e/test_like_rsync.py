@@ -164,6 +164,8 @@ def test_three_attempts_with_resume_leave_what_three_runs_in_one_directory_leave
         subprocess.run(["sh", "-c", program], env=variables, capture_output=True, check=False)
 
     by_taskd, by_hand = (list(map(json.loads, Path(log).read_text().splitlines())) for log in ("by-taskd", "by-hand"))
-    assert (by_taskd[2], by_taskd[4]) == (by_taskd[1], by_taskd[3]), "an attempt starts as the last one has ended"
+    assert (by_taskd[2], by_taskd[4]) == (by_taskd[1], by_taskd[3]), (
+        "an attempt must start from the previous one's final state"
+    )
     for ours, theirs in zip(by_taskd, by_hand, strict=True):
         assert {name: it[::2] for name, it in ours.items()} == {name: it[::2] for name, it in theirs.items()}

@@ -142,7 +142,7 @@ def test_the_environment_of_a_task(node: Daemon) -> None:
     assert lines["TASKD_TASK_ID"] == task
     assert lines["TASKD_ATTEMPT"] == "1"
     assert lines["COLOUR"] == "red"
-    assert "TASKD_WORKER_HANDLERS" not in lines, "the daemon's own settings are not a task's business"
+    assert "TASKD_WORKER_HANDLERS" not in lines, "daemon settings must not leak into tasks"
 
 
 def test_explain_gives_the_real_reason(node: Daemon) -> None:

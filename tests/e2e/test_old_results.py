@@ -98,7 +98,7 @@ def test_old_results_give_way_when_another_program_fills_the_disk(start: Start, 
     cluster = start(1, TASKD_NODE_FILES_MAX="40MiB", TASKD_SCHEDULER_FREE_DISK_MIN_BYTES="4MiB", **SHORT_WEEK)
     (disk := cluster.head.home / "scheduler/files").mkdir(exist_ok=True)
     if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=50m", "none", disk], check=False).returncode:
-        pytest.skip("no file system can be mounted here")
+        pytest.skip("cannot mount a file system here")
     try:
         returning("first", "10M")
         returning("second", "10M")

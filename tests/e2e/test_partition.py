@@ -140,7 +140,7 @@ def test_a_standbys_link_flaps(made: Replicas, network: Lan) -> None:
         with network.flapping(2, period_s=1.0):
             last_for(5)
         made.wait_until_whole()
-    assert made.history.errors_since(begin) == [], "who is not cut off does not notice"
+    assert made.history.errors_since(begin) == [], "connected nodes must be unaffected"
 
 
 def test_both_sides_of_a_division_take_work(made: Replicas, network: Lan) -> None:
@@ -161,7 +161,7 @@ def test_both_sides_of_a_division_take_work(made: Replicas, network: Lan) -> Non
     second.wait(before)
     network.heal()
     made.wait_until_whole()
-    assert made.settle().second_runs > 0, "both sides ran what they had been given before"
+    assert made.settle().second_runs > 0, "both sides must run the tasks submitted before the partition"
 
 
 def test_a_division_of_standbys_changes_nothing(made: Replicas, network: Lan) -> None:

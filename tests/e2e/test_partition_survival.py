@@ -114,7 +114,7 @@ def test_the_original_processes_finish(nodes: list[Daemon], network: Lan, idle_i
     assert head.ok("GET", f"/v1/tasks/{tasks[1]}/curves")["curves"]["loss"]["y"] == [3, 2, 1]
     for task in tasks[:2]:
         taskd(head, "fetch", "--force", "--attempt", "3", task, "scratch")
-        assert (head.home / "scratch").read_text() == "3\n", "the directory of the loser is kept"
+        assert (head.home / "scratch").read_text() == "3\n", "the losing attempt's directory must be retained"
         (head.home / "scratch").unlink()
 
 

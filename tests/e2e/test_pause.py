@@ -35,7 +35,7 @@ def test_a_paused_machine_takes_no_tasks_until_it_is_resumed(
         found = head.ok("GET", f"/v1/tasks/{task}")
         return [attempt["outcome"] for attempt in found["attempts"]] if found["state"] == "running" else []
 
-    assert said.startswith(eventually(why_closed)), "the pause has survived the restart"
+    assert said.startswith(eventually(why_closed)), "the pause must survive a restart"
     assert taskd(["resume", *here]) == 0
     assert capsys.readouterr().out == "desk accepts new tasks.\n"
     assert eventually(outcomes_when_running) == [None]

@@ -114,7 +114,7 @@ def test_a_lost_worker(fresh: Cluster) -> None:
     worker.start()
     assert_healthy(head)
     worker.stop()
-    assert head.ok("GET", "/v1/cluster")["problems"] == [], "a worker that was stopped is not a problem at once"
+    assert head.ok("GET", "/v1/cluster")["problems"] == [], "a stopped worker must not be reported immediately"
 
 
 @pytest.mark.usefixtures("altered")

@@ -40,7 +40,7 @@ def test_a_schedule_of_every_second_runs_each_time_once_whoever_leads(tmp_path: 
         eventually(lambda: not worker.ok("GET", "/v1/tasks?state=unfinished")["tasks"])
         tasks = worker.ok("GET", "/v1/tasks?name=tick&limit=1000")["tasks"]
     ids = ran.read_text().split()
-    assert sorted(ids) == sorted(task["id"] for task in tasks), "no run was started twice, and none is missing"
+    assert sorted(ids) == sorted(task["id"] for task in tasks), "every run must start exactly once"
     moments = sorted(UUID(task_id).int >> 80 for task_id in ids)
     assert {after - before for before, after in pairwise(moments)} == {1000}
 

@@ -60,7 +60,7 @@ def test_results_of_an_array_come_back_and_the_newest_of_what_was_retried(shared
         moved: list[int] = []
         client.files = TaskFiles(client.transport, lambda done, size: moved.append(done))
         client.submit_command(["true"]).result()
-        assert not moved, "files that the leader has are not sent again"
+        assert not moved, "files that the leader already has must not be resent"
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
@@ -221,7 +221,7 @@ def test_success_resume_and_force_replace_files_and_one_line_counts_them(
     assert Path("sim.sh").read_text() == "resumes\n"
 
     assert taskd(["run", "-n", *options, "echo forced > sim.sh; false"]) == 1
-    assert taskd(capfd.readouterr().err.rpartition(": taskd ")[2].split()) == 0, "the advice works"
+    assert taskd(capfd.readouterr().err.rpartition(": taskd ")[2].split()) == 0, "the suggested command must work"
     assert Path("sim.sh").read_text() == "forced\n"
 
 
@@ -385,11 +385,11 @@ def test_results_come_back_from_anywhere_in_a_project(
     assert sorted(map(str, Path("copy").rglob("*.csv"))) == ["copy/own.csv", "copy/results/a.csv"]
     with contextlib.chdir("copy"):
         assert taskd(["fetch", "last"]) == 0
-    assert not Path("results").exists(), "the pattern was not typed in that directory"
+    assert not Path("results").exists(), "the pattern was not given in that directory"
     monkeypatch.setenv("XDG_CACHE_HOME", str(here / "other-machine"))
     assert taskd(["fetch", "last", "--force"]) == 0
     assert Path("results/a.csv").exists()
-    assert not (here / "results/a.csv").exists(), "only a pattern that the user has typed leads upwards"
+    assert not (here / "results/a.csv").exists(), "only a pattern given by the user may write to a parent directory"
 
 
 def test_a_name_that_comes_from_two_levels_of_a_project_is_not_lost(

@@ -138,7 +138,7 @@ def test_strangers_at_the_peer_port_are_refused_once_and_do_no_harm(fresh: Clust
         (result,) = head.ok("POST", "/v1/tasks?wait=30", {"argv": ["true"]})["results"]
         assert result["state"] == "succeeded"
         assert head.ok("GET", "/v1/cluster")["workers"] == 1
-        assert count(head, "peer refused") == 1, "one line a minute for each address, not for each try"
+        assert count(head, "peer refused") == 1, "expected one line per address per minute, not one per attempt"
         assert "Traceback" not in head.log.read_text()
     finally:
         stranger.kill()

@@ -40,7 +40,7 @@ def why(head: Daemon, task: str) -> str:
     return f"{found['reason']}: {found['text']}"
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become somebody else")
+@pytest.mark.skipif(os.geteuid() != 0, reason="switching users requires root")
 @pytest.mark.parametrize(
     ("own", "others"),
     [
@@ -67,7 +67,7 @@ def test_an_administrator_cancels_the_tasks_of_others_only_on_purpose(cluster: C
     assert "cancelled by root" in run(f"taskd show {theirs}")
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become somebody else")
+@pytest.mark.skipif(os.geteuid() != 0, reason="switching users requires root")
 def test_limits_queues_and_the_shares_of_two_users(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
     address = f"127.0.0.1:{free_port()}"
     head = cluster.add("head", "scheduler", "--listen", address, env=NO_MDNS).start()

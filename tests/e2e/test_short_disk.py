@@ -68,7 +68,7 @@ class TwoUsers(NamedTuple):
 
 def run(*command: str | Path) -> None:
     if not shutil.which(command[0]) or subprocess.run(command, check=False).returncode:
-        pytest.skip("no file system can be mounted here")
+        pytest.skip("cannot mount a file system here")
 
 
 @contextmanager

@@ -49,7 +49,7 @@ def test_a_killed_leader_is_replaced_and_leads_again_when_it_is_back(build: Buil
     report = made.settle()
     assert history.errors() == []
     assert report.answered == len(history.submissions)
-    assert len(pids.read_text().split()) == 1, "a command that ran through both changes was not started again"
+    assert len(pids.read_text().split()) == 1, "a command running across both failovers must not be restarted"
 
 
 def test_a_killed_leader_loses_no_acknowledged_task(build: Build) -> None:
@@ -71,7 +71,7 @@ def test_an_orderly_stop_hands_over(build: Build) -> None:
     with Load(made.history, second) as load, Load(made.history, made.workers[0]) as other:
         load.wait_for(20)
         assert first.stop() == 0
-        assert leader_at(second) == 2, "it had handed over before it ended"
+        assert leader_at(second) == 2, "the leader must hand over before it exits"
         load.wait_for(20)
         other.wait_for(20)
         first.start()

@@ -94,7 +94,7 @@ class Lab:
             if is_right or step.command not in REPEATED or time.monotonic() > end_s:
                 break
             time.sleep(0.5)
-        assert is_right, f"`{step.command}` has ended with {code}, and printed:\n{screen}"
+        assert is_right, f"`{step.command}` exited with {code} and printed:\n{screen}"
 
     def _type(self, step: Step) -> tuple[str, int]:
         """Run the command in a terminal and return the screen contents and the exit code."""

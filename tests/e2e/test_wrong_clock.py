@@ -15,7 +15,7 @@ def test_a_leader_with_a_wrong_clock_deletes_nothing_early(tmp_path: Path) -> No
     check_deletion_with_a_wrong_clock(tmp_path, {})
 
 
-@pytest.mark.skipif(shutil.which("faketime") is None, reason="there is no faketime here: apt install faketime")
+@pytest.mark.skipif(shutil.which("faketime") is None, reason="needs faketime: apt install faketime")
 def test_a_daemon_whose_clock_is_decades_behind_names_the_clock(fresh: Cluster) -> None:
     head = fresh.add("head", "scheduler", "--node-id", "1", prefix=("faketime", "2002-01-01 12:00"))
     head.is_forked = False

@@ -40,7 +40,7 @@ class Tmux:
         try:
             eventually(lambda: re.search(pattern, self.screen, re.MULTILINE))
         except AssertionError:
-            raise AssertionError(f"the screen lacks {pattern!r}:\n{self.screen}") from None
+            raise AssertionError(f"the screen does not match {pattern!r}:\n{self.screen}") from None
 
 
 @contextmanager

@@ -17,16 +17,16 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     }
     names = [name for name, _ in faults() if name in outcomes]
     is_whole_table = len(names) == len(list(faults()))
-    terminalreporter.write_sep("=", "the table of faults")
+    terminalreporter.write_sep("=", "fault matrix")
     for row_name, row in TABLE.items():
         tried = [name for name in names if name.startswith(f"{row_name}-")]
         for name in tried:
             terminalreporter.write_line(f"{name:42} {outcomes[name]}", red=outcomes[name].startswith("FAILED"))
         left_out = [column for column, cell in row._asdict().items() if isinstance(cell, str)]
         if left_out and is_whole_table:
-            terminalreporter.write_line(f"{row_name:42} left out: {', '.join(left_out)}")
+            terminalreporter.write_line(f"{row_name:42} omitted: {', '.join(left_out)}")
     if is_whole_table:
-        terminalreporter.write_line("tests/faults/table.py has the reason for each cell that is left out.")
+        terminalreporter.write_line("tests/faults/table.py gives the reason for each omitted cell.")
 
 
 def _outcome(report: pytest.TestReport) -> str:

@@ -86,7 +86,7 @@ class Hanging(_AtPath):
         lab.cleanup.callback(self._server.kill)
         eventually(lambda: directory.is_mount() or self._server.poll() is not None)
         if not directory.is_mount():
-            pytest.skip("no FUSE can be mounted here")
+            pytest.skip("cannot mount FUSE here")
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:

@@ -83,7 +83,7 @@ class Trial:
                 _within(KEPT_S, self._have_ended)
                 return
             time.sleep(POLL_S)
-        self.complaints.append(f"not listed after {LISTED_S:.0f} s: {self._status()}; {self._unfinished()}")
+        self.complaints.append(f"not reported after {LISTED_S:.0f} s: {self._status()}; {self._unfinished()}")
 
     def _expect_healthy(self) -> None:
         if not _within(HEALTHY_S, self._is_healthy):
@@ -95,17 +95,17 @@ class Trial:
         if not _within(ENDED_S, self._have_ended):
             self.complaints.append(f"stuck after the repair: {self._status()}; {self._unfinished()}")
         elif not self.complaints and not _within(KEPT_S, self._is_healthy):
-            self.complaints.append(f"a problem has returned after the repair: {self._status()}")
+            self.complaints.append(f"a problem reappeared after the repair: {self._status()}")
 
     def _check_entries(self, sweep: Sweep) -> Iterator[str]:
         if sweep.has_ended and (wrong := list(sweep.wrong_results())):
-            yield f"wrong results have succeeded in the sweep {sweep.name!r}: {', '.join(wrong)}"
+            yield f"tasks succeeded with wrong results in sweep {sweep.name!r}: {', '.join(wrong)}"
         failed = [entry for entry in sweep.entries if not entry.is_success]
         if forbidden := [entry for entry in failed if not self._may_fail(sweep, entry)]:
             numbers = [entry.index for entry in forbidden]
             first = forbidden[0]
             why = f"{first.state}, exit code {first.exit_code}, {first.reason or first.error}"
-            yield f"the entries {numbers} of the sweep {sweep.name!r} have not succeeded: {why}"
+            yield f"tasks {numbers} of sweep {sweep.name!r} did not succeed: {why}"
 
     def _may_fail(self, sweep: Sweep, entry: Result) -> bool:
         match self._fault.may_fail:
@@ -147,7 +147,7 @@ class Trial:
     def _status(self) -> str:
         problems = self._problems()
         if problems is None:
-            return "the status gets no answer"
+            return "the status request got no response"
         lines = [f"{problem['kind']} of {problem['node'] or 'the cluster'} ({problem['text']})" for problem in problems]
         return f"the status is {', '.join(lines) or 'healthy'}"
 

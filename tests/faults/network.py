@@ -137,7 +137,7 @@ class NameServer(OnMachine):
         # The machine reads the real resolv.conf, so our server takes that address in the machine's network namespace.
         configured = re.search(r"^nameserver\s+([\d.]+)\s*$", Path("/etc/resolv.conf").read_text(), re.MULTILINE)
         if configured is None:
-            pytest.skip("/etc/resolv.conf names no IPv4 name server")
+            pytest.skip("/etc/resolv.conf lists no IPv4 name server")
         lab.ip(self.machine, "addr", "replace", f"{configured[1]}/32", "dev", "lo")
         addresses = {f"{machine}.{DOMAIN}": lab.address(machine) for machine in (LEADER, STANDBY)}
         self._server = lab.call_on(self.machine, lambda: _DnsServer(configured[1], addresses))
@@ -147,7 +147,7 @@ class NameServer(OnMachine):
         try:
             lab.call_on(self.machine, lambda: socket.gethostbyname(f"{LEADER}.{DOMAIN}"))
         except OSError:
-            pytest.skip("this machine does not look up names through /etc/resolv.conf")
+            pytest.skip("this machine does not resolve names through /etc/resolv.conf")
         lab.settings[self.machine] |= {"TASKD_NETWORK_MDNS": "false", "TASKD_NETWORK_JOIN": ",".join(addresses)}
 
     @contextmanager

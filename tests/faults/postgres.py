@@ -23,7 +23,7 @@ class _OfDatabase(Fault):
 
     def prepare(self, lab: Lab) -> None:
         if programs() is None:
-            pytest.skip("there is no PostgreSQL server here: apt install postgresql")
+            pytest.skip("needs a PostgreSQL server: apt install postgresql")
         self.server = lab.cleanup.enter_context(closing(Server(is_durable=True)))
         self.use(lab, self.server)
 

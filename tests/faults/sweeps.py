@@ -132,11 +132,11 @@ class Sweep:
             digest = hashlib.sha256(f"{entry.index}\n{TOOL_OUTPUT}\n".encode() + sent + data).hexdigest()
             file = self._fetched / str(entry.index) / "result"
             if not file.exists():
-                yield f"entry {entry.index} has no file"
+                yield f"task {entry.index} has no result file"
             elif file.read_bytes() != f"{digest}\n".encode() + sent:
-                yield f"entry {entry.index} has other bytes"
+                yield f"task {entry.index} has wrong file contents"
             elif entry.result != {"digest": digest}:
-                yield f"entry {entry.index} has the result {entry.result}, which is not what it printed"
+                yield f"task {entry.index} has the result {entry.result}, which is not what it printed"
 
     def describe(self) -> str:
         """Describe the sweep's progress, for the message of a failed cell."""
@@ -154,7 +154,7 @@ class Sweep:
         command = (*shell, "entry.sh", "{n}", str(self._gate), str(work.entry_s), *work.tool)
         options = ("--each", f"n=1-{work.entries}", *files, *results, *work.options, *self._options)
         self._id = self._taskd("submit", *options, "--", *command).strip()
-        self.step = "has not ended"
+        self.step = "has not finished"
         while (self._lab.get(f"/v1/tasks/{self._id}") or {}).get("state") not in FINAL_STATES:
             self._pause(POLL_S)
         self.step = "is being fetched"

@@ -78,14 +78,14 @@ class Row(NamedTuple):
     read_only: Cell
     damaged: Cell
     flaps: Cell
-    power_cut: Cell = "it loses its power only with its machine: see the rows of the disks"
+    power_cut: Cell = "it loses power only with its machine: see the disk rows"
 
 
 STORES_NOTHING = "it stores nothing"
 CRASHES = "a damaged process crashes or hangs: see those cells"
 SEE_ITS_DISK = "see the rows of its disk"
 AUTHENTICATED = "TLS turns damaged packets into a broken connection: see `flaps`, and `make fuzz`"
-FLOODED = "`make bench NAME=flood` fills the port with strangers"
+FLOODED = "`make bench NAME=flood` floods the port with foreign connections"
 NO_DIRECTION = "a port has no such state; for one direction, see `hangs`"
 DISK_FLAPS = "files do not come and go by themselves; see `flaps` of the disk"
 USER_CODE = "it runs the user's code, and taskd cannot tell that from a long task; `--timeout` is the limit"
@@ -115,7 +115,7 @@ def whole(machine: str) -> Row:
     return Row(
         gone=SwitchedOff(machine),
         hangs=Frozen(machine),
-        full="it would take the memory or the process ids of the machine that runs the tests; see `make test-guest`",
+        full="it would exhaust the test host's memory or PIDs; see `make test-guest`",
         read_only=SEE_ITS_DISK,
         damaged=SEE_ITS_DISK,
         flaps=Flapping(Frozen(machine)),
@@ -170,7 +170,7 @@ def unix_socket(gone: Cell) -> Row:
 def clock_of(machine: str) -> Row:
     return Row(
         gone=EmptyBattery(machine),
-        hangs="the kernel's clock stands still only with the whole machine: see that row",
+        hangs="the kernel's clock stops only with the whole machine: see that row",
         full=STORES_NOTHING,
         read_only="taskd never sets the clock",
         damaged=[ClockJump(machine, 30 * DAY_S, variant="ahead"), ClockJump(machine, -30 * DAY_S, variant="behind")],
@@ -248,7 +248,7 @@ TABLE = {
         hangs=SEE_ITS_DISK,
         full=SEE_ITS_DISK,
         read_only=SEE_ITS_DISK,
-        damaged="as the leader's database",
+        damaged="same as the leader's database",
         flaps=DISK_FLAPS,
     ),
     "file_store": Row(
@@ -332,15 +332,15 @@ TABLE = {
         hangs=Hanging(WORKER, "software"),
         full="taskd only reads it",
         read_only="taskd only reads it",
-        damaged="taskd does not know what belongs into this directory",
+        damaged="taskd does not know what belongs in this directory",
         flaps="a command finds its programs itself, so taskd cannot help one that has already started",
     ),
     "shared_directory": Row(
         gone=[NotMounted(WORKER, variant="empty"), NotMounted(WORKER, is_in_fstab=True, variant="late")],
-        hangs="a command that has started waits as it does by hand. Before its start, this is as for `software`",
+        hangs="a command that has started blocks as it would outside taskd. Before it starts, same as `software`",
         full="only commands write there, and they get the error",
         read_only="only commands write there, and they get the error",
-        damaged="taskd does not know what belongs into this directory",
+        damaged="taskd does not know what belongs in this directory",
         flaps="a command opens its files itself, so taskd cannot help one that has already started",
     ),
     "secret": Row(
@@ -356,7 +356,7 @@ TABLE = {
     ),
     "settings_and_key": left_out("they are read only at a start or a reload: see tests/e2e/test_problems.py"),
     # -- Sockets, links and ports --------------------------------------------------------------------------------------
-    "api_socket": unix_socket("only clients use it, and they say at once that no daemon answers"),
+    "api_socket": unix_socket("only clients use it, and they immediately report that no daemon is responding"),
     "worker_files_socket": unix_socket(MovedAway(WORKER, "files-worker.sock")),
     "leader_files_socket": unix_socket(MovedAway(LEADER, "files-scheduler.sock")),
     "supervisor_socket": unix_socket(ThenRestarted(Deleted(WORKER, "worker/tasks.sock"))),
@@ -389,7 +389,7 @@ TABLE = {
         flaps="it is only needed to find a scheduler: see `gone`",
     ),
     "user_directory": Row(
-        gone="the system then says that a user does not exist, and taskd cannot tell that from a deleted account",
+        gone="the system then reports that a user does not exist, and taskd cannot tell that from a deleted account",
         hangs=[
             SilentDirectory(LEADER, variant="leader", listed_as="user_directory"),
             SilentDirectory(WORKER, variant="worker", listed_as="user_directory"),
@@ -397,7 +397,7 @@ TABLE = {
         full="taskd only reads it",
         read_only="taskd only reads it",
         damaged="as `gone`",
-        flaps="the last answers stay in use: see `hangs`",
+        flaps="cached lookups remain in use: see `hangs`",
     ),
     "package_index": Row(
         gone="the task fails with uv's message, because taskd cannot tell this from a package that does not exist",

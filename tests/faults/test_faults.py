@@ -35,4 +35,4 @@ def test_cell(fault: Fault, tmp_path: Path, record_property: Callable[[str, obje
             (tmp_path / "state.txt").write_text(lab.describe())
     record_property("outcome", trial.outcome)
     if trial.complaints:
-        pytest.fail("\n".join([*trial.complaints, f"The logs of the daemons are in {tmp_path}"]), pytrace=False)
+        pytest.fail("\n".join([*trial.complaints, f"Daemon logs are in {tmp_path}"]), pytrace=False)

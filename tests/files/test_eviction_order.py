@@ -63,14 +63,14 @@ def test_the_order(items: list[StoredItem], free: DiskUsage, needs: list[DiskUsa
         assert not any(item.is_in_use for item in chosen)
         assert any(goal.exceeds(disk.free) for goal in goals)
         if highest > Rank.CACHE:
-            assert reached(freed), "deleting helps"
+            assert reached(freed), "evicting must reach a goal"
             assert any(reclaimable_usage(items, Rank.CACHE)[unit] == 0 for unit, _ in reached(freed)), (
-                "no cache could help"
+                "caches must be evicted first"
             )
         assert highest is not Rank.UNSAVED
         items = [item for item in items if item not in chosen]
         disk = replace(disk, free=DiskUsage.total([disk.free, freed]))
-    assert not reached(reclaimable_usage(items, Rank.RESULT)), "each goal that can be reached is reached"
+    assert not reached(reclaimable_usage(items, Rank.RESULT)), "every reachable goal must be reached"
 
 
 def test_the_threshold_has_a_cap() -> None:

@@ -418,7 +418,9 @@ def test_a_result_that_its_client_has_read_can_be_purged(make: Make) -> None:
     def is_released_everywhere() -> bool:
         """Repeats the request, because the standby's first comparison may still be fetching the archive."""
         assert hand.ask("DELETE", NAME, **{main.USER_HEADER: "ana"})[0] == 200
-        assert (head.files / NAME).stat().st_mtime == 0, "the next purge removes it, unless an unfinished task names it"
+        assert (head.files / NAME).stat().st_mtime == 0, (
+            "the next purge removes it, unless an unfinished task references it"
+        )
         return (standby.files / NAME).stat().st_mtime == 0  # Otherwise the leader would fetch it again.
 
     eventually(is_released_everywhere)

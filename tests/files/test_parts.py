@@ -60,7 +60,7 @@ def test_an_edit_of_code_sends_no_large_file() -> None:
     code = [file(name) for name in ("main.py", "model.py", *(f"src/{number}.py" for number in range(50)))]
     parts = parts_of([*large, *code])
     assert parts[-3:] == [[member] for member in large]
-    assert len(parts) <= 6, "small files are not cut into many small archives"
+    assert len(parts) <= 6, "small files must not be split into many small archives"
 
 
 def test_small_sources_share_one_archive() -> None:

@@ -69,7 +69,7 @@ async def test_an_upload_asks_the_worker_for_one_step_and_ends_if_no_room_is_mad
     store = ArchiveStore(tmp_path, Config(scheduler=SchedulerSection(free_disk_min_bytes=reserve_bytes)))
     evictor = StoreEvictor(store, worker)
     await evictor.update_worker_evictable_bytes(store.bytes_max + 1)
-    assert not asked_bytes, "no deletion makes this one fit"
+    assert not asked_bytes, "no eviction can make this upload fit"
     await evictor.update_worker_evictable_bytes(store.bytes_max)
     with pytest.raises(DiskFull):
         await evictor.reclaim_from_worker(1000, missing_bytes=1 << 40)

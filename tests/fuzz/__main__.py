@@ -68,8 +68,8 @@ def main() -> None:
     begun = time.perf_counter()
     tally = run(arguments.seed, arguments.count, arguments.jobs)
     seconds = time.perf_counter() - begun
-    print(f"{tally.frames} frames in {seconds:.0f} s, {tally.frames / seconds:.0f} a second; 0 crashes, 0 hangs")
-    print(f"{tally.refused} refused; taken: {', '.join(f'{name} {n}' for name, n in sorted(tally.taken.items()))}")
+    print(f"{tally.frames} frames in {seconds:.0f} s, {tally.frames / seconds:.0f} per second; 0 crashes, 0 hangs")
+    print(f"{tally.refused} rejected; accepted: {', '.join(f'{name} {n}' for name, n in sorted(tally.taken.items()))}")
 
 
 if __name__ == "__main__":

@@ -112,11 +112,11 @@ class HostileWorld(World):
         match effect:
             case fx.Send(to, message):
                 sent = encode(message)
-                assert FrameReader().feed(sent) == [message] or b"\x7f\xf8" in sent, "what we say must be readable"
+                assert FrameReader().feed(sent) == [message] or b"\x7f\xf8" in sent, "sent messages must be decodable"
                 if to in self.hostile:
                     self._listen(message)
             case fx.Disconnect(peer, reason):
-                assert peer in self.hostile, f"an honest node is sent away: {reason}"
+                assert peer in self.hostile, f"an honest node was disconnected: {reason}"
                 self.post(node_id, ev.PeerDown(peer, reason))
                 self.post(node_id, ev.PeerUp(info(peer, *self.hostile[peer])))
             case fx.Commit():
@@ -167,11 +167,11 @@ def play_world(random: Random, tally: Tally, messages: int, *, with_scheduler: b
     for node_id in (1, 2, 11, 12):
         assert world.hosts[node_id].exited is None, world.hosts[node_id].exited
     if not with_scheduler:
-        assert world.hosts[1].term == term, "a worker has forced a change of leaders"
+        assert world.hosts[1].term == term, "a worker forced a change of leaders"
         assert world.scheduler.is_leader
     world.leave()
     world.run(120.0)
-    assert any(world.hosts[node_id].node.scheduler.is_leader for node_id in (1, 2)), "nobody leads afterwards"  # type: ignore[union-attr]
+    assert any(world.hosts[node_id].node.scheduler.is_leader for node_id in (1, 2)), "no scheduler leads afterwards"  # type: ignore[union-attr]
 
 
 def _understood(mutator: Mutator, roles: tuple[msg.Role, ...], tally: Tally) -> list[msg.Message]:

@@ -20,7 +20,7 @@ FRAMES = 50_000
 def test_no_frame_breaks_anything() -> None:
     tally = run(seed=7_000_000, count=FRAMES)
     assert tally.frames >= FRAMES
-    assert tally.refused > FRAMES / 10, "nothing was hostile"
+    assert tally.refused > FRAMES / 10, "too few frames were invalid"
     assert set(tally.taken) == {kind.__name__ for kind in msg.MAY_SEND} - {"Hello", "Ping", "Pong", "Goodbye"}
 
 

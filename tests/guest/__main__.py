@@ -80,7 +80,7 @@ def main() -> int:
             return code
         debian = why_impossible() or debian_root()
         if isinstance(debian, str):
-            print(f"the installed service is skipped: {debian}")
+            print(f"skipped the installed service tests: {debian}")
             return SKIPPED
         image = make_disk(Path(directory), debian, MARK, arguments)
         # Debian's cloud kernel needs no module for this kind of disk.
@@ -96,7 +96,7 @@ def main() -> int:
 def _program(name: str, package: str) -> str:
     found = shutil.which(name)
     if found is None:
-        raise Impossible(f"there is no {name}: apt install {package}")
+        raise Impossible(f"{name} not found: apt install {package}")
     return found
 
 
@@ -115,13 +115,13 @@ def _kernel() -> Path:
         described = _output("apt-cache", "depends", "linux-image-cloud-amd64")
         package = re.search(r"Depends: (linux-image-\S+)", described)
         if package is None:
-            raise Impossible("apt knows no linux-image-cloud-amd64: give a kernel in TASKD_GUEST_KERNEL")
+            raise Impossible("apt cannot find linux-image-cloud-amd64: specify a kernel in TASKD_GUEST_KERNEL")
         _output("apt-get", "download", package[1], directory=CACHE)
         (deb,) = CACHE.glob("linux-image-*.deb")
         _output("dpkg-deb", "-x", str(deb), str(CACHE / "kernel"))
         deb.unlink()
     except (OSError, subprocess.CalledProcessError) as error:
-        raise Impossible(f"no kernel can be fetched ({error}): give one in TASKD_GUEST_KERNEL") from None
+        raise Impossible(f"cannot download a kernel ({error}): specify one in TASKD_GUEST_KERNEL") from None
     return next(CACHE.glob("*/boot/vmlinuz-*"))
 
 
@@ -245,7 +245,7 @@ def _boot(qemu: str, kernel: Path, devices: list[str], parameters: str = "") -> 
                 print(line, flush=True)
         killer.cancel()
     if code and guest.returncode:
-        print(f"the guest ended with {guest.returncode}")
+        print(f"the guest exited with {guest.returncode}")
     return code
 
 

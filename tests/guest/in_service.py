@@ -169,7 +169,7 @@ def test_an_old_run_survives_new_sweeps_and_dies_when_it_grows_itself(client: Cl
         client.find(array).cancel()
         client.find(array).wait()
         assert [attempt.outcome for attempt in client.find(old).info().attempts] == [None]
-        print(f"\nthe old run has survived sweep {number}; kills: {kernel_kills() - kills}")
+        print(f"\nthe long-running task survived sweep {number}; kills: {kernel_kills() - kills}")
 
     assert_dies_alone_when_it_grows(client, old, pid)
 
@@ -238,7 +238,7 @@ def test_a_program_that_only_writes_needs_little(client: Client) -> None:
 
 def test_the_cost_of_a_start(client: Client) -> None:
     """Only prints timings, because the CPU is emulated."""
-    cases: dict[str, dict[str, Any]] = {"in the group of its shim": {}, "in a group of its own": {"memory": "50MiB"}}
+    cases: dict[str, dict[str, Any]] = {"in its shim's cgroup": {}, "in a dedicated cgroup": {"memory": "50MiB"}}
     for name, options in cases.items():
         began = time.monotonic()
         for handle in [client.submit_command(["true"], **options) for _ in range(50)]:

@@ -74,7 +74,7 @@ async def stage(request: pytest.FixtureRequest, cgroups: None) -> AsyncIterator[
     with open_directory() as directory:
         async with Stage(directory, user=request.param) as stage:
             yield stage
-        assert not list(SLICE.glob("*/tasks/attempt-*")), "groups go with their attempts"
+        assert not list(SLICE.glob("*/tasks/attempt-*")), "cgroups must be removed with their attempts"
 
 
 async def test_memory_beyond_the_limit_ends_the_task_as_out_of_memory(stage: Stage) -> None:
@@ -85,7 +85,7 @@ async def test_memory_beyond_the_limit_ends_the_task_as_out_of_memory(stage: Sta
     )  # fmt: skip
     assert ended.outcome is Outcome.OOM, ended.report
     assert "raise --memory" in ended.error.message
-    assert "survived" not in ended.stdout, "all of the task is ended, the shell too"
+    assert "survived" not in ended.stdout, "the whole task must be killed, including the shell"
     assert ended.report.memory_peak_bytes <= limit * 1.2
     within = await stage.run(sys.executable, "-c", GROW.format(bytes=limit // 4), resources={"memory": limit * 1000})
     assert (within.outcome, within.stdout) == (Outcome.OK, f"{limit // 4}\n"), within.report

@@ -397,7 +397,7 @@ def test_a_command_outlives_crashes_restarts_and_an_upgrade_of_its_worker(machin
     assert not set(before) & {shown(machine, unit, "MainPID") for unit in UNITS}
     assert shown(machine, "taskd-tasks", "MainPID") == supervisor
     assert f"version {VERSION} is still running tasks" in machine.run("taskd doctor --json; true")
-    assert machine.run("taskd run -- echo more") == "more", "an old supervisor serves a new worker"
+    assert machine.run("taskd run -- echo more") == "more", "an old supervisor must serve a new worker"
 
     machine.run("touch /srv/go")
     machine.fails(f"taskd wait {task}")
@@ -417,9 +417,11 @@ def test_a_command_outlives_crashes_restarts_and_an_upgrade_of_its_worker(machin
 def test_an_installation_keeps_settings_and_secrets(machine: Machine) -> None:
     machine.run("dpkg -i /mnt/newer/ours.deb")
     assert set(machine.run("cd /etc/taskd/secrets && stat -c '%U %a' . *").split("\n")) == {"taskd 700", "taskd 600"}
-    assert "slots = 3" in machine.run(f"cat {CONFIG}"), "settings are the user's"
+    assert "slots = 3" in machine.run(f"cat {CONFIG}"), "the user's settings must be kept"
     used = machine.run("readlink /proc/[0-9]*/exe | sed -n 's|^/usr/lib/taskd/\\(running[^/]*\\)/.*|\\1|p' | sort -u")
-    assert machine.run("cd /usr/lib/taskd && ls -d running.*") == used, "programs stay as long as a process uses them"
+    assert machine.run("cd /usr/lib/taskd && ls -d running.*") == used, (
+        "programs must be kept exactly while a process uses them"
+    )
 
 
 def test_the_command_for_installing_finds_all_done(machine: Machine) -> None:

@@ -58,8 +58,8 @@ def train():
 """
 
 pytestmark = [
-    pytest.mark.skipif(not APPTAINER.exists(), reason="there is no build/apptainer: .ci/setup --all"),
-    pytest.mark.skipif(not Path("/dev/fuse").exists(), reason="there is no /dev/fuse"),
+    pytest.mark.skipif(not APPTAINER.exists(), reason="needs build/apptainer: run .ci/setup --all"),
+    pytest.mark.skipif(not Path("/dev/fuse").exists(), reason="needs /dev/fuse"),
     pytest.mark.timeout(1200),  # The first run downloads Debian.
 ]
 

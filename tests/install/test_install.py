@@ -19,10 +19,10 @@ from taskd.install.unit_files import ServiceFile
 from tests.support.gate import NOT_APPLICABLE
 
 PROGRAM = "/opt/taskd/bin/taskd"
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="installing takes root")
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="installing requires root")
 needs_systemd = pytest.mark.skipif(
     any(shutil.which(tool) is None for tool in ("systemctl", "systemd-sysusers", "systemd-tmpfiles")),
-    reason="there is no systemd here",
+    reason="requires systemd",
 )
 
 
@@ -104,7 +104,7 @@ def test_removal_after_two_installations_leaves_the_files_of_the_user(image: Pat
     assert {"taskd", "taskd-admin"} <= {line.split(":")[0] for line in installed["etc/group"].splitlines()}
     for private in ("var/lib/taskd", "etc/taskd/secrets"):
         assert (image / private).stat().st_mode & 0o777 == 0o700
-        assert (image / private).stat().st_uid != 0, "a worker without rights has to read what is in it"
+        assert (image / private).stat().st_uid != 0, "an unprivileged worker must be able to read this directory"
 
     (image / "etc/taskd/taskd.toml").write_text("# mine\n")
     taskd("install", "--role", "worker", *options)
@@ -141,7 +141,7 @@ def test_removal_after_two_installations_leaves_the_files_of_the_user(image: Pat
 def test_both_roles_are_installed_and_removed_together(image: Path) -> None:
     both = ("--role", "scheduler,worker", "--root", str(image))
     said = taskd("install", *both, "--verbose", "--program", PROGRAM)
-    assert len(set(said)) == len(said), "each step is done once"
+    assert len(set(said)) == len(said), "each step must run only once"
     assert taskd("install", *both, "--program", PROGRAM) == said[-1:]
     wanted = image / "etc/systemd/system/multi-user.target.wants"
     assert {path.name for path in wanted.iterdir()} == {"taskd@scheduler.service", "taskd@worker.service"}

@@ -46,7 +46,7 @@ def test_settings_are_changed_once_and_keep_their_comments_and_mode(tmp_path: Pa
     assert ("# my own" in path.read_text(), path.stat().st_mode & 0o777) == (True, 0o640)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can take over the cluster of a user")
+@pytest.mark.skipif(os.geteuid() != 0, reason="taking over a user's cluster requires root")
 @pytest.mark.parametrize("obstacle", ["", "dry run", "worker key", "other machine"])
 def test_a_take_over_deletes_the_key_of_the_user_if_nothing_needs_it(tmp_path: Path, obstacle: str) -> None:
     user = pwd.struct_passwd(("anna", "x", 0, 0, "", str(tmp_path), "/bin/sh"))

@@ -17,7 +17,7 @@ from taskd.config import settings as config
 from taskd.errors import ConfigError
 from taskd.install.unit_files import NEEDRESTART, PROGRAM, check_reachable, check_trusted, service_files, settings_file
 
-needs_systemd = pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="there is no systemd-analyze here")
+needs_systemd = pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="requires systemd-analyze")
 
 EXPOSURE_MAX = {"taskd@scheduler.service": 1.5, "taskd@worker.service": 1.5, "taskd-tasks.service": 4.8}
 EXPOSURE_MAX["taskd-forward@shop.service"] = 1.5
@@ -71,7 +71,7 @@ def test_exposure_scores_stay_within_their_limits(units: Path, tmp_path: Path, n
     exposure = re.search(r"exposure level for \S+: ([\d.]+)", done.stdout)
     assert exposure is not None, done.stdout
     assert 0 < float(exposure[1]) <= most
-    assert ran(*command, "--threshold=1", name).returncode != 0, "a threshold that is not looked at"
+    assert ran(*command, "--threshold=1", name).returncode != 0, "systemd-analyze ignores --threshold"
 
 
 def test_the_settings_of_a_service_differ_where_they_must_and_nowhere_else(tmp_path: Path) -> None:
@@ -85,7 +85,7 @@ def test_the_settings_of_a_service_differ_where_they_must_and_nowhere_else(tmp_p
     }
 
 
-@pytest.mark.skipif(shutil.which("perl") is None, reason="there is no perl here")
+@pytest.mark.skipif(shutil.which("perl") is None, reason="requires perl")
 def test_needrestart_leaves_tasks_alone(tmp_path: Path) -> None:
     (text,) = (file.text for file in service_files([PROGRAM], is_package=True) if file.path == NEEDRESTART)
     script = (
@@ -120,7 +120,7 @@ def test_programs_outside_hidden_directories_are_accepted() -> None:
     check_reachable(["/homestead/taskd"])
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+@pytest.mark.skipif(os.geteuid() != 0, reason="chown requires root")
 def test_a_program_that_somebody_else_could_replace_is_refused(tmp_path: Path) -> None:
     program = tmp_path / "venv" / "bin" / "taskd"
     program.parent.mkdir(parents=True, mode=0o755)

@@ -11,4 +11,4 @@ from tests.interface.facts import FACTS, pinned
 def test_the_interface_only_grows(name: str) -> None:
     present = set(FACTS[name]())
     assert not pinned(name) - present, "this breaks docs/reference/compatibility.md, or needs a new PROTOCOL_VERSION"
-    assert not present - pinned(name), "to promise these too: python -m tests.interface.facts"
+    assert not present - pinned(name), "to pin the new facts, run: python -m tests.interface.facts"

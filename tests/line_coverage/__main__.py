@@ -69,7 +69,7 @@ def report(spans: dict[str, slice]) -> None:
         coverage.get_data().add_lines({path: lines})
     with (DIRECTORY / "missing.txt").open("w") as file:
         percent = coverage.report(show_missing=True, skip_covered=True, file=file)
-    print(f"{percent:.1f} % of the statements have run. The others are listed in {file.name}.")
+    print(f"{percent:.1f} % of statements covered. Missed lines are listed in {file.name}.")
 
 
 if __name__ == "__main__":

@@ -18,10 +18,10 @@ from typing import NamedTuple
 from tests.support.cluster import cluster
 
 VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
-PROCESSES = "looks at the standard pool's own processes"
-MANAGER = "uses a Manager, which only processes of one machine can reach"
-MAPPED = "arguments are not mapped into memory"
-PRINTED = "expects the output of the call here; it is kept with the task"
+PROCESSES = "inspects the standard pool's processes"
+MANAGER = "uses a Manager, which is reachable only on the local machine"
+MAPPED = "arguments are not memory-mapped"
+PRINTED = "expects the call's output locally, but it is stored with the task"
 
 
 class Suite(NamedTuple):
@@ -53,10 +53,10 @@ SUITES = {
         {
             **dict.fromkeys(("test_processes_terminate", "test_killed_child", "test_saturation"), PROCESSES),
             **dict.fromkeys(("test_idle_process_reuse_one", "test_idle_process_reuse_multiple"), PROCESSES),
-            "test_shutdown_deadlock_pickle": "looks at the standard pool's own thread",
-            "test_max_tasks_per_child": "there is no max_tasks_per_child",
-            "test_max_tasks_per_child_defaults_to_spawn_context": "there is no max_tasks_per_child",
-            "test_max_tasks_early_shutdown": "there is no max_tasks_per_child",
+            "test_shutdown_deadlock_pickle": "inspects the standard pool's thread",
+            "test_max_tasks_per_child": "max_tasks_per_child is not supported",
+            "test_max_tasks_per_child_defaults_to_spawn_context": "max_tasks_per_child is not supported",
+            "test_max_tasks_early_shutdown": "max_tasks_per_child is not supported",
             "test_ressources_gced_in_workers": MANAGER,
             "test_interpreter_shutdown": PRINTED,
             "test_hang_gh83386": PRINTED,
@@ -116,7 +116,7 @@ def source_of(module: str, directory: Path) -> str:
     package, _, name = module.rpartition(".")
     spec = importlib.util.find_spec(package)
     if spec is None or not spec.submodule_search_locations:
-        sys.exit(f"{package} is not installed: make test-others does it")
+        sys.exit(f"{package} is not installed: run make test-others")
     path = Path(spec.submodule_search_locations[0], f"{name}.py")
     if not path.exists():
         package = f"libpython{VERSION}-testsuite"
@@ -129,7 +129,7 @@ def source_of(module: str, directory: Path) -> str:
 def adapted(text: str, suite: Suite) -> str:
     """Apply the suite's replacements and skips to its source."""
     for old, new in suite.changes.items():
-        assert old in text, f"{suite.module} has changed: it lacks {old!r}"
+        assert old in text, f"{suite.module} has changed: it no longer contains {old!r}"
         text = text.replace(old, new)
     for name, reason in suite.left_out.items():
         skip = f'__import__("unittest").skip({reason!r})'
@@ -156,12 +156,12 @@ def main(wanted: list[str]) -> int:
         for title, suite in SUITES.items():
             if wanted and not any(word in title for word in wanted):
                 continue
-            print(f"\n{title}: {len(suite.left_out)} tests are left out", flush=True)
+            print(f"\n{title}: {len(suite.left_out)} tests skipped", flush=True)
             project = Path(directory, suite.module)
             project.mkdir()
             if not passes(suite, project, environment):
                 failed.append(title)
-    print(f"\nfailed: {', '.join(failed)}" if failed else "\nall suites have passed")
+    print(f"\nfailed: {', '.join(failed)}" if failed else "\nall suites passed")
     return len(failed)
 
 

@@ -33,7 +33,7 @@ def where():
 """
 
 pytestmark = [
-    pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("buildah"), reason="it needs root and buildah"),
+    pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("buildah"), reason="requires root and buildah"),
     pytest.mark.timeout(1200),
 ]
 

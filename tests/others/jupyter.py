@@ -13,7 +13,7 @@ from tests.support.forwarding_ports import forwarded
 from tests.support.replicas import replicas
 
 playwright = pytest.importorskip("playwright.sync_api")
-pytestmark = pytest.mark.skipif(not shutil.which("chromium"), reason="there is no chromium")
+pytestmark = pytest.mark.skipif(not shutil.which("chromium"), reason="requires chromium")
 
 
 def test_a_cell_runs_inside_the_task(tmp_path: Path) -> None:

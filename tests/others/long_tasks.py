@@ -39,8 +39,8 @@ class StepLog:
             has_ended = writer.poll() is not None
             if any(len(steps) > 1 for steps in self.starts()[earlier_starts:]):
                 return
-            assert not has_ended, f"the program has ended:\n{self.tail()}"
-            assert time.monotonic() < deadline, f"the program makes no progress:\n{self.tail()}"
+            assert not has_ended, f"the program exited:\n{self.tail()}"
+            assert time.monotonic() < deadline, f"the program is making no progress:\n{self.tail()}"
             time.sleep(0.1)
 
 
@@ -72,7 +72,7 @@ def run_by_hand(program: LongProgram, home: Path, signals: list[signal.Signals])
         slow.unlink()
         assert start().process.wait(WAIT_S) == 0, log.tail()
     for before, after in pairwise(log.starts()):
-        assert after[0] >= before[-1], "the program does not continue by hand"
+        assert after[0] >= before[-1], "the program does not resume when restarted manually"
     return HandRun(program.result_in(directory), timeout_s=round(1.5 * longest_s) + 10)
 
 
@@ -132,7 +132,7 @@ class LongTask:
         since_utc = time.time()
         while (self.show().get("snapshotted") or 0) <= since_utc:
             if time.time() > since_utc + within_s:
-                self.faults.append(f"no copy was made within {within_s} s")
+                self.faults.append(f"no snapshot was taken within {within_s} s")
                 return
             time.sleep(2)
 
@@ -144,7 +144,7 @@ class LongTask:
         assert self.wait() == "succeeded", f"{self.faults}\n{self._log.tail()}"
         self.taskd("fetch", self._id)
         if (result := read_result()) != by_hand:
-            self.faults.append(f"the task succeeded with {result!r}, but the result by hand is {by_hand!r}")
+            self.faults.append(f"the task succeeded with {result!r}, but the manual run produced {by_hand!r}")
 
     def wait(self) -> str:
         """Wait for the task to finish and return its final state."""
@@ -162,7 +162,7 @@ class LongTask:
         starts = self._log.starts()
         for before, after in pairwise(starts[self._starts - 1 :]):
             saved = before[-1] if self._copied_step is None else self._copied_step
-            report = f"after {interruption} at step {saved}, the program began at step {after[0]}"
+            report = f"after {interruption} at step {saved}, the program resumed at step {after[0]}"
             print(report)
             if after[0] < saved:
                 self.faults.append(report)

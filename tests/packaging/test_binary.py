@@ -57,12 +57,12 @@ def with_handlers(root: BareRoot) -> dict[str, str]:
 def why_not() -> str:
     """Return why the tests cannot run here, or an empty string if they can."""
     if not (FILE.exists() and FOLDER.exists()):
-        return "there is no dist/taskd: make binary"
+        return "dist/taskd is missing: run make binary"
     newest = max(path.stat().st_mtime for path in (ROOT / "taskd").rglob("*") if path.suffix in (".py", ".sql"))
     if FILE.stat().st_mtime < newest:
-        return "dist/taskd is older than the code: make binary"
+        return "dist/taskd is older than the code: run make binary"
     if sys.platform != "linux" or os.geteuid() != 0:
-        return "changing the root directory needs root"
+        return "chroot requires root"
     return ""
 
 

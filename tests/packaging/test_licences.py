@@ -23,8 +23,8 @@ FOLDER = ROOT / "dist/taskd-folder"
 LICENCES = FOLDER / "_internal/LICENSES.txt"
 LGPL = "GNU LESSER GENERAL PUBLIC LICENSE"
 
-needs_executable = pytest.mark.skipif(not FOLDER.exists(), reason="there is no dist/taskd-folder: make binary")
-needs_debian = pytest.mark.skipif(not shutil.which("dpkg-deb"), reason="there is no dpkg")
+needs_executable = pytest.mark.skipif(not FOLDER.exists(), reason="dist/taskd-folder is missing: run make binary")
+needs_debian = pytest.mark.skipif(not shutil.which("dpkg-deb"), reason="requires dpkg")
 
 
 def licence_text(file: str | Path) -> str:

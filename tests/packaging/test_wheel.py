@@ -64,7 +64,7 @@ def packaged() -> set[str]:
     return {str(path.relative_to(ROOT)) for path in found if path.suffix in suffixes or "ui" in path.parts}
 
 
-@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="this is no checkout of git")
+@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="requires a git checkout")
 def test_nothing_is_missing_and_it_runs(built: tuple[Path, Path], tmp_path: Path) -> None:
     wheel, sdist = built
     assert wheel.name == f"taskd_cluster-{VERSION}-py3-none-any.whl"

@@ -159,7 +159,7 @@ def test_the_other_workers_share_the_load_while_a_server_is_down(
     results = made.head.wait(list(expected), 120)
 
     failed = [result for task_id, result in results.items() if result["result"] != expected[task_id]]
-    assert len(failed) <= (0 if retries else CAPACITY), "only the calls that nginx had accepted"
+    assert len(failed) <= (0 if retries else CAPACITY), "only calls that nginx had already accepted may fail"
     assert not any("Connector" in result["error"]["type"] for result in failed)
     assert min(len(site.calls()) for site in others) > 600
     assert all(expected[task_id] % 10 == 0 for task_id in others[0].calls()[:20]), "urgent tasks come first"

@@ -18,7 +18,7 @@ Forward = Callable[..., Forwarding]
 @pytest.fixture(scope="package")
 def server() -> Iterator[Server]:
     if programs() is None:
-        pytest.skip("there is no PostgreSQL server here: apt install postgresql")
+        pytest.skip("requires a PostgreSQL server: apt install postgresql")
     server = Server()
     try:
         server.install()
@@ -56,7 +56,7 @@ def forward(database: Server, taskd: Cluster, tmp_path: Path) -> Iterator[Forwar
 @pytest.fixture
 def durable() -> Iterator[Server]:
     if programs() is None:
-        pytest.skip("there is no PostgreSQL server here: apt install postgresql")
+        pytest.skip("requires a PostgreSQL server: apt install postgresql")
     server = Server(is_durable=True)
     try:
         yield server

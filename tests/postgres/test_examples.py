@@ -24,7 +24,7 @@ PROGRAMS = {
 def test_an_application_submits_a_task(database: Server, language: str) -> None:
     program = PROGRAMS[language]
     if shutil.which(program[0]) is None or subprocess.run(program, capture_output=True, check=False).returncode:
-        pytest.skip(f"there is no {language} with a driver for PostgreSQL")
+        pytest.skip(f"requires {language} with a PostgreSQL driver")
     (text,) = (text for name, text, _ in fences(PAGE.read_text()) if name == language and "taskd_outbox" in text)
     env = {**os.environ, "PGHOST": str(database.directory)}
     subprocess.run([program[0], program[1][:2], text], env=env, check=True, timeout=60)

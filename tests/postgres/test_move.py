@@ -145,7 +145,7 @@ def test_a_database_belongs_to_one_cluster_until_that_is_renamed(durable: Server
         lab = made.add("lab", "scheduler", "--cluster", "lab", env={"TASKD_STORE_URL": url})
         assert lab.start(wait=False).wait_exit() == 2
         assert "the shared database belongs to the cluster 'default', not to 'lab'" in lab.log.read_text()
-        assert recorded_cluster(lab.home / "scheduler") is None, "the name may have been a typing error"
+        assert recorded_cluster(lab.home / "scheduler") is None, "the name may have been a typo"
 
         durable.psql(lab.log.read_text().splitlines()[-1])
         assert lab.start().ok("GET", f"/v1/tasks/{task}")["id"] == task

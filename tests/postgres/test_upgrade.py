@@ -24,7 +24,7 @@ LAST_OBSOLETE_VERSION = 7
 def server() -> Iterator[Server]:
     """A server with fsync enabled, which schedulers require."""
     if programs() is None:
-        pytest.skip("there is no PostgreSQL server here: apt install postgresql")
+        pytest.skip("requires a PostgreSQL server: apt install postgresql")
     server = Server(is_durable=True)
     try:
         server.install()

@@ -175,7 +175,9 @@ def test_a_taskdignore_above_applies_without_a_repository(root: Path) -> None:
     fill(root, {"data/.taskdignore": "*.log", "data/more/x.tmp": "", "data/more/x.log": "", "data/more/x": ""})
     assert sent(send=["data/more"]) == ["data/more/x"]
     root.chmod(0o1777)
-    assert sent(send=["data/more"]) == ["data/more/x", "data/more/x.tmp"], "anybody can have written that file"
+    assert sent(send=["data/more"]) == ["data/more/x", "data/more/x.tmp"], (
+        "an ignore file in a world-writable directory must not be trusted"
+    )
 
 
 def test_data_has_all_its_files_and_is_not_a_part_of_the_project(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -220,7 +222,7 @@ def test_large_files_are_read_again_only_after_a_change(root: Path, monkeypatch:
     fill(root, {"big": b"a" * 4 * LARGE_BYTES})
     monkeypatch.setattr(archives, "RACY_NS", 10**15)
     name = name_and_reads()[0]
-    assert name_and_reads() == (name, 1), "a file that is this new may change without a new time"
+    assert name_and_reads() == (name, 1), "a file this recent may change without its timestamp changing"
     monkeypatch.setattr(archives, "RACY_NS", 0)
     assert [name_and_reads(), name_and_reads()] == [(name, 1), (name, 0)]
     status = os.stat("big")
@@ -326,7 +328,7 @@ def test_a_repository_cannot_run_a_program_by_lacking_an_object(root: Path, monk
     assert sent(send=["."]) == ["main"]
     assert not (root.parent / "has-run").exists()
     git("ls-files", "--others", "--exclude-standard", capture_output=True)
-    assert (root.parent / "has-run").exists(), "by hand, the attack works"
+    assert (root.parent / "has-run").exists(), "the attack must work with plain git"
 
 
 def test_an_id_from_the_daemon_cannot_forge_a_record(root: Path) -> None:

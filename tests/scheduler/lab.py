@@ -36,7 +36,7 @@ class Lab(World):
             if self.state(task_id).is_final:
                 return
             self.end_round(took_s=took_s)
-        raise AssertionError("it does not end")
+        raise AssertionError("the task did not finish")
 
     def starts_on(self, node_id: int) -> int:
         return sum(where == node_id for where, _ in self.started)

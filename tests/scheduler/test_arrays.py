@@ -193,7 +193,9 @@ def test_only_the_second_cancel_of_a_user_gives_up_the_files_of_entries() -> Non
     world.run(1.0)
     world.end(array_task_id(array, 1), Outcome.EXIT_NONZERO)
     world.run(1.0)
-    assert world.state(array_task_id(array, 2)) is TaskState.CANCELLING, "the leader itself has cancelled it"
+    assert world.state(array_task_id(array, 2)) is TaskState.CANCELLING, (
+        "the leader must have cancelled it because of max_failures"
+    )
 
     world.cancel(array)
     assert cancelled_twice(world) == []

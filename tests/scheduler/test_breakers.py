@@ -226,7 +226,7 @@ def test_a_worker_that_breaks_in_a_sweep_is_not_excused_by_the_tasks_that_starte
     lab.end_round(took_s=3600.0)
     lab.broken.add(12)
     lab.finish(array, took_s=3600.0)
-    assert lab.record(array).reason == "54 succeeded, 6 failed", "three, and a probe for each other running task"
+    assert lab.record(array).reason == "54 succeeded, 6 failed", "three failures, plus one probe per other running task"
 
 
 def test_failed_probes_do_not_hide_that_long_tasks_succeed_elsewhere() -> None:
@@ -292,7 +292,7 @@ def test_nine_minutes_of_503_fail_no_call_and_make_few_requests() -> None:
     lab.status = {11: 503, 12: 503}
     calls = lab.call(200)
     lab.run(UNAVAILABLE_S_MAX - 60)
-    assert len(lab.started) < 1.5 * UNAVAILABLE_S_MAX, "about one a second"
+    assert len(lab.started) < 1.5 * UNAVAILABLE_S_MAX, "expected about one request per second"
     lab.status.clear()
     lab.run(2 * PAUSE_S_MAX)
     assert lab.have_succeeded(calls)

@@ -204,7 +204,7 @@ def test_an_attempt_that_is_lost_before_its_start_leaves_the_fallback_as_it_was(
 @pytest.mark.parametrize(
     ("copied_utc", "ran_s", "outcome", "is_cancelled"),
     [
-        pytest.param(1000, 10, Outcome.EXIT_NONZERO, False, id="the copy is too old"),
+        pytest.param(1000, 10, Outcome.EXIT_NONZERO, False, id="the snapshot is too old"),
         pytest.param(4950, 600, Outcome.EXIT_NONZERO, False, id="the failure is late"),
         pytest.param(4950, 10, Outcome.TIMEOUT, False, id="timeout"),
         pytest.param(4950, 10, Outcome.OOM, False, id="memory"),

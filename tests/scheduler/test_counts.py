@@ -15,7 +15,7 @@ def check(world: World) -> dict[str, int]:
     unfinished = [row for row in world.hosts[1].rows.values() if not TaskState(row.state).is_final]
     found = Counter((TaskState(row.state).display_name, row.queue) for row in unfinished)
     assert len(task_cache) == len(unfinished)
-    assert task_cache.counts.as_dict() == dict(found), "nothing forgotten, nothing twice, no zeros"
+    assert task_cache.counts.as_dict() == dict(found), "the counters must match the rows exactly and contain no zeros"
     assert task_cache.counts.scheduling_classes == Counter(class_key(decode_spec(row.spec)) for row in unfinished)
     by_state: Counter[str] = Counter()
     for (state, _queue), count in found.items():

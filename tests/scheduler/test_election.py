@@ -92,7 +92,7 @@ def test_no_claim_is_made_while_a_peer_has_a_leader(election: Election, role: Ro
     meet(election, 9, Term(3, 1, 1), role=role)
     assert not election.may_claim(LATER)
     election.on_leading(9, Leading(Term(2, 5, 1)), is_proven=True)
-    assert election.may_claim(LATER), "it hears us"
+    assert election.may_claim(LATER), "the peer follows this node"
 
 
 def test_a_leader_is_followed_and_after_its_loss_given_a_moment_to_come_back(election: Election) -> None:
@@ -146,7 +146,7 @@ def test_a_peer_whose_claim_was_granted_is_given_time(election: Election) -> Non
     election.grant(Term(4, 9, 1), LATER)
     assert not election.may_claim(LATER)
     election.on_leading(9, Leading(None, may_lead=True), is_proven=True)
-    assert election.may_claim(LATER), "it gave up"
+    assert election.may_claim(LATER), "the peer withdrew its claim"
 
 
 def test_the_wait_after_a_granted_claim_is_bounded(election: Election) -> None:
@@ -160,7 +160,7 @@ def test_the_wait_after_a_granted_claim_is_bounded(election: Election) -> None:
 def test_a_denied_claim_is_retried_later(election: Election) -> None:
     election.on_denied(LATER)
     assert not election.may_claim(LATER)
-    assert election.is_ready(LATER), "others need not take its place"
+    assert election.is_ready(LATER), "it stays ready, so other schedulers need not claim instead"
     assert election.may_claim(LATER + DENIED_WAIT_S)
 
 
@@ -215,7 +215,7 @@ def test_a_leader_of_another_version_counts_until_its_answer_expires(election: E
     refuse(election, LATER, is_newer=False, leads=True)
     assert election.no_leader_reason(LATER) == "lab2 leads with an older version of taskd, so this scheduler waits"
     refuse(election, LATER + 1, is_newer=False, leads=False)
-    assert not election.may_claim(LATER + 1), "it may have handed over to a scheduler that has not answered yet"
+    assert not election.may_claim(LATER + 1), "it may have handed over to a scheduler that has not responded yet"
     assert election.next_deadline(LATER + 1) == LATER + REJECTION_VALID_S
     assert election.may_claim(LATER + REJECTION_VALID_S)
 
@@ -232,7 +232,7 @@ def test_without_a_leader_only_a_newer_version_is_waited_for_and_only_until_it_s
 def test_the_wait_ends_when_the_old_leader_connects_with_our_version(election: Election) -> None:
     refuse(election, LATER, is_newer=False, leads=True)
     meet(election, 2, role="worker")
-    assert not election.may_claim(LATER), "a worker's key is enough to connect with any node id"
+    assert not election.may_claim(LATER), "a worker's key is enough to connect with any node ID"
     meet(election, 2, may_lead=False)
     assert election.may_claim(LATER)
 

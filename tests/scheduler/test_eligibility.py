@@ -38,22 +38,22 @@ OPEN = encode(Record([Attempt(1, TERM, 4, 11, 5.0)]))
 CLOSED = encode(Record([Attempt(1, TERM, 4, 11, 5.0, 5.0, 6.0, Outcome.OK)]))
 BAD: dict[str, tuple[Callable[[TaskRow], TaskRow], str]] = {
     "no specification": (lambda row: structs.replace(row, spec=b""), "cannot be read"),
-    "a damaged one": (lambda row: structs.replace(row, spec=row.spec[:-3]), "cannot be read"),
-    "one of something else": (lambda row: structs.replace(row, spec=encode([1, 2])), "cannot be read"),
-    "a text that is none": (lambda row: structs.replace(row, spec=b"\x81\xa4type\xa2\xff\xfe"), "cannot be read"),
+    "a truncated specification": (lambda row: structs.replace(row, spec=row.spec[:-3]), "cannot be read"),
+    "a specification of the wrong type": (lambda row: structs.replace(row, spec=encode([1, 2])), "cannot be read"),
+    "invalid UTF-8": (lambda row: structs.replace(row, spec=b"\x81\xa4type\xa2\xff\xfe"), "cannot be read"),
     "no record": (lambda row: structs.replace(row, record=b"\xc1"), "cannot be read"),
-    "an outcome that there is not": (
+    "an unknown outcome": (
         lambda row: structs.replace(row, record=encode([[[1, [1, 2, 3], 4, 11, 5.0, 5.0, 6.0, 99]]])), "cannot be read",
     ),
-    "a state that there is not": (lambda row: structs.replace(row, state=99), "no state 99"),
+    "an unknown state": (lambda row: structs.replace(row, state=99), "no state 99"),
     "another queue": (lambda row: structs.replace(row, queue="other"), "columns"),
     "another type": (lambda row: structs.replace(row, type="http"), "columns"),
-    "a constraint that is none": (lambda row: with_spec(row, constraints=("gpu", "a ~= b")), "constraint"),
+    "an invalid constraint": (lambda row: with_spec(row, constraints=("gpu", "a ~= b")), "constraint"),
     "another priority": (lambda row: structs.replace(row, priority=1), "columns"),
-    "a priority beyond a database": (
+    "a priority out of range": (
         lambda row: with_spec(structs.replace(row, priority=1 << 63), priority=1 << 63), "priority",
     ),
-    "a time that is no number": (lambda row: structs.replace(row, changed_s=NAN), "time"),
+    "a NaN time": (lambda row: structs.replace(row, changed_s=NAN), "time"),
     "an infinite time": (lambda row: with_spec(row, not_before_utc=INFINITE), "time"),
     "an infinite wait": (lambda row: structs.replace(row, record=encode(Record([], due_utc=INFINITE))), "time"),
     "running without an attempt": (lambda row: structs.replace(row, state=int(TaskState.RUNNING)), "attempts"),

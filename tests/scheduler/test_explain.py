@@ -263,7 +263,7 @@ def test_absent_workers_that_could_run_the_task_are_named(world: World) -> None:
     world.crash(1)
     world.restart(1)
     world.run(1)
-    assert fit(world, task).ever is None, "a new leader knows its name alone"
+    assert fit(world, task).ever is None, "a new leader knows only the worker's name"
 
 
 def test_about_to_be_handed_out(world: World) -> None:
@@ -301,7 +301,7 @@ def test_a_closed_worker_says_why_and_until_when(world: World) -> None:
     assert why(world, task).text == "node11 is paused by alice until 17:30"
     assert fit(world, task) == WorkerFit(11, "node11", False, True, "is paused by alice until 17:30")
     (task,) = world.submit(resources={"gpus": 1000})
-    assert why(world, task).reason == "NoMatchingNode", "opening it would not help"
+    assert why(world, task).reason == "NoMatchingNode", "the task would not fit even if the worker were available"
 
 
 def test_a_worker_without_slots_is_busy_and_could_never(world: World) -> None:

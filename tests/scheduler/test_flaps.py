@@ -40,9 +40,9 @@ def test_a_peer_flaps_after_many_losses_until_it_is_steady() -> None:
     flaps = FlapDetector()
     for now in (0.0, 12.0, 24.0, 36.0):
         flaps.record_disconnect(7, now)
-        assert not flaps.is_flapping(7, now), "a few restarts"
+        assert not flaps.is_flapping(7, now), "a few restarts are not flapping"
     flaps.record_disconnect(7, 48.0)
     assert flaps.is_flapping(7, 48.0 + STEADY_S - 1)
     assert not flaps.is_flapping(7, 48.0 + STEADY_S)
     flaps.record_disconnect(7, 100.0)
-    assert not flaps.is_flapping(7, 100.0), "one more loss does not bring the problem back"
+    assert not flaps.is_flapping(7, 100.0), "a single disconnect must not bring the problem back"

@@ -75,7 +75,7 @@ def test_a_restart_keeps_a_command_and_moves_waiting_attempts(world: World) -> N
     assert (world.outcomes(runs), world.outcomes(waits)) == ([None], [Outcome.PREEMPTED])
     world.kill(11)
     world.restart(11)
-    assert world.where(waits) == [], "there is no room beside what runs"
+    assert world.where(waits) == [], "the running task occupies the only slot"
     world.end(runs)
     world.end(waits)
     assert world.where(runs) == world.where(waits) == [11]

@@ -13,7 +13,7 @@ from tests.support.core_world import World
     ("runs_s", "down_s"),
     [
         pytest.param([5, 5, 5], 0, id="three short runs"),
-        pytest.param([5, 5, 610, 5, 5, 5], 0, id="a long run starts the count again"),
+        pytest.param([5, 5, 610, 5, 5, 5], 0, id="a long run resets the count"),
         pytest.param([610] * LOSSES_MAX, 0, id="only long runs"),
         pytest.param([500] * 3, 200, id="a reboot is not run time"),
         pytest.param([500] * 3, 400, id="the grace period is not run time"),

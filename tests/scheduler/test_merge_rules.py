@@ -81,7 +81,7 @@ def test_the_order_and_the_grouping_of_joins_do_not_matter(seed: int) -> None:
         assert joined(a, b) == joined(b, a)
         left = joined(joined(a, b), c)
         assert left == joined(a, joined(b, c))
-        assert joined(left, b) == joined(left, left) == left, "what is in it already changes nothing"
+        assert joined(left, b) == joined(left, left) == left, "merging must be idempotent"
 
 
 def stale_versions(seed: int) -> list[TaskRow]:

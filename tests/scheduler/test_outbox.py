@@ -63,7 +63,7 @@ def test_an_effect_leaves_in_order_and_when_all_earlier_rows_are_durable(operati
         nonlocal in_flight
         for effect in effects:
             if isinstance(effect, fx.Commit):
-                assert in_flight is None, "two commits at once"
+                assert in_flight is None, "two commits in flight"
                 in_flight = effect
             else:
                 assert isinstance(effect, fx.Reply)
@@ -201,7 +201,7 @@ def test_while_a_standby_is_in_sync_answers_wait_for_its_copy_and_commits_do_not
     promise(outbox, 2)
     second = only_commit(outbox.release())
     assert answers(outbox.on_replicated(2)) == [(1, "replicated")]
-    assert answers(outbox.on_replicated(3)) == [], "it is not durable here"
+    assert answers(outbox.on_replicated(3)) == [], "the commit is not yet durable locally"
     assert answers(outbox.on_committed(second.seq)) == [(2, "replicated")]
     assert outbox.is_idle
 

@@ -239,7 +239,7 @@ def test_load_follows_the_scarcest_resource() -> None:
     assert floor.place()[0][1] is big
     small = floor.arrive(2, Offer(2, {"cpus": 2000}, {}, ("command",)))
     floor.push()
-    assert floor.place()[0][1] is small, "one of eight slots is taken there, but seven of eight cpus"
+    assert floor.place()[0][1] is small, "the big worker uses only one of eight slots, but seven of eight CPUs"
 
 
 @pytest.mark.parametrize(
@@ -316,7 +316,7 @@ def test_only_scheduling_classes_that_may_fit_are_checked(
     assert first[0] is tasks[0]
     monkeypatch.setattr(KnownWorker, "could_run", counted)
     assert floor.place(prefetch_s=0.05, prefetch_max=512) == []
-    assert not asked, "nobody has got more room"
+    assert not asked, "no worker has gained capacity"
     for number in range(1, 11):
         first[1].release(tasks[number - 1])
         assert floor.place(prefetch_s=0.05, prefetch_max=512) == [(tasks[number], first[1])]

@@ -194,7 +194,7 @@ def test_a_reservation_that_never_completes_is_found_and_does_not_stop_others() 
     lab.submit(owner="eve", resources={"gpus": to_milli_units(0.5)})
     (holder,) = lab.submit(owner="eve", resources={"gpus": to_milli_units(1), "cpus": to_milli_units(4)})
     lab.run(IDLE_RESERVATION_S + 5)
-    assert not list(idle_reservations(lab.leader, lab.utc)), "no other task waits"
+    assert not list(idle_reservations(lab.leader, lab.utc)), "no other task is waiting"
     lab.submit(20, owner="ann")
     (large,) = lab.submit(owner="bob", resources=WHOLE)
     end_one(lab, 11)
@@ -324,7 +324,7 @@ def test_parents_that_hold_all_slots_are_a_deadlock(is_sent_in_advance: bool) ->
         lab.scheduler.task_cache.queue.class_of(TaskSpec("command", parent=first)).record_duration(0.01)
         lab.scheduler.task_cache.queue.class_of(TaskSpec("command")).record_duration(0.01)
     (child,) = lab.submit(parent=first)
-    assert not find_deadlocks(lab.leader), "the second task will end"
+    assert not find_deadlocks(lab.leader), "the second task can still finish"
     lab.submit(parent=second)
     assert lab.state(child) is (TaskState.ASSIGNED if is_sent_in_advance else TaskState.QUEUED)
     (deadlock,) = find_deadlocks(lab.leader)

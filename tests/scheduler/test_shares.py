@@ -242,7 +242,7 @@ def test_cancelled_arrays_cannot_make_the_job_numbers_begin_again() -> None:
     assert fill(world, "bob", **huge) == 4
     world.cancel(*world.hosts[1].rows)
     assert not accepts(world, "bob", **huge)
-    assert accepts(world, "bob", software=SLURM_JOB), "a single job is never refused for its number"
+    assert accepts(world, "bob", software=SLURM_JOB), "a single job is never rejected for its number"
     assert sum(fill(world, f"invented{number}", **huge) for number in range(10)) == 4
     assert accepts(world, "root", is_admin=True, **huge)
 

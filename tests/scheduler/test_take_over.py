@@ -465,7 +465,7 @@ def test_a_result_is_provisional_until_every_scheduler_has_it(world: World) -> N
     assert standby.is_provisional(rows[task].commit_id)
     world.post(1, ev.ReplicationAwaited(777))
     world.run(1.0)
-    assert 777 not in world.replies, "clients that wait hear of the result when the standby has it, or is given up"
+    assert 777 not in world.replies, "waiters are notified only once the standby has the result or is considered lost"
     world.post(1, ev.PeerDown(3, "silent", False), 3)
     world.run(1.0)
     assert 777 in world.replies
@@ -635,7 +635,7 @@ def test_a_restarted_scheduler_holds_back_at_most_once_tasks(world: World) -> No
     assert why.until_utc is not None
     assert 4.0 < why.until_utc - world.utc < 10.0
     (other,) = submit(world, 2)
-    assert world.where(other) == [11], "others go on"
+    assert world.where(other) == [11], "other tasks are not held back"
     assert states(world, 2, [task]) == [TaskState.QUEUED]
     world.restart(1)
     world.run(3.0)

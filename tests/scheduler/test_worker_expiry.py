@@ -35,8 +35,8 @@ def pass_a_week(world: World) -> None:
 
 def test_a_node_that_is_away_is_forgotten_at_once(world: World) -> None:
     world.cluster(workers=2)
-    assert isinstance(forget(world, 11), Conflict), "it is here"
-    assert isinstance(forget(world, 1), Conflict), "it leads"
+    assert isinstance(forget(world, 11), Conflict), "the worker is connected"
+    assert isinstance(forget(world, 1), Conflict), "the node is the leader"
     world.submit(4)
     world.crash(11)
     assert forget(world, 11) is None
@@ -46,7 +46,7 @@ def test_a_node_that_is_away_is_forgotten_at_once(world: World) -> None:
     world.restart(1)
     world.run(5.0)
     assert workers(world) == [12]
-    assert world.scheduler.nodes[11].name == "node11", "old attempts are shown with it"
+    assert world.scheduler.nodes[11].name == "node11", "old attempts still need the name"
     world.restart(11)
     world.run(1.0)
     assert workers(world) == [11, 12]
@@ -66,7 +66,7 @@ def test_workers_are_forgotten_after_a_week_unless_they_are_drained(world: World
     world.crash(1)
     world.restart(1)
     world.run(PRUNE_S + 1.0)
-    assert workers(world) == [12, 13], "it was here all week, though it registered only once"
+    assert workers(world) == [12, 13], "worker 13 was connected all week, although it registered only once"
 
 
 @pytest.mark.parametrize("are_drained", [False, True])

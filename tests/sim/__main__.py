@@ -14,15 +14,15 @@ def main() -> int:
     """Return the exit status: 1 if an invariant was violated."""
     parser = argparse.ArgumentParser(prog="python -m tests.sim", description=__doc__)
     parser.add_argument("--seed", type=int, default=0, help="the first seed")
-    parser.add_argument("--seeds", type=int, default=1, help="how many, from the first on")
-    parser.add_argument("--jobs", type=int, default=1, help="how many processes")
+    parser.add_argument("--seeds", type=int, default=1, help="the number of consecutive seeds")
+    parser.add_argument("--jobs", type=int, default=1, help="the number of processes")
     parser.add_argument(
-        "--trace", action="store_true", help="print everything that happens; of many seeds, of bad ones"
+        "--trace", action="store_true", help="print the event trace (with many seeds, only for failing ones)"
     )
-    parser.add_argument("--lines", type=int, default=60, help="how many lines of the trace of a bad seed")
+    parser.add_argument("--lines", type=int, default=60, help="the number of trace lines to print for a failing seed")
     parser.add_argument("--mutant", default="", help="run with this deliberate bug; see mutants.py")
-    parser.add_argument("--script", default="", help="play the scripted world of this name; see scripted_cases.py")
-    parser.add_argument("--mutation-score", action="store_true", help="the table of all mutants")
+    parser.add_argument("--script", default="", help="run this scripted case; see scripted_cases.py")
+    parser.add_argument("--mutation-score", action="store_true", help="print the table of all mutants")
     parser.add_argument("--digest", action="store_true", help="print a hash of the whole trace")
     arguments = parser.parse_args()
     if arguments.mutation_score:
@@ -31,7 +31,7 @@ def main() -> int:
         return print_table(arguments.seeds if arguments.seeds > 1 else 5000, arguments.jobs)
     if arguments.script:
         return _play_script(arguments)
-    print(f"seed {arguments.seed}, {arguments.seeds} of them", flush=True)
+    print(f"{arguments.seeds} seeds, starting at {arguments.seed}", flush=True)
     seeds = range(arguments.seed, arguments.seed + arguments.seeds)
     begun = time.monotonic()
     results = play(seeds, arguments.jobs, mutant=arguments.mutant, is_traced=arguments.trace or arguments.digest)
@@ -48,7 +48,7 @@ def _play_script(arguments: argparse.Namespace) -> int:
 
     with mutated(arguments.mutant) if arguments.mutant else nullcontext():
         result = play_script(arguments.script, arguments.seed, is_traced=arguments.trace)
-    print(f"{result.story}\n{result.text or 'no promise is broken'}".lstrip())
+    print(f"{result.story}\n{result.text or 'no invariant violated'}".lstrip())
     return 1 if result.invariant else 0
 
 

@@ -104,7 +104,7 @@ class Absences:
             "mark": bool(key[1]),  # Only the watermarks of schedules are ever removed.
         }
         if not is_wanted[kind]:
-            raise Violation("22", f"{host.name} removes the {kind} {name}, which nobody wanted")
+            raise Violation("22", f"{host.name} removes the {kind} {name}without a request")
 
     def after_write(self, host: Host) -> None:
         """Check that a scheduler with a removal's commit has no version of a row that the removing leader knew."""
@@ -113,4 +113,4 @@ class Absences:
             row = database.metadata.get(key)
             for commit_id, known in removals if row is not None else ():
                 if row is not None and covers(known, row.created) and covers(database.version_vector, commit_id):
-                    raise Violation("34", f"the {row.kind} {row.name} was removed, and {host.name} has it")
+                    raise Violation("34", f"the {row.kind} {row.name} was removed, but {host.name} still has it")

@@ -60,4 +60,4 @@ class SimulatedAdoptions:
             is_just_made = key_of(row, newest).commit_id == row.commit_id
             attempts = attempts[:-1] if is_just_made else attempts
         if attempts and key_of(row, attempts[-1]) == key and attempts[-1].started_utc:
-            raise Violation("48", f"{host.name} cancels {key}, and its task only waits to start again")
+            raise Violation("48", f"{host.name} cancels {key}, although its task is merely waiting to restart")

@@ -45,8 +45,8 @@ def print_report(results: list[Result], wall_s: float, lines: int) -> int:
     seldom = print_faults(results) if len(results) > 1 else []
     ratio = sum(result.simulated_s for result in five) / (sum(result.cpu_s for result in five) or 1e-9)
     print(
-        f"{len(results)} seeds, {len(bad)} bad {dict(Counter(result.invariant for result in bad)) or ''}; "
-        f"{wall_s:.1f} s, {len(results) / cpu_s:.1f} seeds a CPU second, simulated time / CPU time "
+        f"{len(results)} seeds, {len(bad)} failed {dict(Counter(result.invariant for result in bad)) or ''}; "
+        f"{wall_s:.1f} s, {len(results) / cpu_s:.1f} seeds per CPU second, simulated time / CPU time "
         f"{simulated_s / cpu_s:.0f} (with 5 nodes {ratio:.0f}), {sum(result.tasks for result in results)} tasks"
     )
     return 1 if bad or seldom else 0

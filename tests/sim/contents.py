@@ -156,7 +156,7 @@ class Contents:
 
     def check_row(self, host: Host, row: msg.TaskRow) -> None:
         if len(row.spec) + len(row.record) > frames.FRAME_BYTES_MAX:
-            raise Violation("32", f"{host.name} stores a task that fits into no frame")
+            raise Violation("32", f"{host.name} stores a task that does not fit in a frame")
 
     def check_report(self, host: Host, data: bytes) -> None:
         """Check that a report written to a journal or a row is valid and within the limits."""

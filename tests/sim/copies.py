@@ -111,7 +111,7 @@ class SimulatedCopies:
             if not covers(host.database.version_vector, commit):
                 continue  # This loss is allowed: the commit exists only on another disk.
             if chosen is None or (chosen.attempt == copy.attempt and chosen.number < copy.number):
-                raise Violation("37", f"{host.name} would resume {short(row.id)} from {chosen}, and has seen {copy}")
+                raise Violation("37", f"{host.name} would resume {short(row.id)} from {chosen}, but has seen {copy}")
             if generations[chosen.attempt] in self._predecessors[generations[copy.attempt]]:
                 raise Violation("38", f"{host.name} prefers {chosen} to {copy} of its successor")
         for attempt in attempts:

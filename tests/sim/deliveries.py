@@ -49,4 +49,4 @@ def fill_the_store(world: World) -> None:
     world.placement.run_until(lambda: False, 3.0)
     (task,) = world.placement.submit(TaskSpec("command", owner="bob"), [Plan()])
     if not world.placement.run_until(lambda: bool(world.checker.begun_count(task)), START_S_MAX):
-        raise Violation("43", "results that wait for room keep the task of another user from starting")
+        raise Violation("43", "results waiting for free space block another user's task")

@@ -37,7 +37,7 @@ def unfinished(world: World) -> str:
 def _processes(world: World) -> str:
     for host in world.members:
         if not host.is_up:
-            return f"9 {host.name} does not run"
+            return f"9 {host.name} is not running"
     return ""
 
 
@@ -49,12 +49,12 @@ def _leadership(world: World) -> str:
         return f"9 {names} leads, and not {lowest.name}"
     for host in world.members:
         if (host.leader, host.term) != (lowest.leader, lowest.term):
-            return f"9 {host.name} follows {host.leader} under {host.term}, and {lowest.name} leads under {lowest.term}"
+            return f"9 {host.name} follows {host.leader} under {host.term}, but {lowest.name} leads under {lowest.term}"
     return ""
 
 
 def _clients(world: World) -> str:
-    return f"9 {world.clients.open_count} clients wait" if world.clients.open_count else ""
+    return f"9 {world.clients.open_count} clients are waiting" if world.clients.open_count else ""
 
 
 def _work(world: World) -> str:
@@ -63,9 +63,9 @@ def _work(world: World) -> str:
             return _standing_still(host, open_rows)
     for host in world.members:
         if host.processes.running:
-            return f"2 {len(host.processes.running)} attempts run at {host.name}"
+            return f"2 {len(host.processes.running)} attempts are running on {host.name}"
         if host.processes.ended:
-            return f"6 {len(host.processes.ended)} ends wait for their worker at {host.name}"
+            return f"6 {len(host.processes.ended)} outcomes are uncollected on {host.name}"
     return ""
 
 
@@ -79,7 +79,7 @@ def _standing_still(host: Host, open_rows: list[TaskRow]) -> str:
 def _leftovers(world: World) -> str:
     for host in world.members:
         if count := host.relay.unanswered_count:
-            return f"9 {host.name} never answers {count} calls"
+            return f"9 {host.name} never responds to {count} calls"
         scheduler, worker = host.node.scheduler, host.node.worker
         if scheduler is not None and not scheduler.outbox.is_idle:
             return f"11 the outbox of {host.name} is not empty"
@@ -89,7 +89,7 @@ def _leftovers(world: World) -> str:
                 f"waiting, {worker.running_count} running"
             )
         if host.commit is not None:
-            return f"11 {host.name} still writes"
+            return f"11 {host.name} still has a commit in flight"
     return ""
 
 
@@ -111,7 +111,7 @@ def _difference(one: Host, other: Host) -> str:
             what = " and ".join(
                 f"{host.name} has {row and TaskState(row.state).name}" for host, row in ((one, mine), (other, its))
             )
-            return f"of {short(task_id)} {what}"
+            return f"{short(task_id)} differs: {what}"
     return ""
 
 
@@ -121,7 +121,7 @@ def check_end(world: World) -> None:
     rows = world.schedulers[0].database.rows
     for task_id, durability in checker.accepted.items():
         if task_id not in rows and task_id not in checker.purged and task_id not in checker.excused:
-            raise Violation("1", f"{short(task_id)} was accepted ({durability}) and is lost")
+            raise Violation("1", f"{short(task_id)} was accepted ({durability}) but is lost")
     _check_nothing_is_merged(world)
     age_max_s = world.schedulers[0].settings.finished_age_max_s
     for row in rows.values():
@@ -129,19 +129,19 @@ def check_end(world: World) -> None:
         if repeated is not None and world.clocks.age_s(repeated) >= age_max_s:
             repeated = None  # Only a dependent task or a clock error prevented its purge.
         if row.id in checker.accepted and repeated is not None and repeated.retried_as < row.id:
-            raise Violation("1", f"{short(repeated.id)} does not know that {short(row.id)} repeats it")
+            raise Violation("1", f"{short(repeated.id)} does not record its retry {short(row.id)}")
         if is_array(row.id):
             _check_entries(world, row)
     for task_id, (told, _) in checker.told.items():
         kept = rows.get(task_id)
         if kept is not None and rank(kept.state) < rank(told) and task_id not in checker.excused:
             raise Violation(
-                "5", f"{short(task_id)} was {TaskState(told).name}, and ends as {TaskState(kept.state).name}"
+                "5", f"{short(task_id)} was {TaskState(told).name}, but finished as {TaskState(kept.state).name}"
             )
     for host in world.schedulers:
         due = checker.sight(host).to_announce
         if due and host.leader == host.node_id:
-            raise Violation("5", f"{host.name} has changed decisions that were told, and tells nobody: {list(due)}")
+            raise Violation("5", f"{host.name} silently changed announced results: {list(due)}")
     _check_memory(world)
 
 
@@ -168,16 +168,18 @@ def _check_entries(world: World, array: TaskRow) -> None:
         if is_array_task(row.id) and array_task_id_prefix(row.id) == array_task_id_prefix(array.id)
     }
     if strange := [short(task_id) for task_id in entries if array_index_of(task_id) not in numbers]:
-        raise Violation("14", f"{', '.join(strange)} are entries that their array does not have")
+        raise Violation("14", f"{', '.join(strange)} are outside their array's indexes")
     if was_cancelled(array):
         return
     for number in numbers:
         task_id = array_task_id(array.id, number)
         entry = entries.get(task_id)
         if entry is None and task_id not in checker.purged and task_id not in checker.excused:
-            raise Violation("14", f"{short(task_id)} never came, and its array is {TaskState(array.state).name}")
+            raise Violation(
+                "14", f"{short(task_id)} was never materialized, but its array is {TaskState(array.state).name}"
+            )
         if entry is not None and array.state == TaskState.SUCCEEDED != entry.state:
-            raise Violation("15", f"{short(array.id)} has succeeded, and {short(task_id)} has not")
+            raise Violation("15", f"{short(array.id)} succeeded, but {short(task_id)} did not")
 
 
 def _check_memory(world: World) -> None:

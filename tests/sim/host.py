@@ -401,7 +401,7 @@ class Host:
         effects = self.node.take_effects(self.monotonic())
         if world.seed % LOOKED_AT_TWICE == 0:
             left = self.node.take_effects(self.monotonic())
-            assert not left, f"a turn left something for the next one: {left}"
+            assert not left, f"effects remain after a drain: {left}"
         for effect in effects:
             if type(effect) is fx.Commit and world.shared is None:
                 # Record the decision even if it is never written, because peers may receive it first.
@@ -493,7 +493,7 @@ class Host:
 
     def _commit(self, effect: fx.Commit) -> None:
         if self.commit is not None:
-            raise Violation("11", f"{self.name} asks for two commits at once")
+            raise Violation("11", f"{self.name} has two commits in flight")
         self.commit, self.asked_at = effect, self.world.engine.now
         random = self.world.engine.random
         delay_s = self.commit_s * random.uniform(0.5, 2.0)

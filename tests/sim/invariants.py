@@ -180,7 +180,9 @@ class InvariantChecker:
     def on_exit(self, host: Host, status: int) -> None:
         """Check that a stopped daemon leaves no attempts running."""
         if status == 0 and host.is_to_end_tasks and host.processes.running:
-            raise Violation("18", f"{host.name} was stopped, and {len(host.processes.running)} of its attempts run on")
+            raise Violation(
+                "18", f"{host.name} was stopped, but {len(host.processes.running)} of its attempts still run"
+            )
 
     def on_journal_cut(self, host: Host) -> None:
         """Hook for a journal tail lost in a power failure. Nothing is checked."""
@@ -246,7 +248,7 @@ class InvariantChecker:
                 raise Violation("3", f"{host.name} decides without a term of its own")
             for task_id in commit.purged:
                 if task_id not in self.purged:
-                    raise Violation("8", f"{host.name} removes {short(task_id)}, and no leader purged it")
+                    raise Violation("8", f"{host.name} removes {short(task_id)}, but no leader purged it")
             return
         context = self.reigns[commit_id.term]
         if commit_id.lsn != len(context.commits) + 1:
@@ -300,7 +302,7 @@ class InvariantChecker:
             if said.term is not None and said.term.node_id != host.node_id and not is_old:
                 raise Violation("9", f"{host.name} claims while {node_id} says that it follows {said.term}")
             if said.may_lead and node_id < host.node_id and not sight.has_handed:
-                raise Violation("9", f"{host.name} claims while {node_id} is there and would lead")
+                raise Violation("9", f"{host.name} claims while {node_id} is up and may lead")
         if sight.handed is None and not sight.has_handed:
             self._check_other_versions(host, decided_after)
         sight.handed, sight.has_handed = None, False
@@ -348,20 +350,20 @@ class InvariantChecker:
             if token_of(attempt) in known or key in self.minted:
                 continue
             if (attempt.term, attempt.lsn) != (commit_id.term, commit_id.lsn):
-                raise Violation("3", f"{host.name} brings up attempt {key}, which nobody minted")
+                raise Violation("3", f"{host.name} records attempt {key}, which no leader created")
             if old is not None and is_final(old):
-                raise Violation("10", f"{host.name} has {short(row.id)} begin again after it was decided")
+                raise Violation("10", f"{host.name} restarts {short(row.id)} after it finished")
             spec = spec_of(row.spec)
             # A task that one leader has queued by its clock stays queued.
             is_early = attempt.dispatched_utc < spec.not_before_utc
             if is_early and row.id not in self.let_in and (old is None or old.state in HELD_BACK):
-                raise Violation("10", f"{host.name} has {short(row.id)} begin before its time")
+                raise Violation("10", f"{host.name} starts {short(row.id)} too early")
             # If another leader's attempt is merged while ours is being committed, both have run. The same holds for an
             # attempt that was abandoned for that reason, whenever its outcome arrives.
             lost = [it for it in record.attempts if it.outcome is Outcome.LOST and it.started_utc]
             losses = [it for it in lost if token_of(it) in known and it.reason != RAN_TWICE]
             if spec.on_lost == "fail" and losses:
-                raise Violation("3", f"{host.name} has {short(row.id)} run again, and on_lost is fail")
+                raise Violation("3", f"{host.name} reruns {short(row.id)} although on_lost is fail")
             if spec.on_lost == "fail":
                 self._check_first_run(host, row, commit_id)
             if old is not None and any(it.reason == SHARED_LOSS.message for it in record_of(old.record).attempts):
@@ -371,7 +373,7 @@ class InvariantChecker:
             old is not None and old.state in HELD_BACK and row.state in (TaskState.QUEUED, TaskState.OPEN)
         )
         if is_taken_for_ready and host.utc() < spec_of(row.spec).not_before_utc - self.world.clock_error_s - 0.001:
-            raise Violation("10", f"{host.name} takes {short(row.id)} for ready before its time")
+            raise Violation("10", f"{host.name} marks {short(row.id)} ready too early")
         if row.state not in HELD_BACK:
             self.let_in[row.id] = None
         if row.state == TaskState.SUCCEEDED and not is_array(row.id):
@@ -384,7 +386,7 @@ class InvariantChecker:
         version_vector = sum(key_of(row, attempt) in self.begun for attempt in record_of(row.record).attempts)
         has_waited = self.world.engine.now >= self.reigns[commit_id.term].since + host.settings.restart_grace_s
         if version_vector < self._begun_counts[row.id] and not has_waited and not self.world.faults.keys() - HARMLESS:
-            raise Violation("3", f"{host.name} has {short(row.id)} run again, which it must not: on_lost is fail")
+            raise Violation("3", f"{host.name} reruns {short(row.id)} although on_lost is fail")
 
     def _check_patience(
         self, host: Host, attempt: Attempt, key: AttemptKey, commit_id: CommitId, *, is_cancelled: bool
@@ -393,7 +395,7 @@ class InvariantChecker:
         if not any(key in other.processes.running for other in self.world.hosts):
             return
         if attempt.reason in MISTAKEN and attempt.started_utc:  # An unstarted attempt may still be in transit.
-            raise Violation("17", f"{host.name} gives {key} up because {attempt.reason}, and it runs")
+            raise Violation("17", f"{host.name} abandons running attempt {key} because {attempt.reason}")
         if attempt.reason != AWAY:
             return
         settings, now = host.settings, self.world.engine.now
@@ -403,7 +405,7 @@ class InvariantChecker:
         is_worth_waiting = is_long and not is_cancelled
         wait_s = min(settings.worker_grace_s, settings.restart_grace_s)
         if now - since < max(wait_s, settings.long_task_grace_s if is_worth_waiting else 0.0) - 0.01:
-            raise Violation("17", f"{host.name} gives {key} up after {now - since:.1f} s, and it runs")
+            raise Violation("17", f"{host.name} abandons running attempt {key} after {now - since:.1f} s")
 
     def _check_success(self, row: TaskRow) -> None:
         for attempt in record_of(row.record).attempts:
@@ -412,14 +414,14 @@ class InvariantChecker:
                 if self.begun.get(key) != attempt.worker or self.minted.get(key) != attempt.worker:
                     raise Violation("3", f"{key} was minted for {attempt.worker} and run by {self.begun.get(key)}")
                 return
-        raise Violation("3", f"{short(row.id)} has succeeded, and no attempt of it did")
+        raise Violation("3", f"{short(row.id)} succeeded without a successful attempt")
 
     def _check_purge(self, host: Host, task_id: bytes) -> None:
         row = host.database.rows.get(task_id)
         if row is not None and task_id not in self.purged:  # Otherwise it repeats another leader's purge.
             self.world.clocks.check_age(host, row)
             if host.utc() - row.finished_s < host.settings.finished_age_max_s - 1.0 - 2 * self.world.clock_error_s:
-                raise Violation("30", f"{host.name} deletes {short(task_id)}, which is young by its clock")
+                raise Violation("30", f"{host.name} deletes {short(task_id)}, which is too recent by its clock")
             history.check_purge(self.world, host, row)
         self.purged[task_id] = None
 
@@ -455,7 +457,7 @@ class InvariantChecker:
                 self.world.results.on_row_written(host, new)
             if new is None:
                 if old is not None and task_id not in self.purged:
-                    raise Violation("8", f"{short(task_id)} vanishes at {host.name}, and nobody purged it")
+                    raise Violation("8", f"{short(task_id)} vanishes at {host.name}without being purged")
                 gone[task_id] = greatest_seen
             elif old is None:
                 self._check_new(host, new, own_dot, greatest_seen)
@@ -476,15 +478,15 @@ class InvariantChecker:
             if term.rank() < before.rank():
                 raise Violation("4", f"the greatest term at {host.name} goes back from {before} to {term}")
             if term.epoch > before.epoch + EPOCH_JUMP_MAX:
-                raise Violation("4", f"{host.name} takes an epoch far above its own")
+                raise Violation("4", f"{host.name} accepts an epoch far above its own")
         commit_id = self.commit_ids.get(host.index)
         if commit_id is not None and greatest is not None and greatest.rank() > commit_id.term.rank():
-            raise Violation("4", f"{host.name} decides under {commit_id.term}, and has seen {greatest}")
+            raise Violation("4", f"{host.name} decides under {commit_id.term}, but has seen {greatest}")
 
     def _check_new(self, host: Host, row: TaskRow, own_dot: CommitId | None, greatest_seen: Mapping[Term, int]) -> None:
         accepted = record_of(row.record).accepted
         if accepted is None:
-            raise Violation("8", f"{short(row.id)} does not say which commit took it")
+            raise Violation("8", f"{short(row.id)} does not record the commit that accepted it")
         version_vector = self.gone.get(host.database, {}).get(row.id)
         if accepted == own_dot or version_vector is None:
             return
@@ -493,7 +495,7 @@ class InvariantChecker:
         term = host.database.term
         is_leading = term is not None and term.node_id == host.node_id
         if covers(version_vector, row.commit_id) or (is_leading and covers(greatest_seen, accepted)):
-            raise Violation("8", f"{short(row.id)} was purged at {host.name} and returns")
+            raise Violation("8", f"{short(row.id)} was purged at {host.name} but reappears")
 
     def _check_seen(self, host: Host, commit_id: CommitId, before: int, own_dot: CommitId | None) -> None:
         """Check that a host has the contents of every commit that its version vector covers."""
@@ -501,10 +503,10 @@ class InvariantChecker:
             raise Violation("8", f"{host.name} has seen {before} commits of {commit_id.term} and now {commit_id.lsn}")
         context = self.reigns.get(commit_id.term)
         if context is None:
-            raise Violation("8", f"{host.name} has seen {commit_id}, which nobody wrote")
+            raise Violation("8", f"{host.name} has seen {commit_id}, which was never written")
         if commit_id == own_dot:
             if commit_id.lsn != before + 1:
-                raise Violation("8", f"{host.name} leaves out commits of its own before {commit_id}")
+                raise Violation("8", f"{host.name} skips its own commits before {commit_id}")
             return
         rows = host.database.rows
         for lsn in range(before + 1, commit_id.lsn + 1):
@@ -516,10 +518,12 @@ class InvariantChecker:
                     continue  # A leader that changed it concurrently with the purge keeps its version.
                 mine = rows.get(row.id)
                 if mine is None:
-                    raise Violation("8", f"{host.name} has seen {lsn} of {commit_id.term}, and lacks {short(row.id)}")
+                    raise Violation(
+                        "8", f"{host.name} has seen {lsn} of {commit_id.term}, but is missing {short(row.id)}"
+                    )
                 if text := missing_in(mine, row):
                     raise Violation(
-                        "8", f"{host.name} has seen {lsn} of {commit_id.term}, and of {short(row.id)} lacks {text}"
+                        "8", f"{host.name} has seen {lsn} of {commit_id.term}, but {short(row.id)} is missing {text}"
                     )
 
     def on_commit_failed(self, host: Host) -> None:
@@ -534,15 +538,15 @@ class InvariantChecker:
             check(self, host, to, message)
 
     def _sent_run(self, host: Host, to: int, message: msg.Run) -> None:
-        self._check_leads(host, message.term, "hands out attempts")
+        self._check_leads(host, message.term, "dispatches attempts")
         for assignment in message.assignments:
             key = assignment.key
             if self.minted.get(key) != to:
                 raise Violation("3", f"{host.name} sends {key} to {to}, minted for {self.minted.get(key)}")
             row = self._disk(host).rows.get(key.task_id)
             if row is None or not any(key_of(row, attempt) == key for attempt in record_of(row.record).attempts):
-                raise Violation("3", f"{host.name} hands out {key}, which is not on its disk")
-            self._check_copied(host, CommitId(key.term, key.lsn), "hands out an attempt")
+                raise Violation("3", f"{host.name} dispatches {key}, which is not on its disk")
+            self._check_copied(host, CommitId(key.term, key.lsn), "dispatches an attempt")
 
     def _sent_cancel(self, host: Host, to: int, message: msg.Cancel) -> None:
         for key in message.keys:
@@ -554,7 +558,7 @@ class InvariantChecker:
         if self.world.shared is not None:
             return  # Another scheduler may just have taken over. Workers follow the higher term.
         if host.database.term != term or term not in self.reigns or self.reigns[term].boot != host.boot:
-            raise Violation("4", f"{host.name} {what} under {term}, and its greatest is {host.database.term}")
+            raise Violation("4", f"{host.name} {what} under {term}, but its highest term is {host.database.term}")
 
     def _check_copied(self, host: Host, commit_id: CommitId, what: str) -> None:
         """Check that no effect of an unreplicated commit is released while a standby is in sync."""
@@ -567,7 +571,7 @@ class InvariantChecker:
                 continue
             self._look_behind(host, context, copy)
             if copy.since <= asked_at and not copy.is_behind and not self._has_copy(host, commit_id):
-                raise Violation("1", f"{host.name} {what} of commit {commit_id.lsn}, and no standby in sync has that")
+                raise Violation("1", f"{host.name} {what} of commit {commit_id.lsn}, which no in-sync standby has")
 
     def _look_behind(self, host: Host, context: Reign, copy: Copy) -> None:
         """Mark a standby as behind if it has acknowledged nothing for twice the grace period."""
@@ -603,7 +607,7 @@ class InvariantChecker:
             row = self._disk(host).rows.get(key.task_id)
             if row is None:
                 if self.is_known_elsewhere(host, key.task_id) or self.sweep_rules.is_to_come(host, key.task_id):
-                    raise Violation("6", f"{host.name} acknowledges {key}, and has no such task")
+                    raise Violation("6", f"{host.name} acknowledges {key}, but has no such task")
                 continue
             attempts = {key_of(row, attempt): attempt for attempt in record_of(row.record).attempts}
             attempt = attempts.get(key)
@@ -613,7 +617,7 @@ class InvariantChecker:
             elif is_success:
                 raise Violation("6", f"{host.name} acknowledges the success {key}, and the task is not decided")
             elif attempt is None or attempt.outcome is None:
-                raise Violation("6", f"{host.name} acknowledges {key}, and its outcome is not on the disk")
+                raise Violation("6", f"{host.name} acknowledges {key}, but its outcome is not on the disk")
             if key in self.closed:
                 self._check_copied(host, self.closed[key], "acknowledges an outcome")
 
@@ -627,18 +631,16 @@ class InvariantChecker:
     def _sent_replicated(self, host: Host, to: int, message: msg.Replicated) -> None:
         database, term = host.database, message.term
         if database.term is None or database.term.rank() > term.rank():
-            raise Violation("4", f"{host.name} serves {term}, and has seen {database.term}")
+            raise Violation("4", f"{host.name} serves {term}, but has seen {database.term}")
         if database.version_vector.get(term, 0) < message.lsn:
-            raise Violation(
-                "8", f"{host.name} says that it has {message.lsn} of {term}, and has {database.version_vector}"
-            )
+            raise Violation("8", f"{host.name} acknowledges {message.lsn} of {term}, but has {database.version_vector}")
         context = self.reigns.get(term)
         if context is not None:
             context.copied_lsn = max(context.copied_lsn, message.lsn)
         before = context.seen_before if context is not None else None
         for earlier, lsn in (before or {}).items():
             if database.version_vector.get(earlier, 0) < lsn and earlier != term:
-                raise Violation("8", f"{host.name} says that it is in sync with {term}, and lacks {earlier} {lsn}")
+                raise Violation("8", f"{host.name} claims to be in sync with {term}, but is missing {earlier} {lsn}")
 
     def _sent_claim(self, host: Host, to: int, message: msg.Claim) -> None:
         if host.database.term != message.term:
@@ -647,7 +649,7 @@ class InvariantChecker:
     def _sent_page(self, host: Host, to: int, message: msg.Page) -> None:
         greatest = host.database.term
         if greatest is None or greatest.rank() < message.term.rank():
-            raise Violation("4", f"{host.name} answers {message.term} before that is durable at it")
+            raise Violation("4", f"{host.name} responds to {message.term} before persisting it")
 
     def _sent_leading(self, host: Host, to: int, message: msg.Leading) -> None:
         term = message.term
@@ -659,7 +661,7 @@ class InvariantChecker:
             return
         database = host.database
         if database.term != term:
-            raise Violation("4", f"{host.name} says that it leads under {term}, and that is not its greatest")
+            raise Violation("4", f"{host.name} leads under {term}, which is not its highest term")
         context.seen_before = dict(database.version_vector)
         sight = self.sight(host)
         for other in self.world.hosts:
@@ -671,7 +673,7 @@ class InvariantChecker:
                     sight.says_since.get(other.node_id, context.since) < context.since and other.node_id in sight.says
                 )
                 if is_old and not self.world.is_id_shared(other.node_id):
-                    raise Violation("1", f"{host.name} leads, and has not asked {other.name} what it has")
+                    raise Violation("1", f"{host.name} leads without requesting rows from {other.name}")
             else:
                 for earlier, lsn in had.items():
                     if database.version_vector.get(earlier, 0) < lsn:
@@ -687,7 +689,7 @@ class InvariantChecker:
         told = self.sight(host).acknowledged
         for key in host.journal.replay()[2]:
             if key not in message.unacknowledged and key not in told:
-                raise Violation("6", f"worker {host.name} has written down the outcome of {key} and does not report it")
+                raise Violation("6", f"worker {host.name} journaled the outcome of {key} but does not report it")
 
     def _sent_hand_over(self, host: Host, to: int, message: msg.HandOver) -> None:
         sight = self.sight(host)
@@ -703,10 +705,10 @@ class InvariantChecker:
                 for other in self.world.hosts
             )
         ):
-            raise Violation("1", f"{host.name} hands over to {to}, which lacks commits of it")
+            raise Violation("1", f"{host.name} hands over to {to}, which is missing commits")
         commits = self.reigns[message.term].commits
         if message.lsn < max(commits, default=0):
-            raise Violation("1", f"{host.name} hands over at {message.lsn}, and has decided until {max(commits)}")
+            raise Violation("1", f"{host.name} hands over at {message.lsn}, but has committed up to {max(commits)}")
 
     def on_delivered(self, host: Host, sender: int, message: msg.Message) -> None:
         """Update a node's knowledge with a message that it received."""
@@ -750,7 +752,7 @@ class InvariantChecker:
         if context is not None and context.boot == host.boot and not context.is_begun:
             context.is_begun = True
             if context.since < self.sight(host).stood_still_at:
-                raise Violation("9", f"{host.name} leads by a claim that is older than its standing still")
+                raise Violation("9", f"{host.name} leads with a claim from before its pause")
 
     # -- Workers -------------------------------------------------------------------------------------------------------
 
@@ -772,9 +774,9 @@ class InvariantChecker:
         returned = [attempt for attempt in record.attempts if attempt.outcome is Outcome.RETURNED]
         keys = [key_of(row, attempt) for attempt in returned]
         if any(key in self.begun and self.ended.get(key) is not Outcome.SPAWN_FAILED for key in keys):
-            raise Violation("33", f"{host.name} calls an attempt of {short(row.id)} returned, and its code has run")
+            raise Violation("33", f"{host.name} records an attempt of {short(row.id)} as rejected, but its code ran")
         if len(returned) > REJECTIONS_KEPT + len(self.world.hosts):
-            raise Violation("33", f"{host.name} keeps {len(returned)} returns of {short(row.id)}")
+            raise Violation("33", f"{host.name} keeps {len(returned)} rejections of {short(row.id)}")
         if returned and row.state == TaskState.FAILED and not record.reason:
             failures = sum(attempt.outcome not in _NO_FAILURES for attempt in record.attempts)
             if failures <= spec_of(row.spec).retries:
@@ -787,12 +789,12 @@ class InvariantChecker:
             raise Violation("3", f"{host.name} reports the end of {key}, which was minted for {self.minted[key]}")
         process = supervisor.running.get(key) or (supervisor.ended[key][0] if key in supervisor.ended else None)
         if ended.outcome == Outcome.LOST and key not in self.crashed and (process or key in self.ended):
-            raise Violation("17", f"{host.name} calls {key} lost, and its supervisor has kept it")
+            raise Violation("17", f"{host.name} reports {key} as lost, but its supervisor still has it")
         is_wanted = host.is_to_end_tasks or host.is_to_move_tasks or key in self.world.clients.requeued
         is_wanted = is_wanted or key in supervisor.started_late or key in self.world.shortages.stopped
         is_wanted = is_wanted or key in self.world.adoptions.given_up
         if process is not None and process.survives and ended.outcome == Outcome.PREEMPTED and not is_wanted:
-            raise Violation("17", f"{host.name} ends {key}, and nobody has stopped it")
+            raise Violation("17", f"{host.name} preempts {key} without a request")
 
     def _check_room(self, host: Host, spec: TaskSpec) -> None:
         """Check that a new process fits on the worker alongside the running ones."""
@@ -826,17 +828,17 @@ class InvariantChecker:
         """Check and record the launch of an attempt."""
         key = begin.key
         if key in self.begun:
-            raise Violation("3", f"{key} begins twice, at {self.begun[key]} and {host.name}")
+            raise Violation("3", f"{key} starts twice, at {self.begun[key]} and {host.name}")
         worker = self.minted.get(key)
         if worker is None:
             # A node with both roles messages itself without using the network.
-            raise Violation("3", f"{host.name} begins {key}, which nobody minted")
+            raise Violation("3", f"{host.name} starts {key}, which no leader created")
         if worker != host.node_id:
             raise Violation("3", f"{host.name} begins {key}, which was minted for {worker}")
         if key not in self.sight(host).allowed and not host.is_scheduler:
-            raise Violation("4", f"{host.name} begins {key} of a leader below its greatest term")
+            raise Violation("4", f"{host.name} starts {key} from a stale leader")
         if begin.spec.origin == "worker" and (host.is_scheduler or SUBMITTERS_LABEL in host.offer.labels):
-            raise Violation("12", f"{host.name} keeps such tasks away and begins {key}, which came in at a worker")
+            raise Violation("12", f"{host.name} starts {key}, although it must reject tasks submitted through a worker")
         if key in self.alone and not begin.spec.runs_alone:
             raise Violation("36", f"{host.name} lets {key} share a process, although it was lost with one")
         self._check_room(host, begin.spec)
@@ -869,7 +871,7 @@ class InvariantChecker:
                 if row is None:
                     if task.id in self.purged:
                         continue
-                    raise Violation("1", f"{host.name} accepts {short(task.id)}, and it is not on its disk")
+                    raise Violation("1", f"{host.name} accepts {short(task.id)}, but it is not on its disk")
                 self._check_accepted(host, row, effect.durability)
                 if self.accepted.get(task.id) != "replicated":
                     self.accepted[task.id] = effect.durability
@@ -883,18 +885,18 @@ class InvariantChecker:
                 if row is None and task_id in self.purged:
                     continue  # The reply waited so long for a standby that the task was purged.
                 if row is None or not (is_final(row) or record_of(row.record).cancel_requested):
-                    raise Violation("6", f"{host.name} says that {short(task_id)} is cancelled, and has not so on disk")
+                    raise Violation("6", f"{host.name} confirms cancelling {short(task_id)} before persisting it")
 
     def _check_accepted(self, host: Host, row: TaskRow, durability: str) -> None:
         if durability not in ("local", "replicated"):
-            raise Violation("1", f"{host.name} accepts tasks and does not say how durably: {durability!r}")
+            raise Violation("1", f"{host.name} accepts tasks with an invalid durability: {durability!r}")
         accepted = record_of(row.record).accepted
         if accepted is None:
-            raise Violation("8", f"{short(row.id)} does not say which commit took it")
+            raise Violation("8", f"{short(row.id)} does not record the commit that accepted it")
         if durability == "local" and host.settings.min_replicas:
-            raise Violation("1", f"{host.name} accepts a task alone, and is not to")
+            raise Violation("1", f"{host.name} accepts a task locally despite min_replicas")
         if durability == "replicated" and not self._is_elsewhere(host, row.id):
-            raise Violation("1", f"{host.name} says that {short(row.id)} is replicated, and no other disk has it")
+            raise Violation("1", f"{host.name} says that {short(row.id)} is replicated, but no other disk has it")
         self._check_copied(host, accepted, "accepts a task")
 
     def _is_elsewhere(self, host: Host, task_id: bytes) -> bool:
@@ -904,7 +906,7 @@ class InvariantChecker:
         )
 
     def on_second_reply(self, host: Host, effect: fx.Reply) -> None:
-        raise Violation("6", f"{host.name} answers call {effect.call} twice, or one that was never made")
+        raise Violation("6", f"{host.name} replies to unknown or completed call {effect.call}")
 
     def on_announced(self, host: Host, changes: list[fx.Change]) -> None:
         """Check the changes that a leader announces to waiters and streams."""
@@ -915,13 +917,13 @@ class InvariantChecker:
             row = self._disk(host).rows.get(change.id)
             if row is None:
                 if change.id not in self.purged:
-                    raise Violation("5", f"{host.name} announces {short(change.id)}, and it is not on its disk")
+                    raise Violation("5", f"{host.name} announces {short(change.id)}, but it is not on its disk")
                 continue
             if rank(row.state) < rank(change.state):
-                raise Violation("5", f"{host.name} announces {change.state.name}, and its disk says {row.state}")
+                raise Violation("5", f"{host.name} announces {change.state.name}, but its disk says {row.state}")
             decided = record_of(row.record).decided
             if decided is None:
-                raise Violation("5", f"{host.name} announces {short(change.id)}, and its row has no decision")
+                raise Violation("5", f"{host.name} announces {short(change.id)}, but its row has no decision")
             told = self.told.get(change.id)
             is_less = told is not None and rank(told[0]) > rank(change.state)
             if (
@@ -931,7 +933,7 @@ class InvariantChecker:
                 and change.id not in self.purged
             ):
                 before = TaskState(told[0]).name
-                raise Violation("5", f"{short(change.id)} was {before}, and {host.name} makes it {change.state.name}")
+                raise Violation("5", f"{short(change.id)} was {before}, but {host.name} makes it {change.state.name}")
             if row.state == change.state:
                 self._check_copied(host, decided, "announces a decision")
             if told is None or rank(told[0]) <= rank(change.state):
@@ -943,7 +945,7 @@ class InvariantChecker:
         for row in rows:
             mine = host.database.rows.get(row.id)
             if is_final(row) and (mine is None or rank(mine.state) < rank(row.state)) and row.id not in self.purged:
-                raise Violation("5", f"{host.name} announces {short(row.id)}, and its disk does not say so")
+                raise Violation("5", f"{host.name} announces {short(row.id)}, but its disk disagrees")
 
     def on_superseded(self, host: Host, effect: fx.Superseded) -> None:
         """Record the announcement that another leader's result superseded an earlier one."""

@@ -105,7 +105,7 @@ class Placement:
                 continue
             for stalled in stalled_tasks(scheduler.leader, host.utc()):
                 if stalled.symptom == "not_sent" or (are_workers_well and stalled.symptom == "not_begun"):
-                    raise Violation("26", f"{short(stalled.task)} waits, and {stalled.worker} has room for it")
+                    raise Violation("26", f"{short(stalled.task)} waits although {stalled.worker} has capacity for it")
 
     # -- After healing -------------------------------------------------------------------------------------------------
 
@@ -161,7 +161,7 @@ class Placement:
         for _ in range(2):
             (task_id,) = self.submit(large, [Plan((0.01 if is_short else 1.2,))])
             if not self.run_until(lambda id=task_id: id in world.checker.told, START_S, keep_full):  # type: ignore[misc]
-                raise Violation("24", f"{short(task_id)} fits a worker, and small tasks pass it for {START_S:.0f} s")
+                raise Violation("24", f"{short(task_id)} fits a worker, but small tasks starve it for {START_S:.0f} s")
 
     def messages(self) -> None:
         """Check that more `notify` tasks than the workers can run concurrently finish while all slots are busy."""
@@ -185,7 +185,7 @@ class Placement:
         world.plans.update(dict.fromkeys(entries, Plan((self.random.choice((0.005, 0.5)),))))
         world.clients.submit_as([array])
         if not self.run_until(lambda: array.id in world.checker.told, SWEEP_S):
-            raise Violation("24", f"{short(array.id)} does not end while {broken.name} is broken")
+            raise Violation("24", f"{short(array.id)} does not finish while {broken.name} is broken")
         self.broken.clear()
         failed = sum(world.checker.told[entry][0] != TaskState.SUCCEEDED for entry in entries)
         allowed = 0 if retries else FAILURE_THRESHOLD - 1 + broken.offer.slots

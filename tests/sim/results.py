@@ -50,7 +50,7 @@ class Results:
         # The guarantee excludes schedulers that lost their disk or were unknown to the cluster.
         decider = decided.term.node_id
         if decider in known and decider not in self._lost_disks and not self.world.is_id_shared(decider):
-            raise Violation("35", f"{teller} has reported a result of {short(row.id)}, and {host.name} has another")
+            raise Violation("35", f"{teller} has reported a result of {short(row.id)}, but {host.name} has another")
 
     def _poll(self) -> None:
         for host in self.world.schedulers:

@@ -62,18 +62,18 @@ def missing_in(newer: TaskRow, older: TaskRow) -> str:
     if older.retried_as > newer.retried_as:
         return "that it was retried"
     if newer.state == _S.WAITING != older.state:
-        return "that it does not wait for others any more"
+        return "that it no longer waits for dependencies"
     if newer.record is older.record or newer.record == older.record:
         is_same = older.state in (newer.state, _S.WAITING)
         is_deferred = (older.state, newer.state) == (_S.QUEUED, _S.DEFERRED)  # by the other leader
         return "" if is_same or is_deferred else f"state {newer.state} instead of {older.state}"
     new, old = record_of(newer.record), record_of(older.record)
     if old.cancel_requested and not new.cancel_requested:
-        return "the wish to cancel"
+        return "the cancellation request"
     if old.runs_alone and not new.runs_alone:
         return "that it runs alone"
     if old.memory_bytes > new.memory_bytes:
-        return "the room that it needs"
+        return "its memory requirement"
     if old.cancelled_by > new.cancelled_by:
         return f"that {old.cancelled_by} has cancelled it"
     if rank(older.state) > rank(newer.state):
@@ -86,7 +86,7 @@ def missing_in(newer: TaskRow, older: TaskRow) -> str:
         if twin is None:
             return f"attempt {attempt.number} of lsn {attempt.lsn}"
         if attempt.started_utc and not twin.started_utc:
-            return f"that attempt {attempt.number} began"
+            return f"that attempt {attempt.number} started"
         if attempt.generation > twin.generation:
             return f"that attempt {attempt.number} was adopted"
         is_adopted = attempt.outcome is Outcome.LOST and twin.generation > attempt.generation

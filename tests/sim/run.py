@@ -139,10 +139,10 @@ def _check_idle(world: World) -> None:
     world.engine.run_until(world.engine.now + IDLE_S)
     per_s = (world.engine.steps - steps) / IDLE_S / len(world.hosts)
     if per_s > IDLE_STEPS_MAX:
-        raise Violation("11", f"an idle machine does {per_s:.0f} things a second")
+        raise Violation("11", f"an idle machine runs {per_s:.0f} steps per second")
     # The leader may be in the middle of a purge, or writing its leader seconds counter.
     if (problem := unfinished(world)) and not problem.startswith(("11", "22")):
-        raise Violation(problem.split()[0], f"after all was quiet {problem.split(maxsplit=1)[1]}")
+        raise Violation(problem.split()[0], f"after going idle {problem.split(maxsplit=1)[1]}")
 
 
 # -- Generation --------------------------------------------------------------------------------------------------------

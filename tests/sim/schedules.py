@@ -123,7 +123,7 @@ class SimulatedSchedules:
                 if self._tasks.setdefault((name, at_utc), row.id) != row.id:
                     raise Violation("19", f"{host.name} makes a second task for the run of {name} at {at_utc}")
                 if marks.get(mark, 0.0) < at_utc:
-                    raise Violation("19", f"{host.name} writes the run of {name} at {at_utc} without its mark")
+                    raise Violation("19", f"{host.name} writes the run of {name} at {at_utc} without its watermark")
         self._dealt.update(dict.fromkeys(written))
         for mark, number in marks.items():
             if mark in self._schedules and number < float("inf"):
@@ -143,6 +143,6 @@ class SimulatedSchedules:
             # Another leader may have created the task.
             if (mark, at_utc) not in self._dealt and (name, at_utc) not in self._tasks:
                 if not is_missed or at_utc == until_utc:
-                    raise Violation("19", f"{host.name} leaves out the run of {mark} at {at_utc}")
+                    raise Violation("19", f"{host.name} omits the run of {mark} at {at_utc}")
                 self._dealt[mark, at_utc] = None
             at_utc += schedule.every_s

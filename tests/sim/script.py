@@ -48,7 +48,7 @@ def until(world: World, condition: Callable[[], object], what: str) -> None:
     end = world.engine.now + WAIT_MAX_S
     while not condition():
         if world.engine.now > end:
-            raise Unplayable(f"waited {WAIT_MAX_S:.0f} s for this: {what}")
+            raise Unplayable(f"timed out after {WAIT_MAX_S:.0f} s waiting until: {what}")
         world.engine.step()
 
 

@@ -121,9 +121,13 @@ def waits_long_for_a_dead_standby(world: World) -> None:
     s2.kill()
     since = world.engine.now
     ids = submit(world, [s1], [Plan((0.01,))])
-    until(world, lambda: all(task_id in world.checker.told for task_id in [*running, *ids]), "clients hear of the ends")
+    until(
+        world,
+        lambda: all(task_id in world.checker.told for task_id in [*running, *ids]),
+        "both tasks are announced as finished",
+    )
     if world.engine.now - since > 0.3:
-        raise Violation("9", f"the cluster stood still for {world.engine.now - since:.2f} s when its standby died")
+        raise Violation("9", f"the cluster stalled for {world.engine.now - since:.2f} s when its standby died")
 
 
 @scripted_case("3")
@@ -415,7 +419,7 @@ def takes_up_an_attempt_that_was_given_up(world: World) -> None:
     w12.kill()
     wait_for_state(world, s2, ids, TaskState.QUEUED)
     mend(world, s2, w11)
-    until(world, lambda: 2 in w11.peers.open, "the worker of the other attempt comes")
+    until(world, lambda: 2 in w11.peers.open, "the other attempt's worker connects")
     wait(world, 1.0)
 
 
@@ -454,7 +458,7 @@ def compares_with_what_it_did_not_read(world: World) -> None:
     read = store_reader(s2)
     s2.read_s = 1.0
     mend(world, s1, s2)
-    until(world, lambda: any(effect.ids == [other] for effect in read), "the leader compares what it was given")
+    until(world, lambda: any(effect.ids == [other] for effect in read), "the leader compares the received rows")
     s2.read_s = 0.0
     submit(world, [s2], [Plan()], priority=1)
     until(world, lambda: not is_in_memory(s2, one), "the task is on the disk alone")
@@ -571,7 +575,7 @@ def deposes_leaders_that_it_cannot_hear(world: World) -> None:
     s2.start()
     wait(world, 20.0)
     if len(world.checker.reigns) > 1:
-        raise Violation("9", f"there have been {len(world.checker.reigns)} leaders, and the first one lives")
+        raise Violation("9", f"there have been {len(world.checker.reigns)} leaders, although the first one is alive")
 
 
 @scripted_case("4")
@@ -658,7 +662,7 @@ def ends_without_counting(world: World) -> None:
     """
     s1, _, ids = _go_back(world, [Plan((1.0,))] * 3 + [Plan((8.0,))] * 2 + [Plan()])
     s1.start()
-    until(world, lambda: ids[5] in s1.database.rows, "the worker has brought its entries")
+    until(world, lambda: ids[5] in s1.database.rows, "the worker has reported its array tasks")
     s1.kill()
     s1.start()
 
@@ -667,7 +671,7 @@ def ends_without_counting(world: World) -> None:
 def drops_results_of_entries_to_come(world: World) -> None:
     """A worker reports the result of an array task that was materialized after the leader's backup."""
     s1, worker, _ = _go_back(world, [Plan((1.0,))] * 3 + [Plan((2.0,))] * 2 + [Plan()])
-    until(world, lambda: not worker.processes.running, "the entries end")
+    until(world, lambda: not worker.processes.running, "the array tasks finish")
     s1.start()
 
 
@@ -694,7 +698,7 @@ def misses_ends_that_come_by_merge(world: World) -> None:
     s1.start()
     wait_for_copies(world, s2, s1)
     ids = submit_array(world, [s2, s1], [Plan((0.1,)), Plan((8.0,))], max_concurrent=2)
-    until(world, lambda: all(task_id in s1.database.rows for task_id in ids), "both have the entries")
+    until(world, lambda: all(task_id in s1.database.rows for task_id in ids), "both have the array tasks")
     cut(world, s1, s2, worker)
     wait_for_lead(world, s1)
     worker.start()
@@ -842,7 +846,7 @@ def waits_5_s_for_a_long_task_after_a_change_of_leaders(world: World) -> None:
     w11.start()
     wait_for_state(world, s2, task, TaskState.SUCCEEDED)
     if world.checker.begun_count(task[0]) > 1:
-        raise Violation("17", "a task begins again although its worker is back in time")
+        raise Violation("17", "a task is rerun although its worker reconnected in time")
 
 
 # -- Nodes -------------------------------------------------------------------------------------------------------------
@@ -869,7 +873,7 @@ def takes_a_drained_scheduler_for_a_worker(world: World) -> None:
     s1.start()
     wait_for_lead(world, s1)
     world.clients.drain(2, "upkeep", host=s1)
-    until(world, lambda: s1.database.nodes[2].drain_reason, "the worker that is away is drained")
+    until(world, lambda: s1.database.nodes[2].drain_reason, "the absent worker is drained")
     mend(world, s1, w11)
     until(world, lambda: not w11.processes.running and 1 in w11.peers.open, "the worker has outcomes to report")
     wait(world, 5.0)
@@ -990,7 +994,9 @@ def keeps_the_claim_of_a_process_that_stood_still(world: World) -> None:
     lead_and_follow(world, s1, s2, s3)
     s1.kill()
     until(
-        world, lambda: s3.node.scheduler is not None and s3.node.scheduler.election.granted_term, "the other is asked"
+        world,
+        lambda: s3.node.scheduler is not None and s3.node.scheduler.election.granted_term,
+        "the peer receives the claim",
     )
     s2.pause(1.5)
     wait(world, 1.0)
@@ -1042,7 +1048,7 @@ def takes_pages_of_who_is_gone(world: World) -> None:
     s1.start()
     wait(world, 0.3)  # So that s1 is the first to claim.
     s2.start()
-    until(world, lambda: any(effect.ids == ids for effect in read), "the claimer compares what it was given")
+    until(world, lambda: any(effect.ids == ids for effect in read), "the candidate compares the received rows")
     s1.read_s = 0.0
     s2.kill()
     wait_for_lead(world, s1)
@@ -1301,7 +1307,7 @@ def _expect_only_leader(world: World, host: Host, within_s: float) -> None:
     wait(world, within_s)
     if world.leaders() != [host]:
         names = [leader.name for leader in world.leaders()]
-        raise Violation("29", f"after {within_s:.0f} s the leaders are {names}, and not only {host.name}")
+        raise Violation("29", f"after {within_s:.0f} s the leaders are {names}, expected only {host.name}")
 
 
 @scripted_case("29")
@@ -1680,13 +1686,13 @@ def takes_a_given_up_attempt_for_a_failure(world: World) -> None:
     s2.kill()
     first.suspend(15.0)  # Its replacement does more work.
     second.start()
-    until(world, lambda: bool(world.adoptions.terminated), "the first attempt gets TERM")
+    until(world, lambda: bool(world.adoptions.terminated), "the first attempt gets SIGTERM")
     s1.kill()
     s2.start()
     wait_for_lead(world, s2)
     wait(world, 5.0)
     if s2.database.rows[ids[0]].state == TaskState.FAILED:
-        raise Violation("48", "a task has failed of the signal that its earlier leader has sent")
+        raise Violation("48", "a task failed because of a signal from its previous leader")
     s1.start()
 
 

@@ -148,7 +148,9 @@ class Services:
         started_at = next(start.at for start in self._starts if start.task == urgent)
         for start in self._starts:
             if accepted_at + RECALL_WAITED_S + LATENCY_S < start.at < started_at - LATENCY_S:
-                text = f"{short(start.task)} passes a more urgent task that has waited {start.at - accepted_at:.1f} s"
+                text = (
+                    f"{short(start.task)} overtakes a more urgent task that has waited {start.at - accepted_at:.1f} s"
+                )
                 raise Violation("44", text)
 
     def breakdown(self, *, is_sweep: bool, bad_inputs: int) -> None:
@@ -182,7 +184,7 @@ class Services:
         end = self._world.engine.now + PROBE_PAUSE_S_MAX
         while self._starts_on(healed) < FAILURE_THRESHOLD:
             if self._world.engine.now > end:
-                raise Violation("46", f"{healed.name} has healed, and gets no calls")
+                raise Violation("46", f"{healed.name} has recovered, but gets no calls")
             self._finish(self._submit([Plan((5.0,))] * slots))
 
     def bad_row(self) -> None:
@@ -240,7 +242,7 @@ class Services:
         told = self._world.checker.told
         if not self._world.placement.run_until(lambda: all(it in told for it in ids), most_s):
             waiting = next(it for it in ids if it not in told)
-            raise Violation("46", f"{short(waiting)} has not ended after {most_s:.0f} s")
+            raise Violation("46", f"{short(waiting)} has not finished after {most_s:.0f} s")
 
     def _failed(self, ids: list[bytes]) -> list[bytes]:
         return [it for it in ids if self._world.checker.told[it][0] != TaskState.SUCCEEDED]

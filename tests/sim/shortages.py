@@ -93,10 +93,12 @@ class Shortages:
         world.placement.run_until(lambda: False, WATCHED_S)
         owners = [owner for key, owner in self.stopped.items() if key.task_id in (*anns, *bobs)]
         if len(set(owners)) > 1:
-            raise Violation("39", f"tasks of these users give way, although none has ended: {', '.join(owners)}")
+            raise Violation(
+                "39", f"tasks of these users were preempted, although none has finished: {', '.join(owners)}"
+            )
         used = cpus * sum(map(world.checker.begun_count, bobs))
         if len(owners) > used:
-            raise Violation("40", f"{len(owners)} tasks have given way, and the waiting tasks have taken {used} cpus")
+            raise Violation("40", f"{len(owners)} tasks were preempted, but the waiting tasks use only {used} cpus")
         world.placement.run_until(lambda: all(it in world.checker.told for it in (*anns, *bobs)), 6 * WATCHED_S)
 
     def sweep(self, needs: list[float]) -> None:

@@ -149,12 +149,14 @@ class SweepRules:
         if not is_final(row):
             early = ", ".join(short(it.id) for it in conditions if not self._has_come_true(it, find, it in gone))
             if early:
-                raise Violation("13", f"{host.name} lets {short(row.id)} go on before {early} allows it")
+                raise Violation("13", f"{host.name} releases {short(row.id)} before {early} allows it")
             self._released[row.id] = None
         elif row.state == TaskState.CANCELLED and not (record.cancel_requested or gone):
             upstreams = ", ".join(short(it.id) for it in conditions)
             if not any(False in self._verdicts(it, find) for it in conditions):
-                raise Violation("13", f"{host.name} cancels {short(row.id)}, and it may still wait for {upstreams}")
+                raise Violation(
+                    "13", f"{host.name} cancels {short(row.id)}, although it may still wait for {upstreams}"
+                )
 
     def _verdicts(self, condition: Condition, find: Find) -> set[bool | None]:
         allowed = {True: condition.allows_success, False: condition.allows_failure}
@@ -212,9 +214,9 @@ class SweepRules:
             raise Violation("14", f"{host.name} writes {short(new[0].id)} without its array")
         before = host.database.rows.get(array_id, array)
         if is_final(before) or record_of(before.record).cancel_requested:
-            raise Violation("16", f"{host.name} writes {short(new[0].id)}, and its array is cancelled or has ended")
+            raise Violation("16", f"{host.name} writes {short(new[0].id)}, but its array is cancelled or finished")
         if array.state != TaskState.OPEN:
-            raise Violation("13", f"{host.name} writes {short(new[0].id)}, and its array is {array.state}")
+            raise Violation("13", f"{host.name} writes {short(new[0].id)}, but its array is {array.state}")
         spec = array_of(array)
         for row in new:
             if not any(first <= array_index_of(row.id) <= last for first, last in spec.index_ranges):
@@ -230,7 +232,7 @@ class SweepRules:
                 entry = find(task_id)
                 count += entry is not None and not is_final(entry) and entry.state != TaskState.DEFERRED
         if count > most:
-            raise Violation("16", f"{host.name} has {count} entries of {short(array_id)} open, of at most {most}")
+            raise Violation("16", f"{host.name} has {count} unfinished tasks of {short(array_id)}; the limit is {most}")
 
     def _check_end(self, host: Host, row: TaskRow, find: Find) -> None:
         """Check that an array finishes only after all its tasks, unless it was cancelled."""
@@ -241,10 +243,10 @@ class SweepRules:
             entry = find(array_task_id(row.id, number))
             if entry is None or not is_final(entry):
                 state = "has no row" if entry is None else f"is {TaskState(entry.state).name}"
-                raise Violation("14", f"{host.name} ends {short(row.id)}, and entry {number} {state}")
+                raise Violation("14", f"{host.name} finishes {short(row.id)}, but task {number} {state}")
             states.add(entry.state)
         if (row.state == TaskState.SUCCEEDED) != (states == {TaskState.SUCCEEDED}):
-            raise Violation("15", f"{host.name} has {short(row.id)} end as {row.state}, and its entries as {states}")
+            raise Violation("15", f"{host.name} finishes {short(row.id)} as {row.state}, but its tasks are {states}")
 
     def is_to_come(self, host: Host, task_id: bytes) -> bool:
         """Whether the task belongs to an array that is open on this host."""
@@ -272,9 +274,9 @@ class SweepRules:
             if task_id in self._checker.purged:
                 continue  # It repeats another leader's purge.
             if (is_array_task(task_id) or is_array(task_id)) and array_task_id_prefix(task_id) in kept_families:
-                raise Violation("8", f"{host.name} purges {short(task_id)}, and its sweep is unfinished or needed")
+                raise Violation("8", f"{host.name} purges {short(task_id)}, but its sweep is unfinished or needed")
             if task_id in needed:
-                raise Violation("8", f"{host.name} purges {short(task_id)}, and an unfinished task names it")
+                raise Violation("8", f"{host.name} purges {short(task_id)}, but an unfinished task depends on it")
 
 
 def find_array(rows: Iterable[TaskRow], entry: bytes) -> TaskRow | None:

@@ -144,7 +144,9 @@ class Tenants:
             raise Violation("21", f"{host.name} begins {short(row.id)} of {spec.queue}, which is paused")
         others = sum(1 for other in begun if spec_of(other.spec).queue == spec.queue)
         if settings.max_concurrent is not None and counts["queue", spec.queue] + others > settings.max_concurrent:
-            raise Violation("20", f"{host.name} begins {short(row.id)} beyond what {spec.queue} may run at once")
+            raise Violation(
+                "20", f"{host.name} dispatches {short(row.id)} beyond the concurrency limit of {spec.queue}"
+            )
 
     def _check_place(self, host: Host, row: TaskRow, waiting: Counter[int]) -> None:
         """Check that a task that counts against a limit can start immediately instead of waiting on its worker."""
@@ -152,7 +154,9 @@ class Tenants:
         # A cloned disk yields a second host with this ID, which may have fewer slots.
         slots = max(other.offer.slots for other in self.world.hosts if other.node_id == worker)
         if waiting[worker] >= slots and "changed_offer" not in self.world.faults:
-            raise Violation("20", f"{host.name} has {short(row.id)} wait at {worker}, and it counts")
+            raise Violation(
+                "20", f"{host.name} prefetches {short(row.id)} to {worker}, although it counts against a limit"
+            )
 
 
 def _settings(host: Host, queue: str) -> QueueSettings:

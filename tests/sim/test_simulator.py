@@ -90,8 +90,8 @@ def test_a_seed_replays_the_same_world_whatever_the_order_of_hashes(seed: int) -
 @pytest.mark.timeout(600)  # The rarest mutant needs 74 seeds, which take about a minute of CPU time.
 def test_each_mutant_is_detected(name: str) -> None:
     result = catch(name)
-    assert result is not None, f"{COMMON_SEEDS} worlds do not notice it: write one that does, in scripted_cases.py"
-    assert result.invariant != "core", f"the mutant does not fit the core any more: {result.text}"
+    assert result is not None, f"not detected in {COMMON_SEEDS} seeds: add a case to scripted_cases.py"
+    assert result.invariant != "core", f"the mutant no longer matches the core: {result.text}"
 
 
 @pytest.mark.parametrize("name", SCRIPTED_CASES)

@@ -86,7 +86,9 @@ async def test_closing_leaves_one_file(path: Path):
         await store.commit(commit([task_row(1)]))
         assert len(os.listdir(path.parent)) == 4
         shared = path.with_name("taskd.db-shm").stat()
-        assert shared.st_blocks * 512 >= shared.st_size >= SHARED_MEMORY_BYTES, "or a full disk ends processes"
+        assert shared.st_blocks * 512 >= shared.st_size >= SHARED_MEMORY_BYTES, (
+            "unallocated shared memory would crash processes on a full disk"
+        )
     assert os.listdir(path.parent) == [path.name]
 
 
@@ -149,7 +151,7 @@ def test_lists_by_state_walk_along_the_smallest_index(
         connection.exec_trace = note
         queries.scan(connection, Query(states=states, skips_retried=True, array=array), 10)
         connection.exec_trace = None
-        assert len(queries_made) == 2, "where the slice ends, and what is in it"
+        assert len(queries_made) == 2, "one query for the page boundary and one for its rows"
         for sql, values in queries_made:
             plan = [row[-1] for row in connection.execute(f"EXPLAIN QUERY PLAN {sql}", values)]
             assert f"INDEX {index} (id" in plan[0], plan
@@ -308,7 +310,7 @@ def test_a_full_disk_fails_the_commit_alone(writer: process.Writer, path: Path):
     assert reserve.stat().st_blocks * 512 >= reserve.stat().st_size > 0
     with pytest.raises(DatabaseFull, match="full"):
         writer.commit(write(*(task_row(number, record=bytes(50_000)) for number in range(2, 10))))
-    assert not reserve.exists(), "its space was given back, and was not enough"
+    assert not reserve.exists(), "the reserve was released, but was not enough"
     assert not writer.connection.in_transaction
     assert ids_in(path) == [1]
     writer.connection.pragma("max_page_count", 1 << 30)  # Space has been freed.

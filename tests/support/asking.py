@@ -51,7 +51,7 @@ class AskingFiles:
         options = f"fd={self._fd},rootmode=40755,user_id=0,group_id=0,allow_other"
         if _libc.mount(b"taskd-test", bytes(path), b"fuse", 0, options.encode()) != 0:
             os.close(self._fd)
-            pytest.skip(f"no FUSE can be mounted here: {os.strerror(ctypes.get_errno())}")
+            pytest.skip(f"cannot mount FUSE: {os.strerror(ctypes.get_errno())}")
         self._thread = threading.Thread(target=self._serve)
         self._thread.start()
 

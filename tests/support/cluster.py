@@ -79,7 +79,7 @@ def eventually(check: Callable[[], Value], timeout_s: float = START_TIMEOUT_S) -
         value = check()
         waited_s = time.monotonic() - began
         if value or waited_s > timeout_s:
-            assert value, "it did not happen in time"
+            assert value, "timed out waiting for the condition"
             return value
         time.sleep(min(POLL_S_MIN + waited_s / 50, POLL_S_MAX))  # Back off, to leave the CPU to other tests.
 
@@ -132,7 +132,7 @@ class Daemon:
     def wait_ready(self) -> None:
         def ready() -> bool:
             assert self.process is not None
-            assert self.process.poll() is None, f"the daemon ended:\n{self.log.read_text()}"
+            assert self.process.poll() is None, f"the daemon exited:\n{self.log.read_text()}"
             return self.is_ready()
 
         eventually(ready)
@@ -180,7 +180,7 @@ class Daemon:
         open_ids = list(ids)
         while open_ids:
             left_s = end - time.monotonic()
-            assert left_s > 0, f"{len(open_ids)} tasks have not ended: {open_ids[:5]}"
+            assert left_s > 0, f"{len(open_ids)} tasks have not finished: {open_ids[:5]}"
             try:
                 answer = self.ok("POST", "/v1/tasks/wait", {"ids": open_ids, "timeout": min(left_s, 10)})
             except (OSError, AssertionError, http.client.HTTPException):

@@ -14,7 +14,7 @@ TIMEOUT_S = 900
 
 def why_no_conda() -> str:
     """Return why conda is unavailable, or "" if it is available."""
-    return "" if shutil.which("micromamba") else "there is no micromamba"
+    return "" if shutil.which("micromamba") else "micromamba is not installed"
 
 
 def conda_python(version: str, processor: str = "x86_64") -> Path:

@@ -106,7 +106,7 @@ def new_control_group() -> Iterator[Path]:
     """Create a temporary v2 cgroup. It supports freezing even without controllers."""
     roots = [it for it in ("/sys/fs/cgroup/unified", "/sys/fs/cgroup") if os.access(f"{it}/cgroup.threads", os.W_OK)]
     if not roots:
-        pytest.skip("needs the right to make control groups")
+        pytest.skip("needs permission to create cgroups")
     path = Path(tempfile.mkdtemp(prefix="test-", dir=roots[0]))
     path.chmod(0o755)
     try:

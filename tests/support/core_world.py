@@ -87,7 +87,7 @@ class Host:
             if old is None or old.commit_id.rank() < row.commit_id.rank():
                 self.rows[row.id] = row
         for row in commit.updated:
-            assert row.id in self.rows, "updated what does not exist"
+            assert row.id in self.rows, "updated a nonexistent row"
             old = self.rows[row.id]
             self.rows[row.id] = replace(row, spec=old.spec, job_number=old.job_number)  # Stores do not update these.
         for task_id in commit.purged:
@@ -459,7 +459,7 @@ class World:
                     self.post(node_id, ev.Progressed([], [ended]))
                     self.settle()
                     return
-        raise AssertionError(f"{task_id.hex()} does not run anywhere")
+        raise AssertionError(f"{task_id.hex()} is not running anywhere")
 
     @property
     def utc(self) -> float:

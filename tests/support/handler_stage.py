@@ -145,6 +145,6 @@ def python_for_everybody() -> Iterator[None]:
         (packages / "ours.pth").write_text(f"{sysconfig.get_path('purelib')}\n{MODULES.parents[3]}\n")
         directory.chmod(0o755)
         if not _can_run(str(directory / "venv/bin/python")):
-            pytest.skip(f"user {USER} cannot read taskd's own files")
+            pytest.skip(f"user {USER} cannot read the taskd sources")
         patch.setattr(sys, "executable", str(directory / "venv/bin/python"))
         yield

@@ -34,12 +34,12 @@ COMMAND_TIMEOUT_S = 300.0  # One block of a guide may install on several machine
 def why_impossible() -> str:
     """Return the reason why no machine can be booted here, or an empty string."""
     if os.geteuid() != 0:
-        return "booting a machine takes root"
+        return "booting a machine requires root"
     missing = [tool for tool in TOOLS if shutil.which(tool) is None]
     if missing:
         return f"there is no {', '.join(missing)}: apt install debootstrap systemd-container"
     if not Path("/run").is_dir() or shutil.which("dpkg-deb") is None:
-        return "there is no dpkg-deb"
+        return "dpkg-deb is missing"
     return ""
 
 
@@ -196,7 +196,7 @@ class Machine:
         """Wait for the machine's systemd and return its PID. A child named after nspawn briefly precedes it."""
         end = time.monotonic() + BOOT_TIMEOUT_S
         while time.monotonic() < end:
-            assert self._process.poll() is None, f"systemd-nspawn ended:\n{self._log.read_text()}"
+            assert self._process.poll() is None, f"systemd-nspawn exited:\n{self._log.read_text()}"
             for pid in descendants(self._process.pid):
                 if name_of(pid) in ("systemd", "init"):
                     return pid
@@ -206,6 +206,6 @@ class Machine:
     def _wait_for_boot(self) -> None:
         end = time.monotonic() + BOOT_TIMEOUT_S
         while self._shell("systemctl is-system-running").stdout.strip() not in ("running", "degraded"):
-            assert self._process.poll() is None, f"systemd-nspawn ended:\n{self._log.read_text()}"
-            assert time.monotonic() < end, f"it does not come up:\n{self._log.read_text()}"
+            assert self._process.poll() is None, f"systemd-nspawn exited:\n{self._log.read_text()}"
+            assert time.monotonic() < end, f"boot timed out:\n{self._log.read_text()}"
             time.sleep(0.05)

@@ -16,7 +16,7 @@ PROGRAM = ROOT / "dist" / "taskd-folder"
 def why_not() -> str:
     """Return the reason why the package tests cannot run here, or an empty string."""
     if not (PROGRAM / "taskd").exists():
-        return "there is no dist/taskd-folder: make binary"
+        return "dist/taskd-folder is missing: make binary"
     sources = (path for path in (ROOT / "taskd").rglob("*") if path.is_file() and path.suffix != ".pyc")
     if (PROGRAM / "taskd").stat().st_mtime < max(path.stat().st_mtime for path in sources):
         return "dist/taskd-folder is older than the code: make binary"

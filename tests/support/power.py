@@ -29,7 +29,7 @@ class LoopDisk:
             _run("mkfs.ext4", "-q", "-m", "0", self._image, self._size)
             _run("mount", "-o", "loop", self._image, self._directory)
         except (subprocess.CalledProcessError, FileNotFoundError) as error:
-            pytest.skip(f"no ext4 can be mounted here: {error}")
+            pytest.skip(f"cannot mount ext4: {error}")
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -49,7 +49,7 @@ def assert_healthy(daemon: Daemon) -> None:
     try:
         eventually(lambda: not daemon.ok("GET", "/v1/cluster")["problems"], LEAVES_S)
     except BaseException as error:  # includes the test timeout
-        error.add_note(f"The log of the daemon names the problems:\n{daemon.log.read_text()[-LOG_CHARS_MAX:]}")
+        error.add_note(f"The daemon's log lists the problems:\n{daemon.log.read_text()[-LOG_CHARS_MAX:]}")
         raise
     eventually(lambda: "healthy" in _taskd(daemon, "status").stdout)
 

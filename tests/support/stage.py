@@ -37,7 +37,7 @@ from taskd.worker.supervisor.workdirs import remove_contents
 
 WAIT_S = 20.0  # Reached only if something is broken.
 USER = "nobody"  # the task user in tests that switch users
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it becomes another user")
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root to switch users")
 
 
 class End:
@@ -229,7 +229,7 @@ async def until(is_so: Callable[[], Any]) -> None:
     """Poll until `predicate` is true."""
     deadline = time.monotonic() + WAIT_S
     while not is_so():
-        assert time.monotonic() < deadline, "waited in vain"
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
         await asyncio.sleep(0.002)
 
 

@@ -18,7 +18,7 @@ def faked_clock(offset: Path) -> dict[str, str]:
     """Return environment variables that skew a process's clock by the seconds in the file `offset`, such as "+60"."""
     library = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
     if library is None:
-        pytest.skip("there is no libfaketime here: apt install faketime")
+        pytest.skip("libfaketime is missing: apt install faketime")
     return {
         "LD_PRELOAD": str(library),
         "FAKETIME_TIMESTAMP_FILE": str(offset),

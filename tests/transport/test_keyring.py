@@ -122,7 +122,7 @@ async def test_a_reload_drops_no_connection_and_the_end_of_the_grace_only_renews
 
     await head.until(lambda: head.peers == {2} and len(head.ups()) == 3)
     assert [peer.fingerprint for peer in head.mesh.peers()] == [NEW.fingerprint]
-    assert not any(down.is_orderly for down in head.downs()), "a worker that leaves in good order loses its tasks"
+    assert not any(down.is_orderly for down in head.downs()), "a worker that disconnects gracefully loses its tasks"
     assert head.secrets == [
         ((NEW.signing_secret, OLD.signing_secret), ()),
         ((NEW.signing_secret,), (OLD.signing_secret,)),
@@ -154,7 +154,7 @@ async def test_a_key_without_a_grace_counts_from_the_reload_on(peers: Peers, key
     await head.until(lambda: head.peers == {2} and len(head.ups()) == 4)
     assert [peer.fingerprint for peer in head.mesh.peers()] == [NEW.fingerprint]
     assert head.secrets == [((NEW.signing_secret,), (OLD.signing_secret,))]
-    assert not any(down.is_orderly for down in head.downs()), "a worker that leaves in good order loses its tasks"
+    assert not any(down.is_orderly for down in head.downs()), "a worker that disconnects gracefully loses its tasks"
     with pytest.raises(ConfigError, match="another cluster"):
         head.mesh.rotation.update_keys(Keys(OLD))  # The old key file is now foreign.
 

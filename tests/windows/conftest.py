@@ -83,12 +83,12 @@ def wine_environment() -> dict[str, str]:
 def wine() -> Iterator[None]:
     """Install Windows Python if necessary, and keep Wine's background processes running."""
     if platform.machine() != "x86_64":
-        pytest.skip("Windows Python needs an x86-64 processor")
+        pytest.skip("Windows Python needs an x86-64 CPU")
     if not shutil.which("wine"):
         pytest.skip("wine is missing: apt install wine wine64")
     if not (KEPT / "python/python.exe").exists():
         if not shutil.which("micromamba"):
-            pytest.skip("micromamba is missing, which installs Windows Python from conda-forge")
+            pytest.skip("micromamba is missing; it is needed to install Windows Python from conda-forge")
         create = ["micromamba", "create", "--yes", "--quiet", "--platform", "win-64", "--prefix", KEPT / "python"]
         subprocess.run([*create, "--file", Path(__file__).with_name("environment.yml")], check=True)
     (KEPT / "prefix").mkdir(exist_ok=True)

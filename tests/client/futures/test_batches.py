@@ -45,7 +45,7 @@ def test_a_batch_has_a_bounded_number_of_bytes_and_files():
     batch = CallBatch(BatchSizer(2), print)
     calls = [replace(CALL, arguments=Pickled(Blob(str(number), b""))) for number in range(20)]
     assert sum(batch.add(call, 100) for call in calls) == batches.BLOBS_MAX
-    assert batch.add(calls[0], 100), "it needs no other file"
+    assert batch.add(calls[0], 100), "this call needs no additional blob"
 
 
 def test_a_cancelled_call_is_not_sent():

@@ -406,5 +406,5 @@ def bash(tmp_path: Path) -> Iterator[Bash]:
 @pytest.mark.parametrize("name", CASES)
 def test_the_advice_works(bash: Bash, name: str) -> None:
     if name in AS_ROOT and os.geteuid() != 0:
-        pytest.skip("only root gets this message, or can give files away")
+        pytest.skip("only root gets this message, or can chown files")
     cure(CASES[name], bash)

@@ -103,8 +103,8 @@ class Reader:
             return
         screen, code = _wait_for_prompt(terminal)
         print(f"{step.machine}$ {step.command}\n{screen}")
-        assert (code != 0) == step.command.startswith(self._story.failing), f"`{step.command}` has ended with {code}"
-        assert not step.shown or is_like(screen, step.shown), f"`{step.command}` has printed:\n{screen}"
+        assert (code != 0) == step.command.startswith(self._story.failing), f"`{step.command}` exited with {code}"
+        assert not step.shown or is_like(screen, step.shown), f"`{step.command}` printed:\n{screen}"
         if key := _KEY.search(screen):
             self._key = key[0]
 
@@ -125,7 +125,7 @@ def _of(step: Step, table: Mapping[str, Value]) -> Value | None:
 
 def _wait_for(terminal: Terminal, text: str, step: Step) -> None:
     terminal.read_until(lambda screen: text in screen or bool(_PROMPT.search(screen)))
-    assert not _PROMPT.search(terminal.screen), f"`{step.command}` has ended:\n{terminal.screen}"
+    assert not _PROMPT.search(terminal.screen), f"`{step.command}` exited early:\n{terminal.screen}"
 
 
 def _wait_for_prompt(terminal: Terminal) -> tuple[str, int]:

@@ -17,7 +17,7 @@ from tests.support.conda import why_no_conda
 
 QEMU = shutil.which("qemu-aarch64-static")
 LIBRARIES = "/usr/aarch64-linux-gnu"
-NEEDS = "it needs x86_64, and: apt install qemu-user-static libc6-arm64-cross libstdc++6-arm64-cross"
+NEEDS = "needs x86_64 and: apt install qemu-user-static libc6-arm64-cross libstdc++6-arm64-cross"
 pytestmark = [
     pytest.mark.skipif(not (QEMU and os.path.isdir(LIBRARIES) and os.uname().machine == "x86_64"), reason=NEEDS),
     pytest.mark.skipif(bool(why_no_conda()), reason=why_no_conda()),

@@ -161,7 +161,7 @@ def test_an_upgrade_under_load_interrupts_nothing_and_later_reaches_a_machine_th
     assert all(f"lab{number} runs taskd 99.0" in said for number in (1, 2, 3, 5))
     assert "lab4 failed" in said
     lab.anna("tar -tf .local/share/taskd/taskd-before-*.tar")
-    assert "queued" in lab.anna(f"taskd list --in {array} --state queued"), "the load has ended too early"
+    assert "queued" in lab.anna(f"taskd list --in {array} --state queued"), "the load finished too early"
     for number in (1, 2, 3, 5):
         lab[number].run("touch /var/lib/upgraded")
     end_long_commands(lab, [1, 2, 3, 5], long_ids)

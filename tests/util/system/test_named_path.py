@@ -35,4 +35,4 @@ async def test_a_call_that_hangs_is_a_problem_until_it_ends(monkeypatch: pytest.
     assert disk.problems() == []
     with pytest.raises(ZeroDivisionError):
         await disk.run(lambda: 1 / 0)
-    assert skipped == [], "a call whose caller has given up is not made later"
+    assert skipped == [], "a timed-out call must not run later"

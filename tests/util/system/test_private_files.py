@@ -46,7 +46,7 @@ def test_a_named_pipe_is_not_waited_for(tmp_path: Path) -> None:
         read_private(tmp_path / "cluster.key")
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can chown files")
 def test_a_secret_that_another_user_has_put_there_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "cluster.key"
     save_private(path, "secret", force=False)

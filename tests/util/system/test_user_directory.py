@@ -58,7 +58,7 @@ async def test_only_new_users_of_a_server_that_hangs_are_refused(
     server.answers.set()
     while users.problems():  # noqa: ASYNC110  # there is no event for this
         await asyncio.sleep(0.01)
-    assert server.questions == 3, "a look-up that hangs is not repeated"
+    assert server.questions == 3, "a hung lookup must not be repeated"
     assert await users.user_name(OTHER_REMOTE) == "user5001"
 
 

@@ -59,7 +59,7 @@ async def test_a_program_that_asks_its_parent_to_trace_it_gets_its_signals(stage
 async def test_input_is_empty_or_as_given(stage: Stage) -> None:
     assert (await stage.run("cat")).stdout == ""
     assert (await stage.run("cat", input=b"5\n")).stdout == "5\n"
-    assert (await stage.run(shell="cat < /dev/stdin")).stdout == "", "not that of another task"
+    assert (await stage.run(shell="cat < /dev/stdin")).stdout == "", "stdin must not leak from another task"
 
 
 async def test_a_task_has_only_the_rights_of_its_user(stage: Stage) -> None:
@@ -72,7 +72,7 @@ async def test_a_task_has_only_the_rights_of_its_user(stage: Stage) -> None:
         who.uid, who.gid, {*who.groups} - {who.gid},
     )  # fmt: skip
     assert (umask, core, score, names) == ("0022", "0", "1000", f"{who.home} {who.name}")
-    assert rest[-4:] == ["0", "1", "2", "3"], "3 is what ls reads"
+    assert rest[-4:] == ["0", "1", "2", "3"], "3 is the directory that ls is reading"
     facts = {name: int(value, 16) for name, value in (line.split(":\t") for line in rest[:-4])}
     assert (facts["SigBlk"], facts["SigIgn"] & ~LIBC_SIGNALS) == (0, 0)
     if stage.user:
@@ -163,11 +163,11 @@ async def test_programs_are_found_by_the_tasks_own_path_and_directory(stage: Sta
     path = {"PATH": f"{first}:{second}:/usr/bin:/bin"}
     assert (await stage.run("greet", env=path)).stdout == "first\n"
     (first / "greet").unlink()
-    assert (await stage.run("greet", env=path)).stdout == "second\n", "it has moved"
+    assert (await stage.run("greet", env=path)).stdout == "second\n", "the earlier lookup must not be cached"
     _install(first, "first")
     assert (await stage.run("greet", env=path)).stdout == "first\n"
     (first / "greet").chmod(0o644)
-    assert (await stage.run("greet", env=path)).stdout == "second\n", "a shell passes over what is not executable"
+    assert (await stage.run("greet", env=path)).stdout == "second\n", "a shell skips files that are not executable"
     assert (await stage.run("./greet", cwd=str(second))).stdout == "second\n"
     relative = {**path, "PATH": f"second:{first}:/usr/bin:/bin"}
     assert (await stage.run("greet", env=relative, cwd=str(place))).stdout == "second\n"
@@ -386,7 +386,7 @@ async def test_a_hundred_at_once(stage: Stage) -> None:
     opened = len(os.listdir("/proc/self/fd"))
     keys = [new_key() for _ in range(100)]
     stage.kind.start([LaunchRequest(key, TaskSpec("command", argv=("true",))) for key in keys])
-    assert stage.ended.keys().isdisjoint(keys), "nothing is told from inside start"
+    assert stage.ended.keys().isdisjoint(keys), "start must not report synchronously"
     await stage.until(lambda: stage.ended.keys() >= {*keys})
     assert {stage.ended[key].outcome for key in keys} == {Outcome.OK}
     assert stage.processes() == []

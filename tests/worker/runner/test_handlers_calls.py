@@ -386,7 +386,7 @@ async def test_a_module_that_takes_long_delays_its_own_handlers_alone(
     )
     early = stage.start("mood")
     assert await offers.get() == {"crash", "mood"}
-    assert result_of(await stage.end_of(early)) == "good", "it waits for its handler"
+    assert result_of(await stage.end_of(early)) == "good", "the call must wait for its handler to load"
     (tmp_path / "taskd.sock.go").touch()
     assert await offers.get() == {"crash", "mood", "patience"}
     assert await stage.result("patience") == "rewarded"
@@ -424,7 +424,7 @@ async def test_the_pool_works_on_both_event_loops(run: Callable[[Awaitable[None]
 async def test_a_running_call_reports_progress_and_its_last_word_counts(stage: HandlerStage) -> None:
     calls, key = stage.calls, stage.start("report")
     assert await stage.progress_of(key) == "100% step 10 ?"
-    assert stage.calls <= calls + 2, "once for its start, once for all that it said"
+    assert stage.calls <= calls + 2, "expected one report for the start and one for all progress updates"
     stage.pool.on_progress_reported(stage.children[0], ProgressReported("of an earlier call", AttemptProgress(0.1)))
     assert stage.progress[key] == "100% step 10 ?"
 

@@ -127,9 +127,9 @@ async def test_a_dead_supervisor_costs_no_call_a_retry(tmp_path: Path) -> None:
 async def test_processes_die_with_their_daemon(tmp_path: Path) -> None:
     program = f"""
 import asyncio, pathlib
-from tests.support.handler_stage import HandlerStage
+from tests.support.handler_harness import HandlerHarness
 async def main():
-    async with HandlerStage(pathlib.Path({str(tmp_path)!r}), processes=2) as stage:
+    async with HandlerHarness(pathlib.Path({str(tmp_path)!r}), processes=2) as stage:
         stage.start("spin")
         print(stage.supervisor.pid, *stage.pids, flush=True)
         await asyncio.sleep(1000)
@@ -160,10 +160,10 @@ async def test_term_breaks_a_call_off_where_it_is(stage: HandlerStage, tmp_path:
     await until(begun.exists)
     stage.pool.terminate(key)
     end = await stage.end_of(key)
-    assert not is_there(before), "the call is over when its process is gone"
+    assert not is_there(before), "the call must not be reported before its process is gone"
     assert (end.outcome, end.report.signal, end.error.type) == (Outcome.SIGNAL, signal.SIGTERM, "Terminated")
     assert "in spin" in end.error.traceback
-    assert mark.exists(), "it was let out through its finally"
+    assert mark.exists(), "the handler's finally block must run"
     assert await stage.result("add", left=1) == 2
 
 

@@ -29,7 +29,7 @@ async def test_thousands_of_calls_end_in_order_and_complete(stage: HandlerStage)
     await stage.until(lambda: len(stage.ended) == 5000)
     assert list(stage.ended) == keys
     assert [result_of(stage.ended[key]) for key in keys] == list(range(1, 5001))
-    assert stage.calls < 2500, "results are told many at a time"
+    assert stage.calls < 2500, "results must be reported in batches"
 
 
 async def test_each_process_makes_its_calls_in_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

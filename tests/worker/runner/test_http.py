@@ -530,11 +530,11 @@ async def test_a_worker_of_root_calls_as_the_task_user(directory: Path) -> None:
         (pid,) = (pid for pid in descendants(supervisor.pid) if not is_ours(pid))
         os.kill(pid, signal.SIGKILL)
         assert (await calls.end_of(interrupted)).error.type == "ProcessEnded"
-        assert len((await calls.run("just_fits")).report.result) == RESULT_BYTES_MAX, "a new process makes the call"
+        assert len((await calls.run("just_fits")).report.result) == RESULT_BYTES_MAX, "a new process must take over"
 
         (pid,) = (pid for pid in descendants(supervisor.pid) if not is_ours(pid))
         os.kill(pid, signal.SIGSTOP)
-        assert (await calls.run("user")).error.type == "ProcessEnded", "a process that hangs counts as dead"
+        assert (await calls.run("user")).error.type == "ProcessEnded", "a hung process must count as dead"
         assert (await calls.run("user")).outcome is Outcome.OK
     finally:
         await calls.kind.close()

@@ -61,7 +61,7 @@ def test_a_secret_is_only_for_the_listed_users_and_types(vault: Vault) -> None:
     vault.add("closed", access=None)
     vault.add("nobody", access="users = []")
     assert (vault.value("key"), vault.value("key", "bob")) == (VALUE, VALUE)
-    assert vault.value("open", "anyone", "resize") == "a\nb\n", "one newline at the end is the editor's"
+    assert vault.value("open", "anyone", "resize") == "a\nb\n", "only one trailing newline is stripped"
     assert "tasks of 'eve' may not use" in vault.refusal("key", "eve")
     assert "tasks of type 'resize' may not use" in vault.refusal("key", type="resize")
     assert """the secret 'closed': write users = ["NAME"] into closed.access""" in vault.refusal("closed")
@@ -105,7 +105,7 @@ def test_files_that_others_can_touch_are_refused(vault: Vault, tmp_path: Path) -
     (vault.path / "key.access").chmod(0o600)
     for mode in (0o755, 0o750, 0o710):
         vault.path.chmod(mode)
-        assert "set its mode to 700" in vault.refusal("key"), "its group is everybody who may submit"
+        assert "set its mode to 700" in vault.refusal("key"), "its group contains every user who may submit"
     vault.path.chmod(0o700)
     assert vault.value("key") == VALUE
     if os.geteuid() == 0:

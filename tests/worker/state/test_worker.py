@@ -168,7 +168,9 @@ def test_attempts_from_two_leaders_fit_into_messages() -> None:
     bench.run(*given)
     bench.progress(ended={given[0]: Outcome.OK})
     bench.worker.on_ticked(ev.Ticked(), NOW + INVENTORY_S)
-    assert of(msg.Inventory, bench.settle(NOW + INVENTORY_S)) == [], "the leader would take the others for lost"
+    assert of(msg.Inventory, bench.settle(NOW + INVENTORY_S)) == [], (
+        "the leader would consider the unlisted attempts lost"
+    )
     effects = bench.register(msg.Term(4, 2, 9), 2)
     (register,) = of(msg.Register, effects)
     running = given[1 : most + 1]
@@ -220,7 +222,7 @@ def test_the_inventory_names_everything_and_comes_while_registered(bench: Bench)
     assert {running, waiting, owed} < set(inventory.keys)
     bench.worker.on_leading(1, msg.Leading(msg.Term(TERM.epoch + 1, 1, 1)), due)
     bench.worker.on_ticked(ev.Ticked(), due + INVENTORY_S)
-    assert not of(msg.Inventory, bench.settle()), "until it is registered again nobody counts its Run messages"
+    assert not of(msg.Inventory, bench.settle()), "Run messages are not counted until the worker registers again"
 
 
 # -- Attempts ----------------------------------------------------------------------------------------------------------
@@ -596,14 +598,16 @@ def test_at_a_restart_commands_run_on_and_all_else_goes_back() -> None:
     assert finished(effects) == {waiting: Outcome.PREEMPTED}
     (offering,) = of(msg.Offering, effects)
     assert isinstance(offering, msg.Offering)
-    assert (offering.offer.slots, offering.offer.types) == (0, ("command", "http")), "it comes back, but takes nothing"
+    assert (offering.offer.slots, offering.offer.types) == (0, ("command", "http")), (
+        "a restarting worker keeps its types but offers no slots"
+    )
     assert not bench.worker.has_stopped
     bench.worker.on_ticked(ev.Ticked(), NOW + 30.0)
     assert of(fx.Terminate, bench.settle()) == [fx.Terminate(call)]
     bench.worker.on_ticked(ev.Ticked(), NOW + 30.0 + INTERRUPT_GRACE_S)
     assert of(fx.Kill, bench.settle()) == [fx.Kill(call)]
     assert finished(bench.progress(ended={call: Outcome.SIGNAL})) == {call: Outcome.PREEMPTED}
-    assert bench.worker.has_stopped, "although no leader has acknowledged anything"
+    assert bench.worker.has_stopped, "a restart must not wait for acknowledgments"
 
 
 def test_a_restart_does_not_wait_for_a_call_that_does_not_end(bench: Bench) -> None:
@@ -641,7 +645,7 @@ def test_a_stop_ends_running_attempts_and_gives_back_waiting_ones(bench: Bench) 
     effects = bench.settle()
     assert of(fx.Terminate, effects) == [fx.Terminate(key) for key in running]
     assert finished(effects) == {waiting: Outcome.PREEMPTED}
-    assert finished(bench.run(*bench.keys())) != {}, "what comes late goes back"
+    assert finished(bench.run(*bench.keys())) != {}, "late assignments must be rejected"
     bench.worker.on_ticked(ev.Ticked(), NOW + 5.0)
     assert of(fx.Kill, bench.settle()) == [fx.Kill(key) for key in running]
     ended = dict(zip(running, (Outcome.SIGNAL, Outcome.OK), strict=True))
@@ -735,7 +739,7 @@ def test_a_stop_waits_for_a_leader_only_so_long(bench: Bench) -> None:
     alone.worker.on_peer_down(ev.PeerDown(1, "cut"), NOW)
     assert not alone.worker.has_stopped
     alone.progress(ended={key: Outcome.OK})
-    assert alone.worker.has_stopped, "nobody is there to take the outcome, which is in the journal"
+    assert alone.worker.has_stopped, "without a leader, the journaled outcome is enough"
 
 
 def test_the_worker_counts_running_waiting_and_unacknowledged_attempts(bench: Bench) -> None:

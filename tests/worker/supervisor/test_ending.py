@@ -94,7 +94,9 @@ async def test_leftover_processes_are_killed_and_named_while_other_tasks_run(sta
     for key, (outcome, name) in zip(keys, scripts.values(), strict=True):
         end = await stage.end_of(key)
         assert (end.outcome, end.report.error) == (outcome, None)
-        assert [pid for pid in end.stdout.split() if is_there(int(pid))] == [], "before the slot is free"
+        assert [pid for pid in end.stdout.split() if is_there(int(pid))] == [], (
+            "leftover processes must be gone before the slot is released"
+        )
         [warning] = end.report.warnings
         assert "were killed after 2 s" in warning
         assert name in warning

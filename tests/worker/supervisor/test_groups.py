@@ -35,7 +35,7 @@ def _mark(path: Path) -> None:
     try:
         os.setxattr(path, "user.delegate", b"1")
     except OSError:
-        pytest.skip("this file system keeps no attributes")
+        pytest.skip("this file system does not support extended attributes")
 
 
 def test_limits_follow_from_what_a_task_asks_for() -> None:
@@ -103,7 +103,7 @@ def test_idle_processors_are_shared_where_that_is_wished(kernel: Kernel) -> None
     cgroups = kernel.delegated()
     assert isinstance(cgroups, CgroupTree)
     strict = cgroups.create_for_attempt("x", ProcessLimits(cpus=0.001), cpus_are_shared=False)
-    assert (strict.path / "cpu.max").read_text() == "1000 100000", "the least that the kernel takes"
+    assert (strict.path / "cpu.max").read_text() == "1000 100000", "the kernel's minimum quota"
     shared = cgroups.create_for_attempt("y", ProcessLimits(cpus=0.001), cpus_are_shared=True)
     assert (shared.path / "cpu.weight").read_text() == "1"
     assert (shared.path / "cpu.max").read_text() == "max 100000\n"
@@ -140,7 +140,7 @@ async def test_limited_task_runs_in_its_group(kernel: Kernel, supervised: Path) 
         }  # fmt: skip
         assert {name: kernel.last(f"attempt-{key.fence}", name) for name in wanted} == wanted
         assert (await stage.run("true")).outcome is Outcome.OK
-        assert len(os.listdir(kernel.removed)) == 1, "who asks for nothing gets no group"
+        assert len(os.listdir(kernel.removed)) == 1, "a task without resource requests gets no cgroup"
 
         key = stage.start("sleep", "1000", resources=resources)
         await stage.start_of(key)

@@ -47,9 +47,9 @@ def test_a_lease_lasts_until_it_is_freed(leases: Leases) -> None:
     users = OwnerUsers(leases, ())
     lent = [name_for(users, "ana"), name_for(users, "ana", "worker"), name_for(users, "ben")]
     assert lent == list(NAMES[:3])
-    assert name_for(OwnerUsers(leases, ()), "ben") == NAMES[2], "also for the next supervisor"
+    assert name_for(OwnerUsers(leases, ()), "ben") == NAMES[2], "the lease must survive a supervisor restart"
     leases.revoke(NAMES[0])
-    assert name_for(users, "chen") == NAMES[3], "its home is still there"
+    assert name_for(users, "chen") == NAMES[3], "the first user's home still exists"
     shutil.rmtree(leases.directory_of(NAMES[0]))
     assert [name_for(users, "dora"), name_for(users, "ana")] == [NAMES[0], NAMES[4]]
 

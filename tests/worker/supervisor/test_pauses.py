@@ -244,7 +244,7 @@ def test_copies_rarely_fall_into_a_save(tmp_path: Path, monkeypatch: pytest.Monk
             restored.begin(index)
             model = (restored.work / "model").read_bytes()
             torn += len(model) < 10 or len(set(model)) > 1
-        print(f"{torn} of {len(indexes)} copies fell into a save")
+        print(f"{torn} of {len(indexes)} snapshots interrupted a save")
         assert torn <= 1
 
     shim.run(test)

@@ -12,7 +12,7 @@ import pytest
 from taskd.worker.supervisor.shim import sessions
 from taskd.worker.supervisor.shim.sessions import OpenRequest, Sessions
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="a socket of another user takes root")
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root to create a socket as another user")
 
 NOBODY = 65534
 

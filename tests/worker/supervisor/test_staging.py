@@ -173,7 +173,7 @@ async def test_a_success_is_lost_if_the_machine_cannot_read_its_result(stage, fi
 @pytest.fixture
 def noexec_directory(directory: Path) -> Iterator[Path]:
     if subprocess.run(["mount", "-t", "tmpfs", "-o", "noexec", "tmpfs", directory], check=False).returncode:
-        pytest.skip("mounting takes root")
+        pytest.skip("mounting needs root")
     yield directory
     subprocess.run(["umount", "--lazy", directory], check=True)
 
@@ -192,7 +192,7 @@ def test_files_that_a_task_has_left_mounted_are_not_removed(tmp_path, name):
     mount_point = tmp_path / "top" / name
     mount_point.mkdir(parents=True)
     if subprocess.run(["mount", "--bind", shared, mount_point], check=False).returncode:
-        pytest.skip("mounting takes root")
+        pytest.skip("mounting needs root")
     try:
         assert not remove_contents(str(tmp_path / "top"))
     finally:

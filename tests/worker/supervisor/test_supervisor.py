@@ -232,7 +232,7 @@ async def test_a_shim_and_its_directory_serve_one_owner_and_origin_and_go_when_i
             used[owner, origin] += end.stdout.split()
         everything = [word for words in used.values() for word in set(words)]
         assert len(everything) == len(set(everything))
-        assert len(everything) < 2 * 30, "shims are used again"
+        assert len(everything) < 2 * 30, "shims must be reused"
         await until(lambda: not os.listdir(directory / "tasks") and not stage.shims())
         # Either count may include a file that the supervisor has open only briefly.
         await until(lambda: len(os.listdir(f"/proc/{stage.supervisor.pid}/fd")) <= opened)
