@@ -54,13 +54,13 @@ endif
 
 # What `make test-sample` runs: always the same tests, so that a failure points at the change.
 SAMPLE = \
-	tests/install/deploy/test_installations.py::test_a_second_installation_changes_nothing_and_mends_the_command \
-	tests/install/deploy/test_installations.py::test_the_readme_leads_to_a_service_that_answers_when_the_leader_has_stopped \
-	tests/install/test_booted.py::test_nothing_runs_before_somebody_starts_it \
-	tests/install/test_booted.py::test_a_service_starts_at_once_and_says_what_it_waits_for \
-	tests/install/test_booted.py::test_a_task_runs_as_an_unprivileged_user \
-	tests/dashboard/test_pages.py::test_the_leader_is_marked_while_healthy \
-	tests/dashboard/test_pages.py::test_the_page_is_live_again_after_the_leader_was_killed \
+	tests/install/deploy/test_installations.py::test_reinstall_is_idempotent_and_repairs_command \
+	tests/install/deploy/test_installations.py::test_readme_setup_keeps_service_available_after_leader_stops \
+	tests/install/test_booted.py::test_package_install_starts_no_service \
+	tests/install/test_booted.py::test_service_starts_immediately_and_reports_what_it_waits_for \
+	tests/install/test_booted.py::test_task_runs_as_unprivileged_user \
+	tests/dashboard/test_pages.py::test_leader_is_marked_while_healthy \
+	tests/dashboard/test_pages.py::test_page_resumes_updates_after_failover \
 	tests/packaging/test_binary.py \
 	tests/e2e/test_every_option.py \
 	tests/e2e/test_services.py \
@@ -237,7 +237,7 @@ picture: $(VENV)/.runs ## Redraw the terminal picture docs/run.svg
 
 # ARGS="--all DIRECTORY" takes a screenshot of every page.
 web-pictures: $(VENV)/.browses ## Retake the dashboard's screenshots (needs chromium)
-	$(BIN)/python -m tests.dashboard.pictures $(ARGS)
+	$(BIN)/python -m tests.dashboard.screenshots $(ARGS)
 
 # The versions come from packaging/web/package-lock.json.
 web-libs: ## Rebuild the libraries in taskd/dashboard/ui/lib (needs npm)

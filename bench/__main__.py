@@ -9,23 +9,23 @@ import sys
 from pathlib import Path
 
 # Each benchmark's module docstring starts with the command that runs it.
-INTRODUCTION = re.compile(
+USAGE_PATTERN = re.compile(
     r"`make (?P<kind>bench|soak) NAME=(?P<name>[a-z-]+)[^`]*`: (?P<summary>.*?\.)(\s|$)", re.DOTALL
 )
 
 
-def programs(kind: str) -> dict[str, tuple[str, str]]:
+def find_programs(kind: str) -> dict[str, tuple[str, str]]:
     """Return the module and summary of each program of this kind, keyed by name."""
     found = {}
     for path in Path(__file__).parent.glob("*.py"):
-        words = INTRODUCTION.match(ast.get_docstring(ast.parse(path.read_text())) or "")
-        if words is not None and words["kind"] == kind:
-            found[words["name"]] = f"bench.{path.stem}", " ".join(words["summary"].split())
+        match = USAGE_PATTERN.match(ast.get_docstring(ast.parse(path.read_text())) or "")
+        if match is not None and match["kind"] == kind:
+            found[match["name"]] = f"bench.{path.stem}", " ".join(match["summary"].split())
     return dict(sorted(found.items()))
 
 
 def main(kind: str = "bench", name: str = "", *arguments: str) -> None:
-    known = programs(kind)
+    known = find_programs(kind)
     if name in known:
         os.execv(sys.executable, [sys.executable, "-m", known[name][0], *arguments])
     for other, (_, summary) in known.items():

@@ -34,48 +34,48 @@ from tests.support.replicas import Replicas, replicas, replication
 CONNECTIONS = 64
 TASKS = 100_000
 TASK = {"type": "noop", "params": {"path": "a.jpg"}, "labels": {"run": "17"}}
-ONE = {"type": "noop", "params": {}}
+SINGLE_TASK = {"type": "noop", "params": {}}
 PAUSE_S = 0.005
 P99_MS_MAX = 100.0
-ANSWER_TIMEOUT_S = 600.0
+RESPONSE_TIMEOUT_S = 600.0
 NOBODY = 65534
 SETTINGS = {"TASKD_API_SOCKET_MODE": "0666", "TASKD_SCHEDULER_QUEUED_MAX": "1000000000"}
 _fork = multiprocessing.get_context("fork")
 
 
-def submit_lists(path: Path, seconds: float, answers: multiprocessing.SimpleQueue[Counter[str]]) -> None:
+def submit_batches(path: Path, seconds: float, status_queue: multiprocessing.SimpleQueue[Counter[str]]) -> None:
     """Submit batches as another user on all connections for `seconds`, and report the count of each status."""
     if os.geteuid() == 0:
         os.setgroups([])
         os.setgid(NOBODY)
         os.setuid(NOBODY)
     body = json.dumps([TASK] * TASKS, separators=(",", ":")).encode()
-    end = time.monotonic() + seconds
-    done: Counter[str] = Counter()
+    deadline = time.monotonic() + seconds
+    status_counts: Counter[str] = Counter()
 
     def work() -> None:
-        while time.monotonic() < end:
-            connection = UnixConnection(path, ANSWER_TIMEOUT_S)
+        while time.monotonic() < deadline:
+            connection = UnixConnection(path, RESPONSE_TIMEOUT_S)
             try:
                 connection.request("POST", "/v1/tasks", body)
                 response = connection.getresponse()
                 response.read()
-                done[str(response.status)] += time.monotonic() < end
+                status_counts[str(response.status)] += time.monotonic() < deadline
                 if response.status != 200:
                     time.sleep(float(response.getheader("Retry-After") or 1))
             except (OSError, HTTPException) as error:
-                done[type(error).__name__] += 1
+                status_counts[type(error).__name__] += 1
             finally:
                 connection.close()
 
     threads = [threading.Thread(target=work, daemon=True) for _ in range(CONNECTIONS)]
     for thread in threads:
         thread.start()
-    time.sleep(max(0.0, end - time.monotonic()))
-    answers.put(done)  # Do not wait for outstanding requests.
+    time.sleep(max(0.0, deadline - time.monotonic()))
+    status_queue.put(status_counts)  # Do not wait for outstanding requests.
 
 
-def burn() -> None:
+def burn_cpu() -> None:
     while True:
         pass
 
@@ -83,7 +83,7 @@ def burn() -> None:
 @contextlib.contextmanager
 def busy_cpus() -> Iterator[None]:
     """Saturate all CPUs, with one spinning process each."""
-    burners = [_fork.Process(target=burn, daemon=True) for _ in range(os.cpu_count() or 1)]
+    burners = [_fork.Process(target=burn_cpu, daemon=True) for _ in range(os.cpu_count() or 1)]
     for burner in burners:
         burner.start()
     try:
@@ -94,43 +94,49 @@ def busy_cpus() -> Iterator[None]:
             burner.join()
 
 
-def submissions_s(made: Replicas, seconds: float) -> list[float]:
+def measure_submissions_s(lab: Replicas, seconds: float) -> list[float]:
     """Submit single tasks for `seconds`, and return the latency of each submission."""
-    with Load(made.history, made.schedulers[0], lambda: ONE, pause_s=PAUSE_S) as load:
+    with Load(lab.history, lab.schedulers[0], lambda: SINGLE_TASK, pause_s=PAUSE_S) as load:
         time.sleep(seconds)
-    return [answered - asked for asked, answered in load.answers]
+    return [responded_at - sent_at for sent_at, responded_at in load.response_times]
 
 
 def bulk(directory: Path, seconds: float) -> tuple[list[Figure], list[str]]:
     """Run the benchmark. Return its figures and a message for each failed check."""
     rows_per_s = sqlite_rows_per_s(directory)
-    with replicas(directory, 3, 0, env=SETTINGS) as made:
-        leader = made.schedulers[0]
-        beside_s = min(20.0, max(5.0, seconds / 3))
-        submissions_s(made, 1)
-        peace = submissions_s(made, beside_s)
+    with replicas(directory, 3, 0, env=SETTINGS) as lab:
+        leader = lab.schedulers[0]
+        baseline_s = min(20.0, max(5.0, seconds / 3))
+        measure_submissions_s(lab, 1)
+        idle = measure_submissions_s(lab, baseline_s)
         with busy_cpus():
-            busy = submissions_s(made, beside_s)
-        answers: multiprocessing.SimpleQueue[Counter[str]] = _fork.SimpleQueue()
-        crowd = _fork.Process(target=submit_lists, args=(leader.socket, seconds, answers))
-        crowd.start()
-        samples = submissions_s(made, seconds)
-        done = answers.get()
-        crowd.join()
+            busy = measure_submissions_s(lab, baseline_s)
+        status_queue: multiprocessing.SimpleQueue[Counter[str]] = _fork.SimpleQueue()
+        bulk_submitter = _fork.Process(target=submit_batches, args=(leader.socket, seconds, status_queue))
+        bulk_submitter.start()
+        samples = measure_submissions_s(lab, seconds)
+        status_counts = status_queue.get()
+        bulk_submitter.join()
         view = leader.ok("GET", "/v1/cluster")
         in_sync = [replication(leader, number) for number in (2, 3)]
         p99_ms = percentile(samples, 99) * 1e3
-        wrong = [f"errors of the other user: {made.history.errors()[:3]}"] if made.history.errors() else []
+        failures = [f"errors of the other user: {lab.history.errors()[:3]}"] if lab.history.errors() else []
         if (view["term"], view["leader"]) != (1, 1):
-            wrong.append(f"the leader changed: it is {view['leader']} in term {view['term']}")
-        if not done["200"]:
-            wrong.append("no batch was accepted")
+            failures.append(f"the leader changed: it is {view['leader']} in term {view['term']}")
+        if not status_counts["200"]:
+            failures.append("no batch was accepted")
         if p99_ms > P99_MS_MAX:
-            wrong.append(f"single submissions take {p99_ms:.0f} ms (p99): at most {P99_MS_MAX:.0f} are allowed")
-        found = [
-            Figure("tasks accepted in batches", done["200"] * TASKS / seconds, "/s", rows_per_s, "rows into SQLite"),
-            Figure("single submission in peace, p50", median(peace) * 1e3, "ms"),
-            Figure("single submission in peace, p99", percentile(peace, 99) * 1e3, "ms"),
+            failures.append(f"single submissions take {p99_ms:.0f} ms (p99): at most {P99_MS_MAX:.0f} are allowed")
+        results = [
+            Figure(
+                "tasks accepted in batches",
+                status_counts["200"] * TASKS / seconds,
+                "/s",
+                rows_per_s,
+                "rows into SQLite",
+            ),
+            Figure("single submission when idle, p50", median(idle) * 1e3, "ms"),
+            Figure("single submission when idle, p99", percentile(idle, 99) * 1e3, "ms"),
             Figure(
                 "single submission under bulk load, p50", median(samples) * 1e3, "ms", median(busy) * 1e3, "busy CPUs"
             ),
@@ -142,8 +148,11 @@ def bulk(directory: Path, seconds: float) -> tuple[list[Figure], list[str]]:
             Figure("leader's event loop lag, p99 at most", lag_ms(leader), "ms"),
             Figure("leader's memory", rss_bytes(leader) / 2**20, "MiB"),
         ]
-    print(f"responses to batches: {dict(done)}; standbys: {', '.join(map(str, in_sync))}; load: {os.getloadavg()}")
-    return found, wrong
+    print(
+        f"responses to batches: {dict(status_counts)}; standbys: {', '.join(map(str, in_sync))}; load: "
+        f"{os.getloadavg()}"
+    )
+    return results, failures
 
 
 def main() -> int:
@@ -153,12 +162,12 @@ def main() -> int:
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="taskd-bulk-") as directory:
         Path(directory).chmod(0o755)  # For the other user.
-        found, wrong = bulk(Path(directory), options.minutes * 60)
-    figures.show("One user's large submissions", found)
-    figures.keep(found, options.json)
-    for text in wrong:
+        results, failures = bulk(Path(directory), options.minutes * 60)
+    figures.print_table("One user's large submissions", results)
+    figures.save_json(results, options.json)
+    for text in failures:
         print(f"FAILED: {text}")
-    return 1 if wrong else 0
+    return 1 if failures else 0
 
 
 if __name__ == "__main__":

@@ -25,10 +25,10 @@ def fdatasync_s(directory: Path, count: int = 300) -> list[float]:
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     try:
         for _ in range(count):
-            begun = time.perf_counter()
+            started_at = time.perf_counter()
             os.write(descriptor, block)
             os.fdatasync(descriptor)
-            samples.append(time.perf_counter() - begun)
+            samples.append(time.perf_counter() - started_at)
     finally:
         os.close(descriptor)
         path.unlink()
@@ -43,22 +43,22 @@ def sqlite_rows_per_s(directory: Path, commits: int = 100, rows: int = 512) -> f
     connection.pragma("synchronous", "full")
     connection.execute("CREATE TABLE rows (id INTEGER PRIMARY KEY, value BLOB)")
     value = os.urandom(300)
-    begun = time.perf_counter()
+    started_at = time.perf_counter()
     for _ in range(commits):
         with connection:
             connection.executemany("INSERT INTO rows (value) VALUES (?)", [(value,)] * rows)
-    seconds = time.perf_counter() - begun
+    seconds = time.perf_counter() - started_at
     connection.close()
     return commits * rows / seconds
 
 
-def spawns_per_s(count: int = 2000, at_once: int = 4) -> float:
+def spawns_per_s(count: int = 2000, concurrency: int = 4) -> float:
     """Return how many `true` processes one process spawns per second, using Popen and pidfds."""
     selector = selectors.DefaultSelector()
-    begun = time.perf_counter()
-    started = ended = 0
-    while ended < count:
-        while started < count and started - ended < at_once:
+    started_at = time.perf_counter()
+    started = exited = 0
+    while exited < count:
+        while started < count and started - exited < concurrency:
             process = subprocess.Popen(
                 ["/bin/true"], stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
                 start_new_session=True,
@@ -69,9 +69,9 @@ def spawns_per_s(count: int = 2000, at_once: int = 4) -> float:
             selector.unregister(key.fd)
             os.close(key.fd)
             key.data.wait()
-            ended += 1
+            exited += 1
     selector.close()
-    return count / (time.perf_counter() - begun)
+    return count / (time.perf_counter() - started_at)
 
 
 async def tls_echo_s(count: int = 1000) -> list[float]:
@@ -97,10 +97,10 @@ async def tls_echo_s(count: int = 1000) -> list[float]:
     reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=credentials.client)
     samples = []
     for _ in range(count):
-        begun = time.perf_counter()
+        started_at = time.perf_counter()
         writer.write(frame)
         await reader.readexactly(len(frame))
-        samples.append(time.perf_counter() - begun)
+        samples.append(time.perf_counter() - started_at)
     writer.close()
     server.close()
     return samples

@@ -55,7 +55,7 @@ for minute in range(minutes):
     while time.monotonic() < end:
         sum(range(10_000))
 """
-LOOK_S = 0.02
+POLL_S = 0.02
 BUSY_SHARE = 0.1  # More CPU time than this per second means that taskd is taking a snapshot.
 
 
@@ -74,23 +74,23 @@ class Observer:
         self._store = store
         self._paused_at: float | None = None
 
-    def watch_for_a_second(self) -> None:
-        ours = _with_descendants(self._worker) - {self._program}
-        began_at = time.monotonic()
-        before_s = process_tree.cpu_s(self._program), sum(map(process_tree.cpu_s, ours))
-        while time.monotonic() < began_at + 1:
-            time.sleep(LOOK_S)
+    def sample_one_second(self) -> None:
+        worker_pids = _with_descendants(self._worker) - {self._program}
+        started_at = time.monotonic()
+        before_s = process_tree.cpu_s(self._program), sum(map(process_tree.cpu_s, worker_pids))
+        while time.monotonic() < started_at + 1:
+            time.sleep(POLL_S)
             if process_tree.is_stopped(self._program):
                 self._paused_at = self._paused_at or time.monotonic()
             elif self._paused_at is not None:
                 self.pauses_s.append(time.monotonic() - self._paused_at)
                 self._paused_at = None
-        after_s = process_tree.cpu_s(self._program), sum(map(process_tree.cpu_s, ours))
+        after_s = process_tree.cpu_s(self._program), sum(map(process_tree.cpu_s, worker_pids))
         if process_tree.is_running(self._program):
-            seconds = time.monotonic() - began_at
+            seconds = time.monotonic() - started_at
             self.shares.append(((after_s[0] - before_s[0]) / seconds, (after_s[1] - before_s[1]) / seconds))
         self.memory_bytes_max = max(
-            self.memory_bytes_max, *map(_peak_bytes, ours | _with_descendants([self._scheduler]))
+            self.memory_bytes_max, *map(_peak_bytes, worker_pids | _with_descendants([self._scheduler]))
         )
         sizes = {}
         for path in self._store.glob("*"):
@@ -100,19 +100,19 @@ class Observer:
         self.sent |= {name: size for name, size in sizes.items() if "." not in name}
 
     def slowdown(self, first_second: int = 0) -> float:
-        undisturbed = [own for own, ours in self.shares if ours < BUSY_SHARE]
-        return mean(undisturbed) / mean(own for own, _ in self.shares[first_second:])
+        undisturbed = [task_share for task_share, worker_share in self.shares if worker_share < BUSY_SHARE]
+        return mean(undisturbed) / mean(task_share for task_share, _ in self.shares[first_second:])
 
 
 def _with_descendants(pids: list[int]) -> set[int]:
-    return {pid for top in pids for pid in (top, *process_tree.descendants(top))}
+    return {pid for root in pids for pid in (root, *process_tree.descendants(root))}
 
 
-def _pin(pids: set[int], processors: list[int]) -> None:
+def _pin(pids: set[int], cpus: list[int]) -> None:
     for pid in pids:
         for thread in Path(f"/proc/{pid}/task").glob("*"):
             with suppress(ProcessLookupError):
-                os.sched_setaffinity(int(thread.name), processors)
+                os.sched_setaffinity(int(thread.name), cpus)
 
 
 def _peak_bytes(pid: int) -> int:
@@ -122,12 +122,12 @@ def _peak_bytes(pid: int) -> int:
 
 
 def main() -> None:
-    *of_worker, of_scheduler = sorted(os.sched_getaffinity(0))
+    *worker_cpus, scheduler_cpu = sorted(os.sched_getaffinity(0))
     parser = argparse.ArgumentParser(description=__doc__)
     kinds = "saves: 5 GB that never change, and 200 MB each minute; grows: an open file of 5 GB; small: 100,000 files"
     parser.add_argument("--kind", choices=("saves", "grows", "small"), default="saves", help=kinds)
     parser.add_argument("--minutes", type=int, default=20)
-    parser.add_argument("--busy", type=int, default=len(of_worker), help="number of competing CPU-bound processes")
+    parser.add_argument("--busy", type=int, default=len(worker_cpus), help="number of competing CPU-bound processes")
     options = parser.parse_args()
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -139,24 +139,24 @@ def main() -> None:
         program = int(eventually(lambda: task.output() if task.info().started else b"", 600))
         scheduler, *worker = (daemon.process.pid for daemon in cluster.daemons if daemon.process is not None)
         worker.append(supervisor_pid(cluster.workers[0].home))
-        _pin(_with_descendants([os.getpid(), *worker]), of_worker)
-        _pin({os.getpid(), *_with_descendants([scheduler])}, [of_scheduler])
+        _pin(_with_descendants([os.getpid(), *worker]), worker_cpus)
+        _pin({os.getpid(), *_with_descendants([scheduler])}, [scheduler_cpu])
         observer = Observer(program, worker, scheduler, cluster.head.home / "scheduler/files")
         ages_s: dict[float | None, float] = {}  # maximum age of each snapshot; None: the time before the first
-        seconds_without_copy = 0
+        seconds_without_snapshot = 0
         while not (detail := task.info()).is_finished:
             ages_s[detail.snapshotted] = time.time() - (detail.snapshotted or detail.started or 0.0)
-            seconds_without_copy += detail.snapshotted is None
-            observer.watch_for_a_second()
+            seconds_without_snapshot += detail.snapshotted is None
+            observer.sample_one_second()
         task.result()
     print(f"the task had no snapshot for its first {ages_s.pop(None, 0):.0f} s")
     print(f"maximum ages of the {len(ages_s)} snapshots: {', '.join(f'{age_s:.0f}' for age_s in ages_s.values())} s")
-    print(f"the task took {observer.slowdown():.3f} times as long, on a worker with {len(of_worker)} CPU(s)")
-    if seconds_without_copy < len(observer.shares):
-        print(f"after the first snapshot: {observer.slowdown(seconds_without_copy):.3f} times")
+    print(f"the task took {observer.slowdown():.3f} times as long, on a worker with {len(worker_cpus)} CPU(s)")
+    if seconds_without_snapshot < len(observer.shares):
+        print(f"after the first snapshot: {observer.slowdown(seconds_without_snapshot):.3f} times")
     cost = sum(share for _, share in observer.shares) / len(observer.shares)
-    print(f"paused for {sum(observer.pauses_s):.1f} s in total; the worker used {cost:.1%} of a processor")
-    print(f"longest pause: {max(observer.pauses_s, default=0):.2f} s, measured in steps of {LOOK_S} s")
+    print(f"paused for {sum(observer.pauses_s):.1f} s in total; the worker used {cost:.1%} of a CPU")
+    print(f"longest pause: {max(observer.pauses_s, default=0):.2f} s, measured in steps of {POLL_S} s")
     print(f"sent: {sum(observer.sent.values()) / 1e6:,.0f} MB; in the store: {observer.store_bytes_max / 1e6:,.0f} MB")
     print(f"largest process of taskd: {observer.memory_bytes_max >> 20} MiB")
 

@@ -32,7 +32,7 @@ class Client:
         assert response.status == 200, raw
         return raw
 
-    def lines(self, path: str, body: bytes) -> int:
+    def count_streamed_lines(self, path: str, body: bytes) -> int:
         """POST a request, consume the streamed response and return its number of lines."""
         self._connection.request("POST", path, body)
         response = self._connection.getresponse()
@@ -58,33 +58,34 @@ def throughput(head: Daemon, task: Task, count: int) -> float:
     """
     batch = min(BATCH, count)
     body = batch_of(task, batch)
-    left = count // batch
-    known: list[int] = []
+    batches_left = count // batch
+    result_counts: list[int] = []
     lock = threading.Lock()
 
     def work() -> None:
-        nonlocal left
+        nonlocal batches_left
         client = Client(head.socket)
         while True:
             with lock:
-                if not left:
+                if not batches_left:
                     break
-                left -= 1
-            known.append(client.lines("/v1/tasks?stream=1", body) - 1)  # The first line lists the accepted tasks.
+                batches_left -= 1
+            # The first line lists the accepted tasks.
+            result_counts.append(client.count_streamed_lines("/v1/tasks?stream=1", body) - 1)
         client.close()
 
     threads = [threading.Thread(target=work) for _ in range(CONNECTIONS)]
-    begun = time.perf_counter()
+    started_at = time.perf_counter()
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    seconds = time.perf_counter() - begun
-    assert sum(known) == count // batch * batch, (sum(known), count)
-    return sum(known) / seconds
+    seconds = time.perf_counter() - started_at
+    assert sum(result_counts) == count // batch * batch, (sum(result_counts), count)
+    return sum(result_counts) / seconds
 
 
-def submissions(head: Daemon, count: int) -> float:
+def submissions_per_s(head: Daemon, count: int) -> float:
     """Return durable bulk submissions per second. The tasks are delayed, and cancelled afterwards."""
     body = batch_of({"type": "noop", "params": {}, "delay": 3600, "queue": "later"}, BATCH)
     rounds = count // BATCH // CONNECTIONS
@@ -96,12 +97,12 @@ def submissions(head: Daemon, count: int) -> float:
         client.close()
 
     threads = [threading.Thread(target=work) for _ in range(CONNECTIONS)]
-    begun = time.perf_counter()
+    started_at = time.perf_counter()
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    seconds = time.perf_counter() - begun
+    seconds = time.perf_counter() - started_at
     client = Client(head.socket)
     client.post("/v1/tasks/cancel", json.dumps({"queues": ["later"]}).encode())
     client.close()
@@ -121,10 +122,10 @@ def latencies_s(head: Daemon, task: Task, count: int) -> list[float]:
     body = json.dumps(task).encode()
     samples = []
     for _ in range(count):
-        begun = time.perf_counter()
-        answer = client.post("/v1/tasks?wait=30", body)
-        samples.append(time.perf_counter() - begun)
-        assert b'"succeeded"' in answer, answer
+        started_at = time.perf_counter()
+        response = client.post("/v1/tasks?wait=30", body)
+        samples.append(time.perf_counter() - started_at)
+        assert b'"succeeded"' in response, response
     client.close()
     return samples
 
@@ -132,7 +133,7 @@ def latencies_s(head: Daemon, task: Task, count: int) -> list[float]:
 # -- Concurrent single-task requests -----------------------------------------------------------------------------------
 
 
-class _Pipe:
+class _TaskConnection:
     """An asyncio connection that sends the same request repeatedly."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, body: bytes) -> None:
@@ -140,46 +141,48 @@ class _Pipe:
         head = f"POST /v1/tasks?wait=30 HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n"
         self._request = head.encode() + body
 
-    async def ask(self) -> None:
+    async def run_task(self) -> None:
         """Submit the task and wait for its result."""
         self._writer.write(self._request)
         head = await self._reader.readuntil(b"\r\n\r\n")
         assert b" 200 " in head, head
         fields = dict(line.lower().split(b": ", 1) for line in head.split(b"\r\n")[1:] if line)
-        answer = await self._reader.readexactly(int(fields[b"content-length"]))
-        assert b'"succeeded"' in answer, answer
+        response = await self._reader.readexactly(int(fields[b"content-length"]))
+        assert b'"succeeded"' in response, response
 
     def close(self) -> None:
         self._writer.close()
 
 
-async def _with_pipes(head: Daemon, task: Task, count: int, do: Callable[[list[_Pipe]], Awaitable[Any]]) -> Any:
+async def _with_connections(
+    head: Daemon, task: Task, count: int, measure: Callable[[list[_TaskConnection]], Awaitable[Any]]
+) -> Any:
     body = json.dumps(task).encode()
-    pipes = [_Pipe(*await asyncio.open_unix_connection(str(head.socket)), body) for _ in range(count)]
+    pool = [_TaskConnection(*await asyncio.open_unix_connection(str(head.socket)), body) for _ in range(count)]
     try:
-        return await do(pipes)
+        return await measure(pool)
     finally:
-        for pipe in pipes:
-            pipe.close()
+        for connection in pool:
+            connection.close()
 
 
 async def closed_loop_per_s(head: Daemon, task: Task, connections: int, seconds: float) -> float:
     """Return tasks per second when each connection submits its next task as soon as it has a result."""
 
-    async def do(pipes: list[_Pipe]) -> float:
-        end = time.perf_counter() + seconds
+    async def measure(pool: list[_TaskConnection]) -> float:
+        deadline = time.perf_counter() + seconds
         done = 0
 
-        async def work(pipe: _Pipe) -> None:
+        async def work(connection: _TaskConnection) -> None:
             nonlocal done
-            while time.perf_counter() < end:
-                await pipe.ask()
+            while time.perf_counter() < deadline:
+                await connection.run_task()
                 done += 1
 
-        await asyncio.gather(*map(work, pipes))
+        await asyncio.gather(*map(work, pool))
         return done / seconds
 
-    return float(await _with_pipes(head, task, connections, do))
+    return float(await _with_connections(head, task, connections, measure))
 
 
 async def open_loop_s(head: Daemon, task: Task, per_s: float, connections: int, count: int) -> list[float]:
@@ -188,26 +191,26 @@ async def open_loop_s(head: Daemon, task: Task, per_s: float, connections: int, 
     Requests do not wait for earlier responses, so a stall counts against every request that was due during it.
     """
 
-    async def do(pipes: list[_Pipe]) -> list[float]:
-        free: asyncio.LifoQueue[_Pipe] = asyncio.LifoQueue()
-        for pipe in pipes:
-            free.put_nowait(pipe)
+    async def measure(pool: list[_TaskConnection]) -> list[float]:
+        free: asyncio.LifoQueue[_TaskConnection] = asyncio.LifoQueue()
+        for connection in pool:
+            free.put_nowait(connection)
         samples: list[float] = []
 
-        async def one(due: float) -> None:
-            pipe = await free.get()
-            await pipe.ask()
+        async def send_request(due: float) -> None:
+            connection = await free.get()
+            await connection.run_task()
             samples.append(time.perf_counter() - due)
-            free.put_nowait(pipe)
+            free.put_nowait(connection)
 
-        begun = time.perf_counter()
+        started_at = time.perf_counter()
         async with asyncio.TaskGroup() as group:
             for number in range(count):
-                due = begun + number / per_s
+                due = started_at + number / per_s
                 wait_s = due - time.perf_counter()
                 if wait_s > 0:
                     await asyncio.sleep(wait_s)
-                group.create_task(one(due))
+                group.create_task(send_request(due))
         return samples
 
-    return list(await _with_pipes(head, task, connections, do))
+    return list(await _with_connections(head, task, connections, measure))

@@ -19,7 +19,7 @@ from bench import workloads
 
 ROOT = Path(__file__).parents[1]
 ENVIRONMENTS = ROOT / "build" / "compare"  # Persistent, so that dependencies are installed only once.
-TURN_S = 0.5
+ROUND_S = 0.5
 
 
 class Version:
@@ -28,22 +28,22 @@ class Version:
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self._process = process
 
-    def turn(self, job: str) -> float:
+    def time_round(self, job: str) -> float:
         """Repeat the job for at least ROUND_S, and return its mean duration in seconds."""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         times: list[float] = []
-        while sum(times) < TURN_S:
+        while sum(times) < ROUND_S:
             print(job, file=self._process.stdin, flush=True)
-            answer = self._process.stdout.readline()
-            if not answer:
+            line = self._process.stdout.readline()
+            if not line:
                 sys.exit(f"the job {job!r} failed")
-            times.append(float(answer))
+            times.append(float(line))
         return statistics.mean(times)
 
 
 @contextmanager
-def running(name: str, export: str) -> Iterator[Version]:
+def run_version(name: str, export: str) -> Iterator[Version]:
     """Install the tarball that the shell command `export` prints, and start a cluster of that version."""
     environment = ENVIRONMENTS / name
     python = environment / "bin" / "python"
@@ -59,15 +59,15 @@ def running(name: str, export: str) -> Iterator[Version]:
 
 def compare(job: str, other: Version, ours: Version, rounds: int) -> str:
     """Run a job alternately on both versions, and return a table row."""
-    other.turn(job)  # Warm-up.
-    ours.turn(job)
+    other.time_round(job)  # Warm-up.
+    ours.time_round(job)
     other_s: list[float] = []
     our_s: list[float] = []
-    turns = [(other, other_s), (ours, our_s)]
+    order = [(other, other_s), (ours, our_s)]
     for _ in range(rounds):
-        for version, times in turns:
-            times.append(version.turn(job))
-        turns.reverse()  # Neither version always goes first.
+        for version, times in order:
+            times.append(version.time_round(job))
+        order.reverse()  # Neither version always goes first.
     low, median, high = statistics.quantiles([new / old for old, new in zip(other_s, our_s, strict=True)])
     medians = f"{statistics.median(other_s):9.3f} s {statistics.median(our_s):9.3f} s"
     return f"{job:17} {medians} {median:7.2f}   {low:.2f} to {high:.2f}"
@@ -79,14 +79,14 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=12, help="rounds per version and job (default 12)")
     parser.add_argument("--job", action="append", choices=workloads.JOBS, help="only this job")
     options = parser.parse_args()
-    found = subprocess.run(
+    rev_parse = subprocess.run(
         ["git", "rev-parse", "--short", f"{options.revision}^{{commit}}"], capture_output=True, text=True, check=False
     )
-    if found.returncode:
+    if rev_parse.returncode:
         parser.error(f"unknown commit {options.revision!r}")
-    commit = found.stdout.strip()
+    commit = rev_parse.stdout.strip()
     working_tree = "git ls-files -z --cached --others --exclude-standard | tar -c --null --ignore-failed-read -T -"
-    with running("other", f"git archive {commit}") as other, running("ours", working_tree) as ours:
+    with run_version("other", f"git archive {commit}") as other, run_version("ours", working_tree) as ours:
         print(f"{'job':17} {commit:>11} {'this tree':>11} {'ratio':>7}   quartiles")
         for job in options.job or workloads.JOBS:
             print(compare(job, other, ours, options.rounds), flush=True)

@@ -75,9 +75,9 @@ def measure_long_output(daemons: list[Daemon], visitor: Visitor) -> None:
     slowest_s = 0.0
     while "to go" in visitor.page.locator(".curves .tools").inner_text():
         for daemon in daemons:
-            asked_at = time.monotonic()
+            requested_at = time.monotonic()
             daemon.is_ready()
-            slowest_s = max(slowest_s, time.monotonic() - asked_at)
+            slowest_s = max(slowest_s, time.monotonic() - requested_at)
         visitor.page.wait_for_timeout(200)
     print(f"1 GB: all read after {time.monotonic() - started_at:.0f} s; slowest daemon response {slowest_s:.3f} s")
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from statistics import median
 
 from bench import figures
-from bench.figures import Figure, seconds
+from bench.figures import Figure, time_call
 from bench.large_files import status_mib
 from bench.workloads import TASKD
 from taskd.client.files.archives import RACY_NS
@@ -33,85 +33,87 @@ WORKER = {"TASKD_WORKER_TASK_USER": "self"}
 
 def small_files(directory: Path, scale: float) -> Iterator[Figure]:
     """50,000 files of 8 KB."""
-    return _beside_rsync(directory, round(50_000 * scale), 8000)
+    return _compare_with_rsync(directory, round(50_000 * scale), 8000)
 
 
 def large_files(directory: Path, scale: float) -> Iterator[Figure]:
     """20 files of 100 MB."""
-    return _beside_rsync(directory, 20, round(10**8 * scale))
+    return _compare_with_rsync(directory, 20, round(10**8 * scale))
 
 
-def _beside_rsync(directory: Path, count: int, size: int) -> Iterator[Figure]:
-    what = f"{count:,} files of {size:,} bytes"
+def _compare_with_rsync(directory: Path, count: int, size: int) -> Iterator[Figure]:
+    description = f"{count:,} files of {size:,} bytes"
     times: dict[str, list[tuple[float, float]]] = {"first time": [], "unchanged": [], "one file added": []}
     growths: dict[str, float] = {}
     with _sshd(directory) as ssh:
-        for turn in range(ROUNDS):
-            home = directory / f"turn-{turn}"
-            _make_set(home / "set", count, size)
-            with _warm_cluster(home) as made:
-                times["first time"].append(_time_both(made, ssh, home))
-                times["unchanged"] += [_time_both(made, ssh, home) for _ in range(3)]
-                held = [_held_bytes(daemon.home) for daemon in made.daemons]
+        for round_index in range(ROUNDS):
+            home = directory / f"turn-{round_index}"
+            _make_data_set(home / "set", count, size)
+            with _warm_cluster(home) as lab:
+                times["first time"].append(_time_both(lab, ssh, home))
+                times["unchanged"] += [_time_both(lab, ssh, home) for _ in range(3)]
+                disk_usage = [_disk_usage_bytes(daemon.home) for daemon in lab.daemons]
                 for edit in range(EDITS):
-                    place = count * (2 * edit + 1) // (2 * EDITS)
-                    (home / "set" / f"{_name_of(place)}-new").write_bytes(os.urandom(8000))
-                    times["one file added"].append(_time_both(made, ssh, home))
-                for daemon, before in zip(made.daemons, held, strict=True):
-                    growth = _held_bytes(daemon.home) / before
+                    position = count * (2 * edit + 1) // (2 * EDITS)
+                    (home / "set" / f"{_file_name(position)}-new").write_bytes(os.urandom(8000))
+                    times["one file added"].append(_time_both(lab, ssh, home))
+                for daemon, before in zip(lab.daemons, disk_usage, strict=True):
+                    growth = _disk_usage_bytes(daemon.home) / before
                     growths[daemon.role] = max(growth, growths.get(daemon.role, 0.0))
             shutil.rmtree(home)
     for role, growth in growths.items():
-        yield Figure(f"{what}: the {role}'s disk after {EDITS} edits", growth, "times")
+        yield Figure(f"{description}: the {role}'s disk after {EDITS} edits", growth, "times")
     for name, pairs in times.items():
-        took_s = median(ours for ours, _ in pairs)
-        yield Figure(f"{what}: {name}", took_s, "s", took_s / median(ours / rsync for ours, rsync in pairs), "rsync")
+        took_s = median(taskd_s for taskd_s, _ in pairs)
+        yield Figure(
+            f"{description}: {name}", took_s, "s", took_s / median(taskd_s / rsync for taskd_s, rsync in pairs), "rsync"
+        )
 
 
 def first_and_unchanged(directory: Path, count: int, size: int) -> tuple[tuple[float, float], tuple[float, float]]:
     """Return the (taskd, rsync) seconds for a new data set, and for the same set unchanged."""
-    _make_set(directory / "set", count, size)
-    with _sshd(directory) as ssh, _warm_cluster(directory) as made:
-        return _time_both(made, ssh, directory), _time_both(made, ssh, directory)
+    _make_data_set(directory / "set", count, size)
+    with _sshd(directory) as ssh, _warm_cluster(directory) as lab:
+        return _time_both(lab, ssh, directory), _time_both(lab, ssh, directory)
 
 
 def million(directory: Path, scale: float) -> Iterator[Figure]:
     """Transfer and verify a million files of 100 bytes."""
-    return _arrives(directory, round(10**6 * scale), 100)
+    return _measure_transfer(directory, round(10**6 * scale), 100)
 
 
 def ten_gigabytes(directory: Path, scale: float) -> Iterator[Figure]:
     """Transfer and verify ten files of 1 GB. Needs four times that much disk space."""
-    return _arrives(directory, 10, round(10**9 * scale))
+    return _measure_transfer(directory, 10, round(10**9 * scale))
 
 
-def _arrives(directory: Path, count: int, size: int) -> Iterator[Figure]:
-    _make_set(directory / "set", count, size)
+def _measure_transfer(directory: Path, count: int, size: int) -> Iterator[Figure]:
+    _make_data_set(directory / "set", count, size)
     checksum = "cd set && find . -type f | LC_ALL=C sort | xargs cat | cksum"
     expected = subprocess.check_output(["sh", "-c", checksum], cwd=directory)
-    with _warm_cluster(directory) as made:
-        took_s, client_mib, output = _run(made, f"echo; {checksum}")
+    with _warm_cluster(directory) as lab:
+        took_s, client_mib, output = _run(lab, f"echo; {checksum}")
         assert output == expected
         yield Figure(f"{count:,} files: first time", took_s, "s")
         yield Figure(f"{count:,} files: peak memory of the client", client_mib, "MiB")
-        for daemon in made.daemons:
+        for daemon in lab.daemons:
             assert daemon.process is not None
             pid = daemon.process.pid
             yield Figure(f"{count:,} files: peak memory of the {daemon.role}", status_mib(pid, "VmHWM"), "MiB")
             largest_mib = max(status_mib(child, "VmHWM") for child in descendants(pid))
             yield Figure(f"{count:,} files: and of its largest child process", largest_mib, "MiB")
-        yield Figure(f"{count:,} files: unchanged", _run(made, "echo")[0], "s")
+        yield Figure(f"{count:,} files: unchanged", _run(lab, "echo")[0], "s")
         (directory / "set/new").touch()
-        yield Figure(f"{count:,} files: one file added", _run(made, "echo")[0], "s")
+        yield Figure(f"{count:,} files: one file added", _run(lab, "echo")[0], "s")
 
 
-def _name_of(number: int) -> str:
+def _file_name(number: int) -> str:
     return f"{number // FILES_IN_DIRECTORY:04}/{number:07}.jpg"
 
 
-def _make_set(top: Path, count: int, size: int) -> None:
+def _make_data_set(root: Path, count: int, size: int) -> None:
     for number in range(count):
-        path = top / _name_of(number)
+        path = root / _file_name(number)
         if number % FILES_IN_DIRECTORY == 0:
             path.parent.mkdir(parents=True)
         with path.open("wb") as file:
@@ -125,30 +127,30 @@ def _make_set(top: Path, count: int, size: int) -> None:
 @contextmanager
 def _warm_cluster(home: Path) -> Iterator[Cluster]:
     """Yield a cluster of a scheduler and a worker whose file servers are already running."""
-    with cluster(home, 1, env=WORKER) as made:
+    with cluster(home, 1, env=WORKER) as lab:
         (home / "tiny").touch()
-        _run(made, "echo", data="tiny")
-        yield made
+        _run(lab, "echo", data="tiny")
+        yield lab
 
 
-def _time_both(made: Cluster, ssh: list[str], home: Path) -> tuple[float, float]:
+def _time_both(lab: Cluster, ssh: list[str], home: Path) -> tuple[float, float]:
     """Return the seconds that taskd and rsync each take to transfer the data set."""
-    ours_s = _run(made, "echo")[0]
+    taskd_s = _run(lab, "echo")[0]
     os.sync()
-    return ours_s, seconds(_rsync, ssh, home)
+    return taskd_s, time_call(_rsync, ssh, home)
 
 
-def _run(made: Cluster, shell: str, data: str = "set") -> tuple[float, float, bytes]:
+def _run(lab: Cluster, shell: str, data: str = "set") -> tuple[float, float, bytes]:
     """Run a task. Return the seconds to its first line, the client's peak MiB, and the remaining output."""
-    command = [TASKD, "run", "-n", "--socket", str(made.head.socket), "--data", data, "--shell", shell]
-    variables = {**os.environ, "XDG_CACHE_HOME": str(made.directory / "cache")}
-    begun = time.perf_counter()
+    command = [TASKD, "run", "-n", "--socket", str(lab.head.socket), "--data", data, "--shell", shell]
+    variables = {**os.environ, "XDG_CACHE_HOME": str(lab.directory / "cache")}
+    started_at = time.perf_counter()
     with subprocess.Popen(
-        command, cwd=made.directory, env=variables, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
+        command, cwd=lab.directory, env=variables, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
     ) as client:
         assert client.stdout is not None
         assert client.stdout.readline()
-        took_s = time.perf_counter() - begun
+        took_s = time.perf_counter() - started_at
         rest = client.stdout.read()
         _, status, usage = os.wait4(client.pid, 0)
         client.returncode = os.waitstatus_to_exitcode(status)
@@ -161,7 +163,7 @@ def _rsync(ssh: list[str], home: Path) -> None:
     os.sync()
 
 
-def _held_bytes(path: Path) -> int:
+def _disk_usage_bytes(path: Path) -> int:
     """Return the disk usage of `path`, counting hard-linked files once."""
     return int(subprocess.check_output(["du", "--summarize", "--block-size=1", path]).split()[0])
 

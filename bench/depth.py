@@ -33,9 +33,9 @@ RESULTS = Path(__file__).parent / "results" / "depth.json"
 PLOT = RESULTS.with_suffix(".svg")
 BATCH = 2000
 WARM_S = 1.0
-WORKED_S = 3.0
+MEASURE_S = 3.0
 POLL_S = 0.005
-TURNS = 7  # The median is reported.
+ROUNDS = 7  # The median is reported.
 DEPTHS = (10_000, 100_000, 1_000_000, 5_000_000)
 TIMEOUT_S = 600.0
 console = Console(file=sys.stdout)
@@ -50,12 +50,12 @@ def rss_bytes(daemon: Daemon) -> int:
     return int(line.split()[1]) << 10
 
 
-def unfinished(head: Daemon) -> int:
+def count_unfinished(head: Daemon) -> int:
     counts: dict[str, int] = head.ok("GET", "/v1/cluster")["tasks"]
     return sum(counts.values())
 
 
-def leads(head: Daemon) -> bool:
+def has_leader(head: Daemon) -> bool:
     try:
         view: dict[str, Any] = head.ok("GET", "/v1/cluster?own=1")
     except OSError:
@@ -67,30 +67,30 @@ def fill(head: Daemon, count: int) -> float:
     """Queue `count` tasks, and return the submission rate per second."""
     client = Client(head.socket)
     body = batch_of(NOOP, BATCH)
-    begun = time.perf_counter()
+    started_at = time.perf_counter()
     for _ in range(count // BATCH):
         client.post("/v1/tasks", body)
     client.close()
-    return count / (time.perf_counter() - begun)
+    return count / (time.perf_counter() - started_at)
 
 
-def worked_off_per_s(head: Daemon, depth: int, seconds: float) -> float:
+def completions_per_s(head: Daemon, depth: int, seconds: float) -> float:
     """Return completed tasks per second while refilling the queue to a constant depth."""
     client = Client(head.socket)
     body = batch_of(NOOP, BATCH)
-    coming = 0
-    before = left = unfinished(head)
-    begun = time.perf_counter()
-    while time.perf_counter() < begun + seconds:
-        if left + BATCH <= depth:
+    submitted = 0
+    before = remaining = count_unfinished(head)
+    started_at = time.perf_counter()
+    while time.perf_counter() < started_at + seconds:
+        if remaining + BATCH <= depth:
             client.post("/v1/tasks", body)
-            coming += BATCH
+            submitted += BATCH
         else:
             time.sleep(POLL_S)
-        left = unfinished(head)
-    took_s = time.perf_counter() - begun
+        remaining = count_unfinished(head)
+    took_s = time.perf_counter() - started_at
     client.close()
-    return (before + coming - left) / took_s
+    return (before + submitted - remaining) / took_s
 
 
 class Queue:
@@ -100,66 +100,66 @@ class Queue:
         directory.mkdir(parents=True)
         self.depth = depth
         self.figures: Figures = {"rows into SQLite /s": sqlite_rows_per_s(directory)}
-        self._made = Cluster(directory)
+        self._cluster = Cluster(directory)
         try:
-            self._begin()
+            self._set_up()
         except BaseException:
             self.close()
             raise
 
-    def _begin(self) -> None:
+    def _set_up(self) -> None:
         port = free_port()
-        made = self._made
-        made.env = {**LOOPBACK, "TASKD_NETWORK_MDNS": "false", **HANDLERS, "TASKD_WORKER_SLOTS": "1"}
-        self.head = head = made.add("scheduler", "scheduler", "--node-id", "1", "--listen", f"127.0.0.1:{port}")
+        lab = self._cluster
+        lab.env = {**LOOPBACK, "TASKD_NETWORK_MDNS": "false", **HANDLERS, "TASKD_WORKER_SLOTS": "1"}
+        self.head = head = lab.add("scheduler", "scheduler", "--node-id", "1", "--listen", f"127.0.0.1:{port}")
         head.start()
         fill(head, BATCH)
         empty = rss_bytes(head)
         self.figures["submissions /s"] = fill(head, self.depth - BATCH)
         full = rss_bytes(head)
         head.kill()
-        begun = time.perf_counter()
+        started_at = time.perf_counter()
         head.start(wait=False)
-        eventually(lambda: leads(head), TIMEOUT_S)
+        eventually(lambda: has_leader(head), TIMEOUT_S)
         self.figures |= {
-            "restart to leading s": time.perf_counter() - begun,
+            "restart to leading s": time.perf_counter() - started_at,
             "RSS MiB, queued": full / 2**20,
             "RSS MiB, after a restart": rss_bytes(head) / 2**20,
             "bytes per queued task": (full - empty) / self.depth,
         }
-        assert unfinished(head) == self.depth
+        assert count_unfinished(head) == self.depth
         for number in (2, 3):
-            made.add(f"worker{number}", "worker", "--join", f"127.0.0.1:{port}").start(wait=False)
-        made.wait_for_workers(2)
-        self._tell_workers("drain")
+            lab.add(f"worker{number}", "worker", "--join", f"127.0.0.1:{port}").start(wait=False)
+        lab.wait_for_workers(2)
+        self._apply_to_workers("drain")
 
-    def _tell_workers(self, what: str) -> None:
+    def _apply_to_workers(self, action: str) -> None:
         for node in self.head.ok("GET", "/v1/nodes")["nodes"]:
             if "worker" in node["roles"]:
-                self.head.ok("POST", f"/v1/nodes/{node['node_id']}/{what}")
+                self.head.ok("POST", f"/v1/nodes/{node['node_id']}/{action}")
 
-    def worked_off_per_s(self) -> float:
+    def measure_throughput(self) -> float:
         """Resume the workers, measure completed tasks per second, and drain them again."""
-        self._tell_workers("resume")
-        worked_off_per_s(self.head, self.depth, WARM_S)
-        rate = worked_off_per_s(self.head, self.depth, WORKED_S)
-        self._tell_workers("drain")
+        self._apply_to_workers("resume")
+        completions_per_s(self.head, self.depth, WARM_S)
+        rate = completions_per_s(self.head, self.depth, MEASURE_S)
+        self._apply_to_workers("drain")
         return rate
 
     def close(self) -> None:
-        self._made.close()
+        self._cluster.close()
 
 
-def compare(queue: Queue, shortest: Queue, turns: int) -> Figures:
+def compare(queue: Queue, shortest: Queue, rounds: int) -> Figures:
     """Return the figures of `queue`, with its throughput relative to `shortest` (which may be the same queue)."""
     rates: list[tuple[float, float]] = []
-    for _ in range(turns):
-        beside = shortest.worked_off_per_s()
-        rates.append((queue.worked_off_per_s() if queue is not shortest else beside, beside))
+    for _ in range(rounds):
+        baseline = shortest.measure_throughput()
+        rates.append((queue.measure_throughput() if queue is not shortest else baseline, baseline))
     return {
         **queue.figures,
         "completed /s": median([rate for rate, _ in rates]),
-        "% of the shortest queue's rate": median([100 * rate / beside for rate, beside in rates]),
+        "% of the shortest queue's rate": median([100 * rate / baseline for rate, baseline in rates]),
         "RSS MiB, working": rss_bytes(queue.head) / 2**20,
     }
 
@@ -184,7 +184,7 @@ def plot(figures: dict[int, Figures], path: Path) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--depths", type=int, nargs="*", default=DEPTHS, help=f"tasks queued (default {DEPTHS})")
-    parser.add_argument("--turns", type=int, default=TURNS, help=f"rounds per depth (default {TURNS})")
+    parser.add_argument("--turns", type=int, default=ROUNDS, help=f"rounds per depth (default {ROUNDS})")
     parser.add_argument("--json", type=Path, default=RESULTS, help=f"output file for the results (default {RESULTS})")
     parser.add_argument("--plot", type=Path, default=PLOT, help=f"a file for a plot: PNG or SVG (default {PLOT})")
     parser.add_argument("--directory", type=Path, help="where the daemons keep their state (default: a temporary one)")
@@ -204,7 +204,7 @@ def main() -> None:
     for depth in figures:
         table.add_column(f"{depth:,}", justify="right")
     for name in next(iter(figures.values())):
-        values = (found[name] for found in figures.values())
+        values = (depth_figures[name] for depth_figures in figures.values())
         table.add_row(name, *(f"{value:,.0f}" if value >= 100 else f"{value:,.2f}" for value in values))
     console.print(table)
     options.json.parent.mkdir(parents=True, exist_ok=True)

@@ -29,37 +29,37 @@ class Figure(Struct):
     ceiling_name: str = ""
 
 
-def seconds(work: Callable[..., object], *arguments: object) -> float:
+def time_call(function: Callable[..., object], *arguments: object) -> float:
     """Call `function` and return the elapsed seconds."""
-    begun = time.perf_counter()
-    work(*arguments)
-    return time.perf_counter() - begun
+    started_at = time.perf_counter()
+    function(*arguments)
+    return time.perf_counter() - started_at
 
 
-def text(value: float) -> str:
+def format_value(value: float) -> str:
     if isinstance(value, int):
         return f"{value:,}"
     return f"{value:,.0f}" if abs(value) >= 100 else f"{value:,.1f}" if abs(value) >= 10 else f"{value:,.2f}"
 
 
-def show(title: str, figures: list[Figure]) -> None:
+def print_table(title: str, figures: list[Figure]) -> None:
     table = Table(title=f"{title}: {os.cpu_count()} CPUs, Python {platform.python_version()}", title_justify="left")
     table.add_column("figure", no_wrap=True)
     table.add_column("value", justify="right", no_wrap=True)
     table.add_column("in the same run", no_wrap=True)
-    for it in figures:
-        beside = ""
-        if it.ceiling == 0:
-            beside = f"{it.ceiling_name} 0"
-        elif it.ceiling is not None:
-            times = it.value / it.ceiling
-            share = f", {100 * times:.0f} % of it" if it.unit == "/s" else f", {text(times)} times that"
-            beside = f"{it.ceiling_name} {text(it.ceiling)}{share}"
-        table.add_row(it.name, f"{text(it.value)} {it.unit}", beside)
+    for figure in figures:
+        comparison = ""
+        if figure.ceiling == 0:
+            comparison = f"{figure.ceiling_name} 0"
+        elif figure.ceiling is not None:
+            times = figure.value / figure.ceiling
+            share = f", {100 * times:.0f} % of it" if figure.unit == "/s" else f", {format_value(times)} times that"
+            comparison = f"{figure.ceiling_name} {format_value(figure.ceiling)}{share}"
+        table.add_row(figure.name, f"{format_value(figure.value)} {figure.unit}", comparison)
     Console(file=sys.stdout, width=None if sys.stdout.isatty() else 120).print(table)
 
 
-def keep(figures: list[Figure], path: Path) -> None:
+def save_json(figures: list[Figure], path: Path) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(json.dumps(to_builtins(figures), indent=2) + "\n")
 
@@ -75,11 +75,11 @@ def main(module: str, description: str, parts: Sequence[Callable[[Path, float], 
     options = parser.parse_args()
     if unknown := set(options.parts) - set(by_name):
         parser.error(f"unknown part: {', '.join(sorted(unknown))}")
-    found: list[Figure] = []
+    results: list[Figure] = []
     for name in options.parts or by_name:
         with tempfile.TemporaryDirectory(prefix="taskd-bench-", dir=options.directory) as directory:
             for figure in by_name[name](Path(directory), options.scale):
-                found.append(figure)
-                print(f"{figure.name}: {text(figure.value)} {figure.unit}", file=sys.stderr)
-    show("taskd, fsync and TLS on", found)
-    keep(found, options.json)
+                results.append(figure)
+                print(f"{figure.name}: {format_value(figure.value)} {figure.unit}", file=sys.stderr)
+    print_table("taskd, fsync and TLS on", results)
+    save_json(results, options.json)

@@ -18,13 +18,13 @@ from pathlib import Path
 from bench import figures
 from bench.figures import Figure
 from tests.support.cluster import Cluster, Daemon, eventually
-from tests.support.lan import lan, why_not
+from tests.support.lan import lan, lan_skip_reason
 
 WORKERS = 120
 SLOTS = 2
 ROUNDS = 2  # Each slot runs this many tasks of a sweep.
 TASK_S = 5
-STARTED_AT_ONCE = 10
+START_BATCH_SIZE = 10
 TIMEOUT_S = 600.0
 SCRIPT = f'sleep {TASK_S}; echo "$(cat input) $TASKD_INDEX" > "result-$TASKD_INDEX"'
 
@@ -37,12 +37,12 @@ def fleet(directory: Path, scale: float) -> Iterator[Figure]:
             cluster.add(f"head{number}", "scheduler", prefix=network.prefix(number)).start() for number in (1, 2)
         )
         workers = [cluster.add(f"lab{n}", "worker", prefix=network.prefix(n + 2)) for n in range(1, count + 1)]
-        begun = time.perf_counter()
-        for first in range(0, count, STARTED_AT_ONCE):
-            for worker in [worker.start(wait=False) for worker in workers[first : first + STARTED_AT_ONCE]]:
+        started_at = time.perf_counter()
+        for first in range(0, count, START_BATCH_SIZE):
+            for worker in [worker.start(wait=False) for worker in workers[first : first + START_BATCH_SIZE]]:
                 eventually(worker.is_ready, TIMEOUT_S)
         eventually(lambda: leader.ok("GET", "/v1/cluster")["workers"] == count, TIMEOUT_S)
-        yield Figure(f"{count} workers start and join", time.perf_counter() - begun, "s")
+        yield Figure(f"{count} workers start and join", time.perf_counter() - started_at, "s")
 
         tasks = count * SLOTS * ROUNDS
         ideal_s = ROUNDS * TASK_S
@@ -68,7 +68,7 @@ def _sweep(daemon: Daemon, directory: Path, tasks: int, meanwhile: Callable[[Pat
     options = ["--array", f"1-{tasks}", "--send", "input", "--fetch", "result-*", "--wait", "--shell", SCRIPT]
     variables = {**os.environ, "TASKD_SOCKET": str(daemon.socket), "XDG_CACHE_HOME": str(directory.parent / "cache")}
     command = [sys.executable, "-m", "taskd", "submit", *options]
-    begun = time.perf_counter()
+    started_at = time.perf_counter()
     with subprocess.Popen(
         command, cwd=directory, env=variables, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL
     ) as client:
@@ -77,13 +77,13 @@ def _sweep(daemon: Daemon, directory: Path, tasks: int, meanwhile: Callable[[Pat
             assert client.wait(TIMEOUT_S) == 0
         finally:
             client.kill()
-    took_s = time.perf_counter() - begun
+    took_s = time.perf_counter() - started_at
     for index in range(1, tasks + 1):
         assert (directory / f"result-{index}").read_text() == f"{directory.name} {index}\n"
     return took_s
 
 
 if __name__ == "__main__":
-    if why := why_not():
-        sys.exit(why)
+    if reason := lan_skip_reason():
+        sys.exit(reason)
     figures.main("fleet", __doc__, [fleet])

@@ -35,12 +35,12 @@ from tests.support.load import Load
 from tests.support.replicas import Replicas, replicas
 
 ATTACKERS = 3
-AT_ONCE = 64
+CONNECTIONS_PER_ATTACKER = 64
 OPENED_PER_S = 2000.0  # Maximum per attacker. The total exceeds what a node accepts.
 KINDS = ("silent", "nonsense", "half a handshake", "another cluster")
-PATIENCE_S = 3.0
+CONNECTION_TIMEOUT_S = 3.0
 PAUSE_S = 0.005
-LOWEST = 19
+LOWEST_PRIORITY = 19
 IP_BIND_ADDRESS_NO_PORT = 24  # Linux constant that Python 3.11 does not define.
 REQUESTS_MIN = 500
 BYSTANDER = """
@@ -55,13 +55,13 @@ while True:
 """
 
 
-class Stranger:
+class AttackConnection:
     """An attacker's connection and its outcome."""
 
     def __init__(self, kind: str, address: tuple[str, int], source: str, context: ssl.SSLContext) -> None:
         self.kind = kind
-        self.began_at = time.monotonic()
-        self.end = ""
+        self.opened_at = time.monotonic()
+        self.outcome = ""
         self.socket = socket.socket()
         self.socket.setblocking(False)
         self.socket.setsockopt(socket.IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, 1)
@@ -70,34 +70,34 @@ class Stranger:
         self._context = context
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls: ssl.SSLObject | None = None
-        self._has_spoken = False
+        self._has_sent = False
 
-    def go_on(self) -> None:
+    def on_readable(self) -> None:
         """Read from the socket, and respond according to the kind of attack."""
         try:
-            came = self.socket.recv(1 << 16)
-            if not came:
-                self.end = "closed"
-            elif self.kind == "another cluster" or (self.kind == "half a handshake" and not self._has_spoken):
-                self._handshake(came)
-            elif self.kind == "nonsense" and not self._has_spoken:
+            received = self.socket.recv(1 << 16)
+            if not received:
+                self.outcome = "closed"
+            elif self.kind == "another cluster" or (self.kind == "half a handshake" and not self._has_sent):
+                self._handshake(received)
+            elif self.kind == "nonsense" and not self._has_sent:
                 self._send(os.urandom(512))
         except BlockingIOError:
             pass
         except OSError:
-            self.end = "refused"
+            self.outcome = "refused"
 
-    def _handshake(self, came: bytes) -> None:
+    def _handshake(self, received: bytes) -> None:
         if self._tls is None:  # The first data is the banner.
             self._tls = self._context.wrap_bio(self._incoming, self._outgoing)
         else:
-            self._incoming.write(came)
+            self._incoming.write(received)
         with contextlib.suppress(ssl.SSLWantReadError):
             self._tls.do_handshake()
         self._send(self._outgoing.read())
 
     def _send(self, text: bytes) -> None:
-        self._has_spoken = True
+        self._has_sent = True
         self.socket.send(text)
 
 
@@ -110,39 +110,39 @@ def attack(host: str, port: int, source: str, seconds: float) -> Counter[str]:
     context = tls.Credentials(tls.SchedulerKey.generate(), node).client
     kinds = itertools.cycle(KINDS)
     poll = select.epoll()
-    at_work: dict[int, Stranger] = {}
-    done: Counter[str] = Counter()
-    begun = now = time.monotonic()
+    open_connections: dict[int, AttackConnection] = {}
+    outcomes: Counter[str] = Counter()
+    started_at = now = time.monotonic()
     opened = 0
 
-    def end(stranger: Stranger, how: str) -> None:
-        done[f"{stranger.kind}: {how}"] += 1
-        del at_work[stranger.socket.fileno()]
-        stranger.socket.close()
+    def close_connection(connection: AttackConnection, outcome: str) -> None:
+        outcomes[f"{connection.kind}: {outcome}"] += 1
+        del open_connections[connection.socket.fileno()]
+        connection.socket.close()
 
-    while now < begun + seconds:
-        while len(at_work) < AT_ONCE and opened < (now - begun) * OPENED_PER_S:
+    while now < started_at + seconds:
+        while len(open_connections) < CONNECTIONS_PER_ATTACKER and opened < (now - started_at) * OPENED_PER_S:
             opened += 1
-            stranger = Stranger(next(kinds), (host, port), source, context)
-            at_work[stranger.socket.fileno()] = stranger
-            poll.register(stranger.socket, select.EPOLLIN | select.EPOLLRDHUP)
-        for number, _ in poll.poll(1 / OPENED_PER_S * 10):
-            at_work[number].go_on()
-            if at_work[number].end:
-                end(at_work[number], at_work[number].end)
+            connection = AttackConnection(next(kinds), (host, port), source, context)
+            open_connections[connection.socket.fileno()] = connection
+            poll.register(connection.socket, select.EPOLLIN | select.EPOLLRDHUP)
+        for descriptor, _ in poll.poll(1 / OPENED_PER_S * 10):
+            open_connections[descriptor].on_readable()
+            if open_connections[descriptor].outcome:
+                close_connection(open_connections[descriptor], open_connections[descriptor].outcome)
         now = time.monotonic()
-        for stranger in [each for each in at_work.values() if each.began_at < now - PATIENCE_S]:
-            end(stranger, "left open")
-    return done
+        for connection in [each for each in open_connections.values() if each.opened_at < now - CONNECTION_TIMEOUT_S]:
+            close_connection(connection, "left open")
+    return outcomes
 
 
-def submissions_s(made: Replicas, seconds: float) -> list[float]:
+def measure_submissions_s(lab: Replicas, seconds: float) -> list[float]:
     """Return one client's submission latencies, over at least `seconds` and REQUESTS_MIN requests."""
-    with Load(made.history, made.schedulers[0], lambda: NOOP, pause_s=PAUSE_S) as load:
-        end = time.monotonic() + seconds
-        while time.monotonic() < end or len(load.answers) < REQUESTS_MIN:
+    with Load(lab.history, lab.schedulers[0], lambda: NOOP, pause_s=PAUSE_S) as load:
+        deadline = time.monotonic() + seconds
+        while time.monotonic() < deadline or len(load.response_times) < REQUESTS_MIN:
             time.sleep(0.1)
-    return [answered - asked for asked, answered in load.answers]
+    return [responded_at - sent_at for sent_at, responded_at in load.response_times]
 
 
 @contextlib.contextmanager
@@ -154,53 +154,53 @@ def bystander() -> Iterator[str]:
         process.kill()
 
 
-def flooded_s(made: Replicas, port: str, seconds: float) -> tuple[list[float], int]:
+def measure_under_flood(lab: Replicas, port: str, seconds: float) -> tuple[list[float], int]:
     """Return the submission latencies while `port` is flooded, and the number of connections opened."""
     command = [sys.executable, "-m", "bench.flood", "--attack", port, "--seconds", str(seconds)]
     attackers = [
         subprocess.Popen([*command, "--source", f"127.0.1.{number + 1}"], stdout=subprocess.PIPE, text=True)
         for number in range(ATTACKERS)
     ]
-    found = submissions_s(made, seconds)
-    return found, sum(int(attacker.communicate()[0].split()[-1]) for attacker in attackers)
+    latencies = measure_submissions_s(lab, seconds)
+    return latencies, sum(int(attacker.communicate()[0].split()[-1]) for attacker in attackers)
 
 
 def flood(directory: Path, seconds: float) -> tuple[list[Figure], list[str]]:
     """Run the benchmark. Return its figures and a message for each failed check."""
-    with replicas(directory, 2, 1, env=HANDLERS) as made:
-        leader = made.schedulers[0]
-        submissions_s(made, 2)
-        peace = submissions_s(made, max(10.0, seconds / 3))
+    with replicas(directory, 2, 1, env=HANDLERS) as lab:
+        leader = lab.schedulers[0]
+        measure_submissions_s(lab, 2)
+        baseline = measure_submissions_s(lab, max(10.0, seconds / 3))
         with bystander() as port:
-            elsewhere, _ = flooded_s(made, port, max(10.0, seconds / 3))
-        used, begun = cpu_s(leader), time.monotonic()
-        flooded, attempts = flooded_s(made, made.addresses[0].rpartition(":")[2], seconds)
-        cpu_share = (cpu_s(leader) - used) / (time.monotonic() - begun)
+            elsewhere, _ = measure_under_flood(lab, port, max(10.0, seconds / 3))
+        used, started_at = cpu_s(leader), time.monotonic()
+        flooded, attempts = measure_under_flood(lab, lab.addresses[0].rpartition(":")[2], seconds)
+        cpu_share = (cpu_s(leader) - used) / (time.monotonic() - started_at)
         view = leader.ok("GET", "/v1/cluster")
         lost = sum(
-            daemon.log.read_text().count(word)
-            for daemon in made.daemons
-            for word in ("worker lost", "durability is local")
+            daemon.log.read_text().count(phrase)
+            for daemon in lab.daemons
+            for phrase in ("worker lost", "durability is local")
         )
-        wrong = [f"{made.history.errors()[:3]}"] if made.history.errors() else []
+        failures = [f"{lab.history.errors()[:3]}"] if lab.history.errors() else []
         if view["term"] != 1 or view["leader"] != 1:
-            wrong.append(f"the leader changed: {view['leader']} {view['term']}")
+            failures.append(f"the leader changed: {view['leader']} {view['term']}")
         if lost:
-            wrong.append(f"{lost} times a peer was declared dead")
-        found = [
+            failures.append(f"{lost} times a peer was declared dead")
+        results = [
             Figure("attacker connections", attempts / seconds, "a second"),
-            Figure("submission in peace, p50", median(peace) * 1e3, "ms"),
-            Figure("submission in peace, p99", percentile(peace, 99) * 1e3, "ms"),
+            Figure("submission without a flood, p50", median(baseline) * 1e3, "ms"),
+            Figure("submission without a flood, p99", percentile(baseline, 99) * 1e3, "ms"),
             Figure("submission in a flood elsewhere, p99", percentile(elsewhere, 99) * 1e3, "ms"),
             Figure("submission in the flood, p50", median(flooded) * 1e3, "ms"),
             Figure("submission in the flood, p99", percentile(flooded, 99) * 1e3, "ms"),
-            Figure("  relative to no flood", percentile(flooded, 99) / percentile(peace, 99), "", 3.0, "at most"),
+            Figure("  relative to no flood", percentile(flooded, 99) / percentile(baseline, 99), "", 3.0, "at most"),
             Figure("leader's CPU in the flood", 100 * cpu_share, "% of one"),
             Figure("leader's event loop lag, p99 at most", lag_ms(leader), "ms"),
             Figure("leader's memory", rss_bytes(leader) / 2**20, "MiB"),
             Figure("peers declared dead", lost, ""),
         ]
-    return found, wrong
+    return results, failures
 
 
 def main() -> int:
@@ -211,18 +211,18 @@ def main() -> int:
     parser.add_argument("--source", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.attack:
-        os.nice(LOWEST)
-        done = attack("127.0.0.1", options.attack, options.source, options.seconds)
-        print(dict(done), file=sys.stderr)
-        print(sum(done.values()))
+        os.nice(LOWEST_PRIORITY)
+        outcomes = attack("127.0.0.1", options.attack, options.source, options.seconds)
+        print(dict(outcomes), file=sys.stderr)
+        print(sum(outcomes.values()))
         return 0
     with tempfile.TemporaryDirectory(prefix="taskd-flood-") as directory:
-        found, wrong = flood(Path(directory), options.seconds)
-    figures.show("Connection flood", found)
-    figures.keep(found, options.json)
-    for text in wrong:
+        results, failures = flood(Path(directory), options.seconds)
+    figures.print_table("Connection flood", results)
+    figures.save_json(results, options.json)
+    for text in failures:
         print(f"FAILED: {text}")
-    return 1 if wrong else 0
+    return 1 if failures else 0
 
 
 if __name__ == "__main__":

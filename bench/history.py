@@ -17,8 +17,8 @@ from statistics import median
 from msgspec.structs import astuple, replace
 
 from bench import figures
-from bench.figures import Figure, seconds
-from bench.takeover import NEVER_BACK
+from bench.figures import Figure, time_call
+from bench.takeover import NO_FAILBACK
 from taskd.core.tasks.history import HAS_FILES, HISTORY_ROWS_MAX
 from taskd.core.tasks.id_times import max_id_at
 from taskd.core.tasks.spec import (
@@ -42,7 +42,7 @@ from tests.support.replicas import Replicas, leader_at, replicas
 DAY_S = 86_400.0
 OWNERS = 10
 PURGED = 20_000
-TURNS = 5
+ROUNDS = 5
 LISTS = {
     "the newest tasks": "limit=100",
     "one owner's failed tasks": "owner=user3&state=failed&limit=100",
@@ -85,26 +85,26 @@ def purge_s(cluster: Replicas, *, reads_all: bool = False) -> float:
         with database:
             rows = finished_rows(PURGED, before_s - 3600, before_s - 60, old_commits[0])
             database.executemany(changes.INSERT, map(astuple, rows))
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         after = b"\0" if reads_all else max_id_at(before_s - DAY_S)
         while after:
             ids, after = queries.purgeable_ids(database, before_s, old_commits, after, PURGEABLE_IDS_MAX)
             with database:
                 changes.apply_write(database, wire.Write(None, [], [], purged=ids))
-        return time.perf_counter() - began
+        return time.perf_counter() - started_at
 
 
 def list_s(query: str, cluster: Replicas) -> float:
-    return median(seconds(cluster.head.ok, "GET", f"/v1/tasks?{query}") for _ in range(3))
+    return median(time_call(cluster.head.ok, "GET", f"/v1/tasks?{query}") for _ in range(3))
 
 
-def take_over_s(cluster: Replicas) -> float:
+def failover_s(cluster: Replicas) -> float:
     """Return the seconds from killing the leader until the standby accepts a task."""
     number = leader_at(cluster.head)
     assert number is not None
     leader, standby = cluster.schedulers if number == 1 else reversed(cluster.schedulers)
     leader.kill()
-    took_s = seconds(standby.submit, {"argv": ["true"]})
+    took_s = time_call(standby.submit, {"argv": ["true"]})
     leader.start()
     cluster.wait_leader(3 - number)
     cluster.wait_in_sync(number)
@@ -115,12 +115,12 @@ def sqlite(directory: Path, scale: float) -> Iterator[Figure]:
     for name in ("history", "young"):
         (directory / name).mkdir()
     with (
-        replicas(directory / "history", 2, 0, env=NEVER_BACK) as history,
-        replicas(directory / "young", 2, 0, env=NEVER_BACK) as young,
+        replicas(directory / "history", 2, 0, env=NO_FAILBACK) as history,
+        replicas(directory / "young", 2, 0, env=NO_FAILBACK) as young,
     ):
 
         def compare(name: str, measure: Callable[[Replicas], float]) -> Figure:
-            with_history, without = zip(*((measure(history), measure(young)) for _ in range(TURNS)), strict=True)
+            with_history, without = zip(*((measure(history), measure(young)) for _ in range(ROUNDS)), strict=True)
             return Figure(name, 1000 * median(with_history), "ms", 1000 * median(without), "young tasks")
 
         for cluster in (history, young):
@@ -130,10 +130,10 @@ def sqlite(directory: Path, scale: float) -> Iterator[Figure]:
         for cluster in (history, young):
             for scheduler in cluster.schedulers:
                 scheduler.start()
-            cluster.wait_until_whole()
+            cluster.wait_until_converged()
         for name, query in LISTS.items():
             yield compare(f"a list of {name}", partial(list_s, query))
-        yield compare("a take-over", take_over_s)
+        yield compare("a failover", failover_s)
 
 
 if __name__ == "__main__":

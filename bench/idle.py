@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 
 from bench.run import cpu_s
-from bench.scale import many
+from bench.scale import simulated_fleet
 
 SHARE_MAX = 0.03  # of a core
 SETTLE_S = 2.0
@@ -26,13 +26,13 @@ def main() -> None:
     options = parser.parse_args()
     with (
         tempfile.TemporaryDirectory(prefix="taskd-bench-") as directory,
-        many(Path(directory), options.count, 4, 0.0) as cluster,
+        simulated_fleet(Path(directory), options.count, 4, 0.0) as cluster,
     ):
         time.sleep(SETTLE_S)
         cpu_before_s = cpu_s(cluster.head)
-        begun_s = time.perf_counter()
+        started_at = time.perf_counter()
         time.sleep(options.seconds)
-        share = (cpu_s(cluster.head) - cpu_before_s) / (time.perf_counter() - begun_s)
+        share = (cpu_s(cluster.head) - cpu_before_s) / (time.perf_counter() - started_at)
         reporting = sum(node["usage"] is not None for node in cluster.head.ok("GET", "/v1/nodes")["nodes"])
     print(f"{reporting} idle workers cost the leader {share:.2%} of a core; the limit is {SHARE_MAX:.0%}")
     sys.exit(0 if share <= SHARE_MAX and reporting == options.count else 1)

@@ -46,7 +46,7 @@ print(size / 2**20 / (time.perf_counter() - start))
 
 
 @contextmanager
-def started(command: Sequence[str], **streams: int) -> Iterator[subprocess.Popen[bytes]]:
+def background_process(command: Sequence[str], **streams: int) -> Iterator[subprocess.Popen[bytes]]:
     with subprocess.Popen(command, **streams) as process:  # type: ignore[call-overload]
         try:
             yield process
@@ -63,26 +63,26 @@ def ssh_server(directory: Path, network: Lan) -> Iterator[list[str]]:
     options = ["-f", "/dev/null", "-h", key, f"-oAuthorizedKeysFile={key}.pub", "-oStrictModes=no"]
     login = [*network.prefix(CLIENT), "ssh", "-q", "-F", "/dev/null", "-i", key, "-oStrictHostKeyChecking=no"]
     login += ["-oUserKnownHostsFile=/dev/null", f"10.99.0.{WORKER}"]
-    with started([*network.prefix(WORKER), "/usr/sbin/sshd", "-D", *options]):
+    with background_process([*network.prefix(WORKER), "/usr/sbin/sshd", "-D", *options]):
         eventually(lambda: subprocess.call([*login, "true"]) == 0)
         yield login
 
 
 def echo_ms(command: Sequence[str]) -> float:
-    ours, theirs = pty.openpty()
-    with started(command, stdin=theirs, stdout=theirs):
+    master, slave = pty.openpty()
+    with background_process(command, stdin=slave, stdout=slave):
         screen = b""
         while not screen.endswith(b"ready\n"):
-            screen += os.read(ours, 100)
+            screen += os.read(master, 100)
         times_s = []
         for _ in range(KEYS):
             time.sleep(0.005)  # At human typing speed, all processes are asleep when a key arrives.
             start = time.perf_counter()
-            os.write(ours, b"k")
-            os.read(ours, 1)
+            os.write(master, b"k")
+            os.read(master, 1)
             times_s.append(time.perf_counter() - start)
-    os.close(ours)
-    os.close(theirs)
+    os.close(master)
+    os.close(slave)
     return median(times_s) * 1e3
 
 
@@ -91,27 +91,28 @@ def download_mib_per_s(network: Lan, port: int) -> float:
     return float(subprocess.run(command, capture_output=True, check=False).stdout or 0)
 
 
-def lost_peers(made: Replicas) -> int:
-    return sum(len(re.findall("silent for|worker lost", daemon.log.read_text())) for daemon in made.daemons)
+def lost_peers(lab: Replicas) -> int:
+    return sum(len(re.findall("silent for|worker lost", daemon.log.read_text())) for daemon in lab.daemons)
 
 
 def beside_ssh(directory: Path, scale: float) -> Iterator[Figure]:
     server = [sys.executable, "-c", SERVER]
     mebibytes = str(int(2048 * scale))
-    with lan(3) as network, replicas(directory, 2, 1, network) as made, ssh_server(directory, network) as ssh:
-        run = [*network.prefix(CLIENT), sys.executable, "-m", "taskd", "run", f"--socket={made.schedulers[1].socket}"]
-        yield Figure(
-            "the echo of a key", echo_ms([*run, "-t", "--shell", ECHO]), "ms", echo_ms([*ssh, "-t", ECHO]), "ssh"
-        )
+    with lan(3) as network, replicas(directory, 2, 1, network) as lab, ssh_server(directory, network) as ssh:
+        run = [*network.prefix(CLIENT), sys.executable, "-m", "taskd", "run", f"--socket={lab.schedulers[1].socket}"]
+        yield Figure("keystroke echo", echo_ms([*run, "-t", "--shell", ECHO]), "ms", echo_ms([*ssh, "-t", ECHO]), "ssh")
         tunnel = [*ssh, "-N", f"-L{SSH_PORT}:127.0.0.1:{SSH_PORT}"]
-        with started([*network.prefix(WORKER), *server, str(SSH_PORT), mebibytes]), started(tunnel):
+        with (
+            background_process([*network.prefix(WORKER), *server, str(SSH_PORT), mebibytes]),
+            background_process(tunnel),
+        ):
             by_ssh = eventually(lambda: download_mib_per_s(network, SSH_PORT))
         forwarding = [*run, "--port", "-n", "--", *server, "{port}", mebibytes]
-        with started(forwarding, stderr=subprocess.PIPE) as process:
+        with background_process(forwarding, stderr=subprocess.PIPE) as process:
             assert process.stderr is not None
-            port = next(int(found[1]) for line in process.stderr if (found := re.search(rb":(\d+)/ forwards", line)))
+            port = next(int(match[1]) for line in process.stderr if (match := re.search(rb":(\d+)/ forwards", line)))
             yield Figure(f"a download of {mebibytes} MiB", download_mib_per_s(network, port), "MiB/s", by_ssh, "ssh")
-        yield Figure("peers declared dead", lost_peers(made), "")
+        yield Figure("peers declared dead", lost_peers(lab), "")
 
 
 if __name__ == "__main__":

@@ -12,14 +12,14 @@ from statistics import median
 from subprocess import DEVNULL, PIPE
 
 from bench import figures, workloads
-from bench.figures import Figure, seconds
+from bench.figures import Figure, time_call
 from taskd.worker.supervisor.shim.process import SHIM_NAME
 from tests.support.cluster import eventually
 
 ROUNDS = 7
 RUNNING = 40
 DATA_MB = 500
-ENTRIES = 8
+ARRAY_TASKS = 8
 INPUT_FILES = 2000
 INPUT_BYTES = 1000
 INPUT_ROUNDS = 3
@@ -31,18 +31,18 @@ LARGE_RESULT = '#!/bin/sh\nexec head -c 100000 /dev/urandom > "result-$1.bin"\n'
 def sweeps(directory: Path, scale: float) -> Iterator[Figure]:
     """Time sweeps of shell scripts end to end, alternating between taskd and xargs."""
     count = round(300 * scale)
-    with workloads.started(directory) as jobs:
+    with workloads.run_cluster(directory) as jobs:
         jobs.sweep_with_files(10)  # Starts the file servers.
         for name, job, script in (
             ("with --send, --fetch, --wait", jobs.sweep_with_files, workloads.SCRIPT),
             ("that return 100 KB each", jobs.sweep_with_files, LARGE_RESULT),
             ("without files", jobs.sweep, workloads.SCRIPT),
         ):
-            turns = [
-                (seconds(job, count, script), seconds(jobs.sweep_with_xargs, count, script)) for _ in range(ROUNDS)
+            timings = [
+                (time_call(job, count, script), time_call(jobs.sweep_with_xargs, count, script)) for _ in range(ROUNDS)
             ]
-            took_s = median(ours for ours, _ in turns)
-            ratio = median(ours / xargs for ours, xargs in turns)
+            took_s = median(taskd_s for taskd_s, _ in timings)
+            ratio = median(taskd_s / xargs for taskd_s, xargs in timings)
             yield Figure(f"{count} scripts {name}", took_s, "s", took_s / ratio, "xargs")
 
 
@@ -50,17 +50,17 @@ def input_files(directory: Path, scale: float) -> Iterator[Figure]:
     """Compare a sweep with a new input file per task to one that sends only its script, in alternating runs."""
     count = round(INPUT_FILES * scale)
     options = "--each 'file=in/*' --send script.sh --send {file} --fetch 'result-*' --wait"
-    with workloads.started(directory) as jobs:
+    with workloads.run_cluster(directory) as jobs:
         jobs.sweep_with_files(10)  # Starts the file servers.
         rates = []
-        for turn in range(INPUT_ROUNDS):
-            inputs = directory / f"inputs-{turn}"
+        for round_index in range(INPUT_ROUNDS):
+            inputs = directory / f"inputs-{round_index}"
             inputs.mkdir()
             for number in range(count):
                 (inputs / f"{number}.txt").write_text(os.urandom(INPUT_BYTES // 2).hex() + "\n")
             line = f"mv {inputs} in && {workloads.TASKD} submit -q {options} -- ./script.sh {{file}}"
-            with_inputs_s = seconds(jobs.shell, line, count, READS_INPUT)
-            rates.append((count / with_inputs_s, count / seconds(jobs.sweep_with_files, count)))
+            with_inputs_s = time_call(jobs.shell, line, count, READS_INPUT)
+            rates.append((count / with_inputs_s, count / time_call(jobs.sweep_with_files, count)))
         rate = median(with_inputs for with_inputs, _ in rates)
         ratio = median(with_inputs / plain for with_inputs, plain in rates)
         yield Figure(f"{count} scripts with an input file each", rate, "/s", rate / ratio, "the sweep with --send")
@@ -73,22 +73,22 @@ def project(directory: Path, scale: float) -> Iterator[Figure]:
     (root / "requirements.txt").write_text("")  # An environment without packages needs no index.
     for number in range(round(DATA_MB * scale)):
         (root / f"data/{number}").write_bytes(os.urandom(10**6))
-    with workloads.started(directory, slots=ENTRIES) as jobs:
+    with workloads.run_cluster(directory, slots=ARRAY_TASKS) as jobs:
         variables = {**jobs.environment, "XDG_CACHE_HOME": str(directory / "cache")}
         options = ["--project", "--data", "data"]
 
         def until_first_line(*command: str) -> float:
             (root / "train.py").write_text(f"import os; print({time.time()}, len(os.listdir('data')), flush=True)")
-            begun = time.perf_counter()
+            started_at = time.perf_counter()
             with subprocess.Popen(command, cwd=root, env=variables, stdin=DEVNULL, stdout=PIPE, stderr=DEVNULL) as run:
                 assert run.stdout is not None
                 assert run.stdout.readline()
-                return time.perf_counter() - begun
+                return time.perf_counter() - started_at
 
-        sweep = [workloads.TASKD, "submit", *options, "--array", f"1-{ENTRIES}", "--wait", "--", "sleep", "1"]
+        sweep = [workloads.TASKD, "submit", *options, "--array", f"1-{ARRAY_TASKS}", "--wait", "--", "sleep", "1"]
         subprocess.run(sweep, cwd=root, env=variables, capture_output=True, check=True)
         copies = len(list(directory.glob("worker*/worker/**/data/0")))
-        yield Figure(f"copies of the data after {ENTRIES} tasks", copies, "", workloads.WORKERS, "workers")
+        yield Figure(f"copies of the data after {ARRAY_TASKS} tasks", copies, "", workloads.WORKERS, "workers")
         remote = (workloads.TASKD, "run", *options, "--", "python", "train.py")
         until_first_line(*remote)  # The data has now been unchanged for long enough that its digest is cached.
         extra_s = [until_first_line(*remote) - until_first_line(sys.executable, "train.py") for _ in range(ROUNDS)]
@@ -97,17 +97,17 @@ def project(directory: Path, scale: float) -> Iterator[Figure]:
 
 def memory(directory: Path, _scale: float) -> Iterator[Figure]:
     """Measure the memory overhead of a running task: the PSS of its shim."""
-    with workloads.started(directory, slots=RUNNING) as jobs:
+    with workloads.run_cluster(directory, slots=RUNNING) as jobs:
         script = "echo 1/2 > $TASKD_PROGRESS_FILE; echo begun; touch result; sleep 1000"
         submit = f"{workloads.TASKD} submit --array 1-{RUNNING} --send script.sh --fetch result --cpus 0.001"
-        before = _shims(directory)
+        before = _shim_pids(directory)
         jobs.shell(f"{submit} --memory 16MiB --shell '{script}'")
         eventually(lambda: sum(task.progress is not None for task in jobs.client.tasks(array="last")) >= RUNNING)
-        shims = _shims(directory) - before
+        shims = _shim_pids(directory) - before
         yield Figure("memory of a running task (PSS of its shim)", median(map(_pss_mib, shims)), "MiB")
 
 
-def _shims(directory: Path) -> set[int]:
+def _shim_pids(directory: Path) -> set[int]:
     found = set()
     for pid in filter(str.isdigit, os.listdir("/proc")):
         try:

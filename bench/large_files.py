@@ -14,11 +14,11 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from bench import figures
-from bench.figures import Figure, seconds
+from bench.figures import Figure, time_call
 from taskd.client.request import HttpRequest
 from taskd.client.transport import Transport
 from tests.support.cluster import Daemon
-from tests.support.https_cluster import access_of, https_cluster
+from tests.support.https_cluster import access_file_of, https_cluster
 
 FILE_MIB = 2048
 GROWTH_MAX_MIB = 50
@@ -35,23 +35,23 @@ def through_a_worker(directory: Path, scale: float) -> Iterator[Figure]:
     return _round_trip(directory, scale, 1)
 
 
-def _round_trip(directory: Path, scale: float, entrance: int) -> Iterator[Figure]:
+def _round_trip(directory: Path, scale: float, daemon_index: int) -> Iterator[Figure]:
     size_mib = round(FILE_MIB * scale)
-    with https_cluster(directory, "100GiB") as made:
-        daemon = made.daemons[entrance]
-        where = f"through the {daemon.role}"
+    with https_cluster(directory, "100GiB") as lab:
+        daemon = lab.daemons[daemon_index]
+        route = f"through the {daemon.role}"
         _copy_by_task(daemon, _random_file(directory, 1))  # Starts the file servers.
         sent = _random_file(directory, size_mib)
-        processes = {pid: name for each in made.daemons for pid, name in _processes_of(each)}
+        processes = {pid: name for each in lab.daemons for pid, name in _processes_of(each)}
         before_mib = {pid: _reset_peak(pid) for pid in processes}
         with _probing(daemon) as delays_s:
-            yield Figure(f"{where}: run --send --fetch, {size_mib} MiB", seconds(_copy_by_task, daemon, sent), "s")
-            yield Figure(f"{where}: GET /v1/tasks/last/files", seconds(_read_returned, daemon, size_mib), "s")
+            yield Figure(f"{route}: run --send --fetch, {size_mib} MiB", time_call(_copy_by_task, daemon, sent), "s")
+            yield Figure(f"{route}: GET /v1/tasks/last/files", time_call(_download_result, daemon, size_mib), "s")
         assert filecmp.cmp(sent, directory / "back.bin", shallow=False)
-        yield Figure(f"{where}: slowest other request", max(delays_s) * 1000, "ms")
+        yield Figure(f"{route}: slowest other request", max(delays_s) * 1000, "ms")
         growth_mib = {pid: status_mib(pid, "VmHWM") - before_mib[pid] for pid in processes}
         for pid, name in processes.items():
-            yield Figure(f"{where}: growth of {name}", growth_mib[pid], "MiB")
+            yield Figure(f"{route}: growth of {name}", growth_mib[pid], "MiB")
         assert max(growth_mib.values()) <= GROWTH_MAX_MIB
 
 
@@ -64,17 +64,17 @@ def _random_file(directory: Path, size_mib: int) -> Path:
 
 
 def _copy_by_task(daemon: Daemon, sent: Path) -> None:
-    options = ["--access", str(access_of(daemon)), "--send", sent.name, "--fetch", "back.bin"]
+    options = ["--access", str(access_file_of(daemon)), "--send", sent.name, "--fetch", "back.bin"]
     command = [sys.executable, "-m", "taskd", "run", *options, "--", "mv", sent.name, "back.bin"]
     subprocess.run(command, check=True, cwd=sent.parent, stdin=subprocess.DEVNULL)
 
 
-def _read_returned(daemon: Daemon, size_mib: int) -> None:
+def _download_result(daemon: Daemon, size_mib: int) -> None:
     size = 0
     call = HttpRequest("GET", "/v1/tasks/last/files")
-    with Transport(access=str(access_of(daemon))) as transport, transport.open(call) as stream:
-        while part := stream.read():
-            size += len(part)
+    with Transport(access=str(access_file_of(daemon))) as transport, transport.open(call) as stream:
+        while chunk := stream.read():
+            size += len(chunk)
     assert size >> 20 == size_mib
 
 
@@ -82,11 +82,11 @@ def _read_returned(daemon: Daemon, size_mib: int) -> None:
 def _probing(daemon: Daemon) -> Iterator[list[float]]:
     """Sample the daemon's response latency in the background."""
     delays_s: list[float] = []
-    is_over = threading.Event()
+    stop = threading.Event()
 
     def probe() -> None:
-        while not is_over.is_set():
-            delays_s.append(seconds(daemon.ask, "GET", "/v1/cluster"))
+        while not stop.is_set():
+            delays_s.append(time_call(daemon.request, "GET", "/v1/cluster"))
             time.sleep(PROBE_S)
 
     thread = threading.Thread(target=probe)
@@ -94,7 +94,7 @@ def _probing(daemon: Daemon) -> Iterator[list[float]]:
     try:
         yield delays_s
     finally:
-        is_over.set()
+        stop.set()
         thread.join()
 
 

@@ -98,31 +98,31 @@ def testbed() -> Iterator[Testbed]:
             stack.callback(server.terminate)
         lab = stack.enter_context(closing(Replicas(directory, network)))
         lab.build(1, len(WORKERS) + 1, {"TASKD_WORKER_SLOTS": "1", "TASKD_WORKER_TASK_USER": "self"})
-        bed = Testbed(network, lab)
-        bed.run(SCHEDULER, f"{TASKD} node drain {bed.daemon(SUBMITTER).home.name}")
+        test_bed = Testbed(network, lab)
+        test_bed.run(SCHEDULER, f"{TASKD} node drain {test_bed.daemon(SUBMITTER).home.name}")
         eventually(
             lambda: sum("files" in it["labels"] for it in lab.head.ok("GET", "/v1/nodes")["nodes"]) > len(WORKERS)
         )
-        yield bed
+        yield test_bed
 
 
-def convert(bed: Testbed, host: int) -> float:
-    bed.fill("in", FILES, FILE_BYTES)
+def convert(test_bed: Testbed, host: int) -> float:
+    test_bed.fill("in", FILES, FILE_BYTES)
     options = f"--each 'f=in/*' --send {{f}} --fetch '*.new' --wait --to out{host}"
-    took_s = bed.run(host, f"{TASKD} submit {options} -- sh -c '{CONVERT}' {{f.name}}")
-    assert [path.stat().st_size for path in (bed.work / f"out{host}").iterdir()] == [FILE_BYTES] * FILES
+    took_s = test_bed.run(host, f"{TASKD} submit {options} -- sh -c '{CONVERT}' {{f.name}}")
+    assert [path.stat().st_size for path in (test_bed.work / f"out{host}").iterdir()] == [FILE_BYTES] * FILES
     ideal_s = FILES * WORK_S / len(WORKERS)
     print(f"  {FILES} files: {took_s:.1f} s, {took_s / ideal_s:.2f} times the ideal")
-    print_timeline(bed)
+    print_timeline(test_bed)
     return took_s
 
 
-def print_timeline(bed: Testbed) -> None:
+def print_timeline(test_bed: Testbed) -> None:
     """One character per half second. In a slot, # is computing and i is waiting for input. Links show tenths of the
     rate.
     """
-    with Client(bed.lab.head.socket) as client:
-        attempts = [client.handle(entry.id).info().attempts[-1] for entry in client.find("last").results()]
+    with Client(test_bed.lab.head.socket) as client:
+        attempts = [client.handle(task.id).info().attempts[-1] for task in client.find("last").results()]
     spans = [
         (it.worker_name, it.dispatched, float(start), float(end))
         for it in attempts
@@ -136,46 +136,46 @@ def print_timeline(bed: Testbed) -> None:
         return next(("#" if start_s <= at_utc else "i" for start_s in running), ".")
 
     for host in range(1, SUBMITTER + 1):
-        name = "submitter" if host == SUBMITTER else bed.daemon(host).home.name
+        name = "submitter" if host == SUBMITTER else test_bed.daemon(host).home.name
         if host in WORKERS:
-            print(f"  {name:10} slot", "".join(slot_at(name, at_utc + SAMPLE_S / 2) for at_utc, _ in bed.samples))
+            print(f"  {name:10} slot", "".join(slot_at(name, at_utc + SAMPLE_S / 2) for at_utc, _ in test_bed.samples))
         for side, direction in enumerate(("out", "in")):
             rates = (
                 (new[host][side] - old[host][side]) / (end_s - start_s)
-                for (start_s, old), (end_s, new) in pairwise(bed.samples)
+                for (start_s, old), (end_s, new) in pairwise(test_bed.samples)
             )
             print(
                 f"  {name:10} {direction:4}", "".join(".123456789"[min(9, int(10 * it / BYTES_PER_S))] for it in rates)
             )
     input_s = sum(start_s - sent_utc for _, sent_utc, start_s, _ in spans) / len(WORKERS)
-    first_s = min(sent_utc for _, sent_utc, _, _ in spans) - bed.samples[0][0]
-    last_s = bed.samples[-1][0] - max(end_s for *_, end_s in spans)
+    first_s = min(sent_utc for _, sent_utc, _, _ in spans) - test_bed.samples[0][0]
+    last_s = test_bed.samples[-1][0] - max(end_s for *_, end_s in spans)
     print(f"  submission {first_s:.1f} s, inputs {input_s:.1f} s in each slot, last results {last_s:.1f} s")
 
 
-def convert_with_parallel(bed: Testbed, host: int) -> float:
-    bed.fill("in", FILES, FILE_BYTES)
-    logins = " ".join(f"-S '1/{bed.ssh} 10.99.0.{worker}'" for worker in WORKERS)
-    options = f"--will-cite {logins} --wd {bed.work}/slot{{%}} --trc {{}}.new"
-    took_s = bed.run(host, f"parallel {options} '{CONVERT.replace('$0', '{}')}' ::: in/*")
+def convert_with_parallel(test_bed: Testbed, host: int) -> float:
+    test_bed.fill("in", FILES, FILE_BYTES)
+    logins = " ".join(f"-S '1/{test_bed.ssh} 10.99.0.{worker}'" for worker in WORKERS)
+    options = f"--will-cite {logins} --wd {test_bed.work}/slot{{%}} --trc {{}}.new"
+    took_s = test_bed.run(host, f"parallel {options} '{CONVERT.replace('$0', '{}')}' ::: in/*")
     print(f"  {FILES} files with GNU parallel: {took_s:.1f} s")
     return took_s
 
 
-def send_and_fetch(bed: Testbed, host: int) -> tuple[Figure, Figure]:
+def send_and_fetch(test_bed: Testbed, host: int) -> tuple[Figure, Figure]:
     """Time sending a data set to a worker and fetching a result back, each against rsync."""
     worker = WORKERS[0]
-    run = f"{TASKD} run --constraint node={bed.daemon(worker).home.name}"
-    copy = f"10.99.0.{worker}:{bed.work}/copy{host}/"
-    bed.fill("set", 100, DATA_BYTES // 100)
-    before_bytes = bed.disk_bytes(worker)
-    rsync_s = bed.run(host, f"rsync -a -e '{bed.ssh}' set {copy} && sync")
-    taskd_s = bed.run(host, f"{run} --data set -- true")
+    run = f"{TASKD} run --constraint node={test_bed.daemon(worker).home.name}"
+    copy = f"10.99.0.{worker}:{test_bed.work}/copy{host}/"
+    test_bed.fill("set", 100, DATA_BYTES // 100)
+    before_bytes = test_bed.disk_bytes(worker)
+    rsync_s = test_bed.run(host, f"rsync -a -e '{test_bed.ssh}' set {copy} && sync")
+    taskd_s = test_bed.run(host, f"{run} --data set -- true")
     sent = Figure("--data", taskd_s, "s", rsync_s, "rsync")
     print(f"  --data: {taskd_s:.1f} s, rsync {rsync_s:.1f} s, {taskd_s / rsync_s:.2f} times as long")
-    rsync_s = bed.run(host, f"rsync -a -e '{bed.ssh}' {copy} back{host} && sync")
-    print(f"  the worker's disk has the data {(bed.disk_bytes(worker) - before_bytes) / DATA_BYTES:.2f} times")
-    taskd_s = bed.run(host, f"{run} --fetch model -- sh -c 'head -c {DATA_BYTES} /dev/urandom >model'")
+    rsync_s = test_bed.run(host, f"rsync -a -e '{test_bed.ssh}' {copy} back{host} && sync")
+    print(f"  the worker's disk has the data {(test_bed.disk_bytes(worker) - before_bytes) / DATA_BYTES:.2f} times")
+    taskd_s = test_bed.run(host, f"{run} --fetch model -- sh -c 'head -c {DATA_BYTES} /dev/urandom >model'")
     print(f"  a result: {taskd_s:.1f} s, rsync {rsync_s:.1f} s, {taskd_s / rsync_s:.2f} times as long")
     return sent, Figure("a result", taskd_s, "s", rsync_s, "rsync")
 
@@ -192,11 +192,11 @@ def main() -> None:
     parser.add_argument("--job", action="append", choices=JOBS, help="only this job")
     names = parser.parse_args().job or JOBS
     print(print_timeline.__doc__)
-    with testbed() as bed:
-        for host, place in (SCHEDULER, "the scheduler's machine"), (SUBMITTER, "another machine"):
-            print(f"submitted from {place}")
+    with testbed() as test_bed:
+        for host, location in (SCHEDULER, "the scheduler's machine"), (SUBMITTER, "another machine"):
+            print(f"submitted from {location}")
             for name in names:
-                JOBS[name](bed, host)
+                JOBS[name](test_bed, host)
 
 
 if __name__ == "__main__":

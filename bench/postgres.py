@@ -23,8 +23,8 @@ import apsw
 import psycopg
 
 from bench import client, figures
-from bench.depth import leads, unfinished
-from bench.figures import Figure, seconds
+from bench.depth import count_unfinished, has_leader
+from bench.figures import Figure, time_call
 from bench.run import NOOP, TRUE
 from taskd.store.searches import COLUMNS
 from tests.support.cluster import Daemon, cluster, eventually
@@ -34,36 +34,36 @@ from tests.support.replicas import Replicas, leader_at, replicas, store_of
 
 TASKD = (sys.executable, "-m", "taskd")
 RESTART_S = 20.0
-PATIENCE_S = 600.0
+TIMEOUT_S = 600.0
 
 
-def taskd(*words: object) -> bytes:
+def taskd(*arguments: object) -> bytes:
     """Run a taskd command and return its output."""
-    return subprocess.run([*TASKD, *map(str, words)], stdout=subprocess.PIPE, check=True, timeout=PATIENCE_S).stdout
+    return subprocess.run([*TASKD, *map(str, arguments)], stdout=subprocess.PIPE, check=True, timeout=TIMEOUT_S).stdout
 
 
-def kill_leader(made: Replicas) -> None:
+def kill_leader(lab: Replicas) -> None:
     """Kill and restart the leader."""
-    number = eventually(lambda: leader_at(made.workers[0]) or 0, 60)
-    leader = made.schedulers[number - 1]
-    assert_alive(made)
+    number = eventually(lambda: leader_at(lab.workers[0]) or 0, 60)
+    leader = lab.schedulers[number - 1]
+    assert_alive(lab)
     leader.kill()
     leader.start()
 
 
-def assert_alive(made: Replicas) -> None:
-    for daemon in made.daemons:
+def assert_alive(lab: Replicas) -> None:
+    for daemon in lab.daemons:
         assert daemon.process is not None
         assert daemon.process.poll() is None, f"{daemon.home.name} exited:\n{daemon.log.read_text()[-3000:]}"
 
 
-def succeeded(made: Replicas) -> list[str]:
+def wait_for_succeeded_ids(lab: Replicas) -> list[str]:
     """Wait for all tasks to finish, assert that they succeeded, and return their IDs."""
-    made.wait_until_whole()
-    eventually(lambda: unfinished(made.head) == 0, 120)
-    tasks = [json.loads(line) for line in taskd("list", "--all", "--json", "--socket", made.head.socket).splitlines()]
+    lab.wait_until_converged()
+    eventually(lambda: count_unfinished(lab.head) == 0, 120)
+    tasks = [json.loads(line) for line in taskd("list", "--all", "--json", "--socket", lab.head.socket).splitlines()]
     assert {task["state"] for task in tasks} == {"succeeded"}
-    assert_alive(made)
+    assert_alive(lab)
     return [task["id"] for task in tasks]
 
 
@@ -77,32 +77,32 @@ def outbox(directory: Path, scale: float) -> Iterator[Figure]:
         with closing(Server(is_durable=True)) as server:
             server.install()
             env = {"TASKD_STORE_URL": server.url(ADMIN)} if store == "shared" else {}
-            with replicas(directory / store, 2, 1, env=env) as made:
-                forward_orders(server, made, kills)
+            with replicas(directory / store, 2, 1, env=env) as lab:
+                forward_orders(server, lab, kills)
                 orders = server.psql("SELECT task FROM orders").split()
-                assert sorted(succeeded(made)) == sorted(orders)
+                assert sorted(wait_for_succeeded_ids(lab)) == sorted(orders)
         yield Figure(f"{store} database, {kills} kills: orders with exactly one task", len(orders), "")
 
 
-def forward_orders(server: Server, made: Replicas, kills: int) -> None:
+def forward_orders(server: Server, lab: Replicas, kills: int) -> None:
     """Kill one process per 110 transactions, and return when the outbox table is empty."""
-    chance = random.Random(1)
+    rng = random.Random(1)
     with ExitStack() as stack, ThreadPoolExecutor(1) as application:
 
         def forward() -> Forwarding:
-            log = made.directory / "forward.log"
-            return stack.enter_context(Forwarding(server.url(), made.workers[0].socket, "--type", "noop", log=log))
+            log = lab.directory / "forward.log"
+            return stack.enter_context(Forwarding(server.url(), lab.workers[0].socket, "--type", "noop", log=log))
 
         forwarder = forward()
-        for turn in range(kills):
-            ordering = application.submit(order, server, range(110 * turn, 110 * (turn + 1)))
-            time.sleep(chance.random())
-            match chance.choice(("forwarder", "leader", "database")):
+        for round_index in range(kills):
+            ordering = application.submit(insert_orders, server, range(110 * round_index, 110 * (round_index + 1)))
+            time.sleep(rng.random())
+            match rng.choice(("forwarder", "leader", "database")):
                 case "forwarder":
-                    assert forwarder.stop(signal.SIGKILL) == -signal.SIGKILL, forwarder.said
+                    assert forwarder.stop(signal.SIGKILL) == -signal.SIGKILL, forwarder.output
                     forwarder = forward()
                 case "leader":
-                    kill_leader(made)
+                    kill_leader(lab)
                 case "database":
                     server.stop()
                     server.start()
@@ -110,71 +110,71 @@ def forward_orders(server: Server, made: Replicas, kills: int) -> None:
         eventually(lambda: server.psql("SELECT count(*) FROM taskd_outbox.tasks") == "0", 120)
 
 
-def order(server: Server, numbers: range) -> None:
+def insert_orders(server: Server, numbers: range) -> None:
     """Run one transaction per number, in about a second overall. Every eleventh is rolled back."""
     sql = """INSERT INTO orders (number, task) SELECT %(number)s, taskd_outbox.submit('{"type": "noop"}')
         WHERE NOT EXISTS (SELECT FROM orders WHERE number = %(number)s)"""
-    left = [*numbers]
+    remaining = [*numbers]
 
-    def order_the_rest() -> bool:
+    def insert_remaining() -> bool:
         with suppress(psycopg.OperationalError), psycopg.connect(server.url(APPLICATION)) as connection:
-            while left:
-                with connection.transaction(force_rollback=left[-1] % 11 == 0):
-                    connection.execute(sql, {"number": left[-1]})
+            while remaining:
+                with connection.transaction(force_rollback=remaining[-1] % 11 == 0):
+                    connection.execute(sql, {"number": remaining[-1]})
                     time.sleep(0.008)
-                left.pop()
-        return not left
+                remaining.pop()
+        return not remaining
 
-    eventually(order_the_rest, 60)
+    eventually(insert_remaining, 60)
 
 
 # -- Tasks in the database ---------------------------------------------------------------------------------------------
 
 
 @contextmanager
-def under_load(made: Replicas) -> Iterator[list[str]]:
+def under_load(lab: Replicas) -> Iterator[list[str]]:
     """Submit up to 400 tasks per second and yield the acknowledged IDs. On exit, each must have exactly one record."""
-    acknowledged, is_over = list[str](), Event()
+    acknowledged, stop = list[str](), Event()
 
     def submit() -> None:
-        while not is_over.wait(0.025):
-            status, answer = made.workers[0].ask("POST", "/v1/tasks", [NOOP] * 10)
-            assert status in (200, 503, 504), answer
-            acknowledged.extend(answer.get("ids", ()))
+        while not stop.wait(0.025):
+            status, response = lab.workers[0].request("POST", "/v1/tasks", [NOOP] * 10)
+            assert status in (200, 503, 504), response
+            acknowledged.extend(response.get("ids", ()))
 
     with ThreadPoolExecutor(1) as pool:
         submitting = pool.submit(submit)
         try:
             yield acknowledged
         finally:
-            is_over.set()
+            stop.set()
         submitting.result()
-    found = succeeded(made)
-    assert len(found) == len({*found})
-    assert not {*acknowledged}.difference(found), "acknowledged tasks are lost"
+    task_ids = wait_for_succeeded_ids(lab)
+    assert len(task_ids) == len({*task_ids})
+    assert not {*acknowledged}.difference(task_ids), "acknowledged tasks are lost"
 
 
 def wait_for_more(acknowledged: list[str]) -> None:
-    wanted = len(acknowledged) + 200
-    eventually(lambda: len(acknowledged) >= wanted, 60)
+    target = len(acknowledged) + 200
+    eventually(lambda: len(acknowledged) >= target, 60)
 
 
 def crashes(directory: Path, scale: float) -> Iterator[Figure]:
     """For ten minutes, crash the server every 20 s and kill the leader at 50 random times."""
-    chance, length_s, kills = random.Random(1), 600 * scale, int(50 * scale)
+    rng, length_s, kills = random.Random(1), 600 * scale, int(50 * scale)
     restarts = int(length_s / RESTART_S)
-    plan = [(chance.uniform(0, length_s), "leader") for _ in range(kills)]
-    plan += [(RESTART_S * (turn + 1), "database") for turn in range(restarts)]
+    plan = [(rng.uniform(0, length_s), "leader") for _ in range(kills)]
+    plan += [(RESTART_S * (round_index + 1), "database") for round_index in range(restarts)]
     with (
         closing(Server(is_durable=True)) as server,
-        replicas(directory, 2, 1, env={"TASKD_STORE_URL": server.url(ADMIN)}) as made,
-        under_load(made) as acknowledged,
+        replicas(directory, 2, 1, env={"TASKD_STORE_URL": server.url(ADMIN)}) as lab,
+        under_load(lab) as acknowledged,
     ):
-        begun = time.monotonic()
+        started_at = time.monotonic()
         for after_s, victim in sorted(plan):
-            time.sleep(max(0, begun + after_s - time.monotonic()))
+            time.sleep(max(0, started_at + after_s - time.monotonic()))
             if victim == "leader":
-                kill_leader(made)
+                kill_leader(lab)
             else:
                 server.stop()
                 server.start()
@@ -189,9 +189,9 @@ def failovers(directory: Path, scale: float) -> Iterator[Figure]:
     with ExitStack() as stack:
         primary = stack.enter_context(closing(Server(is_durable=True)))
         address.symlink_to(primary.directory)
-        with replicas(directory, 2, 1, env=env) as made, under_load(made) as acknowledged:
+        with replicas(directory, 2, 1, env=env) as lab, under_load(lab) as acknowledged:
             for _ in range(count):
-                standby = stack.enter_context(closing(Server(is_durable=True, copy_of=primary)))
+                standby = stack.enter_context(closing(Server(is_durable=True, standby_of=primary)))
                 standby.psql("ALTER SYSTEM SET primary_conninfo = ''; SELECT pg_reload_conf()")
                 wait_for_more(acknowledged)
                 primary.stop()
@@ -205,25 +205,25 @@ def failovers(directory: Path, scale: float) -> Iterator[Figure]:
 
 def move(directory: Path, scale: float) -> Iterator[Figure]:
     """`taskd store move` and `--back` with millions of tasks, while 100 commands run."""
-    ended, waiting, release = int(5e6 * scale), int(1e6 * scale), directory / "release"
-    with closing(Server(is_durable=True)) as server, cluster(directory, env={"TASKD_WORKER_SLOTS": "100"}) as made:
-        head = made.head
-        fill_history(head, ended)
+    finished, waiting, release = int(5e6 * scale), int(1e6 * scale), directory / "release"
+    with closing(Server(is_durable=True)) as server, cluster(directory, env={"TASKD_WORKER_SLOTS": "100"}) as lab:
+        head = lab.head
+        fill_history(head, finished)
         client.fill_paused_queue(head, TRUE, waiting)
         commands = head.submit(*[{"shell": f"until [ -e {release} ]; do sleep 5; done", "cpus": 0.01}] * 100)
         eventually(lambda: head.ok("GET", "/v1/cluster")["tasks"].get("running") == 100)
         before = digest_of_list(head)
-        words = ("store", "move", server.url(ADMIN), "--state-dir", head.home)
+        arguments = ("store", "move", server.url(ADMIN), "--state-dir", head.home)
 
         def switch(env: dict[str, str], *options: str) -> None:
             head.stop()
-            taskd(*words, *options)
+            taskd(*arguments, *options)
             head.start(wait=False, env=env)
-            eventually(lambda: leads(head) and unfinished(head) >= waiting, PATIENCE_S)
+            eventually(lambda: has_leader(head) and count_unfinished(head) >= waiting, TIMEOUT_S)
 
-        yield Figure(f"{ended + waiting:,} tasks copied while the scheduler runs", seconds(taskd, *words), "s")
-        yield Figure("  no scheduler during the move", seconds(switch, {"TASKD_STORE_URL": server.url(ADMIN)}), "s")
-        yield Figure("  no scheduler during the move back", seconds(switch, {}, "--back"), "s")
+        yield Figure(f"{finished + waiting:,} tasks copied while the scheduler runs", time_call(taskd, *arguments), "s")
+        yield Figure("  no scheduler during the move", time_call(switch, {"TASKD_STORE_URL": server.url(ADMIN)}), "s")
+        yield Figure("  no scheduler during the move back", time_call(switch, {}, "--back"), "s")
         assert digest_of_list(head) == before
         release.touch()
         assert {it["state"] for it in head.wait(commands).values()} == {"succeeded"}

@@ -23,19 +23,19 @@ from typing import NamedTuple
 
 import matplotlib.pyplot as plt
 
-from bench import beside_celery, ceilings, client, data, depth, fleet, jobs, links, scale, services, takeover, workloads
-from bench.figures import Figure, seconds, text
+from bench import ceilings, client, data, depth, fleet, jobs, links, scale, services, takeover, versus_celery, workloads
+from bench.figures import Figure, format_value, time_call
 from bench.run import HANDLERS, NOOP
 from taskd import Executor
 from taskd.version import VERSION
 from tests.support.cluster import cluster
-from tests.support.lan import why_not
+from tests.support.lan import lan_skip_reason
 
 ROOT = Path(__file__).parents[1]
 TEMPLATE = Path(__file__).with_suffix(".md.in")
 PAGE = ROOT / "docs/explanation/performance.md"
 PICTURE = ROOT / "docs/performance.svg"
-TURNS = 3
+ROUNDS = 3
 SLOTS = 2
 SCRIPTS = 300
 FUNCTION_CALLS = 4000
@@ -75,9 +75,9 @@ class Job(NamedTuple):
 
 def main() -> None:
     argparse.ArgumentParser(description=__doc__).parse_args()
-    if reason := why_not():
+    if reason := lan_skip_reason():
         sys.exit(reason)
-    with scratch() as directory:
+    with temporary_directory() as directory:
         service_jobs = services.time_alternatives(directory, 1.0)
     measured = [
         Job(f"PHP service: {name}", services.DIRECT, seconds_by_tool["taskd"], seconds_by_tool[services.DIRECT])
@@ -104,18 +104,18 @@ def main() -> None:
     )
     PAGE.write_text(page)
     subprocess.run([sys.executable, "-m", "mdformat", PAGE], check=True)
-    draw(measured)
+    draw_chart(measured)
 
 
 # -- Jobs compared with standard tools ---------------------------------------------------------------------------------
 
 
 def background_tasks() -> Iterator[Job]:
-    share = BACKGROUND_TASKS / (beside_celery.SUBMITTERS * beside_celery.CALLS)
-    with scratch() as directory:
-        *_, taskd_rate = beside_celery.noops(directory, share)
-        *_, celery_rate = beside_celery.celery_noops(directory, share)
-    name = f"{BACKGROUND_TASKS:,} empty tasks from {beside_celery.SUBMITTERS} web processes"
+    fraction = BACKGROUND_TASKS / (versus_celery.SUBMITTERS * versus_celery.CALLS)
+    with temporary_directory() as directory:
+        *_, taskd_rate = versus_celery.noops(directory, fraction)
+        *_, celery_rate = versus_celery.celery_noops(directory, fraction)
+    name = f"{BACKGROUND_TASKS:,} empty tasks from {versus_celery.SUBMITTERS} web processes"
     yield Job(name, "Celery with Redis", BACKGROUND_TASKS / taskd_rate.value, BACKGROUND_TASKS / celery_rate.value)
 
 
@@ -123,15 +123,15 @@ def functions() -> Iterator[Job]:
     def run(pool: Executor | ProcessPoolExecutor) -> None:
         list(pool.map(spin, range(FUNCTION_CALLS)))
 
-    with scratch() as directory, ProcessPoolExecutor(SLOTS) as local:
+    with temporary_directory() as directory, ProcessPoolExecutor(SLOTS) as local:
         run(local)  # This forks, so it must precede our Executor's threads.
         with (
-            cluster(directory, env={**HANDLERS, "TASKD_WORKER_SLOTS": str(SLOTS)}) as made,
-            Executor(socket=made.head.socket, python=sys.executable, ship=False) as remote,
+            cluster(directory, env={**HANDLERS, "TASKD_WORKER_SLOTS": str(SLOTS)}) as lab,
+            Executor(socket=lab.head.socket, python=sys.executable, ship=False) as remote,
         ):
             run(remote)
-            turns = [(seconds(run, remote), seconds(run, local)) for _ in range(TURNS)]
-    yield median_job(f"{FUNCTION_CALLS:,} Python calls, 1 ms each", "ProcessPoolExecutor", turns)
+            timings = [(time_call(run, remote), time_call(run, local)) for _ in range(ROUNDS)]
+    yield median_job(f"{FUNCTION_CALLS:,} Python calls, 1 ms each", "ProcessPoolExecutor", timings)
 
 
 def spin(_: object) -> None:
@@ -142,15 +142,17 @@ def spin(_: object) -> None:
 
 
 def scripts() -> Iterator[Job]:
-    with scratch() as directory, workloads.started(directory) as work:
+    with temporary_directory() as directory, workloads.run_cluster(directory) as work:
         work.sweep_with_files(10)
         for name, sweep in (("without files", work.sweep), ("with files in and out", work.sweep_with_files)):
-            turns = [(seconds(sweep, SCRIPTS), seconds(work.sweep_with_xargs, SCRIPTS)) for _ in range(jobs.ROUNDS)]
-            yield median_job(f"{SCRIPTS} one-line scripts, {name}", "xargs", turns)
+            timings = [
+                (time_call(sweep, SCRIPTS), time_call(work.sweep_with_xargs, SCRIPTS)) for _ in range(jobs.ROUNDS)
+            ]
+            yield median_job(f"{SCRIPTS} one-line scripts, {name}", "xargs", timings)
 
 
 def small_files() -> Iterator[Job]:
-    with scratch() as directory:
+    with temporary_directory() as directory:
         first, unchanged = data.first_and_unchanged(directory, SMALL_FILES, 8000)
     yield Job(f"{SMALL_FILES:,} files of 8 KB to a worker", "rsync", *first)
     yield Job(f"{SMALL_FILES:,} files of 8 KB, unchanged", "rsync", *unchanged)
@@ -167,9 +169,9 @@ def slow_links() -> Iterator[Job]:
         yield Job.of(f"LAN: a result of {size} back", "rsync", returned)
 
 
-def median_job(name: str, tool: str, turns: list[tuple[float, float]]) -> Job:
+def median_job(name: str, tool: str, timings: list[tuple[float, float]]) -> Job:
     """Build a Job from the medians of (taskd seconds, tool seconds) pairs."""
-    taskd_s, tool_s = zip(*turns, strict=True)
+    taskd_s, tool_s = zip(*timings, strict=True)
     return Job(name, tool, median(taskd_s), median(tool_s))
 
 
@@ -178,71 +180,73 @@ def median_job(name: str, tool: str, turns: list[tuple[float, float]]) -> Job:
 
 def service_rows(jobs: dict[str, dict[str, float]]) -> Iterator[str]:
     for tool, stored in STORED.items():
-        times = (f"{text(it[tool])} s ({it[tool] / it[services.DIRECT]:.2f})" for it in jobs.values())
-        yield row(tool, *times, stored)
+        times = (f"{format_value(it[tool])} s ({it[tool] / it[services.DIRECT]:.2f})" for it in jobs.values())
+        yield table_row(tool, *times, stored)
 
 
 def single_call() -> dict[str, str]:
     """Return the median milliseconds for one no-op Python task from submission to result, and for two disk syncs."""
-    with scratch() as directory, cluster(directory, env=HANDLERS) as made:
-        call_s = median(client.latencies_s(made.head, NOOP, SINGLE_CALLS))
+    with temporary_directory() as directory, cluster(directory, env=HANDLERS) as lab:
+        call_s = median(client.latencies_s(lab.head, NOOP, SINGLE_CALLS))
         sync_s = median(ceilings.fdatasync_s(directory))
     return {"call_ms": f"{call_s * 1000:.1f}", "syncs_ms": f"{2 * sync_s * 1000:.1f}"}
 
 
 def job_row(job: Job) -> str:
-    return row(job.name, f"{text(job.taskd_s)} s", f"{job.tool}: {text(job.tool_s)} s", f"{job.ratio:.1f}")
+    return table_row(
+        job.name, f"{format_value(job.taskd_s)} s", f"{job.tool}: {format_value(job.tool_s)} s", f"{job.ratio:.1f}"
+    )
 
 
 def failover_rows() -> Iterator[str]:
     for measure, fault in ((takeover.kills, "killed"), (takeover.cuts, "cut off")):
-        with scratch() as directory:
-            found = measure(directory, LEADER_FAILURES)
-        longest_s = found[f"leader {fault}, answered again: max s"]
-        lost = found[f"{measure.__name__}: lost"]
-        accepted = found[f"{measure.__name__}: tasks answered"]
-        yield row(f"{fault}, {LEADER_FAILURES} times", f"{longest_s:.2f} s", f"{lost} of {accepted:,}")
+        with temporary_directory() as directory:
+            results = measure(directory, LEADER_FAILURES)
+        longest_s = results[f"leader {fault}, answered again: max s"]
+        lost = results[f"{measure.__name__}: lost"]
+        accepted = results[f"{measure.__name__}: tasks answered"]
+        yield table_row(f"{fault}, {LEADER_FAILURES} times", f"{longest_s:.2f} s", f"{lost} of {accepted:,}")
 
 
 def worker_rows() -> Iterator[str]:
     for count in WORKER_COUNTS:
-        with scratch() as directory:
-            found = scale.connected(directory, count, 20_000)
-        idle = f"{found['idle % of a core']:.1f} %"
-        yield row(f"{count:,}", rate(found["tasks /s"]), idle, f"{found['scheduler RSS MiB']:.0f} MiB")
+        with temporary_directory() as directory:
+            results = scale.measure_connected(directory, count, 20_000)
+        idle = f"{results['idle % of a core']:.1f} %"
+        yield table_row(f"{count:,}", format_rate(results["tasks /s"]), idle, f"{results['scheduler RSS MiB']:.0f} MiB")
 
 
 def queue_rows() -> Iterator[str]:
     """Yield a row per queue length. Runs are interleaved, so that changes in machine speed affect all queues."""
-    with scratch() as directory, ExitStack() as stack:
+    with temporary_directory() as directory, ExitStack() as stack:
         queues = [
             stack.enter_context(closing(depth.Queue(directory / str(length), length))) for length in QUEUE_LENGTHS
         ]
-        turns = [{queue: queue.worked_off_per_s() for queue in queues} for _ in range(TURNS)]
+        timings = [{queue: queue.measure_throughput() for queue in queues} for _ in range(ROUNDS)]
     for queue in queues:
-        per_s = median(turn[queue] for turn in turns)
+        per_s = median(rates[queue] for rates in timings)
         restart = f"{queue.figures['restart to leading s']:.1f} s"
-        yield row(f"{queue.depth:,}", rate(per_s), restart, f"{queue.figures['RSS MiB, queued']:.0f} MiB")
+        yield table_row(f"{queue.depth:,}", format_rate(per_s), restart, f"{queue.figures['RSS MiB, queued']:.0f} MiB")
 
 
 def fleet_rows() -> Iterator[str]:
-    with scratch() as directory:
+    with temporary_directory() as directory:
         for figure in fleet.fleet(directory, REAL_WORKERS / fleet.WORKERS):
-            yield row(figure.name, f"{figure.value:.0f} {figure.unit}")
+            yield table_row(figure.name, f"{figure.value:.0f} {figure.unit}")
 
 
-def row(*cells: str) -> str:
+def table_row(*cells: str) -> str:
     """Return a Markdown table row, and print it to show progress."""
     line = f"| {' | '.join(cells)} |"
     print(line, flush=True)
     return f"{line}\n"
 
 
-def rate(per_s: float) -> str:
+def format_rate(per_s: float) -> str:
     return f"{round(per_s, -2):,.0f}"
 
 
-def draw(measured: list[Job]) -> None:
+def draw_chart(measured: list[Job]) -> None:
     plt.rcParams["svg.fonttype"] = "none"
     picture, axes = plt.subplots(figsize=(9, 4), layout="constrained")
     bars = axes.barh([job.name for job in measured], [job.ratio for job in measured], color="#4c78a8")
@@ -256,7 +260,7 @@ def draw(measured: list[Job]) -> None:
 
 
 @contextmanager
-def scratch() -> Iterator[Path]:
+def temporary_directory() -> Iterator[Path]:
     with tempfile.TemporaryDirectory(prefix="taskd-bench-") as directory:
         yield Path(directory)
 

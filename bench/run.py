@@ -21,18 +21,18 @@ from bench import ceilings, client, figures
 from bench.ceilings import median, percentile
 from bench.figures import Figure
 from tests.support.cluster import Daemon, cluster
-from tests.support.postgres_server import ADMIN, Server, programs
+from tests.support.postgres_server import ADMIN, Server, find_postgres_bin
 from tests.support.replicas import replicas, store_of
 
 HANDLERS = {"TASKD_WORKER_HANDLERS": "bench_handlers", "TASKD_WORKER_HANDLER_PATH": str(Path(__file__).parent)}
 NOOP: client.Task = {"type": "noop", "params": {}}
 TRUE: client.Task = {"argv": ["/bin/true"]}
-WARM = 5_000
-AT_ONCE = 64  # Each has one task in flight.
+WARMUP_TASKS = 5_000
+CONCURRENT_CLIENTS = 64  # Each has one task in flight.
 LOAD = 0.5
 SHELL_RUNS = 20
 ROUNDS = 5  # For commands; the median is reported.
-DATABASE_TURNS = 3
+DATABASE_ROUNDS = 3
 
 
 def cpu_s(daemon: Daemon) -> float:
@@ -44,7 +44,7 @@ def cpu_s(daemon: Daemon) -> float:
 
 def lag_ms(daemon: Daemon) -> float:
     """Return an upper bound on the p99 event loop lag, from the daemon's histogram."""
-    _, text = daemon.ask("GET", "/metrics")
+    _, text = daemon.request("GET", "/metrics")
     counts = {}
     for line in text.splitlines():
         if line.startswith("taskd_event_loop_lag_seconds_bucket"):
@@ -54,11 +54,11 @@ def lag_ms(daemon: Daemon) -> float:
     return min(bound for bound, count in counts.items() if count >= 0.99 * total) * 1e3
 
 
-def spread(name: str, samples: list[float], ceiling: list[float], ceiling_name: str) -> Iterator[Figure]:
+def percentile_figures(name: str, samples: list[float], ceiling: list[float], ceiling_name: str) -> Iterator[Figure]:
     """Yield latency percentiles in milliseconds, each with the same percentile of `ceiling`."""
     for percent in (50, 99, 99.9):
-        value, beside = percentile(samples, percent) * 1e3, percentile(ceiling, percent) * 1e3
-        yield Figure(f"{name}, p{percent:g}", value, "ms", beside, f"{ceiling_name} p{percent:g}")
+        value, baseline = percentile(samples, percent) * 1e3, percentile(ceiling, percent) * 1e3
+        yield Figure(f"{name}, p{percent:g}", value, "ms", baseline, f"{ceiling_name} p{percent:g}")
 
 
 def rates(directory: Path, scale: float) -> Iterator[Figure]:
@@ -66,83 +66,85 @@ def rates(directory: Path, scale: float) -> Iterator[Figure]:
     count = max(client.BATCH, int(60_000 * scale))
     rows_per_s = ceilings.sqlite_rows_per_s(directory)
     ceiling = rows_per_s, "rows into SQLite"
-    with cluster(directory / "one", 1, env={**HANDLERS, "TASKD_WORKER_SLOTS": "2"}) as made:
-        client.throughput(made.head, NOOP, WARM)
-        rate = client.throughput(made.head, NOOP, count)
+    with cluster(directory / "one", 1, env={**HANDLERS, "TASKD_WORKER_SLOTS": "2"}) as lab:
+        client.throughput(lab.head, NOOP, WARMUP_TASKS)
+        rate = client.throughput(lab.head, NOOP, count)
         yield Figure("durable no-ops, one worker", rate, "/s", *ceiling)
-    with cluster(directory / "two", 2, env={**HANDLERS, "TASKD_WORKER_SLOTS": "1"}) as made:
-        client.throughput(made.head, NOOP, WARM)
-        used = cpu_s(made.head)
-        alone = client.throughput(made.head, NOOP, count)
-        yield Figure("durable no-ops, two workers", alone, "/s", *ceiling)
-        yield Figure("  leader CPU per task", (cpu_s(made.head) - used) / count * 1e6, "µs")
-        yield Figure("  event loop lag, p99 at most", lag_ms(made.head), "ms")
-        yield Figure("durable submissions in bulk", client.submissions(made.head, 2 * count), "/s", *ceiling)
-    with replicas(directory / "standby", 2, 2, env={**HANDLERS, "TASKD_WORKER_SLOTS": "1"}) as made:
-        client.throughput(made.head, NOOP, WARM)
-        rate = client.throughput(made.head, NOOP, count)
-        yield Figure("two workers and a standby", rate, "/s", alone, "without it")
+    with cluster(directory / "two", 2, env={**HANDLERS, "TASKD_WORKER_SLOTS": "1"}) as lab:
+        client.throughput(lab.head, NOOP, WARMUP_TASKS)
+        used = cpu_s(lab.head)
+        without_standby = client.throughput(lab.head, NOOP, count)
+        yield Figure("durable no-ops, two workers", without_standby, "/s", *ceiling)
+        yield Figure("  leader CPU per task", (cpu_s(lab.head) - used) / count * 1e6, "µs")
+        yield Figure("  event loop lag, p99 at most", lag_ms(lab.head), "ms")
+        yield Figure("durable submissions in bulk", client.submissions_per_s(lab.head, 2 * count), "/s", *ceiling)
+    with replicas(directory / "standby", 2, 2, env={**HANDLERS, "TASKD_WORKER_SLOTS": "1"}) as lab:
+        client.throughput(lab.head, NOOP, WARMUP_TASKS)
+        rate = client.throughput(lab.head, NOOP, count)
+        yield Figure("two workers and a standby", rate, "/s", without_standby, "without it")
 
 
 def postgres(directory: Path, scale: float) -> Iterator[Figure]:
     """Compare a local PostgreSQL store with the scheduler's embedded database, in alternating runs."""
-    if programs() is None:
+    if find_postgres_bin() is None:
         return
     count, samples = max(client.BATCH, int(40_000 * scale)), max(100, int(1_000 * scale))
     rates: dict[bool, list[float]] = {True: [], False: []}
     singles: dict[bool, list[float]] = {True: [], False: []}
-    for turn in range(2 * DATABASE_TURNS):
+    for round_index in range(2 * DATABASE_ROUNDS):
         with ExitStack() as stack:
-            is_shared, env = turn % 2 == 1, {**HANDLERS, "TASKD_WORKER_SLOTS": "2"}
+            is_shared, env = round_index % 2 == 1, {**HANDLERS, "TASKD_WORKER_SLOTS": "2"}
             if is_shared:
                 server = Server(is_durable=True)
                 stack.callback(server.close)
                 env["TASKD_STORE_URL"] = server.url(ADMIN)
-            made = stack.enter_context(replicas(directory / f"database{turn}", 1, 1, env=env))
-            assert store_of(made.head).exists() != is_shared
-            client.throughput(made.head, NOOP, WARM)
-            rates[is_shared].append(client.throughput(made.head, NOOP, count))
-            singles[is_shared].append(median(client.latencies_s(made.head, NOOP, samples)) * 1e3)
-    yield Figure("no-ops, tasks in PostgreSQL", median(rates[True]), "/s", median(rates[False]), "own database")
-    yield Figure("  sequential, p50", median(singles[True]), "ms", median(singles[False]), "own database")
+            lab = stack.enter_context(replicas(directory / f"database{round_index}", 1, 1, env=env))
+            assert store_of(lab.head).exists() != is_shared
+            client.throughput(lab.head, NOOP, WARMUP_TASKS)
+            rates[is_shared].append(client.throughput(lab.head, NOOP, count))
+            singles[is_shared].append(median(client.latencies_s(lab.head, NOOP, samples)) * 1e3)
+    yield Figure("no-ops, tasks in PostgreSQL", median(rates[True]), "/s", median(rates[False]), "SQLite")
+    yield Figure("  sequential, p50", median(singles[True]), "ms", median(singles[False]), "SQLite")
 
 
 def limits(directory: Path, scale: float) -> Iterator[Figure]:
     """Compare tasks that use one of many limits (never reached) with tasks that use none."""
     count = max(client.BATCH, int(6_000 * scale))
-    with cluster(directory / "limits", 2, env={**HANDLERS, "TASKD_WORKER_SLOTS": "4"}) as made:
-        client.throughput(made.head, NOOP, WARM)
-        plain = client.throughput(made.head, NOOP, 10 * count)
+    with cluster(directory / "limits", 2, env={**HANDLERS, "TASKD_WORKER_SLOTS": "4"}) as lab:
+        client.throughput(lab.head, NOOP, WARMUP_TASKS)
+        without_limits = client.throughput(lab.head, NOOP, 10 * count)
         for names in (1, 100, 1_000):
             tasks = [{**NOOP, "limits": [f"licence{number % names}:8"]} for number in range(count)]
-            with closing(client.Client(made.head.socket)) as asker:
-                took_s = figures.seconds(asker.lines, "/v1/tasks?stream=1", json.dumps(tasks).encode())
-            yield Figure(f"no-ops with one of {names:,} limits", count / took_s, "/s", plain, "without limits")
+            with closing(client.Client(lab.head.socket)) as connection:
+                took_s = figures.time_call(
+                    connection.count_streamed_lines, "/v1/tasks?stream=1", json.dumps(tasks).encode()
+                )
+            yield Figure(f"no-ops with one of {names:,} limits", count / took_s, "/s", without_limits, "without limits")
 
 
 def latencies(directory: Path, scale: float) -> Iterator[Figure]:
     """Measure single-task latency, when idle and at half of the maximum closed-loop throughput."""
     syncs = ceilings.fdatasync_s(directory)
     echoes = uvloop.run(ceilings.tls_echo_s())
-    with cluster(directory / "latency", 2, env={**HANDLERS, "TASKD_WORKER_SLOTS": "1"}) as made:
-        client.throughput(made.head, NOOP, WARM)
-        samples = client.latencies_s(made.head, NOOP, max(100, int(3_000 * scale)))
-        yield from spread("sequential tasks", samples, syncs, "fdatasync")
-        most = uvloop.run(client.closed_loop_per_s(made.head, NOOP, AT_ONCE, 5 * min(scale, 1)))
-        yield Figure(f"one task per request, {AT_ONCE} clients", most, "/s")
+    with cluster(directory / "latency", 2, env={**HANDLERS, "TASKD_WORKER_SLOTS": "1"}) as lab:
+        client.throughput(lab.head, NOOP, WARMUP_TASKS)
+        samples = client.latencies_s(lab.head, NOOP, max(100, int(3_000 * scale)))
+        yield from percentile_figures("sequential tasks", samples, syncs, "fdatasync")
+        max_rate = uvloop.run(client.closed_loop_per_s(lab.head, NOOP, CONCURRENT_CLIENTS, 5 * min(scale, 1)))
+        yield Figure(f"one task per request, {CONCURRENT_CLIENTS} clients", max_rate, "/s")
         count = max(500, int(15_000 * scale))
-        samples = uvloop.run(client.open_loop_s(made.head, NOOP, LOAD * most, 4 * AT_ONCE, count))
-        yield from spread(f"at {LOAD:.0%} of that, open loop", samples, echoes, "TLS echo")
+        samples = uvloop.run(client.open_loop_s(lab.head, NOOP, LOAD * max_rate, 4 * CONCURRENT_CLIENTS, count))
+        yield from percentile_figures(f"at {LOAD:.0%} of that, open loop", samples, echoes, "TLS echo")
 
 
 def commands(directory: Path, scale: float) -> Iterator[Figure]:
     """Compare no-op commands with bare process spawns. Runs alternate, because machine speed varies by the second."""
     count = max(client.BATCH, int(4_000 * scale))
     rates, spawns = [], [ceilings.spawns_per_s()]
-    with cluster(directory / "commands", 1, env={"TASKD_WORKER_SLOTS": "4"}) as made:
-        client.throughput(made.head, TRUE, client.BATCH)
+    with cluster(directory / "commands", 1, env={"TASKD_WORKER_SLOTS": "4"}) as lab:
+        client.throughput(lab.head, TRUE, client.BATCH)
         for _ in range(ROUNDS):
-            rates.append(client.throughput(made.head, TRUE, count))
+            rates.append(client.throughput(lab.head, TRUE, count))
             spawns.append(ceilings.spawns_per_s())
     yield Figure("commands (true)", median(rates), "/s", median(spawns), "fork+exec of true")
 
@@ -150,8 +152,8 @@ def commands(directory: Path, scale: float) -> Iterator[Figure]:
 def shell(directory: Path, scale: float) -> Iterator[Figure]:
     """Compare the wall time of `taskd submit` with that of an empty Python program."""
     taskd = str(Path(sys.executable).with_name("taskd"))
-    with cluster(directory / "shell", 1) as made:
-        line = [taskd, "submit", "--socket", str(made.head.socket), "--", "true"]
+    with cluster(directory / "shell", 1) as lab:
+        line = [taskd, "submit", "--socket", str(lab.head.socket), "--", "true"]
         submit = wall_ms(line)
     bare = wall_ms([sys.executable, "-c", "pass"])
     yield Figure(f"taskd submit, median of {SHELL_RUNS}", submit, "ms", bare, "python -c pass")
@@ -161,9 +163,9 @@ def wall_ms(command: list[str]) -> float:
     """Return a command's median wall time over SHELL_RUNS runs."""
     samples = []
     for _ in range(SHELL_RUNS):
-        begun = time.perf_counter()
+        started_at = time.perf_counter()
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
-        samples.append(time.perf_counter() - begun)
+        samples.append(time.perf_counter() - started_at)
     return median(samples) * 1e3
 
 

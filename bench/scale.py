@@ -32,7 +32,7 @@ COUNTS = (10, 100, 1000)
 TASK = {"argv": ["true"]}
 JOIN_TIMEOUT_S = 300.0  # A thousand workers take half a minute on a slow machine.
 IDLE_S = 10.0
-WARM = 5_000
+WARMUP_TASKS = 5_000
 FAN_OUT_WORKERS = 200
 FAN_OUT_PROCESSES = 2
 FAN_OUT_TASKS_S = (0.01, 0.02, 0.04)  # So that the leader's throughput permits the ideal for at least one of them.
@@ -41,42 +41,42 @@ Figures = dict[str, float]
 
 
 @contextmanager
-def many(
+def simulated_fleet(
     directory: Path, count: int, slots: int, task_s: float, processes: int = 1, result: str = ""
 ) -> Iterator[Cluster]:
     """Yield a cluster with a leader and `count` simulated workers, spread over `processes` processes."""
-    made = Cluster(directory)
+    lab = Cluster(directory)
     port = free_port()
     started: list[subprocess.Popen[bytes]] = []
     try:
-        made.add("head", "scheduler", "--listen", f"127.0.0.1:{port}", env={"TASKD_NETWORK_MDNS": "false"}).start()
+        lab.add("head", "scheduler", "--listen", f"127.0.0.1:{port}", env={"TASKD_NETWORK_MDNS": "false"}).start()
         command = [
-            sys.executable, "-m", "bench.workers", "--key", str(made.key), "--join", f"127.0.0.1:{port}",
+            sys.executable, "-m", "bench.workers", "--key", str(lab.key), "--join", f"127.0.0.1:{port}",
             "--count", str(count // processes), "--slots", str(slots), "--task-s", str(task_s), "--result", result,
         ]  # fmt: skip
         for first in range(0, count, count // processes):
             started.append(subprocess.Popen([*command, "--first", str(first)]))
-        made.wait_for_workers(count, JOIN_TIMEOUT_S)
-        yield made
+        lab.wait_for_workers(count, JOIN_TIMEOUT_S)
+        yield lab
     finally:
         for workers in started:
             workers.kill()
             workers.wait()
-        made.close()
+        lab.close()
 
 
-def connected(directory: Path, count: int, tasks: int) -> Figures:
+def measure_connected(directory: Path, count: int, tasks: int) -> Figures:
     """Measure the leader with `count` workers connected."""
-    with many(directory, count, 4, 0.0) as made:
+    with simulated_fleet(directory, count, 4, 0.0) as lab:
         time.sleep(2.0)  # Let all workers register.
-        used, begun = cpu_s(made.head), time.perf_counter()
+        used, started_at = cpu_s(lab.head), time.perf_counter()
         time.sleep(IDLE_S)
-        idle_share = (cpu_s(made.head) - used) / (time.perf_counter() - begun)
-        throughput(made.head, TASK, WARM)
-        used = cpu_s(made.head)
-        rate = throughput(made.head, TASK, tasks)
-        cost_s = (cpu_s(made.head) - used) / tasks
-        samples = latencies_s(made.head, TASK, 200)
+        idle_share = (cpu_s(lab.head) - used) / (time.perf_counter() - started_at)
+        throughput(lab.head, TASK, WARMUP_TASKS)
+        used = cpu_s(lab.head)
+        rate = throughput(lab.head, TASK, tasks)
+        cost_s = (cpu_s(lab.head) - used) / tasks
+        samples = latencies_s(lab.head, TASK, 200)
         return {
             "workers": count,
             "idle % of a core": 100 * idle_share,
@@ -84,20 +84,20 @@ def connected(directory: Path, count: int, tasks: int) -> Figures:
             "scheduler CPU µs per task": cost_s * 1e6,
             "round trip p50 ms": median(samples) * 1e3,
             "round trip p99 ms": percentile(samples, 99) * 1e3,
-            "scheduler RSS MiB": rss_bytes(made.head) / (1 << 20),
+            "scheduler RSS MiB": rss_bytes(lab.head) / (1 << 20),
         }
 
 
-def fan_out(directory: Path, tasks: int, task_s: float) -> Figures:
+def measure_fan_out(directory: Path, tasks: int, task_s: float) -> Figures:
     """Time short tasks over 200 workers against two lower bounds: the tasks' run time and the leader's CPU time.
 
     The leader's process uses a single CPU.
     """
-    with many(directory, FAN_OUT_WORKERS, 1, task_s, FAN_OUT_PROCESSES) as made:
-        throughput(made.head, TASK, WARM)
-        used_s = cpu_s(made.head)
-        seconds = tasks / throughput(made.head, TASK, tasks)
-        used_s = cpu_s(made.head) - used_s
+    with simulated_fleet(directory, FAN_OUT_WORKERS, 1, task_s, FAN_OUT_PROCESSES) as lab:
+        throughput(lab.head, TASK, WARMUP_TASKS)
+        used_s = cpu_s(lab.head)
+        seconds = tasks / throughput(lab.head, TASK, tasks)
+        used_s = cpu_s(lab.head) - used_s
     ideal_s = tasks * task_s / FAN_OUT_WORKERS
     return {
         "task duration ms": task_s * 1e3,
@@ -110,13 +110,13 @@ def fan_out(directory: Path, tasks: int, task_s: float) -> Figures:
     }
 
 
-def show(title: str, rows: list[Figures]) -> None:
+def print_table(title: str, rows: list[Figures]) -> None:
     """Print a table with one column per item of `rows`, headed by its first figure."""
-    head, *names = rows[0]
+    heading, *names = rows[0]
     table = Table(title=title)
-    table.add_column(head)
+    table.add_column(heading)
     for row in rows:
-        table.add_column(f"{row[head]:,.0f}", justify="right")
+        table.add_column(f"{row[heading]:,.0f}", justify="right")
     for name in names:
         table.add_row(name, *(f"{row[name]:,.1f}" if row[name] < 1000 else f"{row[name]:,.0f}" for row in rows))
     console.print(table)
@@ -132,21 +132,21 @@ def main() -> None:
     parser.add_argument("--json", type=Path, default=RESULTS, help=f"output file for the results (default {RESULTS})")
     options = parser.parse_args()
     rows: list[Figures] = []
-    spread: list[Figures] = []
+    fan_out_rows: list[Figures] = []
     with tempfile.TemporaryDirectory(prefix="taskd-bench-") as directory:
         for count in options.counts:
-            rows.append(connected(Path(directory) / str(count), count, options.tasks))
+            rows.append(measure_connected(Path(directory) / str(count), count, options.tasks))
             print(rows[-1], file=sys.stderr)
         for task_s in FAN_OUT_TASKS_S if options.fan_out else ():
             count = round(options.fan_out * FAN_OUT_TASKS_S[0] / task_s)
-            spread.append(fan_out(Path(directory) / f"fan-out-{task_s}", count, task_s))
-            print(spread[-1], file=sys.stderr)
+            fan_out_rows.append(measure_fan_out(Path(directory) / f"fan-out-{task_s}", count, task_s))
+            print(fan_out_rows[-1], file=sys.stderr)
     if rows:
-        show(f"taskd on {platform.machine()}, {os.cpu_count()} cores, Python {platform.python_version()}", rows)
-    if spread:
-        show(f"Short tasks over {FAN_OUT_WORKERS} workers with a slot each", spread)
+        print_table(f"taskd on {platform.machine()}, {os.cpu_count()} cores, Python {platform.python_version()}", rows)
+    if fan_out_rows:
+        print_table(f"Short tasks over {FAN_OUT_WORKERS} workers with a slot each", fan_out_rows)
     options.json.parent.mkdir(parents=True, exist_ok=True)
-    options.json.write_text(json.dumps({"connected": rows, "fan-out": spread}, indent=2) + "\n")
+    options.json.write_text(json.dumps({"connected": rows, "fan-out": fan_out_rows}, indent=2) + "\n")
 
 
 if __name__ == "__main__":

@@ -21,7 +21,7 @@ from statistics import median
 import aiohttp
 
 from bench import figures
-from bench.figures import Figure, seconds
+from bench.figures import Figure, time_call
 from bench.service_servers import SLOTS, Gearman, PhpInstance, haproxy
 from tests.support.cluster import Cluster, Daemon, eventually, free_port
 from tests.support.replicas import replication
@@ -36,7 +36,7 @@ BAD_INPUTS = 40
 CALLS_AFTER_BAD_INPUTS = 100
 SEQUENTIAL_CALLS = 60
 REGISTERED_TYPES = 200
-TURNS = 8
+ROUNDS = 8
 TIMEOUT_S = 900.0
 
 GOOD = {"wait_ms": CALL_MS}
@@ -100,7 +100,7 @@ def bad_inputs(directory: Path, scale: float) -> Iterator[Figure]:
 def outage(directory: Path, scale: float) -> Iterator[Figure]:
     """All instances return 503 for a minute. A proxy cannot queue calls, so it is expected to fail them."""
     name = f"all return 503 for {OUTAGE_S:.0f} s, no retry"
-    return _compare(name, partial(_measure, directory, scale, "503", retries=0, is_everywhere=True))
+    return _compare(name, partial(_measure, directory, scale, "503", retries=0, affects_all=True))
 
 
 def healthy(directory: Path, scale: float) -> Iterator[Figure]:
@@ -136,11 +136,11 @@ def time_alternatives(directory: Path, scale: float) -> dict[str, dict[str, floa
             count = round(calls * scale)
             for call in callers.values():
                 _call_healthy(call, WARM_CALLS, wait_ms)
-            turns = [
-                {tool: seconds(_call_healthy, call, count, wait_ms) for tool, call in callers.items()}
-                for _ in range(TURNS)
+            timings = [
+                {tool: time_call(_call_healthy, call, count, wait_ms) for tool, call in callers.items()}
+                for _ in range(ROUNDS)
             ]
-            jobs[f"{count:,} {name}"] = {tool: median(turn[tool] for turn in turns) for tool in callers}
+            jobs[f"{count:,} {name}"] = {tool: median(timing[tool] for timing in timings) for tool in callers}
         return jobs
 
 
@@ -158,19 +158,21 @@ def _healthy(directory: Path, scale: float, title: str, registered_types: int) -
         for name, calls, wait_ms in HEALTHY_JOBS:
             count = round(calls * scale)
             _call_healthy(tasks, count, wait_ms)
-            ours_s: list[float] = []
+            taskd_s: list[float] = []
             direct_s: list[float] = []
-            for _ in range(TURNS):
-                ours_s.append(seconds(_call_healthy, tasks, count, wait_ms))
-                direct_s.append(seconds(_call_healthy, direct, count, wait_ms))
-            ratio = median(ours / theirs for ours, theirs in zip(ours_s, direct_s, strict=True))
-            yield Figure(f"{title}, {count:,} {name}", median(ours_s), "s", median(direct_s), "directly")
+            for _ in range(ROUNDS):
+                taskd_s.append(time_call(_call_healthy, tasks, count, wait_ms))
+                direct_s.append(time_call(_call_healthy, direct, count, wait_ms))
+            ratio = median(
+                taskd_round_s / direct_round_s for taskd_round_s, direct_round_s in zip(taskd_s, direct_s, strict=True)
+            )
+            yield Figure(f"{title}, {count:,} {name}", median(taskd_s), "s", median(direct_s), "directly")
             yield Figure(f"{title}, {name}: median ratio of adjacent rounds", ratio, "times as long")
 
 
 def _one_breaks(directory: Path, scale: float, fault: str, name: str) -> Iterator[Figure]:
-    for retries, words in enumerate(("no retry", "one retry")):
-        yield from _compare(f"{name}, {words}", partial(_measure, directory, scale, fault, retries=retries))
+    for retries, retry_label in enumerate(("no retry", "one retry")):
+        yield from _compare(f"{name}, {retry_label}", partial(_measure, directory, scale, fault, retries=retries))
 
 
 def _compare(name: str, measure: Callable[[Balancer], tuple[int, float]]) -> Iterator[Figure]:
@@ -181,7 +183,7 @@ def _compare(name: str, measure: Callable[[Balancer], tuple[int, float]]) -> Ite
 
 
 def _measure(
-    directory: Path, scale: float, fault: str, balancer: Balancer, *, retries: int, is_everywhere: bool = False
+    directory: Path, scale: float, fault: str, balancer: Balancer, *, retries: int, affects_all: bool = False
 ) -> tuple[int, float]:
     """Inject `fault` during a run. Return the number of failed calls and the seconds until all calls finished."""
     count = round(CALLS * scale)
@@ -193,10 +195,10 @@ def _measure(
         while not all(instance.calls() for instance in instances):
             _call_healthy(call, WARM_CALLS, CALL_MS)
         calls_at_fault = sum(instance.calls() for instance in instances) + count * SHARE_BEFORE_FAULT
-        begun_s = time.perf_counter()
+        started_at = time.perf_counter()
         failed = thread.submit(call, [GOOD] * count)
         eventually(lambda: sum(instance.calls() for instance in instances) >= calls_at_fault)
-        if is_everywhere:
+        if affects_all:
             for instance in instances:
                 instance.set_fault(fault)
             wait([failed], OUTAGE_S)
@@ -204,15 +206,15 @@ def _measure(
                 instance.set_fault("")
         else:
             instances[0].set_fault(fault)
-        return failed.result(), time.perf_counter() - begun_s
+        return failed.result(), time.perf_counter() - started_at
 
 
 def _measure_sequential(directory: Path, count: int, fault: str, retries: int, balancer: Balancer) -> tuple[int, float]:
     with _instances(directory) as (home, instances), balancer(home, instances, retries) as call:
         _call_healthy(call, WARM_CALLS, CALL_MS)
         instances[0].set_fault(fault)
-        begun_s = time.perf_counter()
-        return sum(call([GOOD]) for _ in range(count)), time.perf_counter() - begun_s
+        started_at = time.perf_counter()
+        return sum(call([GOOD]) for _ in range(count)), time.perf_counter() - started_at
 
 
 def _measure_with_full_worker(directory: Path, calls: Sequence[Params], balancer: Balancer) -> tuple[int, float]:
@@ -223,8 +225,8 @@ def _measure_with_full_worker(directory: Path, calls: Sequence[Params], balancer
             used = instances
         with balancer(home, used, 0) as call:
             _call_healthy(call, WARM_CALLS, CALL_MS)
-            begun_s = time.perf_counter()
-            return call(calls), time.perf_counter() - begun_s
+            started_at = time.perf_counter()
+            return call(calls), time.perf_counter() - started_at
 
 
 def _call_healthy(call: Caller, count: int, wait_ms: int) -> None:
@@ -295,9 +297,9 @@ def _call_urls(urls: Sequence[str], calls: Sequence[Params]) -> int:
     async def caller(session: aiohttp.ClientSession, url: str) -> int:
         failed = 0
         for params in remaining:
-            async with session.post(url, json=params) as answer:
-                await answer.read()
-                if not answer.ok and "status" not in params:
+            async with session.post(url, json=params) as response:
+                await response.read()
+                if not response.ok and "status" not in params:
                     failed += 1
         return failed
 

@@ -28,13 +28,13 @@ from typing import NamedTuple
 
 from bench import soak_sharing
 from tests.support.lan import Lan
-from tests.support.machine import Machine, debian_root, why_impossible
+from tests.support.machine import Machine, boot_skip_reason, debian_root
 
 ROOT = Path(__file__).parents[1]
 SLOTS = 40
 STREAM_TASKS = 2  # On each worker: one with a terminal, and one with a port.
 USERS = ("anna", "bert")
-ENTRIES = 200
+SWEEP_SIZE = 200
 SWEEPS = 6  # Concurrent, so that the queue is never empty while one is being checked.
 SAMPLE_S = 15.0
 SLOW_BYTES_PER_S = 100_000
@@ -99,7 +99,7 @@ def start_cluster(quiet: Machine, busy: Machine, slow: Machine, shared: Machine)
     for machine in (busy, slow, shared):
         machine.run(f"echo '{key}' | taskd key import && systemctl start taskd@worker")
     busy.run(f"install -m 666 /dev/null {STARTS}")
-    for user in (*USERS, soak_sharing.GIVER, soak_sharing.TAKER):
+    for user in (*USERS, soak_sharing.TRAINING_USER, soak_sharing.COMPETING_USER):
         quiet.run(f"useradd --create-home --groups taskd {user}")
     for name in ("quiet", "busy", "shared"):  # Start the file servers before measuring anything.
         quiet.run(f"cd /tmp && taskd run --constraint {name} --send /mnt/short.sh --fetch out -- cp /bin/sh out")
@@ -107,8 +107,8 @@ def start_cluster(quiet: Machine, busy: Machine, slow: Machine, shared: Machine)
 
 def sweep_until(quiet: Machine, user: str, directory: str, stop: threading.Event) -> int:
     """Run sweeps sequentially until `stop` is set, check their results, and return the number of tasks."""
-    options = f"--array 1-{ENTRIES} --constraint busy --send /mnt/short.sh --fetch 'result-*' --timeout 10m"
-    expected = [f"{number} 10000" for number in range(1, ENTRIES + 1)]
+    options = f"--array 1-{SWEEP_SIZE} --constraint busy --send /mnt/short.sh --fetch 'result-*' --timeout 10m"
+    expected = [f"{number} 10000" for number in range(1, SWEEP_SIZE + 1)]
     count = 0
     while not stop.is_set():
         quiet.run(f"install -d -o {user} {directory}")
@@ -116,10 +116,10 @@ def sweep_until(quiet: Machine, user: str, directory: str, stop: threading.Event
         array = quiet.run(submit)
         quiet.until(f"taskd wait -q --timeout 60s {array}; test $? != 124", timeout_s=1200)
         quiet.run(f"cd {directory} && taskd wait -q {array} && runuser -u {user} -- taskd fetch {array}")
-        found = quiet.run(f"cd {directory} && for n in $(seq {ENTRIES}); do cat result-$n; done").splitlines()
-        assert found == expected, [line for line in expected if line not in found]
-        assert quiet.run(f"cat {directory}/*.bin | wc -c && rm -r {directory}") == str(ENTRIES // 10 * 20000)
-        count += ENTRIES
+        lines = quiet.run(f"cd {directory} && for n in $(seq {SWEEP_SIZE}); do cat result-$n; done").splitlines()
+        assert lines == expected, [line for line in expected if line not in lines]
+        assert quiet.run(f"cat {directory}/*.bin | wc -c && rm -r {directory}") == str(SWEEP_SIZE // 10 * 20000)
+        count += SWEEP_SIZE
     return count
 
 
@@ -131,9 +131,9 @@ def start_slow_transfer(quiet: Machine, seconds: int) -> str:
 
 def check_slow_transfer(quiet: Machine, task: str) -> None:
     quiet.run(f"cd /srv/slow && taskd wait -q --timeout 60s {task} && taskd fetch {task} && cmp data/large copy")
-    shown = json.loads(quiet.run(f"taskd show --json {task}"))
-    assert [attempt["outcome"] for attempt in shown["attempts"]] == ["ok"], shown["attempts"]
-    print(f"slow: the file's round trip took {shown['finished'] - shown['submitted']:.0f} s")
+    detail = json.loads(quiet.run(f"taskd show --json {task}"))
+    assert [attempt["outcome"] for attempt in detail["attempts"]] == ["ok"], detail["attempts"]
+    print(f"slow: the file's round trip took {detail['finished'] - detail['submitted']:.0f} s")
 
 
 def open_streams(quiet: Machine, node: str, pause_s: float, seconds: int) -> None:
@@ -151,10 +151,10 @@ def check_streams(quiet: Machine, node: str) -> None:
     print(f"{node}: {report.splitlines()[-1]}")
 
 
-def watch(quiet: Machine, busy: Machine, task: str, sweeps: list[Future[int]], end: float) -> None:
+def monitor(quiet: Machine, busy: Machine, task: str, sweeps: list[Future[int]], deadline: float) -> None:
     """Print resource usage periodically. Raise as soon as a sweep or stream fails, or the long task stalls."""
     last_fraction = 0.0
-    while time.monotonic() + SAMPLE_S < end:
+    while time.monotonic() + SAMPLE_S < deadline:
         time.sleep(SAMPLE_S)
         for sweep in filter(Future.done, sweeps):
             sweep.result()
@@ -176,19 +176,19 @@ def idle_usage(machine: Machine) -> Usage:
     return Usage.of(machine)
 
 
-def problems_so_far(leader: Machine) -> list[str]:
+def logged_problems(leader: Machine) -> list[str]:
     """Return the scheduler's log lines that report a new problem."""
     return leader.run("journalctl -u taskd@scheduler -o cat | grep 'problem began'", check=False).splitlines()
 
 
 def soak(quiet: Machine, busy: Machine, slow: Machine, shared: Machine, seconds: int) -> None:
     start_cluster(quiet, busy, slow, shared)
-    listed_at_start = problems_so_far(quiet)  # Legitimate: no worker was connected yet.
+    initial_problems = logged_problems(quiet)  # Legitimate: no worker was connected yet.
     before = [idle_usage(machine) for machine in (quiet, busy, shared)]
     print("columns:", ", ".join(Usage._fields))
     open_streams(quiet, "quiet", seconds, seconds)
     open_streams(quiet, "busy", SAMPLE_S, seconds)
-    end = time.monotonic() + seconds
+    deadline = time.monotonic() + seconds
     task = quiet.run(f"taskd submit -q --constraint quiet --send /mnt/long.sh --fetch result -- ./long.sh {seconds}")
     transfer = start_slow_transfer(quiet, seconds // 3)
     stop = threading.Event()
@@ -196,11 +196,11 @@ def soak(quiet: Machine, busy: Machine, slow: Machine, shared: Machine, seconds:
         sharing = pool.submit(soak_sharing.share_gpus, quiet, shared, stop)
         sweeps = [pool.submit(sweep_until, quiet, USERS[n % 2], f"/srv/sweep{n}", stop) for n in range(SWEEPS)]
         try:
-            watch(quiet, busy, task, [*sweeps, sharing], end)
+            monitor(quiet, busy, task, [*sweeps, sharing], deadline)
         finally:
             stop.set()
         count = sum(sweep.result() for sweep in sweeps)
-        assert sharing.result() or seconds < soak_sharing.GIVES_WAY_WITHIN_S, "no training run was preempted"
+        assert sharing.result() or seconds < soak_sharing.PREEMPTED_WITHIN_S, "no training run was preempted"
 
     quiet.until(f"taskd wait -q --timeout 60s {task}", timeout_s=seconds)
     check_slow_transfer(quiet, transfer)
@@ -220,8 +220,8 @@ def soak(quiet: Machine, busy: Machine, slow: Machine, shared: Machine, seconds:
         assert last.descriptors <= first.descriptors + 2
         assert last.supervisor_kib < first.supervisor_kib + 4096
         assert "Traceback" not in machine.run("journalctl -u 'taskd*' -o cat")
-    listed = problems_so_far(quiet)[len(listed_at_start) :]
-    assert not listed, f"false alarms: {listed}"
+    new_problems = logged_problems(quiet)[len(initial_problems) :]
+    assert not new_problems, f"false alarms: {new_problems}"
     print(f"passed: one task of {seconds} steps, {count:,} short tasks that each started once, and no problem")
 
 
@@ -229,7 +229,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.soak_real", description=__doc__)
     parser.add_argument("--minutes", type=float, default=30.0, help="how long (default 30)")
     options = parser.parse_args()
-    root = why_impossible() or debian_root()
+    root = boot_skip_reason() or debian_root()
     if isinstance(root, str):
         sys.exit(root)
     with tempfile.TemporaryDirectory(prefix="taskd-soak-") as directory, ExitStack() as stack:

@@ -15,7 +15,7 @@ import subprocess
 import time
 from typing import NamedTuple
 
-ANSWER_S_MAX = 120.0
+RESPONSE_S_MAX = 120.0
 ECHO_SERVER = """
 import os, socket
 server = socket.create_server(("127.0.0.1", int(os.environ["TASKD_PORT"])))
@@ -35,34 +35,34 @@ class Stream(NamedTuple):
     reader: int
 
     def round_trip_s(self, number: int) -> float:
-        began_s = time.monotonic()
+        started_at = time.monotonic()
         os.write(self.writer, b"line %d.\n" % number)
         read_until(self.reader, rb"line %d\." % number)
-        return time.monotonic() - began_s
+        return time.monotonic() - started_at
 
 
 def read_until(descriptor: int, pattern: bytes) -> re.Match[bytes]:
     data = b""
-    while not (found := re.search(pattern, data)):
-        assert select.select([descriptor], [], [], ANSWER_S_MAX)[0], f"no {pattern!r} after {data!r}"
-        more = os.read(descriptor, 4096)
-        assert more, f"the stream closed after {data!r}"
-        data += more
+    while not (match := re.search(pattern, data)):
+        assert select.select([descriptor], [], [], RESPONSE_S_MAX)[0], f"no {pattern!r} after {data!r}"
+        chunk = os.read(descriptor, 4096)
+        assert chunk, f"the stream closed after {data!r}"
+        data += chunk
     assert b"again" not in data, f"the client had to reconnect: {data!r}"
-    return found
+    return match
 
 
 def open_terminal(run: list[str]) -> Stream:
-    ours, theirs = pty.openpty()
-    words = [*run, "-t", "--", "sh", "-c", "stty -echo; echo ready; cat"]
-    client = subprocess.Popen(words, stdin=theirs, stdout=theirs, stderr=theirs)
-    read_until(ours, b"ready")
-    return Stream("terminal", client, ours, ours)
+    master, slave = pty.openpty()
+    command = [*run, "-t", "--", "sh", "-c", "stty -echo; echo ready; cat"]
+    client = subprocess.Popen(command, stdin=slave, stdout=slave, stderr=slave)
+    read_until(master, b"ready")
+    return Stream("terminal", client, master, master)
 
 
 def open_port(run: list[str], name: str) -> Stream:
-    words = [*run, "--name", name, "--port", "--", "python3", "-c", ECHO_SERVER]
-    client = subprocess.Popen(words, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE)
+    command = [*run, "--name", name, "--port", "--", "python3", "-c", ECHO_SERVER]
+    client = subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE)
     assert client.stderr is not None
     port = int(read_until(client.stderr.fileno(), rb"127.0.0.1:(\d+)/")[1])
     connection = socket.create_connection(("127.0.0.1", port)).detach()
@@ -93,7 +93,7 @@ def main() -> None:
             slowest_s[stream] = max(slowest_s[stream], stream.round_trip_s(number))
     for stream in reversed(streams):
         stream.client.terminate()
-        stream.client.wait(ANSWER_S_MAX)
+        stream.client.wait(RESPONSE_S_MAX)
     print("slowest responses:", ", ".join(f"{stream.name} {seconds:.3f} s" for stream, seconds in slowest_s.items()))
 
 

@@ -27,7 +27,7 @@ from bench.ceilings import median, percentile
 from bench.client import BATCH, throughput
 from taskd.store.sqlite.schema import open_reader
 from tests.support.cluster import Daemon, eventually
-from tests.support.lan import lan, why_not
+from tests.support.lan import lan, lan_skip_reason
 from tests.support.load import Load
 from tests.support.replicas import Replicas, leader_at, replicas, replication
 
@@ -36,9 +36,9 @@ HANDLERS = {
     "TASKD_WORKER_HANDLERS": "handlers_for_tests,bench_handlers",
     "TASKD_WORKER_HANDLER_PATH": f"{Path(__file__).parent.parent / 'tests' / 'e2e'},{Path(__file__).parent}",
 }
-NEVER_BACK = {**HANDLERS, "TASKD_SCHEDULER_HAND_OVER_AFTER_S": "3600"}  # The new leader never hands back.
+NO_FAILBACK = {**HANDLERS, "TASKD_SCHEDULER_HAND_OVER_AFTER_S": "3600"}  # The new leader never hands back.
 # The default is 10. Nodes take up to 3 s to redial a restarted scheduler, so less would measure the redial.
-SOON_BACK = {**HANDLERS, "TASKD_SCHEDULER_HAND_OVER_AFTER_S": "4"}
+FAST_FAILBACK = {**HANDLERS, "TASKD_SCHEDULER_HAND_OVER_AFTER_S": "4"}
 NOOP = {"type": "noop", "params": {}}
 WARM_REQUESTS = 20
 FILL_TASKS = 50_000  # Per round: one wait accepts at most 100,000 IDs.
@@ -52,13 +52,13 @@ Figures = dict[str, float]
 
 
 @contextmanager
-def under_load(made: Replicas) -> Iterator[Load]:
+def under_load(lab: Replicas) -> Iterator[Load]:
     """Apply about 500 tasks per second through both workers, and yield the client that measures latency.
 
     That client sends small requests. Two others generate work, some of it long enough to be running during a fault.
     """
-    history = made.history
-    first, second = made.workers
+    history = lab.history
+    first, second = lab.workers
     with (
         Load(history, second, tasks_per_request=20, pause_s=0.05),
         Load(history, second, lambda: history.handler(0.2), pause_s=0.1),
@@ -67,11 +67,11 @@ def under_load(made: Replicas) -> Iterator[Load]:
         yield probe
 
 
-def verdict(made: Replicas, name: str) -> Figures:
+def verify_stores(lab: Replicas, name: str) -> Figures:
     """Check the stores against everything that was submitted, and return the anomaly counts."""
-    report = made.history.settle(made.stores, TIMEOUT_S)
-    errors = made.history.errors()
-    for kind, examples in report.faults.items():
+    report = lab.history.settle(lab.stores, TIMEOUT_S)
+    errors = lab.history.errors()
+    for kind, examples in report.violations.items():
         console.print(f"[red]{name}: {kind}: {examples}")
     if errors:
         console.print(f"[red]{name}: {len(errors)} client errors, such as {errors[0]}")
@@ -87,7 +87,7 @@ def verdict(made: Replicas, name: str) -> Figures:
     }
 
 
-def spread(name: str, seconds: list[float], units_per_s: float = 1) -> Figures:
+def summarize(name: str, seconds: list[float], units_per_s: float = 1) -> Figures:
     """Return the p50, p99 and maximum of durations, in seconds (`units_per_s` 1) or milliseconds (1e3)."""
     unit = {1: "s", 1e3: "ms"}[units_per_s]
     return {
@@ -97,15 +97,15 @@ def spread(name: str, seconds: list[float], units_per_s: float = 1) -> Figures:
     }
 
 
-def number_of(made: Replicas, daemon: Daemon) -> int:
-    return made.schedulers.index(daemon) + 1
+def scheduler_number(lab: Replicas, daemon: Daemon) -> int:
+    return lab.schedulers.index(daemon) + 1
 
 
 # -- Leader failures ---------------------------------------------------------------------------------------------------
 
 
-def failures(
-    made: Replicas, count: int, strike: Callable[[Daemon], None], mend: Callable[[Daemon], object], what: str
+def measure_outages(
+    lab: Replicas, count: int, inject_fault: Callable[[Daemon], None], repair: Callable[[Daemon], object], label: str
 ) -> list[float]:
     """Inject a fault into the current leader `count` times, and return the duration of each outage.
 
@@ -113,44 +113,44 @@ def failures(
     scheduler leads, and the repaired one becomes its standby.
     """
     outages = []
-    with under_load(made) as probe:
+    with under_load(lab) as probe:
         for round_number in range(1, count + 1):
             probe.wait_for(WARM_REQUESTS, TIMEOUT_S)
-            leader, other = made.schedulers
-            if leader_at(made.workers[0]) == 2:
+            leader, other = lab.schedulers
+            if leader_at(lab.workers[0]) == 2:
                 leader, other = other, leader
-            at = time.monotonic()
-            strike(leader)
-            outages.append(probe.first_answer_after(at, TIMEOUT_S) - at)
-            made.wait_leader(number_of(made, other), other, *made.workers)
-            mend(leader)
-            eventually(lambda: replication(other, number_of(made, leader)) == "in_sync", TIMEOUT_S)  # noqa: B023
-            console.print(f"{what} {round_number}/{count}: {outages[-1]:.3f} s", style="dim")
+            fault_at = time.monotonic()
+            inject_fault(leader)
+            outages.append(probe.first_response_after(fault_at, TIMEOUT_S) - fault_at)
+            lab.wait_leader(scheduler_number(lab, other), other, *lab.workers)
+            repair(leader)
+            eventually(lambda: replication(other, scheduler_number(lab, leader)) == "in_sync", TIMEOUT_S)  # noqa: B023
+            console.print(f"{label} {round_number}/{count}: {outages[-1]:.3f} s", style="dim")
     return outages
 
 
 def kills(directory: Path, count: int) -> Figures:
     """Measure outages after kill -9 of the leader."""
-    with replicas(directory, 2, 2, env=NEVER_BACK) as made:
-        outages = failures(made, count, Daemon.kill, Daemon.start, "kill")
-        return {**spread("leader killed, answered again:", outages), **verdict(made, "kills")}
+    with replicas(directory, 2, 2, env=NO_FAILBACK) as lab:
+        outages = measure_outages(lab, count, Daemon.kill, Daemon.start, "kill")
+        return {**summarize("leader killed, answered again:", outages), **verify_stores(lab, "kills")}
 
 
 def cuts(directory: Path, count: int) -> Figures:
     """Measure outages after disconnecting the leader's host from the network."""
-    reason = why_not()
+    reason = lan_skip_reason()
     if reason is not None:
         console.print(f"skipping link cuts: {reason}")
         return {}
-    with lan(4) as network, replicas(directory, 2, 2, network, NEVER_BACK) as made:
-        outages = failures(
-            made,
+    with lan(4) as network, replicas(directory, 2, 2, network, NO_FAILBACK) as lab:
+        outages = measure_outages(
+            lab,
             count,
-            lambda leader: network.cut(number_of(made, leader)),
-            lambda leader: network.mend(number_of(made, leader)),
+            lambda leader: network.cut(scheduler_number(lab, leader)),
+            lambda leader: network.reconnect(scheduler_number(lab, leader)),
             "cut",
         )
-        return {**spread("leader cut off, answered again:", outages), **verdict(made, "cuts")}
+        return {**summarize("leader cut off, answered again:", outages), **verify_stores(lab, "cuts")}
 
 
 # -- Standby failures --------------------------------------------------------------------------------------------------
@@ -161,35 +161,40 @@ def standby_kills(directory: Path, count: int) -> Figures:
 
     Clients of the other nodes submit short tasks every 20 ms. Some wait for the acknowledgment, others for the result.
     """
-    answers, results = [], []
-    with replicas(directory, 2, 2, env=NEVER_BACK) as made:
-        leader, standby = made.schedulers
-        nodes = [leader, *made.workers]
+    submission_stalls, result_stalls = [], []
+    with replicas(directory, 2, 2, env=NO_FAILBACK) as lab:
+        leader, standby = lab.schedulers
+        nodes = [leader, *lab.workers]
         for round_number in range(1, count + 1):
             with ExitStack() as stack:
-                asked = [stack.enter_context(Load(made.history, node, pause_s=0.02)) for node in nodes]
-                ended = [
-                    stack.enter_context(Load(made.history, node, pause_s=0.02, path="/v1/tasks?wait=60"))
+                submitters = [stack.enter_context(Load(lab.history, node, pause_s=0.02)) for node in nodes]
+                waiters = [
+                    stack.enter_context(Load(lab.history, node, pause_s=0.02, path="/v1/tasks?wait=60"))
                     for node in nodes
                 ]
-                for load in (*asked, *ended):
+                for load in (*submitters, *waiters):
                     load.wait_for(WARM_REQUESTS, TIMEOUT_S)
-                at = time.monotonic()
+                fault_at = time.monotonic()
                 standby.kill()
-                for load in (*asked, *ended):
-                    load.first_answer_after(at + 3, TIMEOUT_S)  # Longer than any expected stall.
-            answers.append(max(longest([it for it in load.answers if it[1] > at]) for load in asked))
-            results.append(max(longest([it for it in load.answers if it[1] > at]) for load in ended))
-            standby.start()
-            made.wait_in_sync(2)
-            said = (
-                f"standby killed {round_number}/{count}: submissions {answers[-1]:.3f} s, results {results[-1]:.3f} s"
+                for load in (*submitters, *waiters):
+                    load.first_response_after(fault_at + 3, TIMEOUT_S)  # Longer than any expected stall.
+            submission_stalls.append(
+                max(max_latency([it for it in load.response_times if it[1] > fault_at]) for load in submitters)
             )
-            console.print(said, style="dim")
+            result_stalls.append(
+                max(max_latency([it for it in load.response_times if it[1] > fault_at]) for load in waiters)
+            )
+            standby.start()
+            lab.wait_in_sync(2)
+            message = (
+                f"standby killed {round_number}/{count}: submissions {submission_stalls[-1]:.3f} s, "
+                f"results {result_stalls[-1]:.3f} s"
+            )
+            console.print(message, style="dim")
         return {
-            **spread("standby killed, stall of submissions:", answers),
-            **spread("standby killed, stall of results:", results),
-            **verdict(made, "standby killed"),
+            **summarize("standby killed, stall of submissions:", submission_stalls),
+            **summarize("standby killed, stall of results:", result_stalls),
+            **verify_stores(lab, "standby killed"),
         }
 
 
@@ -201,35 +206,35 @@ def hand_overs(directory: Path, count: int) -> Figures:
 
     The stall of each handover is the longest submission latency during it.
     """
-    stops, returns = [], []
-    with replicas(directory, 2, 2, env=SOON_BACK) as made:
-        first = made.schedulers[0]
-        with under_load(made) as probe:
+    stops, failbacks = [], []
+    with replicas(directory, 2, 2, env=FAST_FAILBACK) as lab:
+        first = lab.schedulers[0]
+        with under_load(lab) as probe:
             for round_number in range(1, count + 1):
                 probe.wait_for(WARM_REQUESTS, TIMEOUT_S)
-                begun = len(probe.answers)
+                start_index = len(probe.response_times)
                 first.stop()
-                made.wait_leader(2)
+                lab.wait_leader(2)
                 probe.wait_for(WARM_REQUESTS, TIMEOUT_S)
-                stops.append(longest(probe.answers[begun:]))
+                stops.append(max_latency(probe.response_times[start_index:]))
                 first.start(wait=False)
                 first.wait_ready()
-                begun = len(probe.answers)
-                made.wait_leader(1)
-                made.wait_in_sync(2)
+                start_index = len(probe.response_times)
+                lab.wait_leader(1)
+                lab.wait_in_sync(2)
                 probe.wait_for(WARM_REQUESTS, TIMEOUT_S)
-                returns.append(longest(probe.answers[begun:]))
-                said = f"hand-over {round_number}/{count}: stop {stops[-1]:.3f} s, return {returns[-1]:.3f} s"
-                console.print(said, style="dim")
+                failbacks.append(max_latency(probe.response_times[start_index:]))
+                message = f"hand-over {round_number}/{count}: stop {stops[-1]:.3f} s, return {failbacks[-1]:.3f} s"
+                console.print(message, style="dim")
         return {
-            **spread("failback to the lower ID, stall of submissions:", returns),
-            **spread("leader stops, stall of submissions:", stops),
-            **verdict(made, "hand-overs"),
+            **summarize("failback to the lower ID, stall of submissions:", failbacks),
+            **summarize("leader stops, stall of submissions:", stops),
+            **verify_stores(lab, "hand-overs"),
         }
 
 
-def longest(answers: list[tuple[float, float]]) -> float:
-    return max(answered - asked for asked, answered in answers)
+def max_latency(timings: list[tuple[float, float]]) -> float:
+    return max(responded_at - sent_at for sent_at, responded_at in timings)
 
 
 # -- Standby catch-up and overhead -------------------------------------------------------------------------------------
@@ -237,58 +242,60 @@ def longest(answers: list[tuple[float, float]]) -> float:
 
 def catch_up(directory: Path, tasks: int) -> Figures:
     """Measure an empty standby joining a leader that has many tasks and keeps accepting more."""
-    with replicas(directory, 1, 1, env=NEVER_BACK) as made:
-        leader, history = made.schedulers[0], made.history
+    with replicas(directory, 1, 1, env=NO_FAILBACK) as lab:
+        leader, history = lab.schedulers[0], lab.history
         for _ in range(tasks // FILL_TASKS):
-            throughput(made.head, NOOP, FILL_TASKS)
-        standby = made.add_scheduler(2)
-        with Load(history, made.workers[0], pause_s=0.002) as probe:
-            alone = sample(probe)
-            started_at, first = time.monotonic(), len(probe.answers)
+            throughput(lab.head, NOOP, FILL_TASKS)
+        standby = lab.add_scheduler(2)
+        with Load(history, lab.workers[0], pause_s=0.002) as probe:
+            alone = sample_latencies(probe)
+            started_at, first = time.monotonic(), len(probe.response_times)
             standby.start(wait=False)
             eventually(lambda: replication(leader, 2) in ("catching_up", "in_sync"), TIMEOUT_S)
-            begun_at, begun = time.monotonic(), len(probe.answers)
+            catch_up_at, start_index = time.monotonic(), len(probe.response_times)
             eventually(lambda: replication(leader, 2) == "in_sync", TIMEOUT_S)
-            ended_at, ended = time.monotonic(), len(probe.answers)
-            in_sync = sample(probe)
-        copies = settled_rows(made)
-        during = latencies(probe.answers[begun:ended])
+            in_sync_at, end_index = time.monotonic(), len(probe.response_times)
+            in_sync = sample_latencies(probe)
+        store_rows = settled_rows(lab)
+        during = latencies(probe.response_times[start_index:end_index])
         return {
             "catch-up: tasks": tasks,
-            "catch-up: seconds": ended_at - begun_at,
-            "catch-up: seconds, start of the process included": ended_at - started_at,
-            "catch-up: rows /s": tasks / (ended_at - begun_at),
-            **spread("submission, leader alone:", alone, 1e3),
-            **spread("submission, a standby starts and catches up:", latencies(probe.answers[first:ended]), 1e3),
-            **spread("submission, a standby catches up:", during, 1e3),
-            **spread("submission, standby in sync:", in_sync, 1e3),
+            "catch-up: seconds": in_sync_at - catch_up_at,
+            "catch-up: seconds, start of the process included": in_sync_at - started_at,
+            "catch-up: rows /s": tasks / (in_sync_at - catch_up_at),
+            **summarize("submission, leader alone:", alone, 1e3),
+            **summarize(
+                "submission, a standby starts and catches up:", latencies(probe.response_times[first:end_index]), 1e3
+            ),
+            **summarize("submission, a standby catches up:", during, 1e3),
+            **summarize("submission, standby in sync:", in_sync, 1e3),
             "catch-up: p99 / p99 with it in sync": percentile(during, 99) / percentile(in_sync, 99),
             "catch-up: p99 / p99 of the leader alone": percentile(during, 99) / percentile(alone, 99),
-            "catch-up: tasks that differ": len(copies[0] ^ copies[1]),
-            "catch-up: lost": len({*history.ids} - {task_id for task_id, *_ in copies[1]}),
+            "catch-up: tasks that differ": len(store_rows[0] ^ store_rows[1]),
+            "catch-up: lost": len({*history.ids} - {task_id for task_id, *_ in store_rows[1]}),
             "catch-up: client errors": len(history.errors()),
         }
 
 
-def sample(probe: Load, requests: int = 1000) -> list[float]:
+def sample_latencies(probe: Load, requests: int = 1000) -> list[float]:
     """Return the latencies of the probe's next `requests` submissions."""
-    begun = len(probe.answers)
+    start_index = len(probe.response_times)
     probe.wait_for(requests, TIMEOUT_S)
-    return latencies(probe.answers[begun:])
+    return latencies(probe.response_times[start_index:])
 
 
-def latencies(answers: list[tuple[float, float]]) -> list[float]:
-    return [answered - asked for asked, answered in answers]
+def latencies(timings: list[tuple[float, float]]) -> list[float]:
+    return [responded_at - sent_at for sent_at, responded_at in timings]
 
 
-def settled_rows(made: Replicas) -> list[set[tuple[object, ...]]]:
+def settled_rows(lab: Replicas) -> list[set[tuple[object, ...]]]:
     """Wait for the databases to converge, and return the rows of each."""
     with suppress(AssertionError):  # Any difference shows up in the figures.
-        eventually(lambda: len({frozenset(rows_of(path)) for path in made.stores}) == 1)
-    return [rows_of(path) for path in made.stores]
+        eventually(lambda: len({frozenset(read_task_rows(path)) for path in lab.stores}) == 1)
+    return [read_task_rows(path) for path in lab.stores]
 
 
-def rows_of(path: Path) -> set[tuple[object, ...]]:
+def read_task_rows(path: Path) -> set[tuple[object, ...]]:
     """Return the ID, state and last commit of each task in a database."""
     with closing(open_reader(path)) as connection:
         rows = connection.execute("SELECT id, state, epoch, node_id, boot, lsn FROM tasks")
@@ -298,15 +305,15 @@ def rows_of(path: Path) -> set[tuple[object, ...]]:
 def standby_cost(directory: Path, tasks: int) -> Figures:
     """Measure one cluster's throughput with and without its standby, in alternating runs."""
     replicated, local = [], []
-    with replicas(directory, 2, 2, env={**NEVER_BACK, "TASKD_WORKER_SLOTS": "1"}) as made:
-        leader, standby = made.schedulers
-        throughput(made.head, NOOP, BATCH * 2)  # Warm-up.
+    with replicas(directory, 2, 2, env={**NO_FAILBACK, "TASKD_WORKER_SLOTS": "1"}) as lab:
+        leader, standby = lab.schedulers
+        throughput(lab.head, NOOP, BATCH * 2)  # Warm-up.
         for _ in range(COST_ROUNDS):
-            replicated.append(throughput(made.head, NOOP, tasks))
+            replicated.append(throughput(lab.head, NOOP, tasks))
             standby.kill()
             eventually(lambda: leader.ok("GET", "/v1/cluster")["durability"] == "local")
-            throughput(made.head, NOOP, BATCH)  # Returns once the leader stops waiting for the standby.
-            local.append(throughput(made.head, NOOP, tasks))
+            throughput(lab.head, NOOP, BATCH)  # Returns once the leader stops waiting for the standby.
+            local.append(throughput(lab.head, NOOP, tasks))
             standby.start()
             eventually(lambda: replication(leader, 2) == "in_sync", TIMEOUT_S)
     return {

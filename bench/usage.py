@@ -9,7 +9,7 @@ from pathlib import Path
 
 from bench import client, figures
 from bench.ceilings import median
-from bench.figures import Figure, seconds
+from bench.figures import Figure, time_call
 from bench.run import HANDLERS, NOOP
 from tests.support.cluster import Daemon
 from tests.support.postgres_server import ADMIN, Server
@@ -17,20 +17,20 @@ from tests.support.replicas import replicas
 
 IDLE_S = 5.0
 PAUSE_S = 0.01
-REPORTS_AT_ONCE = 3
+CONCURRENT_REPORTS = 3
 TIMEOUT_S = 600.0
 
 
 def sqlite(directory: Path, scale: float) -> Iterator[Figure]:
-    with replicas(directory, 1, 2, env=HANDLERS) as made:
-        yield from measure("SQLite", made.head, scale)
+    with replicas(directory, 1, 2, env=HANDLERS) as lab:
+        yield from measure("SQLite", lab.head, scale)
 
 
 def postgres(directory: Path, scale: float) -> Iterator[Figure]:
     server = Server(is_durable=True)
     try:
-        with replicas(directory, 1, 2, env={**HANDLERS, "TASKD_STORE_URL": server.url(ADMIN)}) as made:
-            yield from measure("PostgreSQL", made.head, scale)
+        with replicas(directory, 1, 2, env={**HANDLERS, "TASKD_STORE_URL": server.url(ADMIN)}) as lab:
+            yield from measure("PostgreSQL", lab.head, scale)
     finally:
         server.close()
 
@@ -43,11 +43,11 @@ def measure(store: str, head: Daemon, scale: float) -> Iterator[Figure]:
     def report() -> None:
         assert head.ok("GET", "/v1/usage?since=30d", timeout_s=TIMEOUT_S)["total"]["tasks"] >= count
 
-    yield Figure(f"{store}: usage of {count:,} tasks", seconds(report), "s")
+    yield Figure(f"{store}: usage of {count:,} tasks", time_call(report), "s")
     idle_until = time.monotonic() + IDLE_S
     idle = latencies_ms(head, lambda: time.monotonic() > idle_until)
-    with ThreadPoolExecutor(REPORTS_AT_ONCE) as pool:
-        reports = [pool.submit(report) for _ in range(REPORTS_AT_ONCE)]
+    with ThreadPoolExecutor(CONCURRENT_REPORTS) as pool:
+        reports = [pool.submit(report) for _ in range(CONCURRENT_REPORTS)]
         busy = latencies_ms(head, lambda: all(report.done() for report in reports))
         for finished in reports:
             finished.result()
@@ -56,7 +56,7 @@ def measure(store: str, head: Daemon, scale: float) -> Iterator[Figure]:
         yield Figure(f"  {name}, slowest", max(samples), "ms", max(idle[name]), "idle")
 
 
-def latencies_ms(head: Daemon, is_over: Callable[[], bool]) -> dict[str, list[float]]:
+def latencies_ms(head: Daemon, should_stop: Callable[[], bool]) -> dict[str, list[float]]:
     """Send three kinds of requests round-robin until `should_stop`, and return the latencies of each kind."""
     requests = {
         "status": ("GET", "/v1/cluster", None),
@@ -64,9 +64,9 @@ def latencies_ms(head: Daemon, is_over: Callable[[], bool]) -> dict[str, list[fl
         "run a task": ("POST", "/v1/tasks?wait=30", NOOP),
     }
     samples: dict[str, list[float]] = {name: [] for name in requests}
-    while not is_over():
+    while not should_stop():
         for name, request in requests.items():
-            samples[name].append(1000 * seconds(head.ok, *request))
+            samples[name].append(1000 * time_call(head.ok, *request))
         time.sleep(PAUSE_S)
     return samples
 

@@ -31,7 +31,7 @@ from taskd.worker.state.reports import ReportBatch
 from taskd.worker.state.worker import INVENTORY_S
 
 FIRST_ID = 1 << 40
-DIALS_AT_ONCE = 16  # A TLS handshake costs both ends a millisecond or two.
+CONCURRENT_DIALS = 16  # A TLS handshake costs both ends a millisecond or two.
 USAGE = msg.Usage(8, 0.01, 32 << 30, 30 << 30, 500 << 30)
 
 
@@ -66,7 +66,7 @@ class Worker:
         if isinstance(message, msg.Run):
             self._has_had_tasks = True
             self._waiting.extend(assignment.key for assignment in message.assignments)
-            self._begin()
+            self._start_waiting()
         elif isinstance(message, msg.Leading) and message.term is not None and message.term.node_id == sender:
             self._leader = sender
             self._send(msg.Register(self._offer, (), (), message.term, message.proof))
@@ -75,7 +75,7 @@ class Worker:
             self._send_usage()
             self._send_inventory()
         elif isinstance(message, msg.Recall):
-            self._give_back(message.keys)
+            self._return_recalled(message.keys)
 
     def _send_usage(self) -> None:
         self._send(USAGE)
@@ -87,55 +87,55 @@ class Worker:
             self._send(msg.Inventory(0, ()))
             self._loop.call_later(INVENTORY_S, self._send_inventory)
 
-    def _begin(self) -> None:
+    def _start_waiting(self) -> None:
         now_utc = time.time()
         while self._waiting and self._running < self._slots:
             key = self._waiting.popleft()
             self._running += 1
             if self._task_s:
-                self._loop.call_later(self._task_s, self._end, [key], now_utc)
+                self._loop.call_later(self._task_s, self._finish, [key], now_utc)
             else:
                 keys = [key, *(self._waiting.popleft() for _ in range(min(len(self._waiting), self._slots - 1)))]
-                self._loop.call_soon(self._end, keys, now_utc)
+                self._loop.call_soon(self._finish, keys, now_utc)
 
-    def _end(self, keys: list[msg.AttemptKey], started_utc: float) -> None:
+    def _finish(self, keys: list[msg.AttemptKey], started_utc: float) -> None:
         self._running -= 1
         now_utc = time.time()
-        ended = [msg.AttemptEnded(key, int(Outcome.OK), started_utc, now_utc, self.report) for key in keys]
-        self._outcomes.add((), ended)
-        self._begin()
-        self._tell()
+        finished = [msg.AttemptEnded(key, int(Outcome.OK), started_utc, now_utc, self.report) for key in keys]
+        self._outcomes.add((), finished)
+        self._start_waiting()
+        self._report_outcomes()
 
-    def _give_back(self, keys: tuple[msg.AttemptKey, ...]) -> None:
+    def _return_recalled(self, keys: tuple[msg.AttemptKey, ...]) -> None:
         waiting = set(self._waiting)
-        given = [key for key in keys if key in waiting]
-        for key in given:
+        recalled = [key for key in keys if key in waiting]
+        for key in recalled:
             self._waiting.remove(key)
-        self._outcomes.add((), [msg.AttemptEnded(key, int(Outcome.PREEMPTED), 0.0, time.time()) for key in given])
+        self._outcomes.add((), [msg.AttemptEnded(key, int(Outcome.PREEMPTED), 0.0, time.time()) for key in recalled])
         self._outcomes.make_due(self._loop.time())
-        self._tell()
+        self._report_outcomes()
 
-    def _tell(self) -> None:
+    def _report_outcomes(self) -> None:
         """Report finished attempts if the batch is due, as a real worker would; otherwise set a timer."""
         now = self._loop.time()
         due = self._outcomes.due_at(len(self._waiting), self._slots)
         if due is not None and due > now:
             if self._timer is None:
-                self._timer = self._loop.call_at(due, self._tell_late)
+                self._timer = self._loop.call_at(due, self._on_report_timer)
         elif due is not None:
-            _, ended = self._outcomes.take(now)
-            self._send(msg.Finished(tuple(ended)))
+            _, finished = self._outcomes.take(now)
+            self._send(msg.Finished(tuple(finished)))
 
-    def _tell_late(self) -> None:
+    def _on_report_timer(self) -> None:
         self._timer = None
-        self._tell()
+        self._report_outcomes()
 
     def _send(self, message: msg.Message) -> None:
         assert self.mesh is not None
         self.mesh.send(self._leader, message)
 
 
-async def enter(worker: Worker, key: Keys, join: str) -> None:
+async def connect(worker: Worker, key: Keys, join: str) -> None:
     """Connect a worker, and wait until it has registered with the leader."""
     defaults = Config()
     network = defaults.network
@@ -152,19 +152,19 @@ async def enter(worker: Worker, key: Keys, join: str) -> None:
 async def run(arguments: argparse.Namespace) -> None:
     key = load_keys(arguments.key)
     assert key is not None
-    handshake_limiter = asyncio.Semaphore(DIALS_AT_ONCE)
+    handshake_limiter = asyncio.Semaphore(CONCURRENT_DIALS)
     workers = [
         Worker(number, arguments.slots, arguments.task_s)
         for number in range(arguments.first, arguments.first + arguments.count)
     ]
 
-    async def enter_in_turn(worker: Worker) -> None:
+    async def connect_throttled(worker: Worker) -> None:
         async with handshake_limiter:
-            await enter(worker, key, arguments.join)
+            await connect(worker, key, arguments.join)
 
     async with asyncio.TaskGroup() as group:
         for worker in workers:
-            group.create_task(enter_in_turn(worker))
+            group.create_task(connect_throttled(worker))
     await asyncio.Event().wait()
 
 

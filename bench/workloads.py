@@ -76,8 +76,10 @@ class Workloads:
         directory.mkdir()
         (directory / "script.sh").write_text(script)
         (directory / "script.sh").chmod(0o755)
-        done = subprocess.run(["sh", "-c", line], cwd=directory, env=self.environment, capture_output=True, check=False)
-        assert done.returncode == 0, done.stderr
+        completed = subprocess.run(
+            ["sh", "-c", line], cwd=directory, env=self.environment, capture_output=True, check=False
+        )
+        assert completed.returncode == 0, completed.stderr
         assert len(os.listdir(directory)) > results
 
 
@@ -93,7 +95,7 @@ JOBS: dict[str, Callable[[Workloads], None]] = {
 
 
 @contextmanager
-def started(directory: Path, slots: int = 0) -> Iterator[Workloads]:
+def run_cluster(directory: Path, slots: int = 0) -> Iterator[Workloads]:
     """Run a scheduler and its workers on loopback, with their state in `directory`. `slots` is per worker."""
     (directory / "noops.py").write_text(HANDLER)
     api_socket = directory / "scheduler" / "taskd.sock"
@@ -113,8 +115,8 @@ def started(directory: Path, slots: int = 0) -> Iterator[Workloads]:
         log = stack.enter_context((directory / "log").open("wb"))
 
         def start(name: str, *options: str) -> None:
-            places = ["--state-dir", str(directory / name), "--key-file", str(directory / "key")]
-            command = [TASKD, "start", "--name", name, *places, *options]
+            path_options = ["--state-dir", str(directory / name), "--key-file", str(directory / "key")]
+            command = [TASKD, "start", "--name", name, *path_options, *options]
             daemon = stack.enter_context(subprocess.Popen(command, env=environment, stdout=log, stderr=log))
             stack.callback(daemon.terminate)
 
@@ -136,11 +138,11 @@ def _wait_until(is_ready: Callable[[], bool]) -> None:
 
 def main() -> None:
     """Read job names from stdin, run each, and print its duration in seconds."""
-    with tempfile.TemporaryDirectory(prefix="taskd-bench-") as directory, started(Path(directory)) as workloads:
+    with tempfile.TemporaryDirectory(prefix="taskd-bench-") as directory, run_cluster(Path(directory)) as workloads:
         for line in sys.stdin:
-            begun = time.perf_counter()
+            started_at = time.perf_counter()
             JOBS[line.strip()](workloads)
-            print(time.perf_counter() - begun, flush=True)
+            print(time.perf_counter() - started_at, flush=True)
 
 
 if __name__ == "__main__":

@@ -157,7 +157,7 @@ def main() -> int:
 def discover_nodes(cluster: Cluster, client: Client) -> None:
     """Start the nodes, and wait until they have formed a cluster."""
     heading("1. Nodes discover each other")
-    began = time.monotonic()
+    started_at = time.monotonic()
     cluster.start_node("scheduler-1")
     wait_until(cluster.key_file.exists, "the first scheduler to create the cluster key")
     for node in ("scheduler-2", *WORKERS):
@@ -168,7 +168,9 @@ def discover_nodes(cluster: Cluster, client: Client) -> None:
         return (view.leader_name, view.workers, view.durability) == ("scheduler-1", len(WORKERS), "replicated")
 
     wait_until(is_complete, "the nodes to discover each other")
-    console.print(f"Two schedulers and three workers found each other by mDNS in {time.monotonic() - began:.1f} s.")
+    console.print(
+        f"Two schedulers and three workers found each other by mDNS in {time.monotonic() - started_at:.1f} s."
+    )
     console.print("scheduler-1 leads, because it has the lowest node ID. scheduler-2 keeps a replica.")
 
 
@@ -254,7 +256,7 @@ def run_batch_jobs(client: Client, socket: str) -> list[Check]:
     files = sorted(Path(sysconfig.get_paths()["stdlib"]).glob("*.py"))[:BATCH_SIZE]
     sweep = client.array(["sha256sum", "{}"], each=files)
     sweep.wait(WAIT_TIMEOUT_S)
-    digests = [client.handle(entry.id).output()[:64].decode() for entry in sweep.results()]
+    digests = [client.handle(task.id).output()[:64].decode() for task in sweep.results()]
     with Executor(socket=socket, max_workers=4) as executor:
         powers = list(executor.map(pow, [2] * BATCH_SIZE, range(BATCH_SIZE), timeout=WAIT_TIMEOUT_S))
     console.print(f"A sweep ran sha256sum on {len(files)} files, and an Executor called pow() {len(powers)} times.")

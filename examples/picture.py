@@ -16,11 +16,11 @@ from rich.text import Text
 
 COLUMNS = 80
 PICTURE = Path(__file__).parent.parent / "docs" / "run.svg"
-BEFORE = (
+SETUP_COMMANDS = (
     """submit -q --name sim-17 --wait -- python3 -c 'raise ValueError("negative step")'""",
     "submit -q --name render -- sleep 60",
 )
-SHOWN = (
+SHOWN_COMMANDS = (
     "run --constraint name=lab2 -- sh -c 'seq 1000 | paste -sd+ | bc'",
     "status",
     "submit --cpus 100 -- ./huge",
@@ -30,9 +30,9 @@ SHOWN = (
 
 def main() -> None:
     """Start two nodes, run the commands, and render their output."""
-    with tempfile.TemporaryDirectory() as folder:
-        nodes = [start(Path(folder), "lab1", "scheduler,worker"), start(Path(folder), "lab2", "worker")]
-        os.environ["TASKD_SOCKET"] = f"{folder}/lab1/taskd.sock"
+    with tempfile.TemporaryDirectory() as directory:
+        nodes = [start_node(Path(directory), "lab1", "scheduler,worker"), start_node(Path(directory), "lab2", "worker")]
+        os.environ["TASKD_SOCKET"] = f"{directory}/lab1/taskd.sock"
         try:
             draw()
         finally:
@@ -41,16 +41,16 @@ def main() -> None:
                 node.wait()
 
 
-def start(folder: Path, name: str, roles: str) -> subprocess.Popen[bytes]:
+def start_node(directory: Path, name: str, roles: str) -> subprocess.Popen[bytes]:
     """Start a node of a private, loopback-only cluster."""
     command = [
-        sys.executable, "-m", "taskd", "start", "--role", roles, "--name", name, "--state-dir", str(folder / name),
-        "--key-file", str(folder / "key"), "--cluster", "picture", "--listen", "127.0.0.1:17799",
+        sys.executable, "-m", "taskd", "start", "--role", roles, "--name", name, "--state-dir", str(directory / name),
+        "--key-file", str(directory / "key"), "--cluster", "picture", "--listen", "127.0.0.1:17799",
         "--join", "127.0.0.1:17799",
     ]  # fmt: skip
     settings = {"TASKD_WORKER_LABELS": f"name={name}", "TASKD_WORKER_MEMORY": "16GiB", "TASKD_NETWORK_MDNS": "off"}
     process = subprocess.Popen(command, env={**os.environ, **settings}, stderr=subprocess.DEVNULL)
-    while not (folder / name / "taskd.sock").exists():
+    while not (directory / name / "taskd.sock").exists():
         time.sleep(0.1)
     return process
 
@@ -62,34 +62,34 @@ def draw() -> None:
         < 2
     ):
         time.sleep(0.2)
-    for line in BEFORE:
+    for line in SETUP_COMMANDS:
         subprocess.run([sys.executable, "-m", "taskd", *shlex.split(line)], capture_output=True, check=False)
-    with open(os.devnull, "w") as nowhere:
-        console = Console(record=True, width=COLUMNS, file=nowhere, force_terminal=True)
-        for line in SHOWN:
+    with open(os.devnull, "w") as devnull:
+        console = Console(record=True, width=COLUMNS, file=devnull, force_terminal=True)
+        for line in SHOWN_COMMANDS:
             console.print(Text.assemble(("$ ", "green"), (f"taskd {line}", "bold")))
-            console.print(Text.from_ansi(at_terminal(shlex.split(line)).rstrip()))
+            console.print(Text.from_ansi(run_in_terminal(shlex.split(line)).rstrip()))
             console.print()
         PICTURE.write_text(console.export_svg(title="taskd"))
 
 
-def at_terminal(arguments: list[str]) -> str:
+def run_in_terminal(arguments: list[str]) -> str:
     """Run a taskd command on a pty and return its output."""
-    ours, theirs = pty.openpty()
+    master, slave = pty.openpty()
     process = subprocess.Popen(
-        [sys.executable, "-m", "taskd", *arguments], stdin=theirs, stdout=theirs, stderr=theirs,
+        [sys.executable, "-m", "taskd", *arguments], stdin=slave, stdout=slave, stderr=slave,
         env={**os.environ, "COLUMNS": str(COLUMNS), "TERM": "xterm"},
     )  # fmt: skip
-    os.close(theirs)
-    shown = b""
+    os.close(slave)
+    output = b""
     while True:
         try:
-            data = os.read(ours, 65536)
+            data = os.read(master, 65536)
         except OSError:  # The command exited.
             break
-        shown += data
+        output += data
     process.wait()
-    return shown.decode().replace("\r\n", "\n")
+    return output.decode().replace("\r\n", "\n")
 
 
 if __name__ == "__main__":

@@ -65,15 +65,15 @@ def main() -> None:
 
 def build(program: Path, output: Path, compression: str) -> Path:
     """Build the package from the program directory, and return its path."""
-    architecture = _said("dpkg", "--print-architecture").strip()
+    architecture = _command_output("dpkg", "--print-architecture").strip()
     version = debian_version(VERSION)
     output.mkdir(parents=True, exist_ok=True)
     package = output / f"taskd-cluster_{version}_{architecture}.deb"
-    with tempfile.TemporaryDirectory(prefix="taskd-deb-") as place:
-        tree = Path(place) / "tree"
+    with tempfile.TemporaryDirectory(prefix="taskd-deb-") as build_directory:
+        tree = Path(build_directory) / "tree"
         tree.mkdir(mode=0o755)
-        _fill(tree, program)
-        _control(tree, version, architecture)
+        _populate_tree(tree, program)
+        _write_control_files(tree, version, architecture)
         command = ["dpkg-deb", "--root-owner-group", f"-Z{compression}", "--build", str(tree), str(package)]
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
     return package
@@ -84,7 +84,7 @@ def debian_version(version: str) -> str:
     return re.sub(r"\.?(dev|a|b|rc)(\d+)", r"~\1\2", version)
 
 
-def _fill(tree: Path, program: Path) -> None:
+def _populate_tree(tree: Path, program: Path) -> None:
     shutil.copytree(program, tree / "usr/lib/taskd/program", symlinks=True)
     link = tree / PROGRAM.lstrip("/")
     link.parent.mkdir(parents=True)
@@ -94,7 +94,7 @@ def _fill(tree: Path, program: Path) -> None:
     # debian/postinst copies the settings. They are not a conffile, because `taskd install` writes them too.
     _write(tree / "usr/share/taskd/taskd.toml", settings_file().text)
     for shell, path in COMPLETIONS.items():
-        _write(tree / path, _said(str(program / "taskd"), "completion", shell))
+        _write(tree / path, _command_output(str(program / "taskd"), "completion", shell))
     manuals = tree / "usr/share/man/man1"
     subprocess.run([sys.executable, str(HERE / "manpages.py"), str(manuals)], check=True)
     for page in manuals.iterdir():
@@ -112,7 +112,7 @@ def _fill(tree: Path, program: Path) -> None:
                 path.chmod(0o755 if path.stat().st_mode & 0o100 else 0o644)
 
 
-def _control(tree: Path, version: str, architecture: str) -> None:
+def _write_control_files(tree: Path, version: str, architecture: str) -> None:
     size_kib = sum(-(-path.lstat().st_size // 1024) for path in tree.rglob("*"))
     glibc = platform.libc_ver()[1] or "2.36"  # The glibc that it was linked against is the minimum.
     directory = tree / "DEBIAN"
@@ -136,7 +136,7 @@ def _compress(path: Path) -> None:
     path.unlink()
 
 
-def _said(*command: str) -> str:
+def _command_output(*command: str) -> str:
     return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
 

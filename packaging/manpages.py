@@ -34,17 +34,17 @@ VARIABLES = (
 def pages() -> Iterator[tuple[str, str]]:
     """Yield the file name and content of each man page."""
     context = click.Context(cli, info_name="taskd")
-    yield "taskd.1", _whole(context)
+    yield "taskd.1", _main_page(context)
     for entries in SECTIONS.values():
         for name in entries:
             command = cli.get_command(context, name)
             assert command is not None, name
-            yield f"taskd-{name}.1", _page(command, f"taskd {name}")
+            yield f"taskd-{name}.1", _command_page(command, f"taskd {name}")
 
 
-def _whole(context: click.Context) -> str:
+def _main_page(context: click.Context) -> str:
     lines = [
-        *_head("taskd", "run tasks on the machines of a LAN"),
+        *_header("taskd", "run tasks on the machines of a LAN"),
         ".SH SYNOPSIS",
         "\\fBtaskd\\fR COMMAND [OPTIONS]...",
     ]
@@ -56,17 +56,17 @@ def _whole(context: click.Context) -> str:
     lines += [".SH EXIT STATUS", *_paragraphs(cli.epilog or "")]
     for heading, rows in (("FILES", FILES), ("ENVIRONMENT", VARIABLES)):
         lines.append(f".SH {heading}")
-        for name, what in rows:
-            lines += [".TP", f"\\fB{_escaped(name)}\\fR", _escaped(what)]
+        for name, description in rows:
+            lines += [".TP", f"\\fB{_escaped(name)}\\fR", _escaped(description)]
     lines += [".SH SEE ALSO", "\\fBsystemctl\\fR(1) for the services \\fBtaskd@scheduler\\fR and \\fBtaskd@worker\\fR"]
     return "\n".join(lines) + "\n"
 
 
-def _page(command: click.Command, path: str) -> str:
+def _command_page(command: click.Command, path: str) -> str:
     summary = (command.help or "").strip().partition("\n")[0].rstrip(".")
-    lines = _head(path.replace(" ", "-"), summary[:1].lower() + summary[1:])
+    lines = _header(path.replace(" ", "-"), summary[:1].lower() + summary[1:])
     lines.append(".SH SYNOPSIS")
-    commands = list(_leaves(command, path))
+    commands = list(_leaf_commands(command, path))
     for leaf_path, leaf in commands:
         usage = " ".join(leaf.collect_usage_pieces(click.Context(leaf, info_name=leaf_path)))
         lines += [".br", f"\\fB{_escaped(leaf_path)}\\fR {_escaped(usage)}"]
@@ -83,19 +83,19 @@ def _page(command: click.Command, path: str) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _head(name: str, summary: str) -> list[str]:
+def _header(name: str, summary: str) -> list[str]:
     title = _escaped(name.upper())
     return [f'.TH "{title}" "1" "" "taskd {VERSION}" "taskd"', ".SH NAME", f"{_escaped(name)} \\- {_escaped(summary)}"]
 
 
-def _leaves(command: click.Command, path: str) -> Iterator[tuple[str, click.Command]]:
+def _leaf_commands(command: click.Command, path: str) -> Iterator[tuple[str, click.Command]]:
     """Yield `command` itself or, if it is a group, its visible subcommands recursively."""
     if not isinstance(command, click.Group):
         yield path, command
         return
     for name, child in command.commands.items():
         if not child.hidden:
-            yield from _leaves(child, f"{path} {name}")
+            yield from _leaf_commands(child, f"{path} {name}")
 
 
 def _options(command: click.Command) -> Iterator[str]:
@@ -110,8 +110,8 @@ def _paragraphs(text: str) -> Iterator[str]:
     """Convert Click help text to roff. Blank lines separate paragraphs; one that starts with \\b keeps its line
     breaks.
     """
-    for part in re.split(r"\n\s*\n", _unindented(text)):
-        body = part.strip("\n")
+    for paragraph in re.split(r"\n\s*\n", _unindented(text)):
+        body = paragraph.strip("\n")
         if body.startswith("\b"):
             yield from (".PP", ".nf", *map(_escaped, body.lstrip("\b").strip("\n").splitlines()), ".fi")
         elif body:

@@ -36,7 +36,7 @@ def main() -> None:
     if sys.argv[1:] == ["--check"]:
         check()
     else:
-        renew(sys.argv[1:])
+        update_pins(sys.argv[1:])
 
 
 def check() -> None:
@@ -46,7 +46,7 @@ def check() -> None:
         sys.exit("constraints.txt does not match pyproject.toml; run: make pins")
 
 
-def renew(options: list[str]) -> None:
+def update_pins(options: list[str]) -> None:
     pins = resolve("--all-extras", "--group=trainings", *options)
     if unusable := [pin for pin in pins if not PIN.fullmatch(pin)]:
         sys.exit(f"these are not plain versions from PyPI: {', '.join(unusable)}; check which index uv uses here")

@@ -43,12 +43,12 @@ def main() -> None:
 
 def build_source_archive(output: Path) -> Path:
     """Build from a copy of the files that git tracks, so that no leftover in the checkout gets into a release."""
-    with tempfile.TemporaryDirectory(prefix="taskd-release-") as copy:
+    with tempfile.TemporaryDirectory(prefix="taskd-release-") as checkout:
         for name in _run("git", "ls-files", "-z", directory=ROOT).split("\0")[:-1]:
-            target = Path(copy, name)
+            target = Path(checkout, name)
             target.parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / name, target, follow_symlinks=False)
-        _run(sys.executable, "-c", BUILD_SDIST, output, directory=Path(copy))
+        _run(sys.executable, "-c", BUILD_SDIST, output, directory=Path(checkout))
     return output / f"taskd_cluster-{VERSION}.tar.gz"
 
 
@@ -68,10 +68,10 @@ def _owned_by_root(member: tarfile.TarInfo) -> tarfile.TarInfo:
 
 def _run(*command: str | Path, directory: Path | None = None) -> str:
     """Return the output of a command, or exit with its error."""
-    done = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
-    if done.returncode:
-        sys.exit(f"release.py: {' '.join(map(str, command))} failed:\n{done.stdout}{done.stderr}")
-    return done.stdout
+    completed = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
+    if completed.returncode:
+        sys.exit(f"release.py: {' '.join(map(str, command))} failed:\n{completed.stdout}{completed.stderr}")
+    return completed.stdout
 
 
 if __name__ == "__main__":

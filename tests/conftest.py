@@ -73,13 +73,13 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
                 item.add_marker("slow")
             sampled.add(function)
     # Start the slowest files first, so that they do not run alone at the end.
-    longest = ("test_booted", "test_of_a_machine", "test_pauses")
-    rank_by_folder = {"projects": 0, "e2e": 1, "sim": 1}
-    items.sort(key=lambda item: (item.path.stem not in longest, rank_by_folder.get(item.path.parent.name, 2)))
+    longest = ("test_booted", "test_machine_advice", "test_pauses")
+    rank_by_directory = {"projects": 0, "e2e": 1, "sim": 1}
+    items.sort(key=lambda item: (item.path.stem not in longest, rank_by_directory.get(item.path.parent.name, 2)))
 
 
 @pytest.fixture(scope="session", autouse=True)
-def own_cache(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+def isolated_cache(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Isolate the user's cache directory, where clients store `fetch` patterns."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_CACHE_HOME", str(tmp_path_factory.mktemp("cache")))

@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 
 from taskd.util.system.uv_program import find_uv, uv_variables
-from tests.support.conda import conda_python, why_no_conda
+from tests.support.conda import conda_python, conda_skip_reason
 from tests.support.gate import IS_STRICT, IS_WEEKLY
 from tests.support.pins import UV_PINS
 
@@ -30,7 +30,7 @@ ALL_TESTS = (
 ENVIRONMENTS = Path("build/pythons").absolute()
 
 
-def passes(name: str, arguments: list[str]) -> bool:
+def run_pytest(name: str, arguments: list[str]) -> bool:
     """Install the checkout for one of PYTHONS, run pytest with `arguments`, and return whether it passed."""
     python = Path("/usr/bin/python3") if name == "debian" else conda_python(name, os.uname().machine) / "bin/python3"
     venv = ENVIRONMENTS / name
@@ -54,13 +54,13 @@ def main() -> None:
     parser.add_argument("--jobs", default="2", help="number of tests to run in parallel")
     parser.add_argument("tests", nargs="*")
     options = parser.parse_args()
-    if why := why_no_conda():
+    if skip_reason := conda_skip_reason():
         if IS_STRICT:
-            sys.exit(f"conda-forge's Pythons are missing: {why}")
-        print(f"conda-forge's Pythons are skipped: {why}")
-    names = [name for name in options.python or PYTHONS if name == "debian" or not why]
+            sys.exit(f"conda-forge's Pythons are missing: {skip_reason}")
+        print(f"conda-forge's Pythons are skipped: {skip_reason}")
+    names = [name for name in options.python or PYTHONS if name == "debian" or not skip_reason]
     arguments = ["-n", options.jobs, "--dist", "loadfile"]
-    if failed := [name for name in names if not passes(name, [*arguments, *(options.tests or tests_for(name))])]:
+    if failed := [name for name in names if not run_pytest(name, [*arguments, *(options.tests or tests_for(name))])]:
         sys.exit(f"failed on: {', '.join(failed)}")
 
 

@@ -144,7 +144,7 @@ def run_suite(suite: str, log: Path, options: dict[str, str], lock_fd: int) -> S
     print(f"make {suite} > {log}", flush=True)
     command = ["timeout", "--verbose", "--kill-after=1m", SUITE_TIMEOUT, "make", "--no-print-directory", suite]
     environment = {**os.environ, **options, "MAKEFLAGS": ""}  # An inherited `make -i` would hide failures.
-    began = time.monotonic()
+    started_at = time.monotonic()
     # A file, because a process leaked by a failed test would keep a pipe open.
     with log.open("wb") as file:
         process = subprocess.Popen(
@@ -160,7 +160,7 @@ def run_suite(suite: str, log: Path, options: dict[str, str], lock_fd: int) -> S
     summary = "; ".join(_PYTEST_COUNTS.findall(output)) or output.rpartition("\n")[2]
     print(f"  ok: {summary}" if has_passed else output, flush=True)
     failed_tests = _PYTEST_FAILURES.findall(output)
-    return SuiteResult(has_passed, time.monotonic() - began, summary, failed_tests, str(log), options)
+    return SuiteResult(has_passed, time.monotonic() - started_at, summary, failed_tests, str(log), options)
 
 
 def print_report(suites: list[str], completed: dict[str, list[SuiteResult]], directory: Path) -> None:

@@ -41,7 +41,7 @@ def public_functions() -> Iterator[Any]:
                 yield method
 
 
-def test_functions_document_their_arguments_and_return_values():
+def test_functions_document_arguments_and_return_values():
     for function in public_functions():
         signature = inspect.signature(function)
         assert undocumented(signature.parameters, function) == [], function
@@ -49,7 +49,7 @@ def test_functions_document_their_arguments_and_return_values():
             assert re.search("(Returns|Yields):", function.__doc__), function
 
 
-def test_classes_document_the_arguments_of_their_constructors():
+def test_classes_document_constructor_arguments():
     for cls in CONSTRUCTED:
         assert undocumented(inspect.signature(cls.__init__).parameters, cls) == [], cls
 

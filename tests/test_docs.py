@@ -17,8 +17,8 @@ import pytest
 
 from taskd.config.sources import Sources
 from tests.e2e.terminal import steps_of
+from tests.install.deploy.guide_scenarios import IN_THE_CLUSTER, ON_NEW_MACHINES, TESTED_ELSEWHERE
 from tests.install.deploy.reader import GUIDES
-from tests.install.deploy.stories import IN_THE_CLUSTER, ON_NEW_MACHINES, TYPED_ELSEWHERE
 from tests.support.markdown import _FENCE, fences
 
 ROOT = Path(__file__).parent.parent
@@ -31,7 +31,7 @@ _TARGET = re.compile(r"\bmake ([a-z]+)\b")
 _OPTION = re.compile(r"(?<=\s)(--[a-z][a-z-]*)")
 
 
-def code(text: str) -> Iterator[str]:
+def code_lines(text: str) -> Iterator[str]:
     """Yield each line of the shell blocks, and each inline code span."""
     for fence in fences(text):
         if fence.language in ("sh", "console", "bash"):
@@ -54,7 +54,7 @@ def name_of(path: Path) -> str:
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=name_of)
-def test_links_lead_somewhere(path):
+def test_links_resolve(path):
     for target in _LINK.findall(_FENCE.sub("", path.read_text())):
         if re.match(r"[a-z]+:", target):
             continue  # External links are not reachable everywhere.
@@ -67,12 +67,12 @@ def test_links_lead_somewhere(path):
 
 
 @pytest.mark.parametrize("path", documents(r"\btaskd [a-z]"), ids=name_of)
-def test_commands_exist_with_their_options(path):
-    for line in code(path.read_text()):
+def test_documented_commands_and_options_exist(path):
+    for line in code_lines(path.read_text()):
         for found in _COMMAND.finditer(line):
-            words = found[1].split()
-            command, rest = resolve(words, line[found.end(1) :])
-            assert command is not None, f"`{line}`: there is no command taskd {' '.join(words)}"
+            argv = found[1].split()
+            command, rest = resolve(argv, line[found.end(1) :])
+            assert command is not None, f"`{line}`: there is no command taskd {' '.join(argv)}"
             if not isinstance(command, click.Group):
                 known = {"--help", "--help-all"}
                 known |= {name for option in command.params for name in (*option.opts, *option.secondary_opts)}
@@ -82,16 +82,16 @@ def test_commands_exist_with_their_options(path):
                     )
 
 
-def resolve(words: list[str], rest: str) -> tuple[click.Command | None, str]:
+def resolve(argv: list[str], rest: str) -> tuple[click.Command | None, str]:
     """Resolve `argv` through command groups; return the command and the rest of the line."""
     from taskd.cli.main import cli
 
     command: click.Command | None = cli
     context = click.Context(cli)
-    for number, word in enumerate(words):
+    for number, argument in enumerate(argv):
         if not isinstance(command, click.Group):
-            return command, " ".join(words[number:]) + rest
-        command = command.get_command(context, word)
+            return command, " ".join(argv[number:]) + rest
+        command = command.get_command(context, argument)
         if command is None:
             return None, ""
     return command, rest
@@ -100,17 +100,17 @@ def resolve(words: list[str], rest: str) -> tuple[click.Command | None, str]:
 @pytest.mark.parametrize("path", documents(r"\bmake [a-z]"), ids=name_of)
 def test_make_targets_exist(path):
     known = subprocess.run(["make", "-s", "help"], cwd=ROOT, capture_output=True, text=True, check=True).stdout
-    for line in code(path.read_text()):
+    for line in code_lines(path.read_text()):
         for target in _TARGET.findall(line):
             assert re.search(rf"^\s*make {target}\b", known, re.MULTILINE), f"`{line}`: there is no make {target}"
 
 
 @pytest.mark.parametrize("path", documents(r"^```toml$"), ids=name_of)
-def test_examples_of_settings_are_valid(path, tmp_path):
+def test_config_examples_are_valid(path, tmp_path):
     from taskd.config.settings import SETTINGS
 
     for fence in fences(path.read_text()):
-        if fence.language == "toml" and any(section in SETTINGS for section in keys(fence.text)):
+        if fence.language == "toml" and any(section in SETTINGS for section in setting_keys(fence.text)):
             file = tmp_path / "taskd.toml"
             file.write_text(fence.text)
             sources = Sources(SETTINGS)
@@ -119,7 +119,7 @@ def test_examples_of_settings_are_valid(path, tmp_path):
 
 
 @pytest.mark.parametrize("path", documents(r"^\[task\."), ids=name_of)
-def test_examples_of_task_files_are_valid(path, tmp_path):
+def test_task_file_examples_are_valid(path, tmp_path):
     from taskd.cli.task_file import read_pipeline
     from taskd.client.draft import TaskDraft
 
@@ -130,14 +130,14 @@ def test_examples_of_task_files_are_valid(path, tmp_path):
             assert read_pipeline(str(file), TaskDraft()).steps
 
 
-def keys(text: str) -> Iterator[str]:
+def setting_keys(text: str) -> Iterator[str]:
     for section, table in tomllib.loads(text).items():
         if isinstance(table, dict):
             yield from (f"{section}.{name}" for name in table)
 
 
 @pytest.mark.parametrize("path", documents(r"TASKD_[A-Z]+_"), ids=name_of)
-def test_variables_of_settings_exist(path):
+def test_documented_setting_variables_exist(path):
     from taskd.config.settings import SETTINGS
 
     known = {"TASKD_" + key.replace(".", "_").upper() for key in SETTINGS}
@@ -146,15 +146,15 @@ def test_variables_of_settings_exist(path):
         assert variable in known, f"there is no setting for {variable}"
 
 
-def test_every_variable_of_a_command_is_documented():
+def test_task_environment_variables_are_documented():
     from taskd.core.tasks.spec import ArrayTask
     from taskd.protocol.messages import AttemptKey, Term
     from taskd.worker.runner.base import WorkerContext
     from taskd.worker.supervisor.shim.task_files import AttemptDirectory
 
-    place = WorkerContext(Path("/worker"), "/taskd.sock", "00" * 16)
-    own = place.environment(AttemptKey(bytes(16), 1, Term(1, 2, 3), 4), ArrayTask(bytes(16), 1))
-    variables = {*own, *AttemptDirectory("/private").variables(), "TASKD_WORKER"}
+    context = WorkerContext(Path("/worker"), "/taskd.sock", "00" * 16)
+    task_environment = context.environment(AttemptKey(bytes(16), 1, Term(1, 2, 3), 4), ArrayTask(bytes(16), 1))
+    variables = {*task_environment, *AttemptDirectory("/private").variables(), "TASKD_WORKER"}
     documented = re.findall(
         r"^\| `(TASKD_\w+)` \|", (ROOT / "docs/reference/environment-variables.md").read_text(), re.MULTILINE
     )
@@ -162,12 +162,12 @@ def test_every_variable_of_a_command_is_documented():
     assert {*documented} == {*variables, "TASKD_INPUTS", "TASKD_PORT"}
 
 
-def test_each_block_of_commands_in_a_guide_is_typed_by_a_test_or_marked():
-    stories = IN_THE_CLUSTER | ON_NEW_MACHINES
+def test_guide_command_blocks_are_tested_or_exempt():
+    scenarios = IN_THE_CLUSTER | ON_NEW_MACHINES
     with_commands = {path.name for path in GUIDES.glob("*.md") if steps_of(path.read_text())}
-    assert with_commands == stories.keys() | TYPED_ELSEWHERE.keys()
-    assert all(page in (ROOT / test).read_text() for page, test in TYPED_ELSEWHERE.items())
-    assert all(story.steps(page) for page, story in stories.items())
+    assert with_commands == scenarios.keys() | TESTED_ELSEWHERE.keys()
+    assert all(page in (ROOT / test).read_text() for page, test in TESTED_ELSEWHERE.items())
+    assert all(scenario.steps(page) for page, scenario in scenarios.items())
 
 
 def test_generated_pages_are_not_stale():
@@ -176,7 +176,7 @@ def test_generated_pages_are_not_stale():
     assert stale == [], "run `make docs`, or `python docs/generate.py`"
 
 
-def test_every_kind_of_problem_is_documented():
+def test_every_problem_kind_is_documented():
     """Covers only kinds written as string literals, which is nearly all of them."""
     sources = "".join(path.read_text() for path in (ROOT / "taskd").rglob("*.py"))
     kinds = set(re.findall(r'\bProblem\(\s*"(\w+)"', sources))
@@ -185,20 +185,20 @@ def test_every_kind_of_problem_is_documented():
     assert kinds <= set(_SPAN.findall(" ".join(first_cells)))
 
 
-_FOREIGN = re.compile(r"""\bpip3? install (?:-\S+ )*[\\"']*taskd""")
+_PYPI_INSTALL = re.compile(r"""\bpip3? install (?:-\S+ )*[\\"']*taskd""")
 
 
-def test_no_text_points_to_a_package_index_for_this_program():
+def test_nothing_suggests_installing_taskd_from_pypi():
     """On PyPI, `taskd` is an unrelated package and `taskd-cluster` is not published."""
     texts = [*DOCUMENTS, *ROOT.glob("config/*"), *ROOT.glob("taskd/**/*.py")]
-    assert [name_of(path) for path in texts if _FOREIGN.search(path.read_text())] == []
-    assert _FOREIGN.search("`pip install --upgrade taskd`")
-    assert _FOREIGN.search("pip install taskd-cluster")
-    assert _FOREIGN.search('pip install "taskd-cluster[futures]"')
-    assert not _FOREIGN.search("pip install ./taskd_cluster-*.whl")
+    assert [name_of(path) for path in texts if _PYPI_INSTALL.search(path.read_text())] == []
+    assert _PYPI_INSTALL.search("`pip install --upgrade taskd`")
+    assert _PYPI_INSTALL.search("pip install taskd-cluster")
+    assert _PYPI_INSTALL.search('pip install "taskd-cluster[futures]"')
+    assert not _PYPI_INSTALL.search("pip install ./taskd_cluster-*.whl")
 
 
-def test_the_main_documents_are_checked():
+def test_main_documents_are_checked():
     assert {"README.md", "CHANGELOG.md", "CONTRIBUTING.md", "docs/how-to/configuration.md"} <= {
         *map(name_of, DOCUMENTS)
     }
@@ -218,12 +218,14 @@ def test_the_main_documents_are_checked():
     ],
 )
 def test_commands_are_found_in_code_only(text, expected):
-    assert [found[1].split() for line in code(text) for found in _COMMAND.finditer(line)] == expected
+    assert [found[1].split() for line in code_lines(text) for found in _COMMAND.finditer(line)] == expected
 
 
-def test_modules_that_docstrings_and_the_architecture_name_exist():
+def test_modules_mentioned_in_docs_and_docstrings_exist():
     known = {
-        f"/{path.relative_to(ROOT)}" for folder in ("taskd", "tests", "docs") for path in (ROOT / folder).rglob("*.py")
+        f"/{path.relative_to(ROOT)}"
+        for directory in ("taskd", "tests", "docs")
+        for path in (ROOT / directory).rglob("*.py")
     }
     for path in [ROOT / "docs/architecture.md", ROOT / "docs/walkthroughs.md", *(ROOT / "taskd").rglob("*.py")]:
         for name in re.findall(
@@ -234,6 +236,6 @@ def test_modules_that_docstrings_and_the_architecture_name_exist():
             assert is_known, f"{name_of(path)}: there is no {name}"
 
 
-def test_no_two_decisions_have_one_number():
+def test_decision_numbers_are_unique():
     numbers = [path.name[:4] for path in (ROOT / "docs" / "decisions").glob("*.md")]
     assert len(numbers) == len(set(numbers)), sorted(numbers)

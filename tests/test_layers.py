@@ -200,11 +200,11 @@ def grants(prefix: str, name: str) -> bool:
     return prefix == "taskd" or (is_below(name, prefix) and layer_of(name) == layer_of(prefix))
 
 
-def is_below(name: str, start: str) -> bool:
-    return name == start or name.startswith(start + ".")
+def is_below(name: str, prefix: str) -> bool:
+    return name == prefix or name.startswith(prefix + ".")
 
 
-def breaches(module: str, source: str) -> list[str]:
+def layer_violations(module: str, source: str) -> list[str]:
     """Return a message for each import that the module's layer does not allow."""
     layer = layer_of(module)
     allowed = ALLOWED[layer]
@@ -214,13 +214,15 @@ def breaches(module: str, source: str) -> list[str]:
             continue
         if any(grants(prefix, it.module) for prefix in (layer, *allowed)):
             continue
-        if (it.is_lazy or it.is_typing) and any(layer == who and is_below(it.module, what) for who, what in EXCEPTIONS):
+        if (it.is_lazy or it.is_typing) and any(
+            layer == importer and is_below(it.module, imported) for importer, imported in EXCEPTIONS
+        ):
             continue
         found.append(f"{module}:{it.line} may not import {it.module}")
     return found
 
 
-def impurities(module: str, source: str) -> list[str]:
+def impure_imports(module: str, source: str) -> list[str]:
     """Return a message for each import of an impure standard or third-party module."""
     return [
         f"{module}:{it.line} may not import {it.module}"
@@ -230,8 +232,8 @@ def impurities(module: str, source: str) -> list[str]:
 
 
 @pytest.mark.parametrize("path", MODULES, ids=name_of)
-def test_imports_go_one_way(path):
-    assert breaches(name_of(path), path.read_text()) == []
+def test_imports_respect_layering(path):
+    assert layer_violations(name_of(path), path.read_text()) == []
 
 
 def is_pure(module: str) -> bool:
@@ -239,26 +241,26 @@ def is_pure(module: str) -> bool:
 
 
 @pytest.mark.parametrize("path", [path for path in MODULES if is_pure(name_of(path))], ids=name_of)
-def test_the_state_machines_and_the_protocol_are_pure(path):
-    assert impurities(name_of(path), path.read_text()) == []
+def test_state_machines_and_protocol_are_pure(path):
+    assert impure_imports(name_of(path), path.read_text()) == []
 
 
 # Pythons built against an old libc, such as conda's, do not have these names. See taskd/util/system/linux.py.
-NOT_IN_EVERY_PYTHON = ("os.memfd_create", "os.MFD_", "os.pidfd_open", "os.P_PIDFD", "signal.pidfd_send_signal",
+NONPORTABLE_NAMES = ("os.memfd_create", "os.MFD_", "os.pidfd_open", "os.P_PIDFD", "signal.pidfd_send_signal",
                        "fcntl.F_ADD_SEALS", "fcntl.F_GET_SEALS", "fcntl.F_SEAL_")  # fmt: skip
 
 
-def names_not_in_every_python(source: str) -> list[str]:
+def nonportable_names(source: str) -> list[str]:
     names = [ast.unparse(node) for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Attribute)]
-    return [name for name in (*names, *(it.module for it in imports(source))) if name.startswith(NOT_IN_EVERY_PYTHON)]
+    return [name for name in (*names, *(it.module for it in imports(source))) if name.startswith(NONPORTABLE_NAMES)]
 
 
-def test_no_module_uses_a_name_that_the_python_of_conda_lacks():
-    assert {name_of(path): found for path in MODULES if (found := names_not_in_every_python(path.read_text()))} == {}
-    assert len(names_not_in_every_python("from os import pidfd_open\nos.memfd_create('a', os.MFD_CLOEXEC)")) == 3
+def test_no_module_uses_names_missing_from_conda_python():
+    assert {name_of(path): found for path in MODULES if (found := nonportable_names(path.read_text()))} == {}
+    assert len(nonportable_names("from os import pidfd_open\nos.memfd_create('a', os.MFD_CLOEXEC)")) == 3
 
 
-def cycle(sources: dict[str, str]) -> list[str]:
+def find_cycle(sources: dict[str, str]) -> list[str]:
     """Return an import cycle, counting lazy and type-only imports, or an empty list."""
     graph: dict[str, set[str]] = {}
     for module, source in sources.items():
@@ -271,13 +273,13 @@ def cycle(sources: dict[str, str]) -> list[str]:
     return []
 
 
-def test_no_modules_import_each_other():
-    assert cycle({name_of(path): path.read_text() for path in MODULES}) == []
+def test_no_module_import_cycles():
+    assert find_cycle({name_of(path): path.read_text() for path in MODULES}) == []
     a, b = "def f():\n    from taskd.b import B", "if TYPE_CHECKING:\n    import taskd.a"
-    assert cycle({"taskd.a": a, "taskd.b": b, "taskd.c": a}) == ["taskd.a", "taskd.b", "taskd.a"]
+    assert find_cycle({"taskd.a": a, "taskd.b": b, "taskd.c": a}) == ["taskd.a", "taskd.b", "taskd.a"]
 
 
-def test_no_top_level_packages_import_each_other():
+def test_no_top_level_package_import_cycles():
     graph = defaultdict(set)
     for path in MODULES:
         package = top_level_of(name_of(path))
@@ -285,18 +287,18 @@ def test_no_top_level_packages_import_each_other():
     TopologicalSorter(graph).prepare()
 
 
-def test_no_layers_may_import_each_other():
-    graph = {layer: {layer_of(start) for start in starts} - {layer, "taskd"} for layer, starts in ALLOWED.items()}
+def test_layer_rules_are_acyclic():
+    graph = {layer: {layer_of(prefix) for prefix in prefixes} - {layer, "taskd"} for layer, prefixes in ALLOWED.items()}
     TopologicalSorter(graph).prepare()
 
 
-def test_the_supervisor_loads_no_event_loop_library():
+def test_supervisor_imports_no_event_loop_library():
     """On fork, libuv closes file descriptors by number. In a shim, those numbers belong to a task's files."""
     code = "import sys, taskd.worker.supervisor.main; print(*{'asyncio', 'uvloop'} & sys.modules.keys())"
     assert subprocess.check_output([sys.executable, "-c", code], text=True, timeout=60).split() == []
 
 
-def test_root_calls_little_of_the_code_for_the_users_of_tasks():
+def test_root_supervisor_imports_only_allowlisted_shim_functions():
     """The code in worker/supervisor/shim follows paths that a task controls. That is safe only as the task's user."""
     found = [it.module for path in (PACKAGE / "worker/supervisor").glob("*.py") for it in imports(path.read_text())]
     assert {name for name in found if is_below(name, "taskd.worker.supervisor.shim")} == {
@@ -308,36 +310,36 @@ def test_root_calls_little_of_the_code_for_the_users_of_tasks():
 
 def test_no_test_imports_another_test():
     """Shared code belongs in tests/support, or in a helper module next to the tests."""
-    paths = [path for folder in ("tests", "bench") for path in (ROOT / folder).rglob("*.py")]
+    paths = [path for directory in ("tests", "bench") for path in (ROOT / directory).rglob("*.py")]
     found = [(path, it.module) for path in paths for it in imports(path.read_text()) if is_below(it.module, "tests")]
     assert [f"{name_of(path)} imports {module}" for path, module in found if ".test_" in module] == []
 
 
-def test_the_quick_suite_starts_only_one_cluster(pytestconfig: pytest.Config):
+def test_quick_suite_does_not_import_cluster_starters(pytestconfig: pytest.Config):
     """Each daemon takes a second. This rule keeps `make test` short: see "Tests" in CONTRIBUTING.md."""
     starters = {f"tests.support.{name}" for name in ("cluster.Cluster", "cluster.cluster", "replicas.replicas")}
-    paths = [path for folder in pytestconfig.getini("testpaths") for path in (ROOT / folder).rglob("*.py")]
+    paths = [path for directory in pytestconfig.getini("testpaths") for path in (ROOT / directory).rglob("*.py")]
     assert [name_of(path) for path in paths if starters & {it.module for it in imports(path.read_text())}] == []
 
 
-def test_no_fixture_outlives_the_tests_of_its_folder():
+def test_no_session_scoped_fixtures_in_subdirectories():
     """Files are assigned to processes at random, and a browser's event loop would break later async tests."""
     paths = (ROOT / "tests").glob("*/**/*.py")
     assert [name_of(path) for path in paths if 'scope="session"' in path.read_text()] == []
 
 
-def test_there_are_modules_to_look_at():
+def test_every_layer_has_modules_and_every_module_a_layer():
     assert all(any(is_below(name_of(path), prefix) for path in MODULES) for prefix in PURE)
     assert set(ALLOWED) == {layer_of(name_of(path)) for path in MODULES}
 
 
 def test_every_exception_is_used():
     used = {
-        (layer_of(name_of(path)), what)
+        (layer_of(name_of(path)), imported)
         for path in MODULES
         for it in imports(path.read_text())
-        for _, what in EXCEPTIONS
-        if it.is_lazy and is_below(it.module, what)
+        for _, imported in EXCEPTIONS
+        if it.is_lazy and is_below(it.module, imported)
     }
     assert set(EXCEPTIONS) <= used
 
@@ -353,8 +355,8 @@ def test_every_exception_is_used():
         ("taskd.protocol.frames", "import taskd.core.tasks.task, uuid"),
     ],
 )
-def test_an_impure_import_is_found(module, source):
-    assert impurities(module, source)
+def test_impure_import_is_detected(module, source):
+    assert impure_imports(module, source)
 
 
 @pytest.mark.parametrize(
@@ -381,8 +383,8 @@ def test_an_impure_import_is_found(module, source):
         ("taskd.config.settings", "from taskd.core.tasks.task import Task"),
     ],
 )
-def test_a_wrong_direction_is_found(module, source):
-    assert breaches(module, source)
+def test_layer_violation_is_detected(module, source):
+    assert layer_violations(module, source)
 
 
 @pytest.mark.parametrize(
@@ -397,12 +399,12 @@ def test_a_wrong_direction_is_found(module, source):
         ("taskd.daemon.main", "from taskd.transport import mesh\nfrom taskd.worker.runner.runner import Runner"),
     ],
 )
-def test_the_right_direction_is_allowed(module, source):
-    assert breaches(module, source) == []
-    assert not is_pure(module) or impurities(module, source) == []
+def test_permitted_import_is_accepted(module, source):
+    assert layer_violations(module, source) == []
+    assert not is_pure(module) or impure_imports(module, source) == []
 
 
-def test_a_shim_names_no_encoding_that_python_would_have_to_import():
+def test_shim_uses_no_lazily_imported_encoding():
     """The task user may not be allowed to read this Python's files."""
     sources = {path.name: path.read_text() for path in (PACKAGE / "worker/supervisor/shim").glob("*.py")}
     assert [name for name, source in sources.items() if '"ascii"' in source or '"latin' in source] == []

@@ -12,13 +12,13 @@ import pytest
 PACKAGE = Path(__file__).parent.parent / "taskd"
 # Identifiers that hold human-readable text.
 TEXT = r"(message|problem|advice|reason|why|closed|refusal|warning|trouble|detail|\w+_because|\w+_reason)"
-SENTENCE = re.compile(rf"(.*\.)?{TEXT}|.*\[.{TEXT}.\]|.*\.get\(.{TEXT}.*\)|(problem|why)\.text|str\(error\)")
-SEARCHING = {"partition", "rpartition", "split", "rsplit", "startswith", "endswith", "find", "index"}
-SEARCHING |= {"removeprefix", "removesuffix"}
-MATCHING = {"search", "match", "fullmatch", "findall", "finditer", "sub"}
+MESSAGE_EXPRESSION = re.compile(rf"(.*\.)?{TEXT}|.*\[.{TEXT}.\]|.*\.get\(.{TEXT}.*\)|(problem|why)\.text|str\(error\)")
+STRING_METHODS = {"partition", "rpartition", "split", "rsplit", "startswith", "endswith", "find", "index"}
+STRING_METHODS |= {"removeprefix", "removesuffix"}
+REGEX_METHODS = {"search", "match", "fullmatch", "findall", "finditer", "sub"}
 
 # Modules that must parse other programs' messages, because nothing structured is available.
-FOREIGN_WORDS = {
+EXEMPT_MODULES = {
     "api/bodies.py": "msgspec names the wrong field only in its message",
     "api/error_messages.py": "rewords the messages of msgspec",
     "util/formats/param_schema.py": "rewords the messages of msgspec",
@@ -34,7 +34,7 @@ FOREIGN_WORDS = {
 }
 
 
-def searches(source: str, searched: re.Pattern[str]) -> Iterator[str]:
+def text_inspections(source: str, searched: re.Pattern[str]) -> Iterator[str]:
     """Yield each expression that inspects a string whose name matches `searched`, with its line number."""
 
     def is_searched(node: ast.expr) -> bool:
@@ -50,28 +50,30 @@ def searches(source: str, searched: re.Pattern[str]) -> Iterator[str]:
                 left
             ):
                 pass
-            case ast.Call(ast.Attribute(value, method)) if method in SEARCHING and is_searched(value):
+            case ast.Call(ast.Attribute(value, method)) if method in STRING_METHODS and is_searched(value):
                 pass
-            case ast.Call(ast.Attribute(_, method), values) if method in MATCHING and any(map(is_searched, values)):
+            case ast.Call(ast.Attribute(_, method), values) if method in REGEX_METHODS and any(
+                map(is_searched, values)
+            ):
                 pass
             case _:
                 continue
         yield f"{node.lineno}: {ast.unparse(node)}"
 
 
-def found_in(folder: Path, searched: re.Pattern[str]) -> dict[str, list[str]]:
-    modules = {str(path.relative_to(PACKAGE)): path.read_text() for path in folder.rglob("*.py")}
-    return {name: found for name, source in modules.items() if (found := list(searches(source, searched)))}
+def inspections_in(directory: Path, searched: re.Pattern[str]) -> dict[str, list[str]]:
+    modules = {str(path.relative_to(PACKAGE)): path.read_text() for path in directory.rglob("*.py")}
+    return {name: found for name, source in modules.items() if (found := list(text_inspections(source, searched)))}
 
 
-def test_no_program_decides_by_the_text_of_a_message() -> None:
-    found = found_in(PACKAGE, SENTENCE)
-    assert {name: lines for name, lines in found.items() if name not in FOREIGN_WORDS} == {}
-    assert FOREIGN_WORDS.keys() <= found.keys(), "an exception is no longer needed"
+def test_no_code_branches_on_message_text() -> None:
+    found = inspections_in(PACKAGE, MESSAGE_EXPRESSION)
+    assert {name: lines for name, lines in found.items() if name not in EXEMPT_MODULES} == {}
+    assert EXEMPT_MODULES.keys() <= found.keys(), "an exception is no longer needed"
 
 
-def test_the_client_never_searches_its_own_request() -> None:
-    assert found_in(PACKAGE / "client", re.compile(r"(call\.)?body")) == {}
+def test_client_never_searches_its_request_body() -> None:
+    assert inspections_in(PACKAGE / "client", re.compile(r"(call\.)?body")) == {}
 
 
 @pytest.mark.parametrize(
@@ -86,5 +88,5 @@ def test_the_client_never_searches_its_own_request() -> None:
         'str(error).endswith("is full")',
     ],
 )
-def test_such_a_decision_is_found(line: str) -> None:
-    assert list(searches(line, SENTENCE))
+def test_message_inspection_is_detected(line: str) -> None:
+    assert list(text_inspections(line, MESSAGE_EXPRESSION))

@@ -12,7 +12,7 @@ import pytest
 from tests.support.modules import MODULES, ROOT, name_of
 
 # Protocol messages may reuse names, because they are always qualified by their module: `msg.Run`.
-WIRES = {
+WIRE_MODULES = {
     "taskd.schema.cluster",
     "taskd.schema.tasks",
     "taskd.protocol.messages",
@@ -33,24 +33,24 @@ def parsed() -> dict[str, ast.Module]:
 # -- Unique class names ------------------------------------------------------------------------------------------------
 
 
-def double(trees: dict[str, ast.Module]) -> dict[str, list[str]]:
+def duplicate_classes(trees: dict[str, ast.Module]) -> dict[str, list[str]]:
     """Map each class name that several modules define to those modules."""
     found = defaultdict(list)
     for module, tree in trees.items():
-        if module not in WIRES | PUBLIC:
+        if module not in WIRE_MODULES | PUBLIC:
             for node in tree.body:
                 if isinstance(node, ast.ClassDef):
                     found[node.name].append(module)
     return {name: modules for name, modules in found.items() if len(modules) > 1}
 
 
-def test_no_two_classes_have_one_name():
-    assert double(parsed()) == {}
+def test_class_names_are_unique():
+    assert duplicate_classes(parsed()) == {}
 
 
-def test_a_second_class_of_one_name_is_found():
+def test_duplicate_class_name_is_detected():
     tree = ast.parse("class Room: ...")
-    assert double({"taskd.a": tree, "taskd.b": tree}) == {"Room": ["taskd.a", "taskd.b"]}
+    assert duplicate_classes({"taskd.a": tree, "taskd.b": tree}) == {"Room": ["taskd.a", "taskd.b"]}
 
 
 # -- Unused names ------------------------------------------------------------------------------------------------------
@@ -98,12 +98,12 @@ def unused(trees: dict[str, ast.Module]) -> list[str]:
     return [f"{module}.{name}" for module, name in candidates if name not in elsewhere and not name.startswith("__")]
 
 
-def test_every_name_at_the_top_of_a_module_is_used():
+def test_every_top_level_name_is_used():
     entry_point = ast.parse((ROOT / "packaging/binary/entry.py").read_text())
     assert unused({**parsed(), "entry_point": entry_point}) == []
 
 
-def test_an_unused_name_is_found():
+def test_unused_name_is_detected():
     one = ast.parse("A = 1\nB = 2\ndef f(): return f()\ndef g(): return B\n")
     other = ast.parse("from taskd.one import g\nprint(g)")
     assert unused({"taskd.one": one, "taskd.other": other}) == ["taskd.one.A", "taskd.one.f"]
@@ -116,7 +116,7 @@ def test_an_unused_name_is_found():
 LOOKUPS = {"getattr": 1, "setattr": 1, "attrgetter": 0, "methodcaller": 0}
 
 
-def computed(tree: ast.Module) -> list[int]:
+def dynamic_lookups(tree: ast.Module) -> list[int]:
     """Return the lines that look up an attribute by a name computed at run time."""
     found = []
     for node in ast.walk(tree):
@@ -129,32 +129,32 @@ def computed(tree: ast.Module) -> list[int]:
 
 
 @pytest.mark.parametrize("package", ["core", "node", "scheduler", "worker.state", "daemon", "api"])
-def test_no_attribute_is_looked_up_by_a_computed_name(package: str):
+def test_no_dynamic_attribute_lookups(package: str):
     trees = {name: tree for name, tree in parsed().items() if f"{name}.".startswith(f"taskd.{package}.")}
     assert trees
-    assert {name: lines for name, tree in trees.items() if (lines := computed(tree))} == {}
+    assert {name: lines for name, tree in trees.items() if (lines := dynamic_lookups(tree))} == {}
 
 
-def test_a_computed_name_is_found():
+def test_dynamic_lookup_is_detected():
     source = "getattr(a, 'b')\ngetattr(a, b)\ngetattr(a, 'on_' + b, None)\nattrgetter(b)\nattrgetter('b')"
-    assert computed(ast.parse(source)) == [2, 3, 4]
+    assert dynamic_lookups(ast.parse(source)) == [2, 3, 4]
 
 
 # -- Clock suffixes ----------------------------------------------------------------------------------------------------
 
 
-UTC_WORDS = {"utc"}
-MONOTONIC_WORDS = {"now", "deadline", "at", "since", "until"}
+UTC_SUFFIXES = {"utc"}
+MONOTONIC_SUFFIXES = {"now", "deadline", "at", "since", "until"}
 # The allowed name suffixes for each way of reading a clock.
-LAST_WORDS = {
-    "time.time()": UTC_WORDS,
-    "now_utc": UTC_WORDS,
-    "time.monotonic()": MONOTONIC_WORDS,
-    "monotonic()": MONOTONIC_WORDS,
-    "time.perf_counter()": MONOTONIC_WORDS,
-    "perf_counter()": MONOTONIC_WORDS,
-    "asyncio.get_running_loop().time()": MONOTONIC_WORDS,
-    "now": MONOTONIC_WORDS,
+SUFFIXES_BY_CLOCK = {
+    "time.time()": UTC_SUFFIXES,
+    "now_utc": UTC_SUFFIXES,
+    "time.monotonic()": MONOTONIC_SUFFIXES,
+    "monotonic()": MONOTONIC_SUFFIXES,
+    "time.perf_counter()": MONOTONIC_SUFFIXES,
+    "perf_counter()": MONOTONIC_SUFFIXES,
+    "asyncio.get_running_loop().time()": MONOTONIC_SUFFIXES,
+    "now": MONOTONIC_SUFFIXES,
 }
 UTC_COLUMNS = {"submitted_s", "changed_s", "finished_s"}
 
@@ -166,16 +166,16 @@ def misnamed_times(tree: ast.Module) -> Iterator[str]:
             case ast.Assign(targets=[ast.Name(id=name) | ast.Attribute(attr=name)], value=value):
                 if isinstance(value, ast.BinOp) and isinstance(value.op, ast.Add):
                     value = value.left
-                allowed = LAST_WORDS.get(ast.unparse(value))
-                last_word = name.rpartition("_")[2]
-                if allowed and last_word not in allowed and name not in UTC_COLUMNS:
+                allowed = SUFFIXES_BY_CLOCK.get(ast.unparse(value))
+                suffix = name.rpartition("_")[2]
+                if allowed and suffix not in allowed and name not in UTC_COLUMNS:
                     yield name
 
 
-def test_the_name_of_a_time_shows_its_clock():
+def test_time_variable_suffix_matches_its_clock():
     assert [f"{module}: {name}" for module, tree in parsed().items() for name in misnamed_times(tree)] == []
 
 
-def test_a_misnamed_time_is_found():
+def test_misnamed_time_is_detected():
     source = "sent_s = time.time()\nself.due_utc = now + 1\ndue_at = now + 1\ntook_s = now - began_at"
     assert list(misnamed_times(ast.parse(source))) == ["sent_s", "due_utc"]

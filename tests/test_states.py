@@ -21,14 +21,26 @@ NOT_DRAWN = {
     # A result can arrive before the message that the task has started.
     *((S.ASSIGNED, state) for state in (S.SUCCEEDED, S.FAILED, S.TIMED_OUT, S.RETRYING)),
     # Failures are deferred only while a scheduler is missing.
-    *((state, then) for state in TRANSITIONS for then in TRANSITIONS[state] if S.DEFERRED in (state, then)),
+    *(
+        (state, next_state)
+        for state in TRANSITIONS
+        for next_state in TRANSITIONS[state]
+        if S.DEFERRED in (state, next_state)
+    ),
     # An array shows as `running`, but is not assigned to a worker.
-    *((state, then) for state in TRANSITIONS for then in TRANSITIONS[state] if S.OPEN in (state, then)),
+    *(
+        (state, next_state)
+        for state in TRANSITIONS
+        for next_state in TRANSITIONS[state]
+        if S.OPEN in (state, next_state)
+    ),
 }
 
 
-def test_the_diagram_of_states_is_the_table_of_transitions() -> None:
-    steps = {(state, then) for state in TRANSITIONS for then in TRANSITIONS[state]}
-    assert steps >= NOT_DRAWN, "a transition in NOT_DRAWN no longer exists"
+def test_state_diagram_matches_transition_table() -> None:
+    transitions = {(state, next_state) for state in TRANSITIONS for next_state in TRANSITIONS[state]}
+    assert transitions >= NOT_DRAWN, "a transition in NOT_DRAWN no longer exists"
     arrows = " ".join(re.findall(r'data-steps="([^"]+)"', DIAGRAM.read_text()))
-    assert set(arrows.split()) == {f"{state.display_name}:{then.display_name}" for state, then in steps - NOT_DRAWN}
+    assert set(arrows.split()) == {
+        f"{state.display_name}:{next_state.display_name}" for state, next_state in transitions - NOT_DRAWN
+    }

@@ -56,26 +56,26 @@ def runs() -> list[str]:
     return Path("build/runs").read_text().split()
 
 
-def test_a_failure_hides_neither_other_suites_nor_other_failures(
-    checkout: None, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failure_does_not_hide_other_suites_or_failures(checkout: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MAKEFLAGS", "--ignore-errors")
-    done = gate("bad", "good")
-    assert done.returncode == 1
-    assert re.search(r"the cause\n.*\nbad +FAILED .*\ngood +ok +\d+ s  2 passed, 1 skipped\n", done.stdout, re.DOTALL)
-    assert done.stdout.endswith("  FAILED a.py::one\n  ERROR a.py::two\n")
+    completed = gate("bad", "good")
+    assert completed.returncode == 1
+    assert re.search(
+        r"the cause\n.*\nbad +FAILED .*\ngood +ok +\d+ s  2 passed, 1 skipped\n", completed.stdout, re.DOTALL
+    )
+    assert completed.stdout.endswith("  FAILED a.py::one\n  ERROR a.py::two\n")
 
 
-def test_a_second_run_repeats_only_the_failed_suite_and_still_reports_its_failure(checkout: None) -> None:
+def test_rerun_repeats_only_failed_suite_and_reports_earlier_failure(checkout: None) -> None:
     gate("bad", "good")
     Path("build/fixed").touch()
-    done = gate("bad", "good")
-    assert (done.returncode, len(runs())) == (0, 1)
-    (log,) = re.findall("bad failed in run 1 of 2: (.*)", done.stdout)
+    completed = gate("bad", "good")
+    assert (completed.returncode, len(runs())) == (0, 1)
+    (log,) = re.findall("bad failed in run 1 of 2: (.*)", completed.stdout)
     assert "the cause" in Path(log).read_text()
 
 
-def test_an_interrupted_run_resumes(checkout: None) -> None:
+def test_interrupted_run_resumes(checkout: None) -> None:
     os.mkfifo("build/pipe")
     command = [sys.executable, ROOT / "tests/suites.py", "good", "hangs"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as first, open("build/pipe", "w"):
@@ -83,13 +83,13 @@ def test_an_interrupted_run_resumes(checkout: None) -> None:
         assert re.search("good +ok .*\nhangs +not run", first.communicate(timeout=60)[0])
     assert first.returncode == 130
     Path("build/fixed").touch()
-    done = gate("good", "hangs")
-    assert (done.returncode, len(runs())) == (0, 1)
-    (log,) = re.findall("hangs was interrupted in run 1 of 2: (.*)", done.stdout)
+    completed = gate("good", "hangs")
+    assert (completed.returncode, len(runs())) == (0, 1)
+    (log,) = re.findall("hangs was interrupted in run 1 of 2: (.*)", completed.stdout)
     assert "an early failure" in Path(log).read_text()
 
 
-def test_a_mount_leaked_by_an_interrupted_suite_does_not_fail_a_later_one(
+def test_mount_leaked_by_interrupted_suite_does_not_fail_later_suite(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     runs_directory = tmp_path / f"pytest-of-{getpass.getuser()}"
@@ -100,11 +100,11 @@ def test_a_mount_leaked_by_an_interrupted_suite_does_not_fail_a_later_one(
     mount = ("unshare", "--mount", "sh", "-c", f'mount -t tmpfs none {runs_directory}/pytest-0/disk && "$@"', "sh")
     if run(*mount, "true").returncode:
         pytest.skip("this user cannot mount file systems")
-    done = run(*mount, sys.executable, "-m", "pytest", "-c", ROOT / "pyproject.toml", tmp_path / "test_later.py")
-    assert done.returncode == 0, done.stdout + done.stderr
+    completed = run(*mount, sys.executable, "-m", "pytest", "-c", ROOT / "pyproject.toml", tmp_path / "test_later.py")
+    assert completed.returncode == 0, completed.stdout + completed.stderr
 
 
-def test_a_suite_never_runs_concurrently_with_itself(checkout: None) -> None:
+def test_suite_never_runs_concurrently_with_itself(checkout: None) -> None:
     os.mkfifo("build/pipe")
     with subprocess.Popen([sys.executable, ROOT / "tests/suites.py", "hangs"]) as first, open("build/pipe", "w"):
         Path("build/fixed").touch()
@@ -115,11 +115,11 @@ def test_a_suite_never_runs_concurrently_with_itself(checkout: None) -> None:
         assert gate("good").returncode == 0
 
 
-def test_a_directory_is_not_a_suite() -> None:
+def test_directory_name_is_rejected_as_suite() -> None:
     assert "unknown suite: tests" in run("make", "--dry-run", "-C", ROOT, "test-all", "SUITES=tests").stderr
 
 
-def test_a_result_counts_only_for_its_commit_and_options(checkout: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_result_is_reused_only_for_same_commit_and_options(checkout: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ARGS", "-k one")
     gate("good")
     assert "unset ARGS" in gate("--strict", "good").stderr
@@ -132,7 +132,7 @@ def test_a_result_counts_only_for_its_commit_and_options(checkout: None, monkeyp
     assert runs() == ["STRICT="] * 2 + ["STRICT=1"] * 3
 
 
-def test_uncommitted_changes_never_count_for_a_commit(checkout: None) -> None:
+def test_results_with_uncommitted_changes_are_not_reused(checkout: None) -> None:
     assert "its result is discarded" in gate("good", "edits").stderr
     assert "uncommitted changes" in gate("--strict", "good").stderr
     gate("good")
@@ -148,7 +148,7 @@ def test_uncommitted_changes_never_count_for_a_commit(checkout: None) -> None:
         ("WEEKLY=1", "1 passed, 4 skipped"),
     ],
 )
-def test_the_mode_decides_about_skipped_and_weekly_tests(checkout: None, mode: str, counts: str) -> None:
+def test_gate_mode_controls_skipped_and_weekly_tests(checkout: None, mode: str, counts: str) -> None:
     Path("pytest.ini").write_text("[pytest]\nmarkers = weekly\naddopts = -q --continue-on-collection-errors")
     Path("test_module.py").write_text("import pytest\npytest.importorskip('missing')")
     Path("test_cases.py").write_text(
@@ -164,7 +164,7 @@ def test_the_mode_decides_about_skipped_and_weekly_tests(checkout: None, mode: s
     )
 
 
-def test_the_makefile_lists_every_suite() -> None:
+def test_makefile_lists_every_suite() -> None:
     makefile = (ROOT / "Makefile").read_text().replace("\\\n", "")
     (listed,) = re.findall(r"^ALL_SUITES = (.*)", makefile, re.MULTILINE)
     targets = set(re.findall(r"^(test[a-z-]*):", makefile, re.MULTILINE))

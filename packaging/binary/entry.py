@@ -16,7 +16,7 @@ from taskd.util.system.subprograms import (
 def main() -> None:
     take_loader_variables(os.environ)
     is_internal = sys.argv[1:2] == [INTERNAL_OPTION]
-    if not is_internal and os.path.dirname(sys.executable) != os.path.dirname(_unpacked()):
+    if not is_internal and os.path.dirname(sys.executable) != os.path.dirname(_bundle_directory()):
         attach_to_loader(os.environ)
     from importlib import import_module  # noqa: PLC0415 # must be imported after the environment is set up
     from multiprocessing import freeze_support, util  # noqa: PLC0415
@@ -43,7 +43,7 @@ def _spawn(path: bytes, args: list[bytes | str], passfds: Sequence[int]) -> int:
     return os.posix_spawn(path, args, environment(os.environ), file_actions=inherited)
 
 
-def _unpacked() -> str:
+def _bundle_directory() -> str:
     """Return the loader's directory: next to the executable, or a temporary directory in the one-file build."""
     return str(getattr(sys, "_MEIPASS", ""))
 

@@ -53,7 +53,12 @@ def licence_text(files: Iterable[str]) -> str:
         path = Path(file).resolve()
         if path.is_relative_to(ROOT) and path.relative_to(ROOT).parts[0] in ("taskd", "config", "packaging"):
             continue
-        component = _python_packages().get(path) or _python(path) or _conda_packages().get(path) or _debian(path)
+        component = (
+            _python_packages().get(path)
+            or _python_component(path)
+            or _conda_packages().get(path)
+            or _debian_component(path)
+        )
         if component is None:
             sys.exit(f"no licence is known for {path}: it belongs to no package of Python, conda or Debian")
         if not component.licences and not component.is_public_domain:
@@ -83,7 +88,7 @@ def _python_packages() -> dict[Path, Component]:
     return owners
 
 
-def _python(path: Path) -> Component | None:
+def _python_component(path: Path) -> Component | None:
     library = Path(sysconfig.get_path("stdlib")).resolve()
     is_standard_module = path.is_relative_to(library) and "site-packages" not in path.parts
     # PyInstaller makes base_library.zip from the standard library.
@@ -113,16 +118,16 @@ def _conda_packages() -> dict[Path, Component]:
     return owners
 
 
-def _debian(path: Path) -> Component | None:
+def _debian_component(path: Path) -> Component | None:
     if not shutil.which("dpkg-query"):
         return None
     # /lib is a link to /usr/lib, and dpkg knows a file by only one of its two names.
     search = ["dpkg-query", "--search", str(path), str(path).removeprefix("/usr")]
-    answer = subprocess.run(search, capture_output=True, text=True, check=False).stdout
-    found = re.search(r"^(\S+): /", answer, re.MULTILINE)
-    if found is None:
+    output = subprocess.run(search, capture_output=True, text=True, check=False).stdout
+    match = re.search(r"^(\S+): /", output, re.MULTILINE)
+    if match is None:
         return None
-    show = ["dpkg-query", "--show", "--showformat=${Package} ${Version}", found[1]]
+    show = ["dpkg-query", "--show", "--showformat=${Package} ${Version}", match[1]]
     package, version = subprocess.check_output(show, text=True).split()
     return Component(f"{package} {version} (Debian package)", _existing([Path("/usr/share/doc", package, "copyright")]))
 

@@ -34,10 +34,10 @@ def candidates() -> Iterator[Path]:
 
 def is_optimised(python: Path) -> bool:
     try:
-        done = subprocess.run([python, "-c", IS_OPTIMISED], capture_output=True, timeout=30, check=False)
+        completed = subprocess.run([python, "-c", IS_OPTIMISED], capture_output=True, timeout=30, check=False)
     except OSError:
         return False
-    return done.returncode == 0
+    return completed.returncode == 0
 
 
 def main() -> None:

@@ -9,7 +9,7 @@ from taskd.protocol.messages import id_text
 from tests.support.fake_service import FakeService
 
 
-async def spec_of(service: FakeService, **task: Any) -> TaskSpec:
+async def submit_spec(service: FakeService, **task: Any) -> TaskSpec:
     task_id = await service.add(task)
     (new,) = service.submissions[-1]
     assert id_text(new.id) == task_id
@@ -17,8 +17,8 @@ async def spec_of(service: FakeService, **task: Any) -> TaskSpec:
     return new.spec
 
 
-async def refused(service: FakeService, *tasks: dict[str, Any]) -> tuple[int, str | None, str]:
+async def submit_rejected(service: FakeService, *tasks: dict[str, Any]) -> tuple[int, str | None, str]:
     """Submit tasks that must be rejected, and return the status, field and message. Several are sent as a list."""
-    status, answer = await service.ask("POST", "/v1/tasks", tasks[0] if len(tasks) == 1 else list(tasks))
+    status, response = await service.call("POST", "/v1/tasks", tasks[0] if len(tasks) == 1 else list(tasks))
     assert service.submissions == [], "no task may be accepted"
-    return status, answer["error"].get("field"), answer["error"]["message"]
+    return status, response["error"].get("field"), response["error"]["message"]

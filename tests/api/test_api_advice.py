@@ -8,7 +8,7 @@ from operator import attrgetter
 import pytest
 
 from taskd.errors import error_message_from_response
-from tests.api.submitting import spec_of
+from tests.api.submitting import submit_spec
 from tests.support.advice import Remedy
 from tests.support.fake_service import NOW_UTC, FakeService
 
@@ -174,16 +174,16 @@ REMEDIES = {
 }
 
 
-def request_of(fields: str) -> dict[str, object]:
+def parse_request(fields: str) -> dict[str, object]:
     return dict(tomllib.loads(f"task = {{{fields}}}")["task"])
 
 
 @pytest.mark.parametrize(("field", "name"), [(field, name) for field in REMEDIES for name in REMEDIES[field]])
-async def test_the_advice_works(service: FakeService, field: str, name: str) -> None:
+async def test_following_rejection_advice_yields_intended_task(service: FakeService, field: str, name: str) -> None:
     remedy = REMEDIES[field][name]
-    _, refusal = await service.ask("POST", "/v1/tasks", request_of(remedy.refused))
+    _, rejection = await service.call("POST", "/v1/tasks", parse_request(remedy.invalid_input))
     specs = [
-        await spec_of(service, **request_of(fields))
-        for fields in remedy.inputs_after(error_message_from_response(refusal))
+        await submit_spec(service, **parse_request(fields))
+        for fields in remedy.inputs_after(error_message_from_response(rejection))
     ]
     assert list(map(attrgetter(field), specs)) == remedy.values

@@ -11,11 +11,11 @@ from taskd.api.server.https import ensure_self_signed_certificate, server_contex
 from taskd.api.server.rate_limits import AnonymousConnections
 
 
-def test_the_address_with_most_connections_loses_its_oldest() -> None:
+def test_evicts_oldest_connection_of_address_with_most_connections() -> None:
     anonymous: AnonymousConnections[str] = AnonymousConnections(4)
-    for guest in ("b1", "a1", "a2", "a3"):
+    for connection in ("b1", "a1", "a2", "a3"):
         assert not anonymous.is_full
-        anonymous.add(guest, guest[0])
+        anonymous.add(connection, connection[0])
     assert anonymous.is_full
     assert anonymous.evict() == "a1"
     assert not anonymous.is_full
@@ -28,24 +28,24 @@ def test_the_address_with_most_connections_loses_its_oldest() -> None:
         anonymous.evict()
 
 
-def test_daemons_that_start_at_once_make_one_certificate(tmp_path: Path) -> None:
+def test_concurrent_starts_create_matching_certificate_and_key(tmp_path: Path) -> None:
     for number in range(5):
         directory = tmp_path / str(number)
-        begin = threading.Barrier(4)
+        barrier = threading.Barrier(4)
 
-        def make(directory: Path = directory, begin: threading.Barrier = begin) -> None:
-            begin.wait()
+        def create(directory: Path = directory, barrier: threading.Barrier = barrier) -> None:
+            barrier.wait()
             ensure_self_signed_certificate(directory)
 
-        makers = [threading.Thread(target=make) for _ in range(4)]
-        for maker in makers:
-            maker.start()
-        for maker in makers:
-            maker.join()
+        threads = [threading.Thread(target=create) for _ in range(4)]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
         server_context(*ensure_self_signed_certificate(directory))  # Raises unless the key matches the certificate.
 
 
-def test_a_certificate_without_its_key_is_replaced(tmp_path: Path) -> None:
+def test_certificate_without_key_is_replaced(tmp_path: Path) -> None:
     certificate, key = ensure_self_signed_certificate(tmp_path)
     before = certificate.read_text()
     key.unlink()

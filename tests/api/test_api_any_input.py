@@ -18,7 +18,7 @@ from taskd.core.tasks.spec import decode_spec
 from taskd.schema.tasks import Submission
 from tests.support.fake_service import ALICE, BOB, ROOT, FakeService
 
-FINE = {200, 400, 404, 405, 409, 413}
+EXPECTED_STATUSES = {200, 400, 404, 405, 409, 413}
 
 texts = st.text(max_size=12)
 values = st.recursive(
@@ -56,27 +56,29 @@ plausible = {
 }
 fields = st.sampled_from(sorted({*Submission.__struct_fields__, "unknown"}))
 tasks = st.dictionaries(fields, values, max_size=4) | st.fixed_dictionaries({}, optional=plausible)
-quickly = settings(max_examples=150, suppress_health_check=[HealthCheck.too_slow])
+fuzz_settings = settings(max_examples=150, suppress_health_check=[HealthCheck.too_slow])
 
 
-def ask(service: FakeService, method: str, path: str, query: dict[str, str], body: bytes, caller: Caller = ROOT) -> int:
-    async def story() -> int:
+def request_status(
+    service: FakeService, method: str, path: str, query: dict[str, str], body: bytes, caller: Caller = ROOT
+) -> int:
+    async def send() -> int:
         target = path + ("?" if query else "") + "&".join(f"{name}={value}" for name, value in query.items())
         response = await service.response(method, target, body, caller)
         if response.stream is not None:
             await response.stream.aclose()  # type: ignore[attr-defined]
         return response.status
 
-    return asyncio.run(story())
+    return asyncio.run(send())
 
 
-@quickly
+@fuzz_settings
 @given(st.lists(tasks, min_size=1, max_size=3), st.booleans())
-def test_any_submission_is_checked_or_refused(submissions: list[dict[str, Any]], is_list: bool) -> None:
+def test_arbitrary_submission_is_validated_or_rejected(submissions: list[dict[str, Any]], is_list: bool) -> None:
     service = FakeService()
     body = encode(submissions if is_list else submissions[0])
-    status = ask(service, "POST", "/v1/tasks", {}, body)
-    assert status in FINE
+    status = request_status(service, "POST", "/v1/tasks", {}, body)
+    assert status in EXPECTED_STATUSES
     assert (status == 200) == bool(service.stored)
     for row in service.stored.values():
         spec = decode_spec(row.spec)
@@ -89,10 +91,10 @@ def test_any_submission_is_checked_or_refused(submissions: list[dict[str, Any]],
             msgspec.json.decode(spec.params)
 
 
-@quickly
+@fuzz_settings
 @given(st.binary(max_size=60))
-def test_any_bytes_get_an_answer(body: bytes) -> None:
-    assert ask(FakeService(), "POST", "/v1/tasks", {}, body) in FINE
+def test_arbitrary_body_causes_no_server_error(body: bytes) -> None:
+    assert request_status(FakeService(), "POST", "/v1/tasks", {}, body) in EXPECTED_STATUSES
 
 
 queries = st.dictionaries(
@@ -104,13 +106,16 @@ queries = st.dictionaries(
 )
 
 
-@quickly
+@fuzz_settings
 @given(st.sampled_from(ROUTES), st.text("0123456789abcdef-lst", max_size=36), queries, values)
-def test_any_request_gets_an_answer(route: Any, name: str, query: dict[str, str], body: Any) -> None:
+def test_arbitrary_request_causes_no_server_error(route: Any, name: str, query: dict[str, str], body: Any) -> None:
     service = FakeService()
     if isinstance(body, dict):
         body.pop("timeout", None)
-    assert ask(service, route.method, route.path.replace("{id}", name), query, encode(body)) in FINE
+    assert (
+        request_status(service, route.method, route.path.replace("{id}", name), query, encode(body))
+        in EXPECTED_STATUSES
+    )
 
 
 READER = Caller("alice", False, may_change=False)
@@ -125,10 +130,10 @@ bodies = st.one_of(
 )
 
 
-@quickly
+@fuzz_settings
 @given(st.sampled_from(ROUTES), st.sampled_from(["@TASK@", "last", "7", "head"]), queries, bodies,
        st.sampled_from([ALICE, BOB, READER, ROOT]))  # fmt: skip
-def test_no_request_exceeds_the_rights_of_its_role(
+def test_no_request_exceeds_permissions_of_its_role(
     route: Any, name: str, query: dict[str, str], body: Any, caller: Caller
 ) -> None:
     service = FakeService()
@@ -140,8 +145,10 @@ def test_no_request_exceeds_the_rights_of_its_role(
     service.audited.clear()
     before, nodes = dict(service.stored), dict(service.nodes_by_id)
     path = route.path.replace("{id}", name.replace("@TASK@", task_id))
-    status = ask(service, route.method, path, query, encode(body).replace(b"@TASK@", task_id.encode()), caller)
-    assert status in {*FINE, 403}
+    status = request_status(
+        service, route.method, path, query, encode(body).replace(b"@TASK@", task_id.encode()), caller
+    )
+    assert status in {*EXPECTED_STATUSES, 403}
     if not route.changes or not caller.may_change:
         assert service.stored == before
         assert status == 403 or not route.changes
@@ -152,5 +159,5 @@ def test_no_request_exceeds_the_rights_of_its_role(
             decode_spec(row.spec).owner == caller.user for row in service.stored.values() if row.id not in before
         )
     if caller == BOB:
-        assert all(service.stored[known] == row for known, row in before.items())
+        assert all(service.stored[stored_id] == row for stored_id, row in before.items())
     assert bool(service.audited) == (route.changes or route.exposes_all_data)

@@ -18,136 +18,136 @@ from taskd.version import VERSION
 from tests.support.fake_service import ALICE, BOB, NOW_UTC, ROOT, FakeService, node_view
 
 
-async def test_nodes(service: FakeService) -> None:
-    status, answer = await service.ask("GET", "/v1/nodes")
-    assert (status, [node["name"] for node in answer["nodes"]]) == (200, ["head", "worker-a"])
+async def test_nodes_are_listed_and_found_by_id_or_name(service: FakeService) -> None:
+    status, payload = await service.call("GET", "/v1/nodes")
+    assert (status, [node["name"] for node in payload["nodes"]]) == (200, ["head", "worker-a"])
     for name in ("8", "worker-a"):
-        status, node = await service.ask("GET", f"/v1/nodes/{name}")
+        status, node = await service.call("GET", f"/v1/nodes/{name}")
         assert (status, node["node_id"], node["capacity"]) == (200, 8, {"cpus": 2.0})
-    status, answer = await service.ask("GET", "/v1/nodes/9")
-    assert (status, answer["error"]["code"]) == (404, "not_found")
+    status, payload = await service.call("GET", "/v1/nodes/9")
+    assert (status, payload["error"]["code"]) == (404, "not_found")
 
 
-async def test_nodes_of_one_name(service: FakeService) -> None:
+async def test_duplicate_node_name_is_ambiguous(service: FakeService) -> None:
     service.node_views.append(node_view(12, "worker-a"))
-    status, answer = await service.ask("GET", "/v1/nodes/worker-a")
-    assert (status, answer["error"]["code"]) == (409, "ambiguous")
-    assert "8 (worker), 12 (worker)" in answer["error"]["message"]
-    assert (await service.ask("GET", "/v1/nodes/12"))[0] == 200
+    status, payload = await service.call("GET", "/v1/nodes/worker-a")
+    assert (status, payload["error"]["code"]) == (409, "ambiguous")
+    assert "8 (worker), 12 (worker)" in payload["error"]["message"]
+    assert (await service.call("GET", "/v1/nodes/12"))[0] == 200
     service.node_views[-1] = node_view(12, "worker-a", ["scheduler"])
-    status, node = await service.ask("POST", "/v1/nodes/worker-a/drain", None, ROOT)
+    status, node = await service.call("POST", "/v1/nodes/worker-a/drain", None, ROOT)
     assert (status, node["node_id"]) == (200, 8), "only a worker can be drained"
 
 
 @pytest.mark.parametrize(("body", "reason"), [(None, ""), ({}, ""), ({"reason": "kernel update"}, "kernel update")])
 async def test_drain_and_resume(service: FakeService, body: object, reason: str) -> None:
-    status, node = await service.ask("POST", "/v1/nodes/worker-a/drain", body, ROOT)
+    status, node = await service.call("POST", "/v1/nodes/worker-a/drain", body, ROOT)
     assert (status, node["state"], node["drain_reason"]) == (200, "drained", reason)
-    status, node = await service.ask("POST", "/v1/nodes/8/resume", None, ROOT)
+    status, node = await service.call("POST", "/v1/nodes/8/resume", None, ROOT)
     assert (status, node["state"], node["drain_reason"]) == (200, "up", "")
 
 
-async def test_drains_that_are_refused(service: FakeService) -> None:
-    for what in ("drain", "resume"):
-        assert (await service.ask("POST", f"/v1/nodes/8/{what}", {}, ALICE))[0] == 403
-        assert (await service.ask("POST", f"/v1/nodes/9/{what}", {}, ROOT))[0] == 404
-        assert (await service.ask("POST", f"/v1/nodes/7/{what}", {}, ROOT))[0] == 404
-    assert (await service.ask("POST", "/v1/nodes/8/drain", {"why": "x"}, ROOT))[0] == 400
+async def test_invalid_drain_and_resume_requests_are_rejected(service: FakeService) -> None:
+    for action in ("drain", "resume"):
+        assert (await service.call("POST", f"/v1/nodes/8/{action}", {}, ALICE))[0] == 403
+        assert (await service.call("POST", f"/v1/nodes/9/{action}", {}, ROOT))[0] == 404
+        assert (await service.call("POST", f"/v1/nodes/7/{action}", {}, ROOT))[0] == 404
+    assert (await service.call("POST", "/v1/nodes/8/drain", {"why": "x"}, ROOT))[0] == 400
     assert service.nodes_by_id[8].state == "up"
 
 
-async def test_only_administrators_reload_a_node_or_set_the_variables_of_a_handler(service: FakeService) -> None:
-    assert (await service.ask("POST", "/v1/node/reload", None, ALICE))[0] == 403
-    assert await service.ask("POST", "/v1/node/reload", None, ROOT) == (200, {"errors": [], "needs_restart": []})
+async def test_only_admins_can_reload_node_or_set_handler_environment(service: FakeService) -> None:
+    assert (await service.call("POST", "/v1/node/reload", None, ALICE))[0] == 403
+    assert await service.call("POST", "/v1/node/reload", None, ROOT) == (200, {"errors": [], "needs_restart": []})
     for option in ({"env": {"BASH_ENV": "x"}}, {"cwd": "/tmp"}):
-        assert (await service.ask("POST", "/v1/tasks", {"type": "resize", **option}, ALICE))[0] == 400
-        assert (await service.ask("POST", "/v1/tasks", {"type": "resize", **option}, ROOT))[0] < 300
+        assert (await service.call("POST", "/v1/tasks", {"type": "resize", **option}, ALICE))[0] == 400
+        assert (await service.call("POST", "/v1/tasks", {"type": "resize", **option}, ROOT))[0] < 300
 
 
-async def test_a_pause_is_for_administrators_and_the_pause_group(service: FakeService) -> None:
-    assert (await service.ask("POST", "/v1/node/pause", None, ALICE))[0] == 403, "any task could send this request"
-    at_the_desk = replace(ALICE, may_pause=True)
-    status, answer = await service.ask("POST", "/v1/node/pause", {"duration": 60}, at_the_desk)
-    assert (status, answer["unavailable_reason"], service.pause) == (200, "paused by alice", PauseRequest(60))
-    assert (await service.ask("POST", "/v1/node/resume", None, ALICE))[0] == 403
+async def test_pause_requires_admin_or_pause_group(service: FakeService) -> None:
+    assert (await service.call("POST", "/v1/node/pause", None, ALICE))[0] == 403, "any task could send this request"
+    pause_user = replace(ALICE, may_pause=True)
+    status, payload = await service.call("POST", "/v1/node/pause", {"duration": 60}, pause_user)
+    assert (status, payload["unavailable_reason"], service.pause) == (200, "paused by alice", PauseRequest(60))
+    assert (await service.call("POST", "/v1/node/resume", None, ALICE))[0] == 403
     assert service.pause is not None
-    assert (await service.ask("POST", "/v1/node/resume", None, replace(ROOT, is_remote=True)))[0] == 200
+    assert (await service.call("POST", "/v1/node/resume", None, replace(ROOT, is_remote=True)))[0] == 200
     assert service.pause is None
-    assert (await service.ask("POST", "/v1/node/pause", None, at_the_desk))[0] == 200
+    assert (await service.call("POST", "/v1/node/pause", None, pause_user))[0] == 200
     assert service.pause == PauseRequest(8 * 3600)
 
 
-async def test_a_node_is_forgotten_when_it_is_away(service: FakeService) -> None:
-    assert (await service.ask("POST", "/v1/nodes/worker-a/forget", None, ALICE))[0] == 403
-    status, answer = await service.ask("POST", "/v1/nodes/worker-a/forget", None, ROOT)
-    assert (status, answer["error"]["code"]) == (409, "conflict")
+async def test_only_lost_node_can_be_forgotten(service: FakeService) -> None:
+    assert (await service.call("POST", "/v1/nodes/worker-a/forget", None, ALICE))[0] == 403
+    status, payload = await service.call("POST", "/v1/nodes/worker-a/forget", None, ROOT)
+    assert (status, payload["error"]["code"]) == (409, "conflict")
     view = service.nodes_by_id[8] = msgspec.structs.replace(service.nodes_by_id[8], state="lost")
     service.node_views[1] = view
-    status, node = await service.ask("POST", "/v1/nodes/worker-a/forget", None, ROOT)
+    status, node = await service.call("POST", "/v1/nodes/worker-a/forget", None, ROOT)
     assert (status, node["name"]) == (200, "worker-a")
-    assert (await service.ask("POST", "/v1/nodes/worker-a/forget", None, ROOT))[0] == 404
+    assert (await service.call("POST", "/v1/nodes/worker-a/forget", None, ROOT))[0] == 404
 
 
-async def test_both_nodes_of_a_machine_are_forgotten_by_its_name(service: FakeService) -> None:
+async def test_forget_by_name_removes_both_nodes_of_machine(service: FakeService) -> None:
     for node_id, roles in ((21, ["scheduler"]), (22, ["worker"])):
         view = msgspec.structs.replace(service.nodes_by_id[8], node_id=node_id, name="old", roles=roles, state="lost")
         service.nodes_by_id[node_id] = view
         service.node_views.append(view)
-    assert (await service.ask("POST", "/v1/nodes/old/forget", None, ROOT))[0] == 200
+    assert (await service.call("POST", "/v1/nodes/old/forget", None, ROOT))[0] == 200
     assert service.audited[-1][1].audit_note == "forgot old: 22 (worker), 21 (scheduler)"
     assert "old" not in [view.name for view in service.node_views]
 
 
-async def test_a_queue_keeps_the_settings_that_a_request_does_not_name(service: FakeService) -> None:
+async def test_queue_update_preserves_unspecified_settings(service: FakeService) -> None:
     gpu = "/v1/queues/gpu%2Fbig"
-    assert (await service.ask("GET", gpu))[0] == 404
-    assert (await service.ask("PUT", gpu, {"max_concurrent": 8}, ALICE))[0] == 403
-    status, answer = await service.ask("PUT", gpu, {"max_concurrent": 8, "priority": 1}, ROOT)
-    assert (status, answer["name"], answer["max_concurrent"], answer["priority"]) == (200, "gpu/big", 8, 1)
+    assert (await service.call("GET", gpu))[0] == 404
+    assert (await service.call("PUT", gpu, {"max_concurrent": 8}, ALICE))[0] == 403
+    status, payload = await service.call("PUT", gpu, {"max_concurrent": 8, "priority": 1}, ROOT)
+    assert (status, payload["name"], payload["max_concurrent"], payload["priority"]) == (200, "gpu/big", 8, 1)
     assert service.audited[-1][1].audit_note == 'set queue gpu/big {"max_concurrent":8,"priority":1}'
-    status, answer = await service.ask("PUT", gpu, {"paused": True}, ROOT)
-    assert (answer["max_concurrent"], answer["paused"], answer["priority"]) == (8, True, 1)
-    status, answer = await service.ask("PUT", gpu, {"max_concurrent": None, "paused": False}, ROOT)
-    assert (answer["max_concurrent"], answer["paused"], answer["priority"]) == (None, False, 1)
-    assert (await service.ask("GET", "/v1/queues"))[1]["queues"] == [answer]
-    assert (await service.ask("DELETE", gpu, None, ALICE))[0] == 403
-    assert await service.ask("DELETE", gpu, None, ROOT) == (200, answer)
-    assert (await service.ask("DELETE", gpu, None, ROOT))[0] == 404
+    status, payload = await service.call("PUT", gpu, {"paused": True}, ROOT)
+    assert (payload["max_concurrent"], payload["paused"], payload["priority"]) == (8, True, 1)
+    status, payload = await service.call("PUT", gpu, {"max_concurrent": None, "paused": False}, ROOT)
+    assert (payload["max_concurrent"], payload["paused"], payload["priority"]) == (None, False, 1)
+    assert (await service.call("GET", "/v1/queues"))[1]["queues"] == [payload]
+    assert (await service.call("DELETE", gpu, None, ALICE))[0] == 403
+    assert await service.call("DELETE", gpu, None, ROOT) == (200, payload)
+    assert (await service.call("DELETE", gpu, None, ROOT))[0] == 404
 
 
 @pytest.mark.parametrize(
     "body", [{"max_concurrent": 0}, {"max_concurrent": "8"}, {"pause": True}, {"priority": 1e9}, []]
 )
-async def test_wrong_settings_of_queues_are_refused(service: FakeService, body: object) -> None:
-    assert (await service.ask("PUT", "/v1/queues/gpu", body, ROOT))[0] == 400
-    assert (await service.ask("PUT", "/v1/queues/a,b", {}, ROOT))[0] == 400
-    assert (await service.ask("PUT", "/v1/queues/" + "x" * 256, {}, ROOT))[0] == 400
+async def test_invalid_queue_settings_are_rejected(service: FakeService, body: object) -> None:
+    assert (await service.call("PUT", "/v1/queues/gpu", body, ROOT))[0] == 400
+    assert (await service.call("PUT", "/v1/queues/a,b", {}, ROOT))[0] == 400
+    assert (await service.call("PUT", "/v1/queues/" + "x" * 256, {}, ROOT))[0] == 400
     assert service.settings == {}
 
 
 @pytest.mark.parametrize(
     ("caller", "details"), [(ROOT, ["password 1234", "nightly"]), (ALICE, ["", "nightly"]), (BOB, ["", ""])]
 )
-async def test_only_administrators_and_owners_see_the_details_of_problems(
+async def test_only_admins_and_owners_see_problem_details(
     service: FakeService, monkeypatch: pytest.MonkeyPatch, caller: Caller, details: list[str]
 ) -> None:
     module = ProblemView("handlers", 8, "worker-a", 1.0, "module shop", "", "password 1234")
     schedule = ProblemView("schedule", None, "", 1.0, "a schedule", "", "nightly", ALICE.user)
     view = service.status().with_problems([module, schedule])
     monkeypatch.setattr(service, "status", lambda: view)
-    _, accepted = await service.ask("POST", "/v1/tasks", {"argv": ["true"]}, caller=caller)
+    _, accepted = await service.call("POST", "/v1/tasks", {"argv": ["true"]}, caller=caller)
     for path in ("/v1/cluster", f"/v1/tasks/{accepted['ids'][0]}/explain"):
-        _, answer = await service.ask("GET", path, caller=caller)
-        assert [problem["detail"] for problem in answer["problems"]] == details
+        _, payload = await service.call("GET", path, caller=caller)
+        assert [problem["detail"] for problem in payload["problems"]] == details
     assert (view.health, view.reason) == ("degraded", "worker-a: module shop; a schedule")
 
 
-async def test_the_cluster_and_its_handlers(service: FakeService) -> None:
-    status, answer = await service.ask("GET", "/v1/cluster")
-    assert (status, answer["leader_name"], answer["health"]) == (200, "head", "ok")
-    status, answer = await service.ask("GET", "/v1/handlers")
+async def test_cluster_status_and_handler_list(service: FakeService) -> None:
+    status, payload = await service.call("GET", "/v1/cluster")
+    assert (status, payload["leader_name"], payload["health"]) == (200, "head", "ok")
+    status, payload = await service.call("GET", "/v1/handlers")
     assert status == 200
-    assert answer["handlers"] == [
+    assert payload["handlers"] == [
         {
             "type": "resize",
             "summary": "Resize an image.",
@@ -161,20 +161,20 @@ async def test_the_cluster_and_its_handlers(service: FakeService) -> None:
     ]
 
 
-async def test_health_readiness_and_metrics_of_a_node(service: FakeService) -> None:
-    assert await service.ask("GET", "/healthz") == (200, {"status": "ok"})
-    assert await service.ask("GET", "/readyz") == (200, {"ready": True, "reason": ""})
+async def test_health_readiness_and_metrics_routes(service: FakeService) -> None:
+    assert await service.call("GET", "/healthz") == (200, {"status": "ok"})
+    assert await service.call("GET", "/readyz") == (200, {"ready": True, "reason": ""})
     service.is_ready = False
-    assert await service.ask("GET", "/readyz") == (503, {"ready": False, "reason": "no leader is known"})
-    assert await service.ask("GET", "/metrics") == (200, "taskd_is_leader 1\n")
-    status, answer = await service.ask("GET", "/")
-    assert (status, answer["version"], answer["openapi"]) == (200, VERSION, "/openapi.json")
+    assert await service.call("GET", "/readyz") == (503, {"ready": False, "reason": "no leader is known"})
+    assert await service.call("GET", "/metrics") == (200, "taskd_is_leader 1\n")
+    status, payload = await service.call("GET", "/")
+    assert (status, payload["version"], payload["openapi"]) == (200, VERSION, "/openapi.json")
 
 
 # -- Events ------------------------------------------------------------------------------------------------------------
 
 
-async def events_of(service: FakeService, target: str, *sent: EventView) -> list[tuple[str, EventView]]:
+async def stream_events(service: FakeService, target: str, *sent: EventView) -> list[tuple[str, EventView]]:
     """Publish events, and return the (name, event) pairs that the stream at `target` delivers."""
     response = await service.response("GET", target)
     assert (response.status, response.content_type) == (200, "text/event-stream")
@@ -184,21 +184,21 @@ async def events_of(service: FakeService, target: str, *sent: EventView) -> list
     text = b"".join([part async for part in response.stream]).decode()
     blocks = text.removesuffix("\n\n").split("\n\n")
     assert blocks[0].startswith("retry: ")
-    found = []
+    events = []
     for block in blocks[1:]:
         name, data = block.splitlines()
-        found.append((name.removeprefix("event: "), msgspec.json.decode(data.removeprefix("data: "), type=EventView)))
+        events.append((name.removeprefix("event: "), msgspec.json.decode(data.removeprefix("data: "), type=EventView)))
     assert service.open_streams == 0
-    return found
+    return events
 
 
-async def test_events(service: FakeService) -> None:
+async def test_events_are_streamed_as_server_sent_events(service: FakeService) -> None:
     queued = EventView("task.queued", NOW_UTC, str(UUID(int=1)))
     lost = EventView("node.lost", NOW_UTC, node_id=8, detail="two\nlines")
-    assert await events_of(service, "/v1/events", queued, lost) == [("task.queued", queued), ("node.lost", lost)]
+    assert await stream_events(service, "/v1/events", queued, lost) == [("task.queued", queued), ("node.lost", lost)]
 
 
-async def test_events_of_some_kinds_and_tasks(service: FakeService) -> None:
+async def test_events_can_be_filtered_by_kind_and_task(service: FakeService) -> None:
     one, two = await service.add(), await service.add()
     sent = [
         EventView("task.running", NOW_UTC, one), EventView("task.failed", NOW_UTC, two), EventView("node.up", NOW_UTC),
@@ -210,20 +210,20 @@ async def test_events_of_some_kinds_and_tasks(service: FakeService) -> None:
         (f"task={one[-6:]}", sent[:1]),
         (f"task={one},{two}&kind=task.failed", sent[1:2]),
     ]:
-        assert [event for _, event in await events_of(service, f"/v1/events?{query}", *sent)] == expected
-    assert (await service.ask("GET", "/v1/events?task=ffff"))[0] == 404
+        assert [event for _, event in await stream_events(service, f"/v1/events?{query}", *sent)] == expected
+    assert (await service.call("GET", "/v1/events?task=ffff"))[0] == 404
 
 
-async def test_unknown_event_kinds_are_refused(service: FakeService) -> None:
+async def test_unknown_event_kinds_are_rejected(service: FakeService) -> None:
     for kind in ("bogus", "task.lost", "TASK", "node.up.x"):
-        status, answer = await service.ask("GET", f"/v1/events?kind=node,{kind}")
-        assert (status, answer["error"]["field"]) == (400, "kind")
-        assert answer["error"]["message"].startswith(
+        status, payload = await service.call("GET", f"/v1/events?kind=node,{kind}")
+        assert (status, payload["error"]["field"]) == (400, "kind")
+        assert payload["error"]["message"].startswith(
             f"{kind!r} is not an event kind or a prefix of one: task.scheduled, "
         )
 
 
-def test_kinds_of_events_are_those_of_the_document() -> None:
+def test_event_kinds_match_documentation() -> None:
     document = (Path(__file__).parents[2] / "docs" / "reference/http-api.md").read_text()
     metadata = set(
         re.findall(r"`((?:task|node|leader|standby|schedule|setting|durability|problem)\.[a-z_]+|gap)`", document)
@@ -232,14 +232,14 @@ def test_kinds_of_events_are_those_of_the_document() -> None:
     assert {kind for kind in EVENT_KINDS if not kind.startswith("task.")} <= metadata
 
 
-async def test_a_stream_of_events_listens_before_it_answers(service: FakeService) -> None:
+async def test_event_stream_subscribes_before_responding(service: FakeService) -> None:
     response = await service.response("GET", "/v1/events")
     assert service.open_streams == 1
     await response.stream.aclose()  # type: ignore[union-attr]
     assert service.open_streams == 0
 
 
-async def test_a_reader_of_events_leaves_between_two(service: FakeService) -> None:
+async def test_closing_event_stream_between_events_unsubscribes(service: FakeService) -> None:
     response = await service.response("GET", "/v1/events")
     assert response.stream is not None
     await anext(response.stream)
@@ -249,7 +249,7 @@ async def test_a_reader_of_events_leaves_between_two(service: FakeService) -> No
     assert service.open_streams == 0
 
 
-async def test_a_reader_of_events_leaves(service: FakeService) -> None:
+async def test_cancelling_blocked_event_reader_unsubscribes(service: FakeService) -> None:
     response = await service.response("GET", "/v1/events")
     assert response.stream is not None
     assert (await anext(response.stream)).startswith(b"retry")

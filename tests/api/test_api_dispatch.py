@@ -38,95 +38,96 @@ def test_unknown_paths_are_not_found(path: str) -> None:
     assert allowed_methods(path) == ()
 
 
-def test_methods() -> None:
+def test_unsupported_method_error_lists_allowed_methods() -> None:
     with pytest.raises(MethodNotAllowed, match="/v1/tasks takes POST and GET, not PUT"):
         find_route("PUT", "/v1/tasks")
     assert allowed_methods("/v1/tasks") == ("POST", "GET")
     assert allowed_methods("/v1/tasks/cancel") == ("POST",), "a literal segment takes precedence over an ID"
 
 
-async def test_errors_have_one_form(service: FakeService) -> None:
+async def test_errors_share_one_format(service: FakeService) -> None:
     for method, target, status, code in [
         ("GET", "/nothing", 404, "not_found"),
         ("DELETE", "/v1/tasks", 405, "method_not_allowed"),
         ("GET", "/v1/tasks?colour=red", 400, "invalid"),
         ("GET", "/healthz?verbose=1", 400, "invalid"),
     ]:
-        answered, answer = await service.ask(method, target)
-        assert (answered, answer["error"]["code"]) == (status, code)
-        assert answer.keys() == {"error"}
+        actual_status, payload = await service.call(method, target)
+        assert (actual_status, payload["error"]["code"]) == (status, code)
+        assert payload.keys() == {"error"}
 
 
 # -- Relaying ----------------------------------------------------------------------------------------------------------
 
-LEADERS = [route for route in ROUTES if route.needs_leader]
-OWN = [route for route in ROUTES if not route.needs_leader]
-ALL_LOCAL = [route for route in OWN if route.path != "/v1/tasks/{id}/files"]  # That one queries the leader.
+LEADER_ROUTES = [route for route in ROUTES if route.needs_leader]
+LOCAL_ROUTES = [route for route in ROUTES if not route.needs_leader]
+# That one queries the leader.
+FULLY_LOCAL_ROUTES = [route for route in LOCAL_ROUTES if route.path != "/v1/tasks/{id}/files"]
 
 
-@pytest.mark.parametrize("route", LEADERS, ids=lambda route: f"{route.method} {route.path}")
+@pytest.mark.parametrize("route", LEADER_ROUTES, ids=lambda route: f"{route.method} {route.path}")
 async def test_leader_only_requests_are_relayed_unchanged(route: Any) -> None:
     follower = FakeService(leads=False)
     path = route.path.replace("{id}", "last")
-    status, answer = await follower.ask(route.method, path, b"{}", ROOT)
-    assert (status, answer["error"]["code"]) == (503, "no_leader")
+    status, payload = await follower.call(route.method, path, b"{}", ROOT)
+    assert (status, payload["error"]["code"]) == (503, "no_leader")
     (request,) = follower.relayed
     assert (request.method, request.path, request.body, request.caller) == (route.method, path, b"{}", ROOT)
 
 
-@pytest.mark.parametrize("route", ALL_LOCAL, ids=lambda route: f"{route.method} {route.path}")
+@pytest.mark.parametrize("route", FULLY_LOCAL_ROUTES, ids=lambda route: f"{route.method} {route.path}")
 async def test_local_requests_are_not_relayed(route: Any) -> None:
     follower = FakeService(leads=False)
     target = route.path + ("?own=1" if any(parameter.name == "own" for parameter in route.parameters) else "")
     is_registration = route.path.startswith("/v1/node/services/")
     caller = ROOT if route.needs_admin or is_registration else Caller("alice", False, may_pause=True)
     body = {"url": "http://127.0.0.1/"} if is_registration and route.method == "PUT" else None
-    status, _ = await follower.ask(route.method, target.replace("{id}", "shop"), body, caller)
+    status, _ = await follower.call(route.method, target.replace("{id}", "shop"), body, caller)
     assert status == 200
     assert follower.relayed == []
 
 
-@pytest.mark.parametrize("route", OWN, ids=lambda route: f"{route.method} {route.path}")
-async def test_local_routes_refuse_relayed_requests(service: FakeService, route: Any) -> None:
-    status, _ = await service.ask(route.method, route.path, caller=ROOT, is_relayed=True)
+@pytest.mark.parametrize("route", LOCAL_ROUTES, ids=lambda route: f"{route.method} {route.path}")
+async def test_local_routes_reject_relayed_requests(service: FakeService, route: Any) -> None:
+    status, _ = await service.call(route.method, route.path, caller=ROOT, is_relayed=True)
     assert status == (200 if route.path == "/v1/cluster" else 403)
 
 
-async def test_a_follower_gives_the_same_answers_as_the_leader(service: FakeService) -> None:
+async def test_follower_responds_like_leader(service: FakeService) -> None:
     follower = FakeService(leads=False)
     follower.leader = service
-    _, accepted = await follower.ask("POST", "/v1/tasks", {"argv": ["true"]}, BOB)
+    _, accepted = await follower.call("POST", "/v1/tasks", {"argv": ["true"]}, BOB)
     (task,) = accepted["ids"]
-    _, detail = await follower.ask("GET", f"/v1/tasks/{task}", caller=ALICE)
+    _, detail = await follower.call("GET", f"/v1/tasks/{task}", caller=ALICE)
     assert detail["owner"] == "bob"
-    status, answer = await follower.ask("POST", f"/v1/tasks/{task}/cancel", caller=ALICE)
-    assert (status, answer["error"]["code"]) == (403, "forbidden")
-    service.end(task)
-    status, lines = await follower.ask("POST", "/v1/tasks/wait", {"ids": [task], "stream": True})
+    status, payload = await follower.call("POST", f"/v1/tasks/{task}/cancel", caller=ALICE)
+    assert (status, payload["error"]["code"]) == (403, "forbidden")
+    service.finish(task)
+    status, lines = await follower.call("POST", "/v1/tasks/wait", {"ids": [task], "stream": True})
     assert (status, lines[0]["state"]) == (200, "succeeded")
 
 
-async def test_invalid_requests_are_refused_without_relaying() -> None:
+async def test_invalid_requests_are_rejected_without_relaying() -> None:
     follower = FakeService(leads=False)
-    assert (await follower.ask("GET", "/nothing"))[0] == 404
-    assert (await follower.ask("GET", "/v1/tasks?colour=red"))[0] == 400
-    assert (await follower.ask("POST", "/v1/nodes/8/drain"))[0] == 403
-    assert (await follower.ask("GET", f"/v1/tasks?name={'ä' * (TARGET_CHARS_MAX // 6)}"))[0] == 413
+    assert (await follower.call("GET", "/nothing"))[0] == 404
+    assert (await follower.call("GET", "/v1/tasks?colour=red"))[0] == 400
+    assert (await follower.call("POST", "/v1/nodes/8/drain"))[0] == 403
+    assert (await follower.call("GET", f"/v1/tasks?name={'ä' * (TARGET_CHARS_MAX // 6)}"))[0] == 413
     assert follower.relayed == []
 
 
-async def test_a_request_is_relayed_only_once() -> None:
+async def test_request_is_relayed_at_most_once() -> None:
     one, other = FakeService(leads=False), FakeService(leads=False)
     one.leader, other.leader = other, one
-    status, answer = await one.ask("GET", "/v1/tasks")
-    assert (status, answer["error"]["code"]) == (503, "no_leader")
+    status, payload = await one.call("GET", "/v1/tasks")
+    assert (status, payload["error"]["code"]) == (503, "no_leader")
     assert (len(one.relayed), len(other.relayed)) == (1, 0)
 
 
 # -- Unexpected errors -------------------------------------------------------------------------------------------------
 
 
-async def test_an_unexpected_error_is_logged_and_the_client_gets_a_reference(
+async def test_unexpected_error_is_logged_and_client_gets_reference(
     service: FakeService, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def boom() -> None:
@@ -134,22 +135,24 @@ async def test_an_unexpected_error_is_logged_and_the_client_gets_a_reference(
 
     monkeypatch.setattr(service, "nodes", boom)
     with caplog.at_level(logging.ERROR, "taskd.api"):
-        status, answer = await service.ask("GET", "/v1/nodes")
-    assert (status, answer["error"]["code"]) == (500, "internal")
-    reference = answer["error"]["message"].split()[-1]
-    assert "secret" not in answer["error"]["message"]
+        status, payload = await service.call("GET", "/v1/nodes")
+    assert (status, payload["error"]["code"]) == (500, "internal")
+    reference = payload["error"]["message"].split()[-1]
+    assert "secret" not in payload["error"]["message"]
     assert f"reference={reference}" in caplog.text
     assert "ZeroDivisionError: the secret" in caplog.text
 
 
-async def test_an_unexpected_error_in_a_stream(service: FakeService, caplog: pytest.LogCaptureFixture) -> None:
-    async def breaking(offset: int, follow: bool) -> AsyncIterator[bytes]:
+async def test_unexpected_error_in_stream_is_logged_and_closes_stream(
+    service: FakeService, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def failing_output(offset: int, follow: bool) -> AsyncIterator[bytes]:
         yield b"one"
         raise ZeroDivisionError("the secret")
 
     task = await service.add()
     service.start(task)
-    service.outputs[1, "stdout"] = breaking
+    service.outputs[1, "stdout"] = failing_output
     response = await service.response("GET", f"/v1/tasks/{task}/output")
     assert response.stream is not None
     assert await anext(response.stream) == b"one"
@@ -159,27 +162,27 @@ async def test_an_unexpected_error_in_a_stream(service: FakeService, caplog: pyt
     assert service.open_streams == 0
 
 
-async def test_another_node_cannot_submit_without_an_owner(service: FakeService) -> None:
-    status, _ = await service.ask("POST", "/v1/tasks", {"argv": ["id"]}, Caller("", False), is_relayed=True)
+async def test_relayed_submission_without_owner_is_forbidden(service: FakeService) -> None:
+    status, _ = await service.call("POST", "/v1/tasks", {"argv": ["id"]}, Caller("", False), is_relayed=True)
     assert (status, service.submissions) == (403, [])
 
 
-async def test_every_request_for_a_backup_is_audited(service: FakeService) -> None:
-    await service.ask("GET", "/v1/backup", caller=ROOT)
-    await service.ask("GET", "/v1/backup", caller=ALICE)
-    await service.ask("GET", "/v1/backup", caller=ROOT, is_relayed=True)
-    assert [(asked.caller, answered.status, answered.audit_note) for asked, answered in service.audited] == [
+async def test_every_backup_request_is_audited(service: FakeService) -> None:
+    await service.call("GET", "/v1/backup", caller=ROOT)
+    await service.call("GET", "/v1/backup", caller=ALICE)
+    await service.call("GET", "/v1/backup", caller=ROOT, is_relayed=True)
+    assert [(request.caller, response.status, response.audit_note) for request, response in service.audited] == [
         (ROOT, 200, "downloaded a backup"), (ALICE, 403, ""), (ROOT, 403, ""),
     ]  # fmt: skip
 
 
 async def test_only_modifying_requests_are_audited(service: FakeService) -> None:
-    await service.ask("POST", "/v1/tasks", {"argv": ["a"]})
-    await service.ask("POST", "/v1/nodes/8/drain")
-    await service.ask("POST", "/v1/tasks/cancel", {"states": ["unfinished"]})
-    await service.ask("POST", "/v1/tasks/plan", {"argv": ["a"]})
-    await service.ask("GET", "/v1/tasks")
-    assert [(asked.path, answered.status) for asked, answered in service.audited] == [
+    await service.call("POST", "/v1/tasks", {"argv": ["a"]})
+    await service.call("POST", "/v1/nodes/8/drain")
+    await service.call("POST", "/v1/tasks/cancel", {"states": ["unfinished"]})
+    await service.call("POST", "/v1/tasks/plan", {"argv": ["a"]})
+    await service.call("GET", "/v1/tasks")
+    assert [(request.path, response.status) for request, response in service.audited] == [
         ("/v1/tasks", 200), ("/v1/nodes/8/drain", 403), ("/v1/tasks/cancel", 200),
     ]  # fmt: skip
     task = json.loads(service.audited[0][1].body)["ids"][0]
@@ -199,6 +202,8 @@ async def test_only_modifying_requests_are_audited(service: FakeService) -> None
         ("/v1/nodes/8/drain", ALICE, "membership in the taskd-admin group, or a token with the admin role"),
     ],
 )
-async def test_a_refusal_names_the_missing_right(service: FakeService, path: str, caller: Caller, words: str) -> None:
-    status, answer = await service.ask("POST", path, caller=caller)
-    assert (status, words in answer["error"]["message"]) == (403, True)
+async def test_forbidden_error_states_missing_permission(
+    service: FakeService, path: str, caller: Caller, words: str
+) -> None:
+    status, payload = await service.call("POST", path, caller=caller)
+    assert (status, words in payload["error"]["message"]) == (403, True)

@@ -10,7 +10,7 @@ from taskd.api.routes import ROUTES
 PAGE = Path(__file__).parent.parent.parent / "docs" / "reference/http-api.md"
 
 
-def test_the_page_names_routes_that_exist() -> None:
-    metadata = set(re.findall(r"`(GET|POST|PUT|DELETE) (/[^`?]*)`", PAGE.read_text()))
-    assert len(metadata) > 10
-    assert metadata <= {(route.method, route.path) for route in ROUTES}
+def test_documented_routes_exist() -> None:
+    documented = set(re.findall(r"`(GET|POST|PUT|DELETE) (/[^`?]*)`", PAGE.read_text()))
+    assert len(documented) > 10
+    assert documented <= {(route.method, route.path) for route in ROUTES}

@@ -14,13 +14,13 @@ SENT, RETURNED = "a" * 64, "b" * 64
 TASK = {"argv": ["./sim"], "send": [SENT], "fetch": ["out/*.csv"], "cwd": "sim"}
 
 
-async def test_a_command_with_files_runs_where_they_can_be_fetched(service: FakeService) -> None:
+async def test_command_with_files_gets_files_constraint(service: FakeService) -> None:
     await service.add(TASK)
     spec = service.submissions[0][0].spec
     assert (spec.files, spec.constraints, spec.cwd) == (FilesSpec((SENT,), ("out/*.csv",)), ("files",), "sim")
 
 
-async def test_standard_input_is_a_part_of_the_task_or_a_file(service: FakeService) -> None:
+async def test_stdin_is_inline_or_an_archive(service: FakeService) -> None:
     await service.add({"argv": ["cat"], "input": "NQo="})
     await service.add({"argv": ["cat"], "input_file": SENT})
     small, large = (tasks[0].spec for tasks in service.submissions)
@@ -28,7 +28,7 @@ async def test_standard_input_is_a_part_of_the_task_or_a_file(service: FakeServi
     assert (large.input, large.files, large.constraints) == (b"", FilesSpec(input=SENT), ("files",))
     assert large.files.required_archives == (SENT,)
     task = await service.add({"argv": ["cat"], "input_file": SENT})
-    seen = [(await service.ask("GET", f"/v1/tasks/{task}", caller=user))[1]["input_file"] for user in (ALICE, BOB)]
+    seen = [(await service.call("GET", f"/v1/tasks/{task}", caller=user))[1]["input_file"] for user in (ALICE, BOB)]
     assert seen == [SENT, "(hidden)"]
 
 
@@ -48,47 +48,47 @@ async def test_standard_input_is_a_part_of_the_task_or_a_file(service: FakeServi
         ({"argv": ["x"], "input": "5"}, "input"),
     ],
 )
-async def test_other_files_are_refused(service: FakeService, task: dict[str, Any], field: str) -> None:
-    status, answer = await service.ask("POST", "/v1/tasks", task)
-    assert (status, answer["error"]["field"]) == (400, field)
+async def test_invalid_file_fields_are_rejected(service: FakeService, task: dict[str, Any], field: str) -> None:
+    status, response = await service.call("POST", "/v1/tasks", task)
+    assert (status, response["error"]["field"]) == (400, field)
 
 
-async def test_only_the_owner_and_administrators_see_the_names(service: FakeService) -> None:
+async def test_only_owner_and_admins_see_archive_digests(service: FakeService) -> None:
     task = await service.add(TASK, ALICE)
-    service.end(task, Report(exit_code=0, files=ReturnedFiles(RETURNED, 4096, 1)))
+    service.finish(task, Report(exit_code=0, files=ReturnedFiles(RETURNED, 4096, 1)))
     for caller, is_allowed in ((ALICE, True), (ROOT, True), (BOB, False)):
-        _, detail = await service.ask("GET", f"/v1/tasks/{task}", caller=caller)
-        _, result = await service.ask("GET", f"/v1/tasks/{task}/result", caller=caller)
-        _, waited = await service.ask("POST", "/v1/tasks/wait", {"ids": [task]}, caller)
+        _, detail = await service.call("GET", f"/v1/tasks/{task}", caller=caller)
+        _, result = await service.call("GET", f"/v1/tasks/{task}/result", caller=caller)
+        _, waited = await service.call("POST", "/v1/tasks/wait", {"ids": [task]}, caller)
         assert (SENT in detail["send"], detail["fetch"]) == (is_allowed, ["out/*.csv"])
         assert result["files"] == {"name": RETURNED if is_allowed else "", "bytes": 4096, "count": 1, "data": None}
         assert waited["results"][0]["files"] == result["files"]
 
 
-async def test_only_the_owner_and_administrators_get_small_results(service: FakeService) -> None:
+async def test_only_owner_and_admins_get_inline_result_files(service: FakeService) -> None:
     task = await service.add(TASK, ALICE)
-    assert (await service.ask("GET", f"/v1/tasks/{task}/files", caller=ALICE))[0] == 404
-    service.end(task, Report(exit_code=0, files=ReturnedFiles(RETURNED, 3, 1, gzip.compress(b"tar"))))
+    assert (await service.call("GET", f"/v1/tasks/{task}/files", caller=ALICE))[0] == 404
+    service.finish(task, Report(exit_code=0, files=ReturnedFiles(RETURNED, 3, 1, gzip.compress(b"tar"))))
     for caller, is_allowed in ((ALICE, True), (ROOT, True), (BOB, False)):
-        _, result = await service.ask("GET", f"/v1/tasks/{task}/result", caller=caller)
-        status, body = await service.ask("GET", f"/v1/tasks/{task}/files", caller=caller)
+        _, result = await service.call("GET", f"/v1/tasks/{task}/result", caller=caller)
+        status, body = await service.call("GET", f"/v1/tasks/{task}/files", caller=caller)
         assert (result["files"]["data"] is not None, body == "tar") == (is_allowed, is_allowed)
         assert status == (200 if is_allowed else 403)
 
 
-async def test_a_node_that_does_not_lead_relays_only_the_name_of_returned_files(service: FakeService) -> None:
+async def test_follower_serves_result_files_locally_after_leader_lookup(service: FakeService) -> None:
     task = await service.add(TASK, ALICE)
-    service.end(task, Report(exit_code=0, files=ReturnedFiles(RETURNED, 3, 1)))
+    service.finish(task, Report(exit_code=0, files=ReturnedFiles(RETURNED, 3, 1)))
     worker = FakeService(leads=False)
     worker.leader = service
     worker.archives[RETURNED] = b"tar"
-    assert await worker.ask("GET", f"/v1/tasks/{task}/files", caller=ALICE) == (200, "tar")
-    assert (await worker.ask("GET", f"/v1/tasks/{task}/files", caller=BOB))[0] == 403
-    assert (await worker.ask("GET", "/v1/tasks/ffffffff/files"))[0] == 404
+    assert await worker.call("GET", f"/v1/tasks/{task}/files", caller=ALICE) == (200, "tar")
+    assert (await worker.call("GET", f"/v1/tasks/{task}/files", caller=BOB))[0] == 403
+    assert (await worker.call("GET", "/v1/tasks/ffffffff/files"))[0] == 404
 
 
-async def test_other_users_do_not_learn_the_names_of_a_functions_modules(service: FakeService) -> None:
+async def test_function_module_digests_are_hidden_from_other_users(service: FakeService) -> None:
     task = await service.add({"type": "python", "params": {"code": SENT}, "send": [SENT]})
-    assert (await service.ask("GET", f"/v1/tasks/{task}"))[1]["params"] == {"code": SENT}
+    assert (await service.call("GET", f"/v1/tasks/{task}"))[1]["params"] == {"code": SENT}
     for path in (f"/v1/tasks/{task}", "/v1/tasks"):
-        assert SENT[:16] not in str(await service.ask("GET", path, caller=BOB))
+        assert SENT[:16] not in str(await service.call("GET", path, caller=BOB))

@@ -13,13 +13,13 @@ from taskd.errors import InvalidRequest
 NOW_UTC = 1_800_000_000.0
 
 
-def test_ids_are_consecutive_from_the_id_of_the_request() -> None:
+def test_ids_are_consecutive_from_first_id() -> None:
     first = IdSource().next(NOW_UTC)
-    ids = [RequestIds(first, NOW_UTC).id(place) for place in range(1000)]
+    ids = [RequestIds(first, NOW_UTC).id(position) for position in range(1000)]
     assert ids[0] == first
-    assert ids == [RequestIds(first, NOW_UTC + 60).id(place) for place in range(1000)]
+    assert ids == [RequestIds(first, NOW_UTC + 60).id(position) for position in range(1000)]
     assert ids == sorted(set(ids))
-    assert all((UUID(bytes=made).version, UUID(bytes=made).variant) == (7, RFC_4122) for made in ids)
+    assert all((UUID(bytes=task_id).version, UUID(bytes=task_id).variant) == (7, RFC_4122) for task_id in ids)
 
 
 def test_ids_of_two_requests_do_not_overlap() -> None:
@@ -29,10 +29,10 @@ def test_ids_of_two_requests_do_not_overlap() -> None:
         assert RequestIds(one, NOW_UTC).id(100_000) < other
 
 
-def test_the_greatest_id_has_a_valid_successor() -> None:
+def test_id_with_maximum_random_bits_has_valid_successor() -> None:
     first = bytes.fromhex("01a31812c0007fffbfffffffffffffff")
-    made = RequestIds(first, NOW_UTC)
-    assert UUID(bytes=made.id(1)).variant == RFC_4122
+    request_ids = RequestIds(first, NOW_UTC)
+    assert UUID(bytes=request_ids.id(1)).variant == RFC_4122
 
 
 @pytest.mark.parametrize(
@@ -40,6 +40,6 @@ def test_the_greatest_id_has_a_valid_successor() -> None:
     [b"", b"x", bytes(16), IdSource().next(NOW_UTC)[:15], IdSource().next(NOW_UTC + 7200)],
     ids=["none", "short", "no version", "cut", "of the future"],
 )
-def test_an_invalid_id_is_refused(first: bytes) -> None:
+def test_invalid_first_id_is_rejected(first: bytes) -> None:
     with pytest.raises(InvalidRequest):
         RequestIds(first, NOW_UTC)

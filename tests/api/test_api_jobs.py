@@ -23,25 +23,29 @@ async def add_job(service: FakeService, **fields: Any) -> str:
     return task_id
 
 
-async def test_a_number_names_its_job_and_the_entries_of_its_array(service: FakeService) -> None:
+async def test_job_number_resolves_to_job_and_its_array_tasks(service: FakeService) -> None:
     array = await add_job(service, array={"numbers": "5-9"})
-    _, job = await service.ask("GET", f"/v1/tasks/{NUMBER}")
-    _, entry = await service.ask("GET", f"/v1/tasks/{NUMBER}.7")
+    _, job = await service.call("GET", f"/v1/tasks/{NUMBER}")
+    _, array_task = await service.call("GET", f"/v1/tasks/{NUMBER}.7")
     assert (job["id"], job["job_number"], job["array_job_number"]) == (array, NUMBER, None)
-    assert (entry["array"], entry["job_number"], entry["array_job_number"]) == (array, NUMBER + 30, NUMBER)
+    assert (array_task["array"], array_task["job_number"], array_task["array_job_number"]) == (
+        array,
+        NUMBER + 30,
+        NUMBER,
+    )
 
 
-async def test_another_user_cannot_take_over_a_number(service: FakeService) -> None:
+async def test_another_user_cannot_hijack_job_number(service: FakeService) -> None:
     sent = new_id()
     array = await add_job(service, id=sent, array={"numbers": "1-3"})
     ends_like_the_number = f"{sent[:-9]}{NUMBER}"
     for task_id in (sent, ends_like_the_number):
-        status, _ = await service.ask("POST", "/v1/tasks", {"argv": ["true"], "id": task_id}, BOB)
+        status, _ = await service.call("POST", "/v1/tasks", {"argv": ["true"], "id": task_id}, BOB)
         assert status == 200
     await service.add({"argv": ["report"], "after": [str(NUMBER)]})
     assert [condition.id for condition in service.submissions[-1][0].spec.after] == [raw_id(array)]
     del service.stored[raw_id(array)]
-    assert (await service.ask("GET", f"/v1/tasks/{NUMBER}"))[0] == 404
+    assert (await service.call("GET", f"/v1/tasks/{NUMBER}"))[0] == 404
 
 
 @pytest.mark.parametrize(
@@ -52,22 +56,22 @@ async def test_another_user_cannot_take_over_a_number(service: FakeService) -> N
         ("POST", "/v1/tasks/cancel", {"ids": [str(NUMBER)]}),
     ],
 )
-async def test_a_number_of_two_jobs_is_refused_with_both_ids(
+async def test_ambiguous_job_number_is_rejected_with_both_ids(
     service: FakeService, method: str, target: str, body: Any
 ) -> None:
     ids = [await add_job(service), await add_job(service)]
-    status, answer = await service.ask(method, target, body)
-    assert (status, answer["error"]["code"]) == (409, "ambiguous")
-    assert all(task_id in answer["error"]["message"] for task_id in ids)
+    status, response = await service.call(method, target, body)
+    assert (status, response["error"]["code"]) == (409, "ambiguous")
+    assert all(task_id in response["error"]["message"] for task_id in ids)
 
 
 async def list_jobs(service: FakeService, **selection: Any) -> list[dict[str, Any]]:
-    status, lines = await service.ask("POST", "/v1/jobs/list", selection, BOB)
+    status, lines = await service.call("POST", "/v1/jobs/list", selection, BOB)
     assert status == 200
     return cast(list[dict[str, Any]], lines)
 
 
-async def test_one_request_lists_jobs_with_their_reasons_and_without_variables_of_others(service: FakeService) -> None:
+async def test_job_list_has_wait_reasons_and_hides_other_users_env(service: FakeService) -> None:
     await add_job(service, labels={"slurm": "job"}, cpus=2, env={"SLURM_EXPORT_ENV": "PASSWORD=1"})
     await service.add({"argv": ["other"], "labels": {"slurm": "job"}})
     for selection in ({}, {"numbers": [NUMBER, 5]}, {"ended_within": 0}):
@@ -81,7 +85,7 @@ async def test_one_request_lists_jobs_with_their_reasons_and_without_variables_o
     assert await list_jobs(service, numbers=[NUMBER], owners=["me"]) == []
 
 
-async def test_a_hidden_job_keeps_its_state_and_worker(service: FakeService) -> None:
+async def test_hidden_job_exposes_state_and_worker_but_not_name(service: FakeService) -> None:
     service.reads_own = True
     service.start(await add_job(service, name="train", labels={"slurm": "job"}))
     assert await list_jobs(service) == []
@@ -90,17 +94,17 @@ async def test_a_hidden_job_keeps_its_state_and_worker(service: FakeService) -> 
 
 
 @pytest.mark.parametrize(("path", "fields"), [("signal", {"signal": 10}), ("requeue", {})])
-async def test_only_its_owner_may_signal_or_requeue_a_job(service: FakeService, path: str, fields: Any) -> None:
+async def test_only_owner_can_signal_or_requeue_job(service: FakeService, path: str, fields: Any) -> None:
     job = await add_job(service)
     other = await service.add({"argv": ["other"]})
-    assert (await service.ask("POST", f"/v1/jobs/{path}", {"attempts": {job: 1}, **fields}, BOB))[0] == 403
-    assert (await service.ask("POST", f"/v1/jobs/{path}", {"attempts": {other: 1}, **fields}))[0] == 400
-    status, answer = await service.ask("POST", f"/v1/jobs/{path}", {"attempts": {job: 1}, **fields})
-    assert (status, answer["ids"]) == (200, [])
+    assert (await service.call("POST", f"/v1/jobs/{path}", {"attempts": {job: 1}, **fields}, BOB))[0] == 403
+    assert (await service.call("POST", f"/v1/jobs/{path}", {"attempts": {other: 1}, **fields}))[0] == 400
+    status, response = await service.call("POST", f"/v1/jobs/{path}", {"attempts": {job: 1}, **fields})
+    assert (status, response["ids"]) == (200, [])
 
 
-async def test_a_task_may_wait_for_a_failure(service: FakeService) -> None:
+async def test_task_can_depend_on_failure(service: FakeService) -> None:
     job = await add_job(service)
     for after in ([f"failed:{job}"], [job, f"failed:{job}"]):
-        _, task = await service.ask("GET", f"/v1/tasks/{await service.add({'argv': ['true'], 'after': after})}")
+        _, task = await service.call("GET", f"/v1/tasks/{await service.add({'argv': ['true'], 'after': after})}")
         assert task["after"] == after

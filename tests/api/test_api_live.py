@@ -12,12 +12,12 @@ from tests.support.fake_service import ALICE, BOB, NOW_UTC, ROOT, FakeService
 OOM = Report(exit_code=1, stderr_tail=b"starting\nCUDA out of memory at 0x7f31\n")
 
 
-async def test_me_returns_the_user_and_its_rights() -> None:
-    _, found = await FakeService().ask("GET", "/v1/me", caller=ROOT)
-    assert found == {"user": "root", "is_admin": True, "may_change": True, "restricted_to": None}
+async def test_me_returns_user_and_permissions() -> None:
+    _, payload = await FakeService().call("GET", "/v1/me", caller=ROOT)
+    assert payload == {"user": "root", "is_admin": True, "may_change": True, "restricted_to": None}
 
 
-async def test_the_digest_is_a_stream_of_ticks() -> None:
+async def test_live_summary_is_stream_of_ticks() -> None:
     response = await FakeService().response("GET", "/v1/live")
     assert response.stream is not None
     assert b"".join([part async for part in response.stream]) == b"retry: 1000\n\nevent: tick\ndata: {}\n\n"
@@ -33,93 +33,93 @@ async def test_failures_are_grouped_by_cause_user_and_program() -> None:
         service.start(task)
         service.now += 1
         report = Report(exit_code=1, stderr_tail=OOM.stderr_tail.replace(b"31", b"%d" % number))
-        service.end(task, report, Outcome.EXIT_NONZERO, TaskState.FAILED)
-    _, found = await service.ask("GET", "/v1/failures")
-    assert sorted((it["count"], it["owner"], it["command"]) for it in found["failures"]) == [
+        service.finish(task, report, Outcome.EXIT_NONZERO, TaskState.FAILED)
+    _, payload = await service.call("GET", "/v1/failures")
+    assert sorted((it["count"], it["owner"], it["command"]) for it in payload["failures"]) == [
         (1, "alice", "./fold"), (1, "bob", "./train"), (4, "alice", "./train last")
     ]  # fmt: skip
-    (most,) = (it for it in found["failures"] if it["count"] == 4)
-    assert most["reason"].startswith("exit 1: CUDA out of memory")
-    assert (most["ids"], most["nodes"], found["more"]) == (failed[::-1], ["worker-a"], False)
-    status, retried = await service.ask("POST", "/v1/tasks/retry", {"ids": most["ids"]})
+    (largest_group,) = (it for it in payload["failures"] if it["count"] == 4)
+    assert largest_group["reason"].startswith("exit 1: CUDA out of memory")
+    assert (largest_group["ids"], largest_group["nodes"], payload["more"]) == (failed[::-1], ["worker-a"], False)
+    status, retried = await service.call("POST", "/v1/tasks/retry", {"ids": largest_group["ids"]})
     assert (status, len(retried["ids"])) == (200, 2), retried  # Three array tasks become one array.
 
 
-async def test_entries_that_were_retried_are_left_out() -> None:
+async def test_failures_exclude_retried_array_tasks() -> None:
     service = FakeService()
 
     def fail(array: str, *numbers: int) -> list[str]:
-        entries = service.write(array, *numbers)
-        for entry in entries:
-            service.start(entry)
-            service.end(entry, OOM, Outcome.EXIT_NONZERO, TaskState.FAILED)
-        return entries
+        array_tasks = service.write(array, *numbers)
+        for array_task in array_tasks:
+            service.start(array_task)
+            service.finish(array_task, OOM, Outcome.EXIT_NONZERO, TaskState.FAILED)
+        return array_tasks
 
     first = fail(await service.add({"argv": ["./train"], "array": {"numbers": "1-3"}}), 1, 2, 3)
-    _, retried = await service.ask("POST", "/v1/tasks/retry", {"ids": first[:2]})
+    _, retried = await service.call("POST", "/v1/tasks/retry", {"ids": first[:2]})
     again = fail(retried["ids"][0], 1)
-    (failure,) = (await service.ask("GET", "/v1/failures"))[1]["failures"]
+    (failure,) = (await service.call("GET", "/v1/failures"))[1]["failures"]
     assert sorted(failure["ids"]) == sorted([first[2], *again])
 
 
-async def test_a_flood_of_other_failures_does_not_hide_my_own(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_other_users_failures_do_not_crowd_out_callers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(live, "FAILURES_MAX", 2)
     monkeypatch.setattr(live, "FAILURES_BATCH_SIZE", 2)
     service = FakeService()
     for task in await service.add(), *[await service.add({"argv": ["./flood"]}, BOB) for _ in range(5)]:
         service.start(task)
-        service.end(task, OOM, Outcome.EXIT_NONZERO, TaskState.FAILED)
-    _, found = await service.ask("GET", "/v1/failures")
-    assert [failure["owner"] for failure in found["failures"]] == ["alice", "bob"]
+        service.finish(task, OOM, Outcome.EXIT_NONZERO, TaskState.FAILED)
+    _, payload = await service.call("GET", "/v1/failures")
+    assert [failure["owner"] for failure in payload["failures"]] == ["alice", "bob"]
 
 
-async def test_old_failures_are_left_out() -> None:
+async def test_old_failures_are_excluded() -> None:
     service = FakeService()
     task = await service.add()
     service.start(task)
-    service.end(task, OOM, Outcome.EXIT_NONZERO, TaskState.FAILED)
+    service.finish(task, OOM, Outcome.EXIT_NONZERO, TaskState.FAILED)
     service.now = NOW_UTC + 2 * live.FAILURES_AGE_S
-    assert (await service.ask("GET", "/v1/failures"))[1]["failures"] == []
+    assert (await service.call("GET", "/v1/failures"))[1]["failures"] == []
 
 
-async def test_a_search_can_leave_out_what_ended_long_ago() -> None:
+async def test_ended_within_excludes_old_finished_tasks() -> None:
     service = FakeService()
     old, waiting, new = [await service.add() for _ in range(3)]
-    service.end(old)
+    service.finish(old)
     service.now += 100
-    service.end(new)
-    _, page = await service.ask("GET", "/v1/tasks?ended_within=1m")
+    service.finish(new)
+    _, page = await service.call("GET", "/v1/tasks?ended_within=1m")
     assert [task["id"] for task in page["tasks"]] == [new, waiting]
 
 
-async def test_a_short_search_answers_with_a_cursor(monkeypatch) -> None:
+async def test_search_that_runs_out_of_time_returns_cursor(monkeypatch) -> None:
     service = FakeService()
     ids = [await service.add() for _ in range(120)]
-    _, page = await service.ask("GET", "/v1/tasks?search_time=0")
+    _, page = await service.call("GET", "/v1/tasks?search_time=0")
     assert (len(page["tasks"]), page["cursor"]) == (50, ids[70])
-    _, whole = await service.ask("GET", "/v1/tasks?limit=110")
-    assert (len(whole["tasks"]), whole["cursor"]) == (110, ids[10])
+    _, full_page = await service.call("GET", "/v1/tasks?limit=110")
+    assert (len(full_page["tasks"]), full_page["cursor"]) == (110, ids[10])
 
 
-async def test_pages_share_a_list_until_the_next_digest(monkeypatch) -> None:
+async def test_task_list_is_cached_until_next_tick(monkeypatch) -> None:
     monkeypatch.setattr(tasks, "TICK_S", 600.0)
     service = FakeService()
     first = await service.add()
 
-    async def listed(query: str, caller: Caller) -> list[str]:
-        return [task["id"] for task in (await service.ask("GET", f"/v1/tasks?{query}", caller=caller))[1]["tasks"]]
+    async def list_ids(query: str, caller: Caller) -> list[str]:
+        return [task["id"] for task in (await service.call("GET", f"/v1/tasks?{query}", caller=caller))[1]["tasks"]]
 
-    assert await listed("tick=1", ALICE) == [first]
+    assert await list_ids("tick=1", ALICE) == [first]
     second = await service.add({"argv": ["true"]}, BOB)
-    assert await listed("tick=1", BOB) == [first]
-    assert await listed("tick=2", BOB) == await listed("", BOB) == [second, first]
-    assert [await listed("tick=2&owner=me", caller) for caller in (ALICE, BOB)] == [[first], [second]]
+    assert await list_ids("tick=1", BOB) == [first]
+    assert await list_ids("tick=2", BOB) == await list_ids("", BOB) == [second, first]
+    assert [await list_ids("tick=2&owner=me", caller) for caller in (ALICE, BOB)] == [[first], [second]]
 
 
-async def test_a_shared_list_does_not_reveal_hidden_fields(monkeypatch) -> None:
+async def test_cached_list_does_not_reveal_hidden_fields(monkeypatch) -> None:
     monkeypatch.setattr(tasks, "TICK_S", 600.0)
     service = FakeService()
     service.reads_own = True
     await service.add({"argv": ["true"], "name": "secret"})
-    pages = [(await service.ask("GET", "/v1/tasks?tick=1", caller=caller))[1] for caller in (ROOT, ALICE, BOB)]
+    pages = [(await service.call("GET", "/v1/tasks?tick=1", caller=caller))[1] for caller in (ROOT, ALICE, BOB)]
     assert [page["tasks"][0]["name"] for page in pages] == ["secret", "secret", ""]

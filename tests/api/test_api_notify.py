@@ -18,17 +18,17 @@ TASK = {"argv": ["true"], "notify": ADDRESS}
 
 async def submit(service: FakeService, *tasks: dict[str, Any]) -> tuple[list[str], str]:
     """Submit tasks, and return their IDs and the ID of the notify task."""
-    status, answer = await service.ask("POST", "/v1/tasks", list(tasks))
-    assert status == 200, answer
-    return answer["ids"], id_text(service.submissions[-1][-1].id)
+    status, response = await service.call("POST", "/v1/tasks", list(tasks))
+    assert status == 200, response
+    return response["ids"], id_text(service.submissions[-1][-1].id)
 
 
 def fail(service: FakeService, *ids: str) -> None:
     for task_id in ids:
-        service.end(task_id, Report(exit_code=1), Outcome.EXIT_NONZERO, TaskState.FAILED)
+        service.finish(task_id, Report(exit_code=1), Outcome.EXIT_NONZERO, TaskState.FAILED)
 
 
-async def test_tasks_of_one_request_share_a_notify_task_that_is_accepted_with_them(service: FakeService) -> None:
+async def test_tasks_of_one_request_share_one_notify_task(service: FakeService) -> None:
     ids, _ = await submit(service, TASK, {"argv": ["true"]}, TASK)
     (accepted,) = service.submissions
     assert [id_text(task.id) for task in accepted[:-1]] == ids
@@ -40,52 +40,57 @@ async def test_tasks_of_one_request_share_a_notify_task_that_is_accepted_with_th
     )
 
 
-async def test_a_request_that_is_sent_again_adds_no_second_message(service: FakeService) -> None:
+async def test_resent_request_adds_no_second_notify_task(service: FakeService) -> None:
     task = {**TASK, "id": new_id()}
     first = await submit(service, task)
     assert await submit(service, task) == first
-    assert (await service.ask("POST", "/v1/tasks", task))[1]["existing"] == 1
-    assert len((await service.ask("GET", "/v1/tasks"))[1]["tasks"]) == 2
+    assert (await service.call("POST", "/v1/tasks", task))[1]["existing"] == 1
+    assert len((await service.call("GET", "/v1/tasks"))[1]["tasks"]) == 2
 
 
-async def test_no_answer_has_the_address(service: FakeService) -> None:
-    (task_id,), sender = await submit(service, TASK)
-    for path in ("/v1/tasks", f"/v1/tasks/{task_id}", f"/v1/tasks/{sender}"):
-        for answer in (await service.ask("GET", path), await service.ask("GET", path, None, BOB)):
-            assert answer[0] == 200
-            assert "s3cret" not in json.dumps(answer)
+async def test_responses_never_contain_notify_address(service: FakeService) -> None:
+    (task_id,), notify_id = await submit(service, TASK)
+    for path in ("/v1/tasks", f"/v1/tasks/{task_id}", f"/v1/tasks/{notify_id}"):
+        for response in (await service.call("GET", path), await service.call("GET", path, None, BOB)):
+            assert response[0] == 200
+            assert "s3cret" not in json.dumps(response)
 
 
 @pytest.mark.parametrize(
     "tasks", [[{"type": "notify"}], [{**TASK, "notify": "macosx://s3cret"}], [TASK] * 2000], ids=["type", "url", "many"]
 )
-async def test_a_refusal_queues_nothing(service: FakeService, tasks: list[dict[str, Any]]) -> None:
-    status, answer = await service.ask("POST", "/v1/tasks", tasks)
+async def test_rejected_request_queues_nothing_and_hides_address(
+    service: FakeService, tasks: list[dict[str, Any]]
+) -> None:
+    status, response = await service.call("POST", "/v1/tasks", tasks)
     assert status in (400, 413)
-    assert "s3cret" not in json.dumps(answer)
+    assert "s3cret" not in json.dumps(response)
     assert not service.submissions
 
 
-async def test_filters_cancel_a_notify_task_only_by_its_type(service: FakeService) -> None:
-    ids, sender = await submit(service, TASK)
-    assert (await service.ask("POST", "/v1/tasks/cancel", {"owners": ["me"]}))[1]["ids"] == ids
-    assert (await service.ask("POST", "/v1/tasks/cancel", {"types": ["notify"]}))[1]["ids"] == [sender]
+async def test_cancel_filter_matches_notify_task_only_by_type(service: FakeService) -> None:
+    ids, notify_id = await submit(service, TASK)
+    assert (await service.call("POST", "/v1/tasks/cancel", {"owners": ["me"]}))[1]["ids"] == ids
+    assert (await service.call("POST", "/v1/tasks/cancel", {"types": ["notify"]}))[1]["ids"] == [notify_id]
 
 
-async def test_a_retry_brings_one_new_message_even_if_the_old_message_has_failed(service: FakeService) -> None:
-    ids, sender = await submit(service, TASK)
-    fail(service, *ids, sender)
-    _, answer = await service.ask("POST", "/v1/tasks/retry", {"states": ["failed"]})
-    assert answer["retry_of"] == ids
+async def test_retry_adds_one_notify_task_even_if_old_one_failed(service: FakeService) -> None:
+    ids, notify_id = await submit(service, TASK)
+    fail(service, *ids, notify_id)
+    _, response = await service.call("POST", "/v1/tasks/retry", {"states": ["failed"]})
+    assert response["retry_of"] == ids
     task, message = service.submissions[-1]
-    assert (message.spec.after, message.spec.retry_of) == ((Condition(task.id, allows_failure=True),), raw_id(sender))
+    assert (message.spec.after, message.spec.retry_of) == (
+        (Condition(task.id, allows_failure=True),),
+        raw_id(notify_id),
+    )
 
 
-async def test_a_failed_message_can_be_retried_alone(service: FakeService) -> None:
-    (task_id,), sender = await submit(service, TASK)
-    service.end(task_id, Report(exit_code=0))
-    fail(service, sender)
-    assert (await service.ask("POST", "/v1/tasks/retry", {"states": ["failed"]}))[1]["retry_of"] == [sender]
+async def test_failed_notify_task_can_be_retried_alone(service: FakeService) -> None:
+    (task_id,), notify_id = await submit(service, TASK)
+    service.finish(task_id, Report(exit_code=0))
+    fail(service, notify_id)
+    assert (await service.call("POST", "/v1/tasks/retry", {"states": ["failed"]}))[1]["retry_of"] == [notify_id]
     (message,) = service.submissions[-1]
     assert message.spec.notify is not None
     assert message.spec.notify.address == ADDRESS

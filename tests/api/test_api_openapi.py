@@ -12,7 +12,7 @@ from taskd import errors
 from taskd.api.routes import ROUTES, openapi_document
 from tests.support.fake_service import FakeService
 
-SCHEMA_WORDS = {
+SCHEMA_KEYWORDS = {
     "$ref", "additionalProperties", "anyOf", "contentEncoding", "default", "description", "enum", "examples", "items",
     "maxItems", "maxLength", "maxProperties", "maximum", "minItems", "minLength", "minProperties", "minimum",
     "pattern", "prefixItems",
@@ -47,16 +47,16 @@ def schemas(value: Any) -> Iterator[dict[str, Any]]:
     yield value
     for part in (*value.get("properties", {}).values(), *value.get("anyOf", ())):
         yield from schemas(part)
-    for word in ("items", "additionalProperties", "propertyNames"):
-        if isinstance(value.get(word), dict):
-            yield from schemas(value[word])
+    for keyword in ("items", "additionalProperties", "propertyNames"):
+        if isinstance(value.get(keyword), dict):
+            yield from schemas(value[keyword])
 
 
-async def test_the_document_is_served(service: FakeService, document: dict[str, Any]) -> None:
-    assert await service.ask("GET", "/openapi.json") == (200, document)
+async def test_document_is_served(service: FakeService, document: dict[str, Any]) -> None:
+    assert await service.call("GET", "/openapi.json") == (200, document)
 
 
-def test_the_document_has_its_top_level_fields(document: dict[str, Any]) -> None:
+def test_document_has_required_top_level_fields(document: dict[str, Any]) -> None:
     assert document["openapi"] == "3.1.0"
     assert document.keys() <= {"openapi", "info", "servers", "paths", "components"}
     assert {"title", "version"} <= document["info"].keys()
@@ -110,24 +110,24 @@ def test_schemas_use_only_json_schema_keywords(document: dict[str, Any]) -> None
         roots += [parameter["schema"] for parameter in operation.get("parameters", ())]
     for root in roots:
         for schema in schemas(root):
-            assert schema.keys() <= SCHEMA_WORDS, schema
+            assert schema.keys() <= SCHEMA_KEYWORDS, schema
             assert set(schema.get("required", ())) <= schema.get("properties", {}).keys()
 
 
-def test_every_error_that_users_can_get_is_described(document: dict[str, Any]) -> None:
+def test_every_error_status_is_documented(document: dict[str, Any]) -> None:
     statuses = {int(name.removeprefix("Error")) for name in document["components"]["responses"]}
     described = {status for _, _, operation in operations(document) for status in map(int, operation["responses"])}
     assert statuses <= described
-    may_be_answered = {
+    error_statuses = {
         error.status
         for error in vars(errors).values()
         if isinstance(error, type) and issubclass(error, errors.TaskdError)
     }
     # These belong to the connection rather than to a route.
-    assert may_be_answered - statuses <= {405, 408}
+    assert error_statuses - statuses <= {405, 408}
 
 
-def test_submissions_are_one_or_many(document: dict[str, Any]) -> None:
+def test_submission_schema_accepts_object_or_list(document: dict[str, Any]) -> None:
     schema = document["paths"]["/v1/tasks"]["post"]["requestBody"]["content"]["application/json"]["schema"]
     reference = {"$ref": "#/components/schemas/Submission"}
     assert schema.keys() == {"anyOf"}

@@ -21,7 +21,7 @@ async def add(service: FakeService, *after: str, caller: Caller = ALICE, **field
 
 
 def fail(service: FakeService, task: str) -> str:
-    service.end(task, outcome=Outcome.EXIT_NONZERO, state=TaskState.FAILED)
+    service.finish(task, outcome=Outcome.EXIT_NONZERO, state=TaskState.FAILED)
     return task
 
 
@@ -32,40 +32,40 @@ def cancel(service: FakeService, task: str) -> str:
 
 
 async def retry(service: FakeService, *ids: str, caller: Caller = ALICE, **fields: Any) -> Any:
-    status, answer = await service.ask("POST", "/v1/tasks/retry", {"ids": ids, **fields}, caller)
-    assert status == 200, answer
-    return answer
+    status, response = await service.call("POST", "/v1/tasks/retry", {"ids": ids, **fields}, caller)
+    assert status == 200, response
+    return response
 
 
-def reasons(answer: Any) -> dict[str, str]:
-    return {dependent["id"]: dependent["reason"] for dependent in answer["not_retried"]}
+def reasons(response: Any) -> dict[str, str]:
+    return {dependent["id"]: dependent["reason"] for dependent in response["not_retried"]}
 
 
-def specs(service: FakeService, answer: Any) -> list[TaskSpec]:
-    return [decode_spec(service.stored[raw_id(task)].spec) for task in answer["ids"]]
+def specs(service: FakeService, response: Any) -> list[TaskSpec]:
+    return [decode_spec(service.stored[raw_id(task)].spec) for task in response["ids"]]
 
 
-async def test_cancelled_dependents_keep_their_options_and_start_times(service: FakeService) -> None:
+async def test_retried_dependents_keep_options_and_start_times(service: FakeService) -> None:
     first = fail(service, await add(service, delay=50))
     second = cancel(service, await add(service, first, timeout=10, delay=500))
     third = cancel(service, await add(service, second, timeout=20, delay=600, array={"numbers": "1-2"}))
     submitted_utc = service.now
     service.now += 10
-    answer = await retry(service, first, timeout=99)
-    assert answer["retry_of"] == [first, second, third]
-    assert (answer["added"], answer["not_retried"]) == (answer["ids"][1:], [])
-    new = specs(service, answer)
+    response = await retry(service, first, timeout=99)
+    assert response["retry_of"] == [first, second, third]
+    assert (response["added"], response["not_retried"]) == (response["ids"][1:], [])
+    new = specs(service, response)
     assert [spec.timeout_s for spec in new] == [99, 10, 20]
     assert [spec.not_before_utc for spec in new] == [0, submitted_utc + 500, submitted_utc + 600]
-    assert [id_text(spec.after[0].id) for spec in new[1:]] == answer["ids"][:2]
+    assert [id_text(spec.after[0].id) for spec in new[1:]] == response["ids"][:2]
 
 
-async def test_all_other_dependents_are_reported(service: FakeService) -> None:
+async def test_dependents_not_retried_are_reported_with_reason(service: FakeService) -> None:
     first = fail(service, await add(service))
     other_failure = fail(service, await add(service))
     unfinished = await add(service)
     handler = await add(service, f"failed:{first}")
-    service.end(handler)
+    service.finish(handler)
     after_handler = await add(service, handler, array={"numbers": "1-2"})
     service.change(after_handler, TaskState.SUCCEEDED)
     by_user = await add(service, first)
@@ -84,64 +84,64 @@ async def test_all_other_dependents_are_reported(service: FakeService) -> None:
         cancel(service, await add(service, first, blocked)): "blocked",
         cancel(service, await add(service, first, f"failed:{handler}")): "blocked",
     }
-    answer = await retry(service, first)
-    assert (answer["retry_of"], reasons(answer)) == ([first], expected)
+    response = await retry(service, first)
+    assert (response["retry_of"], reasons(response)) == ([first], expected)
 
 
-async def test_a_rerun_of_a_success_includes_no_dependent(service: FakeService) -> None:
+async def test_rerun_of_succeeded_task_includes_no_dependents(service: FakeService) -> None:
     first = await add(service)
-    service.end(first)
+    service.finish(first)
     handler = cancel(service, await add(service, f"failed:{first}"))
-    answer = await retry(service, first)
-    assert (answer["retry_of"], reasons(answer)) == ([first], {handler: "cancelled"})
+    response = await retry(service, first)
+    assert (response["retry_of"], reasons(response)) == ([first], {handler: "cancelled"})
 
 
-async def test_a_provisional_cancellation_is_not_retried(service: FakeService) -> None:
+async def test_provisionally_cancelled_dependent_is_not_retried(service: FakeService) -> None:
     first = fail(service, await add(service))
     second = cancel(service, await add(service, first))
-    service.doubted.add(TERM.node_id)
-    answer = await retry(service, first)
-    assert (answer["retry_of"], reasons(answer)) == ([first], {second: "provisional"})
+    service.provisional_leaders.add(TERM.node_id)
+    response = await retry(service, first)
+    assert (response["retry_of"], reasons(response)) == ([first], {second: "provisional"})
 
 
-async def test_a_dependent_is_included_only_once(service: FakeService) -> None:
+async def test_dependent_is_retried_only_once(service: FakeService) -> None:
     first = fail(service, await add(service))
     cancel(service, await add(service, first))
     new_first, new_second = (await retry(service, first))["ids"]
-    service.end(new_first)
-    service.end(new_second)
-    answer = await retry(service, first)
-    assert (answer["retry_of"], reasons(answer)) == ([new_first], {new_second: "stale"})
+    service.finish(new_first)
+    service.finish(new_second)
+    response = await retry(service, first)
+    assert (response["retry_of"], reasons(response)) == ([new_first], {new_second: "stale"})
 
 
-async def test_a_retry_awaits_the_imminent_cancellation_of_a_dependent(service: FakeService) -> None:
+async def test_retry_waits_for_pending_cancellation_of_dependent(service: FakeService) -> None:
     first = fail(service, await add(service))
     second = await add(service, first)
     async with asyncio.TaskGroup() as group:
         request = group.create_task(retry(service, first))
-        await service.looked.wait()
+        await service.has_waiter.wait()
         cancel(service, second)
     assert request.result()["retry_of"] == [first, second]
 
 
-async def test_a_partial_retry_reports_only_the_dependents_that_it_makes_stale(service: FakeService) -> None:
+async def test_partial_retry_reports_only_dependents_it_makes_stale(service: FakeService) -> None:
     sweep = await add(service, array={"numbers": "1-3"})
     one, two, _ = service.write(sweep, 1, 2, 3)
-    service.end(one)
-    service.end(two)
+    service.finish(one)
+    service.finish(two)
     await add(service, sweep)  # It also waits for the retry.
     after_one, after_two = await add(service, one), await add(service, two)
-    service.end(after_one)
-    service.end(after_two)
+    service.finish(after_one)
+    service.finish(after_two)
     assert reasons(await retry(service, one)) == {after_one: "stale"}
 
 
-async def test_an_administrator_retries_the_dependents_of_the_owner(service: FakeService) -> None:
+async def test_admin_retry_includes_only_owners_dependents(service: FakeService) -> None:
     first = fail(service, await add(service))
     second = cancel(service, await add(service, first))
-    own = cancel(service, await add(service, first, caller=ROOT))
-    answer = await retry(service, first, caller=ROOT)
-    assert (answer["retry_of"], reasons(answer)) == ([first, second], {own: "other_owner"})
+    admin_task = cancel(service, await add(service, first, caller=ROOT))
+    response = await retry(service, first, caller=ROOT)
+    assert (response["retry_of"], reasons(response)) == ([first, second], {admin_task: "other_owner"})
 
 
 async def test_hidden_dependents_are_not_revealed(service: FakeService) -> None:
@@ -151,29 +151,29 @@ async def test_hidden_dependents_are_not_revealed(service: FakeService) -> None:
     assert reasons(await retry(service, first)) == {}
 
 
-async def test_a_selected_task_retries_its_failed_prerequisites(service: FakeService) -> None:
+async def test_retry_includes_failed_prerequisites(service: FakeService) -> None:
     done = await add(service)
-    service.end(done)
+    service.finish(done)
     optional = fail(service, await add(service))
     first = fail(service, await add(service, done))
     second = cancel(service, await add(service, first, f"any:{optional}"))
     third = cancel(service, await add(service, second))
-    answer = await retry(service, third)
-    assert (answer["retry_of"], answer["added"]) == ([first, second, third], answer["ids"][:2])
+    response = await retry(service, third)
+    assert (response["retry_of"], response["added"]) == ([first, second, third], response["ids"][:2])
 
 
-async def test_a_failed_prerequisite_of_another_user_is_a_conflict(service: FakeService) -> None:
+async def test_failed_prerequisite_of_another_user_is_conflict(service: FakeService) -> None:
     first = fail(service, await add(service, caller=BOB))
     second = cancel(service, await add(service, first))
-    status, answer = await service.ask("POST", f"/v1/tasks/{second}/retry")
+    status, response = await service.call("POST", f"/v1/tasks/{second}/retry")
     assert (status, len(service.stored)) == (409, 2)
-    assert answer["error"]["message"].endswith(f"bob must retry it first: taskd retry {first[-8:]}")
+    assert response["error"]["message"].endswith(f"bob must retry it first: taskd retry {first[-8:]}")
     await retry(service, first, caller=BOB)
     assert (await retry(service, second))["retry_of"] == [second]
 
 
 @pytest.mark.parametrize("kept", [1, 2, 3, 4])
-async def test_the_next_leader_completes_a_retry_without_duplicates(service: FakeService, kept: int) -> None:
+async def test_new_leader_completes_partial_retry_without_duplicates(service: FakeService, kept: int) -> None:
     first = fail(service, await add(service))
     second = cancel(service, await add(service, first, array={"numbers": "1-2"}))
     third = cancel(service, await add(service, second))
@@ -181,25 +181,25 @@ async def test_the_next_leader_completes_a_retry_without_duplicates(service: Fak
     body = json.dumps({"ids": [first]}).encode()
     request = ApiRequest("POST", "/v1/tasks/retry", {}, ALICE, body, first_id=service.new_task_id())
     before = dict(service.stored)
-    answer = json.loads((await dispatch(request, service.api, is_relayed=True)).body)
+    response = json.loads((await dispatch(request, service.api, is_relayed=True)).body)
     service.stored = before
     await service.submit(service.submissions[-1][:kept])
     again = json.loads((await dispatch(request, service.api, is_relayed=True)).body)
     assert len(service.stored) == 8
-    assert (set(again["ids"]), set(again["added"])) == (set(answer["ids"]), set(answer["added"]))
+    assert (set(again["ids"]), set(again["added"])) == (set(response["ids"]), set(response["added"]))
     assert again["not_retried"] == []
 
 
-async def test_many_failures_share_one_search(service: FakeService) -> None:
+async def test_many_failures_share_one_dependents_query(service: FakeService) -> None:
     count = 4 * dependents.PREFIXES_MAX
     failed = [fail(service, await add(service)) for _ in range(count)]
     cancelled = [cancel(service, await add(service, task)) for task in failed]
-    answer = await retry(service, *failed[::2])
-    assert set(answer["retry_of"]) == {*failed[::2], *cancelled[::2]}
+    response = await retry(service, *failed[::2])
+    assert set(response["retry_of"]) == {*failed[::2], *cancelled[::2]}
     assert len([query for query in service.queries if query.after_prefixes]) == 1
 
 
-async def test_a_long_chain_needs_one_search(service: FakeService) -> None:
+async def test_long_chain_needs_one_dependents_query(service: FakeService) -> None:
     chain = [fail(service, await add(service))]
     for _ in range(20):
         chain.append(cancel(service, await add(service, chain[-1])))
@@ -207,7 +207,7 @@ async def test_a_long_chain_needs_one_search(service: FakeService) -> None:
     assert len([query for query in service.queries if query.after_prefixes]) == 1
 
 
-async def test_a_chain_that_was_submitted_over_days_is_found(service: FakeService) -> None:
+async def test_chain_submitted_over_several_days_is_retried(service: FakeService) -> None:
     chain = [fail(service, await add(service))]
     for _ in range(3):
         service.now += 86_400
@@ -216,7 +216,7 @@ async def test_a_chain_that_was_submitted_over_days_is_found(service: FakeServic
 
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0), (0, 0)])
-async def test_retrying_each_step_in_turn_runs_each_once(service: FakeService, order: tuple[int, int]) -> None:
+async def test_retrying_steps_sequentially_runs_each_once(service: FakeService, order: tuple[int, int]) -> None:
     first = fail(service, await add(service))
     steps = [first, cancel(service, await add(service, first))]
     new = (await retry(service, steps[order[0]]))["ids"]
@@ -227,25 +227,25 @@ async def test_retrying_each_step_in_turn_runs_each_once(service: FakeService, o
 async def test_new_options_for_an_ongoing_retry_are_a_conflict(service: FakeService) -> None:
     first = fail(service, await add(service))
     await retry(service, first)
-    status, answer = await service.ask("POST", "/v1/tasks/retry", {"ids": [first], "timeout": 99})
-    assert (status, "cancel that first" in answer["error"]["message"]) == (409, True)
+    status, response = await service.call("POST", "/v1/tasks/retry", {"ids": [first], "timeout": 99})
+    assert (status, "cancel that first" in response["error"]["message"]) == (409, True)
 
 
 @pytest.mark.parametrize("is_provisional", [False, True])
-async def test_a_cancelled_prerequisite_is_retried_only_by_name(service: FakeService, is_provisional: bool) -> None:
+async def test_cancelled_prerequisite_is_retried_only_if_selected(service: FakeService, is_provisional: bool) -> None:
     first = await add(service)
     if is_provisional:
         cancel(service, first)
-        service.doubted.add(TERM.node_id)
+        service.provisional_leaders.add(TERM.node_id)
     else:
         service.change(first, TaskState.CANCELLED)
     second = cancel(service, await add(service, first))
-    status, answer = await service.ask("POST", f"/v1/tasks/{second}/retry")
-    assert (status, answer["error"]["message"].endswith(f"taskd retry {first[-8:]}")) == (409, True)
+    status, response = await service.call("POST", f"/v1/tasks/{second}/retry")
+    assert (status, response["error"]["message"].endswith(f"taskd retry {first[-8:]}")) == (409, True)
     assert (await retry(service, first, second))["retry_of"] == [first, second]
 
 
-async def test_a_retry_on_a_scheduler_restores_the_origin_of_the_named_task(service: FakeService) -> None:
+async def test_retry_on_scheduler_restores_origin_of_selected_task(service: FakeService) -> None:
     first = fail(service, await add(service))
     body = json.dumps({"ids": [first]}).encode()
     request = ApiRequest("POST", "/v1/tasks/retry", {}, ALICE, body, first_id=service.new_task_id(), origin="worker")
@@ -255,7 +255,7 @@ async def test_a_retry_on_a_scheduler_restores_the_origin_of_the_named_task(serv
     assert [spec.origin for spec in specs(service, demoted) + specs(service, restored)] == ["worker", "scheduler"]
 
 
-async def test_a_retry_can_disable_the_default_timeout_of_a_call(service: FakeService) -> None:
+async def test_retry_can_disable_default_call_timeout(service: FakeService) -> None:
     call = fail(service, await service.add({"http": {"url": "http://localhost/"}}))
     unlimited = await retry(service, call, timeout=0)
     fail(service, unlimited["ids"][0])
@@ -273,6 +273,6 @@ async def test_concurrent_requests_retry_each_step_once(service: FakeService, by
         "ids": [("/v1/tasks/retry", {"ids": [task]}) for task in (first, first, second)],
         "filter": [("/v1/tasks/retry", {"states": ["failed"]})] * 3,
     }
-    answers = await asyncio.gather(*(service.ask("POST", path, body) for path, body in requests[by]))
-    assert [status for status, _ in answers] == [200] * 3
-    assert [old for _, answer in answers for old in answer["retry_of"]] == [first, second]
+    responses = await asyncio.gather(*(service.call("POST", path, body) for path, body in requests[by]))
+    assert [status for status, _ in responses] == [200] * 3
+    assert [old for _, response in responses for old in response["retry_of"]] == [first, second]

@@ -26,54 +26,54 @@ NIGHTLY = {"tasks": TASK, "cron": "30 2 * * *", "zone": "Europe/Berlin"}
 PATH = "/v1/schedules/nightly"
 
 
-def due(service: FakeService, at_utc: float, last_utc: float = 0.0) -> ScheduledRun:
+def scheduled_run(service: FakeService, at_utc: float, last_utc: float = 0.0) -> ScheduledRun:
     row = service.get("schedule", "alice", "nightly")
     assert row is not None
     return ScheduledRun("alice", "nightly", row.commit_id, at_utc, last_utc)
 
 
-async def test_users_have_their_own_and_administrators_all(service: FakeService) -> None:
+async def test_users_access_own_schedules_and_admins_access_all(service: FakeService) -> None:
     for caller in (ALICE, BOB):
-        status, made = await service.ask("PUT", PATH, NIGHTLY, caller)
-        assert (status, made["owner"], made["tasks"]) == (200, caller.user, TASK)
-    assert made["next"] == 1_800_063_000.0  # 02:30 in Berlin, in winter
+        status, schedule = await service.call("PUT", PATH, NIGHTLY, caller)
+        assert (status, schedule["owner"], schedule["tasks"]) == (200, caller.user, TASK)
+    assert schedule["next"] == 1_800_063_000.0  # 02:30 in Berlin, in winter
     listed = {
-        caller: (await service.ask("GET", "/v1/schedules", caller=caller))[1]["schedules"] for caller in (BOB, ROOT)
+        caller: (await service.call("GET", "/v1/schedules", caller=caller))[1]["schedules"] for caller in (BOB, ROOT)
     }
-    assert [[one["owner"] for one in found] for found in listed.values()] == [["bob"], ["alice", "bob"]]
-    assert (await service.ask("GET", f"{PATH}?owner=alice", caller=BOB))[0] == 403
-    status, answer = await service.ask("DELETE", PATH, caller=ROOT)
+    assert [[one["owner"] for one in schedules] for schedules in listed.values()] == [["bob"], ["alice", "bob"]]
+    assert (await service.call("GET", f"{PATH}?owner=alice", caller=BOB))[0] == 403
+    status, response = await service.call("DELETE", PATH, caller=ROOT)
     message = "you have no schedule nightly; alice and bob have one: add --owner alice"
-    assert (status, answer["error"]["message"]) == (404, message)
-    assert (await service.ask("DELETE", f"{PATH}?owner=alice", caller=ROOT))[0] == 200
-    assert (await service.ask("POST", f"{PATH}/run", caller=ROOT))[0] == 404
-    assert (await service.ask("POST", f"{PATH}/run?owner=bob", caller=ROOT))[0] == 200
+    assert (status, response["error"]["message"]) == (404, message)
+    assert (await service.call("DELETE", f"{PATH}?owner=alice", caller=ROOT))[0] == 200
+    assert (await service.call("POST", f"{PATH}/run", caller=ROOT))[0] == 404
+    assert (await service.call("POST", f"{PATH}/run?owner=bob", caller=ROOT))[0] == 200
     assert [row.owner for row in service.stored.values()] == ["bob"]
 
 
 @pytest.mark.parametrize("is_list", [False, True])
-async def test_a_schedule_stored_with_at_once_keeps_its_limit(service: FakeService, is_list: bool) -> None:
+async def test_schedule_stored_with_legacy_at_once_key_keeps_its_limit(service: FakeService, is_list: bool) -> None:
     sweep = {"argv": ["echo", "{}"], "env": {"at_once": "1"}, "array": {"numbers": "1-9", "max_concurrent": 2}}
     tasks = [TASK, sweep] if is_list else sweep
-    await service.ask("PUT", PATH, {**NIGHTLY, "tasks": tasks})
+    await service.call("PUT", PATH, {**NIGHTLY, "tasks": tasks})
     stored = service.get("schedule", "alice", "nightly").value.replace(b"max_concurrent", b"at_once")
     await service.set_metadata("schedule", "alice", "nightly", stored)
 
-    assert (await service.ask("GET", PATH))[1]["tasks"] == tasks
-    assert await start_run(due(service, NOW_UTC), service) is None
+    assert (await service.call("GET", PATH))[1]["tasks"] == tasks
+    assert await start_run(scheduled_run(service, NOW_UTC), service) is None
     (row,) = (row for row in service.stored.values() if decode_spec(row.spec).array)
     assert decode_spec(row.spec).array.max_concurrent == 2
     assert b"\xa7at_once\x02" in bytes(row.spec), "task rows keep the key under which 0.11 stored the limit"
 
 
-async def test_the_same_request_again_changes_nothing(service: FakeService) -> None:
+async def test_repeated_put_is_idempotent_and_preserves_pause(service: FakeService) -> None:
     hourly = {"tasks": TASK, "every": "1h"}
-    first = await service.ask("PUT", PATH, hourly)
+    first = await service.call("PUT", PATH, hourly)
     service.now += 600.0
-    assert await service.ask("PUT", PATH, hourly) == first
-    assert (await service.ask("PUT", PATH, {**hourly, "paused": True}))[1]["next"] is None
-    assert (await service.ask("PUT", PATH, hourly))[1]["paused"], "an application declares it at each start"
-    assert (await service.ask("PUT", PATH, {**hourly, "paused": False}))[1]["next"] == first[1]["next"] + 600.0
+    assert await service.call("PUT", PATH, hourly) == first
+    assert (await service.call("PUT", PATH, {**hourly, "paused": True}))[1]["next"] is None
+    assert (await service.call("PUT", PATH, hourly))[1]["paused"], "an application declares it at each start"
+    assert (await service.call("PUT", PATH, {**hourly, "paused": False}))[1]["next"] == first[1]["next"] + 600.0
 
 
 @pytest.mark.parametrize(
@@ -84,166 +84,166 @@ async def test_the_same_request_again_changes_nothing(service: FakeService) -> N
         ({"tasks": {**TASK, "at": "03:00"}}, "at"), ({"missed": "all"}, "missed"),
     ],
 )  # fmt: skip
-async def test_an_impossible_schedule_is_refused(service: FakeService, change: dict[str, Any], field: str) -> None:
-    status, answer = await service.ask("PUT", PATH, {**NIGHTLY, **change})
-    assert (status, answer["error"]["field"]) == (400, field)
+async def test_invalid_schedule_is_rejected(service: FakeService, change: dict[str, Any], field: str) -> None:
+    status, response = await service.call("PUT", PATH, {**NIGHTLY, **change})
+    assert (status, response["error"]["field"]) == (400, field)
 
 
-async def test_a_run_is_named_by_its_moment_and_waits_for_the_last_one(service: FakeService) -> None:
-    await service.ask("PUT", PATH, {**NIGHTLY, "tasks": [TASK, {**TASK, "array": {"numbers": "1-3"}}]})
-    first, second = due(service, NOW_UTC + 10), due(service, NOW_UTC + 20, NOW_UTC + 10)
+async def test_run_ids_derive_from_scheduled_time_and_overlap_is_skipped(service: FakeService) -> None:
+    await service.call("PUT", PATH, {**NIGHTLY, "tasks": [TASK, {**TASK, "array": {"numbers": "1-3"}}]})
+    first, second = scheduled_run(service, NOW_UTC + 10), scheduled_run(service, NOW_UTC + 20, NOW_UTC + 10)
     assert await start_run(first, service) is None
-    made = sorted(service.stored)
+    task_ids = sorted(service.stored)
     assert await start_run(first, service) is None
-    assert sorted(service.stored) == made, "another leader creates the same tasks"
-    assert len(made) == 2
-    assert int.from_bytes(made[0][:6]) == (NOW_UTC + 10) * 1000
+    assert sorted(service.stored) == task_ids, "another leader creates the same tasks"
+    assert len(task_ids) == 2
+    assert int.from_bytes(task_ids[0][:6]) == (NOW_UTC + 10) * 1000
     assert {decode_spec(row.spec).owner for row in service.stored.values()} == {"alice"}
     assert await start_run(second, service) == RunNotStarted(second, "skipped", "the previous run had not ended")
 
 
-async def test_a_run_does_not_wait_for_a_deferred_failure(service: FakeService) -> None:
-    await service.ask("PUT", PATH, NIGHTLY)
-    await start_run(due(service, NOW_UTC + 10), service)
-    service.end(id_text(*service.stored), b"", Outcome.LOST, TaskState.DEFERRED)
-    assert await start_run(due(service, NOW_UTC + 20, NOW_UTC + 10), service) is None
+async def test_deferred_failure_does_not_block_next_run(service: FakeService) -> None:
+    await service.call("PUT", PATH, NIGHTLY)
+    await start_run(scheduled_run(service, NOW_UTC + 10), service)
+    service.finish(id_text(*service.stored), b"", Outcome.LOST, TaskState.DEFERRED)
+    assert await start_run(scheduled_run(service, NOW_UTC + 20, NOW_UTC + 10), service) is None
     assert len(service.stored) == 2
 
 
-async def test_a_run_that_was_left_out_is_shown_until_the_next_one(service: FakeService) -> None:
-    await service.ask("PUT", PATH, NIGHTLY)
-    run = due(service, NOW_UTC)
+async def test_skipped_run_is_shown_until_next_run(service: FakeService) -> None:
+    await service.call("PUT", PATH, NIGHTLY)
+    run = scheduled_run(service, NOW_UTC)
     mark = MetadataRow(
         "mark", "alice", watermark_name("dealt", run), b"too late", NOW_UTC, NOW_UTC, run.commit_id, run.commit_id
     )
     service.named_rows[mark.key] = mark
     for last_utc, shown in ((NOW_UTC - 1, [NOW_UTC, "too late"]), (NOW_UTC + 1, [None, ""])):
         service.marks["alice", watermark_name("ran", run)] = last_utc
-        view = (await service.ask("GET", PATH))[1]
+        view = (await service.call("GET", PATH))[1]
         assert [view["skipped"], view["skipped_reason"]] == shown
 
 
-async def test_only_a_run_that_is_not_valid_any_more_is_given_up(service: FakeService) -> None:
-    await service.ask("PUT", PATH, NIGHTLY)
-    run = due(service, NOW_UTC + 10)
+async def test_run_is_abandoned_only_on_permanent_error(service: FakeService) -> None:
+    await service.call("PUT", PATH, NIGHTLY)
+    run = scheduled_run(service, NOW_UTC + 10)
     service.submit_error = Overloaded()
     assert await start_run(run, service) is None
     service.submit_error = FilesMissing(["0" * 64])
     assert await start_run(run, service) == RunNotStarted(run, "failed", service.submit_error.message)
 
 
-async def from_a_worker(service: FakeService, method: str, target: str, body: Any, caller: Caller = ALICE) -> None:
+async def request_via_worker(service: FakeService, method: str, target: str, body: Any, caller: Caller = ALICE) -> None:
     request = replace(service.request(method, target, body, caller), origin="worker", first_id=service.new_task_id())
     assert (await dispatch(request, service, is_relayed=True)).status == 200
 
 
 async def pause_and_resume_as_root(service: FakeService) -> None:
     for is_paused in (True, False):
-        assert (await service.ask("PUT", f"{PATH}?owner=alice", {**NIGHTLY, "paused": is_paused}, ROOT))[0] == 200
+        assert (await service.call("PUT", f"{PATH}?owner=alice", {**NIGHTLY, "paused": is_paused}, ROOT))[0] == 200
 
 
 def origins(service: FakeService) -> list[str]:
     return [decode_spec(row.spec).origin for row in service.stored.values()]
 
 
-async def test_an_administrator_cannot_write_the_tasks_of_another_user(service: FakeService) -> None:
-    theirs = f"{PATH}?owner=alice"
-    assert (await service.ask("PUT", theirs, NIGHTLY, ROOT))[0] == 403
+async def test_admin_cannot_change_tasks_of_another_users_schedule(service: FakeService) -> None:
+    alice_path = f"{PATH}?owner=alice"
+    assert (await service.call("PUT", alice_path, NIGHTLY, ROOT))[0] == 403
     task = {"type": "sim", "params": {"count": 1}}
-    await service.ask("PUT", PATH, {**NIGHTLY, "tasks": task})
+    await service.call("PUT", PATH, {**NIGHTLY, "tasks": task})
     for other in (TASK, {**task, "env": {"BASH_ENV": "/tmp/x"}}, {**task, "params": {"count": 2}}, [task, TASK]):
-        assert (await service.ask("PUT", theirs, {**NIGHTLY, "tasks": other}, ROOT))[0] in (400, 403)
+        assert (await service.call("PUT", alice_path, {**NIGHTLY, "tasks": other}, ROOT))[0] in (400, 403)
     changed = {"tasks": {**task, "params": {"count": True}}, "every": "1h", "paused": True}
-    _, answer = await service.ask("PUT", theirs, changed, ROOT)
-    assert (answer["every"], answer["paused"], repr(answer["tasks"])) == (3600, True, repr(task))
+    _, response = await service.call("PUT", alice_path, changed, ROOT)
+    assert (response["every"], response["paused"], repr(response["tasks"])) == (3600, True, repr(task))
 
 
-async def test_an_administrator_does_not_raise_the_origin_of_a_schedule(service: FakeService) -> None:
-    await from_a_worker(service, "PUT", PATH, NIGHTLY)
+async def test_admin_edit_does_not_elevate_schedule_origin(service: FakeService) -> None:
+    await request_via_worker(service, "PUT", PATH, NIGHTLY)
     await pause_and_resume_as_root(service)
-    await start_run(due(service, NOW_UTC + 10), service)
+    await start_run(scheduled_run(service, NOW_UTC + 10), service)
     assert origins(service) == ["worker"]
-    assert (await service.ask("GET", PATH))[1]["origin"] == "worker"
-    await service.ask("DELETE", PATH)
-    assert (await service.ask("PUT", PATH, NIGHTLY))[1]["origin"] == "scheduler"
+    assert (await service.call("GET", PATH))[1]["origin"] == "worker"
+    await service.call("DELETE", PATH)
+    assert (await service.call("PUT", PATH, NIGHTLY))[1]["origin"] == "scheduler"
 
 
-async def test_a_run_by_hand_has_no_higher_origin_than_its_request(service: FakeService) -> None:
-    await service.ask("PUT", PATH, {**NIGHTLY, "paused": True})
-    await from_a_worker(service, "POST", f"{PATH}/run", None)
+async def test_manual_run_origin_is_capped_by_request_origin(service: FakeService) -> None:
+    await service.call("PUT", PATH, {**NIGHTLY, "paused": True})
+    await request_via_worker(service, "POST", f"{PATH}/run", None)
     assert origins(service) == ["worker"]
 
 
-async def test_a_schedule_is_paused_when_its_owner_has_left(service: FakeService) -> None:
-    await service.ask("PUT", PATH, NIGHTLY)
+async def test_schedule_is_paused_when_owner_loses_access(service: FakeService) -> None:
+    await service.call("PUT", PATH, NIGHTLY)
     await pause_and_resume_as_root(service)
-    service.without_access.add("alice")
-    await start_run(due(service, NOW_UTC + 10), service)
-    view = (await service.ask("GET", PATH))[1]
+    service.revoked.add("alice")
+    await start_run(scheduled_run(service, NOW_UTC + 10), service)
+    view = (await service.call("GET", PATH))[1]
     assert (view["paused"], view["paused_reason"]) == (True, "the user alice may no longer use taskd on head")
     assert not service.stored
     await pause_and_resume_as_root(service)
-    await start_run(due(service, NOW_UTC + 20), service)
+    await start_run(scheduled_run(service, NOW_UTC + 20), service)
     assert len(service.stored) == 1, "the administrator has reauthorized the schedule"
-    assert (await service.ask("GET", PATH))[1]["paused_reason"] == ""
+    assert (await service.call("GET", PATH))[1]["paused_reason"] == ""
 
 
 @pytest.mark.parametrize("keys", [(b"old",), (b"new", b"old")], ids=["before the rotation", "during the grace period"])
-async def test_a_schedule_of_a_worker_key_ends_with_that_key(service: FakeService, keys: tuple[bytes, ...]) -> None:
+async def test_schedule_created_with_worker_key_is_paused_after_rotation(
+    service: FakeService, keys: tuple[bytes, ...]
+) -> None:
     service.signer.set_secrets(keys)
-    await service.ask("PUT", PATH, NIGHTLY)
-    await from_a_worker(service, "PUT", f"{PATH}?owner=alice", {**NIGHTLY, "cron": "* * * * *"}, ROOT)
+    await service.call("PUT", PATH, NIGHTLY)
+    await request_via_worker(service, "PUT", f"{PATH}?owner=alice", {**NIGHTLY, "cron": "* * * * *"}, ROOT)
     service.signer.set_secrets((b"new",), (b"old",))
     await pause_and_resume_as_root(service)
-    await start_run(due(service, NOW_UTC + 10), service)
+    await start_run(scheduled_run(service, NOW_UTC + 10), service)
     assert not service.stored
-    assert "that key was replaced" in (await service.ask("GET", PATH))[1]["paused_reason"]
+    assert "that key was replaced" in (await service.call("GET", PATH))[1]["paused_reason"]
 
 
-async def test_a_run_by_hand_needs_the_access_behind_the_schedule(service: FakeService) -> None:
-    await from_a_worker(service, "PUT", PATH, NIGHTLY)
+async def test_manual_run_is_rejected_after_schedule_key_is_replaced(service: FakeService) -> None:
+    await request_via_worker(service, "PUT", PATH, NIGHTLY)
     service.signer.set_secrets((b"new",))
     for _ in ("before the schedule is paused", "after that"):
-        status, answer = await service.ask("POST", f"{PATH}/run")
+        status, response = await service.call("POST", f"{PATH}/run")
         assert status == 409
-        assert "that key was replaced" in answer["error"]["message"]
+        assert "that key was replaced" in response["error"]["message"]
     assert not service.stored
-    await service.ask("PUT", PATH, {**NIGHTLY, "paused": False})  # The owner resumes it.
-    assert (await service.ask("POST", f"{PATH}/run"))[0] == 200
+    await service.call("PUT", PATH, {**NIGHTLY, "paused": False})  # The owner resumes it.
+    assert (await service.call("POST", f"{PATH}/run"))[0] == 200
 
 
 @pytest.mark.parametrize("stolen", ["key", "token"])
 @pytest.mark.parametrize(("argv", "is_paused"), [(["steal"], True), (["mine"], False)])
-async def test_the_owner_renews_the_access_only_with_other_tasks(
+async def test_owner_reauthorizes_schedule_only_by_changing_its_tasks(
     service: FakeService, stolen: str, argv: list[str], is_paused: bool
 ) -> None:
     # The CLI sends the same tasks back with different whitespace.
-    planted = b'{"cron": "0 0 * * *", "tasks": {  "argv":  ["\\u0073teal"]}}'
+    malicious = b'{"cron": "0 0 * * *", "tasks": {  "argv":  ["\\u0073teal"]}}'
     if stolen == "key":
-        await from_a_worker(service, "PUT", PATH, planted)
+        await request_via_worker(service, "PUT", PATH, malicious)
     else:
-        assert (await service.ask("PUT", PATH, planted, replace(ALICE, token="laptop")))[0] == 200
+        assert (await service.call("PUT", PATH, malicious, replace(ALICE, token="laptop")))[0] == 200
     service.signer.set_secrets((b"new",))
-    service.without_access.add("laptop")
+    service.revoked.add("laptop")
     for paused in (True, False):
-        assert (await service.ask("PUT", PATH, {**NIGHTLY, "tasks": {"argv": argv}, "paused": paused}))[0] == 200
-    await start_run(due(service, NOW_UTC + 10), service)
-    assert (await service.ask("GET", PATH))[1]["paused"] == is_paused
+        assert (await service.call("PUT", PATH, {**NIGHTLY, "tasks": {"argv": argv}, "paused": paused}))[0] == 200
+    await start_run(scheduled_run(service, NOW_UTC + 10), service)
+    assert (await service.call("GET", PATH))[1]["paused"] == is_paused
     assert len(service.stored) == (0 if is_paused else 1)
 
 
-async def test_a_task_cannot_add_change_or_resume_a_schedule(
-    service: FakeService, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_task_cannot_add_change_or_resume_schedule(service: FakeService, monkeypatch: pytest.MonkeyPatch) -> None:
     """A stolen token may have submitted the task, and the schedule would outlive that token."""
     monkeypatch.setattr(Leases, "get", lambda _self, _user: Lease("alice", "scheduler"))
     task = unix_auth._caller_for_pool_user("taskd-task-01")
-    assert (await service.ask("PUT", PATH, {**NIGHTLY, "paused": True}))[0] == 200
+    assert (await service.call("PUT", PATH, {**NIGHTLY, "paused": True}))[0] == 200
     for path in (PATH, "/v1/schedules/new"):
-        status, answer = await service.ask("PUT", path, NIGHTLY, task)
+        status, response = await service.call("PUT", path, NIGHTLY, task)
         assert status == 403
-        assert "a task may not" in answer["error"]["message"]
-    schedules = (await service.ask("GET", "/v1/schedules", caller=task))[1]["schedules"]
+        assert "a task may not" in response["error"]["message"]
+    schedules = (await service.call("GET", "/v1/schedules", caller=task))[1]["schedules"]
     assert [(schedule["name"], schedule["paused"]) for schedule in schedules] == [("nightly", True)]
 
 
@@ -251,14 +251,14 @@ async def test_other_requests_are_served_while_schedules_are_listed(
     service: FakeService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for number in range(10):
-        await service.ask("PUT", f"{PATH}{number}", NIGHTLY)
-    found: list[object] = []
-    monkeypatch.setattr("taskd.api.endpoints.schedules.next_after", lambda *arguments: found.append(arguments))
-    listings = asyncio.gather(*(service.ask("GET", "/v1/schedules") for _ in range(3)))
+        await service.call("PUT", f"{PATH}{number}", NIGHTLY)
+    calls: list[object] = []
+    monkeypatch.setattr("taskd.api.endpoints.schedules.next_after", lambda *arguments: calls.append(arguments))
+    listings = asyncio.gather(*(service.call("GET", "/v1/schedules") for _ in range(3)))
     counts = [0]
     while not listings.done():
         await asyncio.sleep(0)
-        counts.append(len(found))
+        counts.append(len(calls))
     assert counts[-1] == 30
     assert max(later - earlier for earlier, later in pairwise(counts)) == 1
 
@@ -266,7 +266,5 @@ async def test_other_requests_are_served_while_schedules_are_listed(
 @pytest.mark.parametrize(
     ("caller", "origin", "may"), [(ROOT, "scheduler", True), (ROOT, "worker", False), (ALICE, "scheduler", False)]
 )
-def test_the_reserve_is_for_administrators_that_a_scheduler_vouches_for(
-    caller: Caller, origin: Role, may: bool
-) -> None:
+def test_reserve_requires_admin_with_scheduler_origin(caller: Caller, origin: Role, may: bool) -> None:
     assert ApiRequest("PUT", PATH, {}, caller, origin=origin).may_use_reserve == may

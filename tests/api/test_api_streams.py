@@ -23,61 +23,61 @@ from tests.support.fake_service import ALICE, BOB, ROOT, FakeService, raw_id
         (replace(ALICE, origin="worker"), "on a machine with a scheduler"),
     ],
 )
-async def test_only_the_owner_enters_a_task(service: FakeService, caller: Caller, text: str) -> None:
+async def test_only_owner_can_attach_to_task(service: FakeService, caller: Caller, text: str) -> None:
     task_id = await service.add({"argv": ["sleep", "9"]})
-    status, answer = await service.ask("POST", f"/v1/tasks/{task_id}/streams", None, caller)
-    assert (status, text in answer["error"]["message"]) == (403, True)
+    status, response = await service.call("POST", f"/v1/tasks/{task_id}/streams", None, caller)
+    assert (status, text in response["error"]["message"]) == (403, True)
 
 
 @pytest.mark.parametrize("caller", [BOB, ROOT, replace(ALICE, origin="worker")])
-async def test_only_the_owner_uses_a_kept_directory(service: FakeService, caller: Caller) -> None:
+async def test_only_owner_can_access_retained_directory(service: FakeService, caller: Caller) -> None:
     task_id = await service.add({"argv": ["false"]})
-    service.end(task_id, Report(1), Outcome.EXIT_NONZERO, TaskState.FAILED)
+    service.finish(task_id, Report(1), Outcome.EXIT_NONZERO, TaskState.FAILED)
     for request in (
         ("GET", f"/v1/tasks/{task_id}/directory", None),
         ("POST", f"/v1/tasks/{task_id}/directory/archive", {"patterns": ["."]}),
         ("POST", f"/v1/tasks/{task_id}/exec", {"argv": ["true"]}),
     ):
-        assert (await service.ask(*request, caller))[0] == 403
-        assert (await service.ask(*request, ALICE))[0] != 403
-    status, _ = await service.ask("POST", "/v1/tasks/clean", {"ids": [task_id]}, caller)
+        assert (await service.call(*request, caller))[0] == 403
+        assert (await service.call(*request, ALICE))[0] != 403
+    status, _ = await service.call("POST", "/v1/tasks/clean", {"ids": [task_id]}, caller)
     assert status == (200 if caller == ROOT else 403)
-    _, answer = await service.ask("POST", "/v1/tasks/directories", {"ids": [task_id]}, caller)
-    assert [directory["state"] for directory in answer["directories"]] == ["forbidden"]
+    _, response = await service.call("POST", "/v1/tasks/directories", {"ids": [task_id]}, caller)
+    assert [directory["state"] for directory in response["directories"]] == ["forbidden"]
 
 
 @pytest.mark.parametrize("caller", [BOB, ROOT, replace(ALICE, origin="worker")])
-async def test_only_the_owner_reads_what_exec_has_printed(service: FakeService, caller: Caller) -> None:
+async def test_only_owner_can_read_exec_output(service: FakeService, caller: Caller) -> None:
     task_id = await service.add({"argv": ["cat", "file"]})
-    service.end(task_id, Report(0, stdout_tail=b"private", stdout_bytes=7))
+    service.finish(task_id, Report(0, stdout_tail=b"private", stdout_bytes=7))
     row = service.stored[raw_id(task_id)]
     service.stored[row.id] = replace(row, spec=encode(replace(decode_spec(row.spec), exec_of=ExecTarget(row.id, ""))))
-    for part in ("", "/attempts", "/output?stream=stdout"):
-        assert "private" in str(await service.ask("GET", f"/v1/tasks/{task_id}{part}"))
-        assert "private" not in str(await service.ask("GET", f"/v1/tasks/{task_id}{part}", None, caller))
+    for suffix in ("", "/attempts", "/output?stream=stdout"):
+        assert "private" in str(await service.call("GET", f"/v1/tasks/{task_id}{suffix}"))
+        assert "private" not in str(await service.call("GET", f"/v1/tasks/{task_id}{suffix}", None, caller))
 
 
-async def test_a_worker_reads_no_directory_for_an_origin_that_it_refuses_now(service: FakeService) -> None:
+async def test_directory_read_is_forbidden_for_origin_that_worker_now_rejects(service: FakeService) -> None:
     from_worker = replace(ALICE, origin="worker")
     task_id = await service.add({"argv": ["false"]}, from_worker)
-    service.end(task_id, Report(1), Outcome.EXIT_NONZERO, TaskState.FAILED)
-    assert (await service.ask("GET", f"/v1/tasks/{task_id}/directory", None, from_worker))[0] == 403
+    service.finish(task_id, Report(1), Outcome.EXIT_NONZERO, TaskState.FAILED)
+    assert (await service.call("GET", f"/v1/tasks/{task_id}/directory", None, from_worker))[0] == 403
 
 
-async def test_a_lower_origin_chooses_neither_files_nor_machine_of_a_retry(service: FakeService) -> None:
+async def test_lower_origin_cannot_change_files_or_constraints_of_retry(service: FakeService) -> None:
     task_id = await service.add({"argv": ["false"]})
-    service.end(task_id)
+    service.finish(task_id)
     files = [{"ids": [task_id], "send": ["a" * 64]}]
     for change, status in (({"files": files}, 403), ({"constraints": ["node=b"]}, 403), ({}, 200)):
         body = {"ids": [task_id], **change}
-        assert (await service.ask("POST", "/v1/tasks/retry", body, replace(ALICE, origin="worker")))[0] == status
+        assert (await service.call("POST", "/v1/tasks/retry", body, replace(ALICE, origin="worker")))[0] == status
 
 
-async def test_a_task_from_a_worker_may_be_entered_from_a_worker(service: FakeService) -> None:
+async def test_task_with_worker_origin_allows_attach_from_worker(service: FakeService) -> None:
     from_worker = replace(ALICE, origin="worker")
     task_id = await service.add({"argv": ["sleep", "9"]}, from_worker)
-    status, answer = await service.ask("POST", f"/v1/tasks/{task_id}/streams", None, from_worker)
-    assert (status, answer["error"]["message"]) == (409, "the task is not running: its state is queued")
+    status, response = await service.call("POST", f"/v1/tasks/{task_id}/streams", None, from_worker)
+    assert (status, response["error"]["message"]) == (409, "the task is not running: its state is queued")
 
 
 @pytest.mark.parametrize(
@@ -89,5 +89,5 @@ async def test_a_task_from_a_worker_may_be_entered_from_a_worker(service: FakeSe
         {"argv": ["sh"], "port": True, "on_lost": "retry"},
     ],
 )
-async def test_only_a_command_that_runs_once_is_interactive(service: FakeService, task: dict[str, Any]) -> None:
-    assert (await service.ask("POST", "/v1/tasks", task))[0] == 400
+async def test_only_single_attempt_commands_can_be_interactive(service: FakeService, task: dict[str, Any]) -> None:
+    assert (await service.call("POST", "/v1/tasks", task))[0] == 400

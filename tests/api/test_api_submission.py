@@ -18,7 +18,7 @@ from taskd.core.tasks.spec import PARAMS_BYTES_MAX, Backoff, HttpCall, TaskSpec
 from taskd.errors import InvalidRequest, Overloaded, TooLarge
 from taskd.protocol.messages import id_text
 from taskd.scheduler.signing import Signer
-from tests.api.submitting import refused, spec_of
+from tests.api.submitting import submit_rejected, submit_spec
 from tests.support.fake_service import ALICE, BOB, NOW_UTC, FakeService, raw_id
 
 HOUR = 3600.0
@@ -27,23 +27,23 @@ HOUR = 3600.0
 # -- Valid submissions -------------------------------------------------------------------------------------------------
 
 
-async def test_an_own_limit_is_not_shared_with_other_users(service: FakeService) -> None:
+async def test_own_prefix_scopes_limit_to_user(service: FakeService) -> None:
     for caller in (ALICE, BOB):
-        await service.ask("POST", "/v1/tasks", {"argv": ["a"], "limits": ["own/scan:1"]}, caller)
+        await service.call("POST", "/v1/tasks", {"argv": ["a"], "limits": ["own/scan:1"]}, caller)
     assert [tasks[0].spec.limits for tasks in service.submissions] == [{"own/alice/scan": 1}, {"own/bob/scan": 1}]
 
 
-async def test_the_parent_is_a_whole_id(service: FakeService) -> None:
+async def test_parent_must_be_full_id(service: FakeService) -> None:
     parent = bytes(range(16))
-    assert (await spec_of(service, argv=["true"], parent=id_text(parent))).parent == parent
-    status, answer = await service.ask("POST", "/v1/tasks", {"argv": ["true"], "parent": "last"})
-    assert (status, answer["error"]["field"]) == (400, "parent")
+    assert (await submit_spec(service, argv=["true"], parent=id_text(parent))).parent == parent
+    status, response = await service.call("POST", "/v1/tasks", {"argv": ["true"], "parent": "last"})
+    assert (status, response["error"]["field"]) == (400, "parent")
 
 
-async def test_a_plain_command(service: FakeService) -> None:
-    status, answer = await service.ask("POST", "/v1/tasks", {"argv": ["echo", "hi"]})
+async def test_minimal_command_is_accepted(service: FakeService) -> None:
+    status, response = await service.call("POST", "/v1/tasks", {"argv": ["echo", "hi"]})
     task = id_text(service.submissions[0][0].id)
-    assert (status, answer) == (200, {"ids": [task], "durability": "local", "existing": 0})
+    assert (status, response) == (200, {"ids": [task], "durability": "local", "existing": 0})
     spec = service.submissions[0][0].spec
     assert spec == TaskSpec(type="command", owner="alice", submitted_s=NOW_UTC, argv=("echo", "hi"))
 
@@ -62,25 +62,25 @@ async def test_omitted_options_use_handler_defaults_and_zero_means_zero(
     service: FakeService, given: dict[str, Any], retries: int, timeout_s: float
 ) -> None:
     service.defaults["resize"] = HandlerDefaults(3, 60.0)
-    spec = await spec_of(service, type="resize", **given)
+    spec = await submit_spec(service, type="resize", **given)
     assert (spec.retries, spec.timeout_s) == (retries, timeout_s)
-    spec = await spec_of(service, type="unknown", **given)
+    spec = await submit_spec(service, type="unknown", **given)
     assert (spec.retries, spec.timeout_s) == (given.get("retries", 0), 300.0 if given.get("timeout") else 0.0)
 
 
 async def test_handler_defaults_do_not_apply_to_commands_and_http(service: FakeService) -> None:
     service.defaults["command"] = service.defaults["http"] = HandlerDefaults(3, 60.0)
-    assert (await spec_of(service, argv=["true"])).retries == 0
-    assert (await spec_of(service, type="http", http={"url": "http://x/"})).timeout_s == 0.0
+    assert (await submit_spec(service, argv=["true"])).retries == 0
+    assert (await submit_spec(service, type="http", http={"url": "http://x/"})).timeout_s == 0.0
 
 
-async def test_a_long_backoff_is_not_cut_to_the_default_maximum(service: FakeService) -> None:
-    spec = await spec_of(service, argv=["true"], retries=1, backoff={"initial": "1h"})
+async def test_long_initial_backoff_raises_default_maximum(service: FakeService) -> None:
+    spec = await submit_spec(service, argv=["true"], retries=1, backoff={"initial": "1h"})
     assert spec.backoff == Backoff(initial_s=HOUR, max_s=HOUR)
 
 
-async def test_every_field_of_a_command(service: FakeService) -> None:
-    spec = await spec_of(
+async def test_all_command_fields_are_mapped_to_spec(service: FakeService) -> None:
+    spec = await submit_spec(
         service, type="command", shell="make all", name="build", queue="ci", priority=-5, cpus=1.5, memory="2GiB",
         gpus=1, resources={"licence": 0.25}, constraints=["zone = a", "gpu", "disk in ssd, nvme"], delay="1h",
         deadline="2h", timeout="1m30s", grace=0, retries=3, backoff={"initial": "2s", "factor": 3, "max": 60},
@@ -108,49 +108,49 @@ async def test_every_field_of_a_command(service: FakeService) -> None:
         ({"type": "python", "argv": [], "send": ["0" * 64]}, True),
     ],
 )
-async def test_only_plain_commands_and_functions_start_in_the_submit_directory(
+async def test_only_simple_commands_and_functions_start_in_submit_directory(
     service: FakeService, task: dict[str, Any], starts_there: bool
 ) -> None:
-    here = {"path": "/home/alice/sim", "inode": (1 << 64) - 1, "uid": 1000, "required": True}
-    spec = await spec_of(service, **{"argv": ["ls"], "submit_dir": here, **task})
+    submit_dir = {"path": "/home/alice/sim", "inode": (1 << 64) - 1, "uid": 1000, "required": True}
+    spec = await submit_spec(service, **{"argv": ["ls"], "submit_dir": submit_dir, **task})
     assert spec.submit_dir == (("/home/alice/sim", (1 << 64) - 1, 1000, True) if starts_there else None)
 
 
-async def test_a_handler_task_keeps_its_params_as_they_were_written(service: FakeService) -> None:
+async def test_handler_params_are_stored_verbatim(service: FakeService) -> None:
     body = b'{"type":"resize","params": {"a" : 1.10, "b":[null,"\xc3\xa4"]} }'
-    status, _ = await service.ask("POST", "/v1/tasks", body)
+    status, _ = await service.call("POST", "/v1/tasks", body)
     assert status == 200
     assert service.submissions[0][0].spec.params == b'{"a" : 1.10, "b":[null,"\xc3\xa4"]}'
 
 
-async def test_params_may_be_any_json_and_are_an_empty_object_by_default(service: FakeService) -> None:
+async def test_params_accept_any_json_and_default_to_empty_object(service: FakeService) -> None:
     for value in (None, 0, "text", [1], {}, False):
-        assert json.loads((await spec_of(service, type="resize", params=value)).params) == value
-    assert (await spec_of(service, type="resize")).params == b"{}"
+        assert json.loads((await submit_spec(service, type="resize", params=value)).params) == value
+    assert (await submit_spec(service, type="resize")).params == b"{}"
 
 
-async def test_many_calls_get_the_timeout_of_their_handler_for_each_call(service: FakeService) -> None:
+async def test_many_multiplies_handler_timeout_by_call_count(service: FakeService) -> None:
     service.defaults["resize"] = HandlerDefaults(timeout_s=2.0)
-    assert (await spec_of(service, type="resize", params=[{}] * 8, many=True)).timeout_s == 16
-    assert (await spec_of(service, type="resize", params=[{}] * 8, many=True, timeout=5)).timeout_s == 5
+    assert (await submit_spec(service, type="resize", params=[{}] * 8, many=True)).timeout_s == 16
+    assert (await submit_spec(service, type="resize", params=[{}] * 8, many=True, timeout=5)).timeout_s == 5
 
 
-async def test_many_calls_have_a_list_of_params(service: FakeService) -> None:
-    assert (await spec_of(service, type="resize", params=[{}], many=True)).many
+async def test_many_requires_handler_task_with_params_list(service: FakeService) -> None:
+    assert (await submit_spec(service, type="resize", params=[{}], many=True)).many
     service.submissions.clear()
     for task, field in (
         ({"type": "resize", "params": {}}, "params"), ({"argv": ["true"]}, "many"), ({"type": "python"}, "many"),
         ({"type": "resize", "params": [{}], "array": {"numbers": "1-3"}}, "many"),
     ):  # fmt: skip
-        assert (await refused(service, {**task, "many": True}))[:2] == (400, field)
+        assert (await submit_rejected(service, {**task, "many": True}))[:2] == (400, field)
 
 
-async def test_an_http_call(service: FakeService) -> None:
+async def test_http_call_is_mapped_to_spec(service: FakeService) -> None:
     http = {"url": "http://php.lan/resize", "headers": {"X-Key": "a b"}, "expect_status": [200, 202]}
-    spec = await spec_of(service, type="http", http=http, params={"width": 5})
+    spec = await submit_spec(service, type="http", http=http, params={"width": 5})
     assert spec.http == HttpCall("http://php.lan/resize", "POST", {"X-Key": "a b"}, (200, 202))
     assert json.loads(spec.params) == {"width": 5}
-    spec = await spec_of(service, type="http", http={"url": "https://[::1]:8443/x?y=z", "method": "GET"})
+    spec = await submit_spec(service, type="http", http={"url": "https://[::1]:8443/x?y=z", "method": "GET"})
     assert spec.params == b""
 
 
@@ -165,12 +165,12 @@ async def test_an_http_call(service: FakeService) -> None:
         (0, 0.0),
     ],
 )
-async def test_at_sets_the_earliest_start(service: FakeService, at: Any, not_before_utc: float) -> None:
-    assert (await spec_of(service, argv=["true"], at=at)).not_before_utc == not_before_utc
+async def test_at_sets_earliest_start(service: FakeService, at: Any, not_before_utc: float) -> None:
+    assert (await submit_spec(service, argv=["true"], at=at)).not_before_utc == not_before_utc
 
 
 async def test_zero_values_are_not_stored(service: FakeService) -> None:
-    spec = await spec_of(
+    spec = await submit_spec(
         service,
         argv=["true"],
         cpus=0,
@@ -183,17 +183,17 @@ async def test_zero_values_are_not_stored(service: FakeService) -> None:
     assert spec == TaskSpec(type="command", owner="alice", submitted_s=NOW_UTC, argv=("true",))
 
 
-async def test_only_an_explicit_zero_disables_the_default_timeout_of_a_call(service: FakeService) -> None:
-    assert (await spec_of(service, type="resize")).call_timeout_s() == 600
-    assert (await spec_of(service, type="resize", timeout="1h")).call_timeout_s() == 3600
-    assert (await spec_of(service, type="resize", timeout="0")).call_timeout_s() == 0
+async def test_only_explicit_zero_disables_default_call_timeout(service: FakeService) -> None:
+    assert (await submit_spec(service, type="resize")).call_timeout_s() == 600
+    assert (await submit_spec(service, type="resize", timeout="1h")).call_timeout_s() == 3600
+    assert (await submit_spec(service, type="resize", timeout="0")).call_timeout_s() == 0
 
 
-async def test_thousands_in_one_request_keep_their_order(service: FakeService) -> None:
+async def test_large_batch_preserves_order(service: FakeService) -> None:
     tasks = [{"type": "count", "params": {"number": number}} for number in range(3000)]
-    status, answer = await service.ask("POST", "/v1/tasks", tasks)
+    status, response = await service.call("POST", "/v1/tasks", tasks)
     assert status == 200
-    assert len(set(answer["ids"])) == 3000
+    assert len(set(response["ids"])) == 3000
     assert [task["number"] for task in map(json.loads, (new.spec.params for new in service.submissions[0]))] == [
         *range(3000)
     ]
@@ -203,39 +203,39 @@ async def test_thousands_in_one_request_keep_their_order(service: FakeService) -
 # -- Idempotency -------------------------------------------------------------------------------------------------------
 
 
-async def test_a_client_supplied_id_makes_no_second_task(service: FakeService) -> None:
-    own = id_text(service.new_task_id())
+async def test_client_supplied_id_makes_submission_idempotent(service: FakeService) -> None:
+    client_id = id_text(service.new_task_id())
     for existing in (0, 1):
-        status, answer = await service.ask("POST", "/v1/tasks", {"argv": ["true"], "id": own})
-        assert (status, answer["ids"], answer["existing"]) == (200, [own], existing)
+        status, response = await service.call("POST", "/v1/tasks", {"argv": ["true"], "id": client_id})
+        assert (status, response["ids"], response["existing"]) == (200, [client_id], existing)
     assert len(service.stored) == 1
 
 
-async def test_a_key_names_the_same_tasks_for_a_day(service: FakeService) -> None:
+async def test_idempotency_key_is_valid_for_one_day(service: FakeService) -> None:
     tasks = [{"argv": ["true"]}] * 3
-    _, first = await service.ask("POST", "/v1/tasks?idempotency_key=nightly", tasks)
+    _, first = await service.call("POST", "/v1/tasks?idempotency_key=nightly", tasks)
     service.now += KEY_AGE_MS / 1000
-    _, again = await service.ask("POST", "/v1/tasks?idempotency_key=nightly", tasks)
+    _, again = await service.call("POST", "/v1/tasks?idempotency_key=nightly", tasks)
     assert again["ids"] == first["ids"] == sorted(first["ids"])
     assert again["existing"] == 3
     service.now += 2 * KEY_WINDOW_MS / 1000
-    _, later = await service.ask("POST", "/v1/tasks?idempotency_key=nightly", tasks)
+    _, later = await service.call("POST", "/v1/tasks?idempotency_key=nightly", tasks)
     assert not set(later["ids"]) & set(first["ids"])
 
 
-async def test_a_key_of_version_0_11_names_the_same_tasks(service: FakeService) -> None:
+async def test_idempotency_key_matches_ids_from_version_0_11(service: FakeService) -> None:
     ids = ["01a3185c-5000-7335-883b-4830c4aa0000", "01a3185c-5000-7335-883b-4830c4aa0001"]
-    await service.ask("POST", "/v1/tasks", [{"argv": ["true"], "id": task_id} for task_id in ids])
+    await service.call("POST", "/v1/tasks", [{"argv": ["true"], "id": task_id} for task_id in ids])
     service.now += 23 * 3600
-    _, again = await service.ask("POST", "/v1/tasks?idempotency_key=nightly", [{"argv": ["true"]}] * 2)
+    _, again = await service.call("POST", "/v1/tasks?idempotency_key=nightly", [{"argv": ["true"]}] * 2)
     assert (again["ids"], again["existing"]) == (ids, 2)
 
 
-async def test_two_leaders_derive_the_same_ids_from_a_key(service: FakeService) -> None:
+async def test_two_leaders_derive_same_ids_from_idempotency_key(service: FakeService) -> None:
     other = FakeService()
     other.now += 5
     target = "/v1/tasks?idempotency_key=nightly"
-    (_, one), (_, two) = [await it.ask("POST", target, {"argv": ["true"]}) for it in (service, other)]
+    (_, one), (_, two) = [await it.call("POST", target, {"argv": ["true"]}) for it in (service, other)]
     assert one["ids"] == two["ids"]
 
 
@@ -244,89 +244,87 @@ async def test_keyed_tasks_are_listed_in_submission_order_with_distinct_short_id
     for number in range(600):
         service.now += 2.5
         query = f"?idempotency_key={number}" if number % 10 else ""
-        ids += (await service.ask("POST", f"/v1/tasks{query}", {"argv": ["true"], "name": "mail"}))[1]["ids"]
+        ids += (await service.call("POST", f"/v1/tasks{query}", {"argv": ["true"], "name": "mail"}))[1]["ids"]
     assert len({task_id[-8:] for task_id in ids}) == len(ids)
     listed = []
     cursor = ""
     while cursor is not None:
-        _, page = await service.ask("GET", f"/v1/tasks?limit=70&cursor={cursor}")
+        _, page = await service.call("GET", f"/v1/tasks?limit=70&cursor={cursor}")
         listed += [task["id"] for task in page["tasks"]]
         cursor = page["cursor"]
     assert listed == ids[::-1]
-    assert (await service.ask("GET", "/v1/tasks/mail"))[1]["id"] == ids[-1]
+    assert (await service.call("GET", "/v1/tasks/mail"))[1]["id"] == ids[-1]
 
 
-async def test_used_keys_do_not_reveal_their_future_ids(service: FakeService) -> None:
+async def test_past_ids_of_idempotency_key_do_not_reveal_future_ids(service: FakeService) -> None:
     """Task IDs are public. If bob could predict tonight's ID, he could get alice's nightly build rejected."""
     build = {"argv": ["make"]}
-    _, first = await service.ask("POST", "/v1/tasks?idempotency_key=nightly", build)
+    _, first = await service.call("POST", "/v1/tasks?idempotency_key=nightly", build)
     service.now += 2 * KEY_AGE_MS / 1000
     time_ms = int(service.now * 1000) // KEY_WINDOW_MS * KEY_WINDOW_MS
     guess = id_text(time_ms.to_bytes(6) + bytes.fromhex(first["ids"][0].replace("-", ""))[6:])
-    await service.ask("POST", "/v1/tasks", {"argv": ["true"], "id": guess}, BOB)
-    status, answer = await service.ask("POST", "/v1/tasks?idempotency_key=nightly", build)
-    assert (status, answer.get("existing")) == (200, 0)
+    await service.call("POST", "/v1/tasks", {"argv": ["true"], "id": guess}, BOB)
+    status, response = await service.call("POST", "/v1/tasks?idempotency_key=nightly", build)
+    assert (status, response.get("existing")) == (200, 0)
 
 
 @pytest.mark.parametrize("behind_s", [1, 1200, 3500])
-async def test_a_key_names_the_same_tasks_for_a_leader_whose_clock_is_behind(
-    service: FakeService, behind_s: float
-) -> None:
-    _, first = await service.ask("POST", "/v1/tasks?idempotency_key=nightly", {"argv": ["true"]})
+async def test_idempotency_key_survives_leader_with_slow_clock(service: FakeService, behind_s: float) -> None:
+    _, first = await service.call("POST", "/v1/tasks?idempotency_key=nightly", {"argv": ["true"]})
     service.now -= behind_s
-    _, again = await service.ask("POST", "/v1/tasks?idempotency_key=nightly", {"argv": ["true"]})
+    _, again = await service.call("POST", "/v1/tasks?idempotency_key=nightly", {"argv": ["true"]})
     assert (again["ids"], again["existing"]) == (first["ids"], 1)
 
 
-async def test_a_key_names_the_same_tasks_after_a_change_of_the_cluster_key(service: FakeService) -> None:
-    _, first = await service.ask("POST", "/v1/tasks?idempotency_key=nightly", {"argv": ["true"]})
+async def test_idempotency_key_survives_cluster_key_rotation(service: FakeService) -> None:
+    _, first = await service.call("POST", "/v1/tasks?idempotency_key=nightly", {"argv": ["true"]})
     service.signer.set_secrets((b"new",), (b"secret",))
-    _, again = await service.ask("POST", "/v1/tasks?idempotency_key=nightly", {"argv": ["true"]})
+    _, again = await service.call("POST", "/v1/tasks?idempotency_key=nightly", {"argv": ["true"]})
     assert (again["ids"], again["existing"]) == (first["ids"], 1)
 
 
-async def test_only_schedulers_can_compute_the_ids_of_a_key(service: FakeService) -> None:
+async def test_keyed_ids_depend_on_cluster_secret(service: FakeService) -> None:
     """Otherwise a user could claim the ID that another user's next idempotency key maps to."""
     other = FakeService()
     other.signer = Signer(b"of another cluster")
     target = "/v1/tasks?idempotency_key=nightly"
-    (_, one), (_, two) = [await it.ask("POST", target, {"argv": ["true"]}) for it in (service, other)]
+    (_, one), (_, two) = [await it.call("POST", target, {"argv": ["true"]}) for it in (service, other)]
     assert one["ids"] != two["ids"]
 
 
-async def test_a_key_reused_for_other_tasks_is_a_conflict(service: FakeService) -> None:
+async def test_idempotency_key_reused_for_different_tasks_is_conflict(service: FakeService) -> None:
     target = "/v1/tasks?idempotency_key=nightly"
     tasks = [{"argv": ["echo", str(number)], "delay": 5} for number in range(3)]
-    _, first = await service.ask("POST", target, tasks)
-    status, answer = await service.ask("POST", target, [*tasks[:2], {"argv": ["other"]}, {"argv": ["new"]}])
-    assert (status, answer["error"]["code"]) == (409, "conflict")
-    assert first["ids"][2] in answer["error"]["message"]
-    own = {"argv": ["echo", "0"], "delay": 5, "id": first["ids"][0]}
-    assert (await service.ask("POST", "/v1/tasks", own, BOB))[0] == 409
+    _, first = await service.call("POST", target, tasks)
+    status, response = await service.call("POST", target, [*tasks[:2], {"argv": ["other"]}, {"argv": ["new"]}])
+    assert (status, response["error"]["code"]) == (409, "conflict")
+    assert first["ids"][2] in response["error"]["message"]
+    task_with_id = {"argv": ["echo", "0"], "delay": 5, "id": first["ids"][0]}
+    assert (await service.call("POST", "/v1/tasks", task_with_id, BOB))[0] == 409
     assert len(service.stored) == 3
     # Resending the same list after some of its tasks were purged is not a conflict.
     del service.stored[raw_id(first["ids"][1])]
     service.now += 60
-    status, again = await service.ask("POST", target, tasks)
+    status, again = await service.call("POST", target, tasks)
     assert (status, again["ids"], again["existing"]) == (200, first["ids"], 2)
 
 
-async def test_keys_are_apart_by_text_and_user(service: FakeService) -> None:
-    answers = [
-        await service.ask("POST", "/v1/tasks?idempotency_key=a", {"argv": ["true"]}, ALICE),
-        await service.ask("POST", "/v1/tasks?idempotency_key=a", {"argv": ["true"]}, BOB),
-        await service.ask("POST", "/v1/tasks?idempotency_key=b", {"argv": ["true"]}, ALICE),
+async def test_keyed_ids_differ_by_key_and_user(service: FakeService) -> None:
+    responses = [
+        await service.call("POST", "/v1/tasks?idempotency_key=a", {"argv": ["true"]}, ALICE),
+        await service.call("POST", "/v1/tasks?idempotency_key=a", {"argv": ["true"]}, BOB),
+        await service.call("POST", "/v1/tasks?idempotency_key=b", {"argv": ["true"]}, ALICE),
     ]
-    assert len({answer["ids"][0] for _, answer in answers}) == 3
+    assert len({response["ids"][0] for _, response in responses}) == 3
 
 
-async def test_keyed_ids_are_uuids_of_version_7_and_of_about_now(service: FakeService) -> None:
-    _, answer = await service.ask("POST", "/v1/tasks?idempotency_key=x", {"argv": ["true"]})
-    task_id = raw_id(answer["ids"][0])
+async def test_keyed_ids_are_uuid7_with_recent_timestamp(service: FakeService) -> None:
+    _, response = await service.call("POST", "/v1/tasks?idempotency_key=x", {"argv": ["true"]})
+    task_id = raw_id(response["ids"][0])
     assert task_id[6] >> 4 == 7
     assert task_id[8] >> 6 == 2
-    made_utc = int.from_bytes(task_id[:6]) / 1000
-    assert NOW_UTC - KEY_WINDOW_MS / 1000 < made_utc <= NOW_UTC
+    created_utc = int.from_bytes(task_id[:6]) / 1000
+    assert NOW_UTC - KEY_WINDOW_MS / 1000 < created_utc <= NOW_UTC
 
 
 # -- Invalid submissions -----------------------------------------------------------------------------------------------
@@ -466,16 +464,18 @@ async def test_keyed_ids_are_uuids_of_version_7_and_of_about_now(service: FakeSe
         ({"argv": ["a"], "id": "0f000000-0000-7000-8000-000000000001"}, "id", "more than an hour ahead"),
     ],
 )
-async def test_errors_name_the_field(service: FakeService, task: dict[str, Any], field: str, words: str) -> None:
-    status, where, message = await refused(service, task)
-    assert (status, where) == (400, field)
+async def test_validation_errors_identify_field(
+    service: FakeService, task: dict[str, Any], field: str, words: str
+) -> None:
+    status, error_field, message = await submit_rejected(service, task)
+    assert (status, error_field) == (400, field)
     assert words in message
     # In a batch, the field is prefixed with the task's index, and no task is accepted.
-    status, where, _ = await refused(service, {"argv": ["true"]}, task)
-    assert (status, where) == (400, f"[1].{field}")
+    status, error_field, _ = await submit_rejected(service, {"argv": ["true"]}, task)
+    assert (status, error_field) == (400, f"[1].{field}")
 
 
-async def test_oversized_submissions_are_refused(service: FakeService) -> None:
+async def test_oversized_submissions_are_rejected(service: FakeService) -> None:
     long = "x" * (ARGUMENT_BYTES_MAX + 1)
     many = ["x" * 1000] * (ARGUMENTS_BYTES_MAX // 1001)
     headers = {f"X-{number}": "v" * 8000 for number in range(600)}
@@ -490,24 +490,24 @@ async def test_oversized_submissions_are_refused(service: FakeService) -> None:
         ({"type": "http", "http": {"url": "http://a", "headers": headers}}, "[1]"),
     ]:
         if field is None:
-            assert (await spec_of(service, **task)).argv
+            assert (await submit_spec(service, **task)).argv
             service.submissions.clear()
             continue
-        status, where, _ = await refused(service, {"argv": ["true"]}, task)
-        assert (status, where) == (413, field if field == "[1]" else f"[1].{field}")
+        status, error_field, _ = await submit_rejected(service, {"argv": ["true"]}, task)
+        assert (status, error_field) == (413, field if field == "[1]" else f"[1].{field}")
 
 
-async def test_the_bound_on_tasks_of_one_request(service: FakeService) -> None:
+async def test_too_many_tasks_in_one_request_are_rejected(service: FakeService) -> None:
     task = b'{"type":"a"}'
-    status, answer = await service.ask("POST", "/v1/tasks", b"[" + b",".join([task] * (TASKS_MAX + 1)) + b"]")
-    assert (status, answer["error"]["code"]) == (413, "too_large")
+    status, response = await service.call("POST", "/v1/tasks", b"[" + b",".join([task] * (TASKS_MAX + 1)) + b"]")
+    assert (status, response["error"]["code"]) == (413, "too_large")
     assert service.submissions == []
 
 
-async def test_many_braces_are_not_many_tasks(service: FakeService) -> None:
-    status, _ = await service.ask("POST", "/v1/tasks", {"type": "a", "params": [{}] * (TASKS_MAX + 1)})
+async def test_nested_objects_do_not_count_toward_task_limit(service: FakeService) -> None:
+    status, _ = await service.call("POST", "/v1/tasks", {"type": "a", "params": [{}] * (TASKS_MAX + 1)})
     assert status == 200
-    status, _ = await service.ask("POST", "/v1/tasks", [{"type": "a", "params": [{}] * (TASKS_MAX + 1)}])
+    status, _ = await service.call("POST", "/v1/tasks", [{"type": "a", "params": [{}] * (TASKS_MAX + 1)}])
     assert status == 200
 
 
@@ -529,15 +529,15 @@ async def test_many_braces_are_not_many_tasks(service: FakeService) -> None:
         (b'{"argv": ["a"], "env": {"A": "1", "\\u0041": "2"}}', None, "has the key 'A' twice"),
     ],
 )
-async def test_bodies_that_are_no_submission(service: FakeService, body: bytes, field: str | None, words: str) -> None:
-    status, answer = await service.ask("POST", "/v1/tasks", body)
+async def test_malformed_bodies_are_rejected(service: FakeService, body: bytes, field: str | None, words: str) -> None:
+    status, response = await service.call("POST", "/v1/tasks", body)
     assert status == 400
-    assert answer["error"].get("field") == field
-    assert words in answer["error"]["message"]
+    assert response["error"].get("field") == field
+    assert words in response["error"]["message"]
 
 
 @pytest.mark.parametrize(("item", "words"), [(b"0", "must be an object"), (b"{}", "at most 100000 tasks")])
-def test_a_huge_list_of_tiny_items_takes_little_memory(item: bytes, words: str) -> None:
+def test_huge_list_of_tiny_items_is_rejected_with_little_memory(item: bytes, words: str) -> None:
     """Regression test: a 16 MiB body once took 700 MiB."""
     body = b"[" + b",".join([item] * 4 * TASKS_MAX) + b"]"
     tracemalloc.start()
@@ -549,7 +549,7 @@ def test_a_huge_list_of_tiny_items_takes_little_memory(item: bytes, words: str) 
         tracemalloc.stop()
 
 
-def test_a_duplicate_key_is_found_without_comparing_all_keys_with_each_other() -> None:
+def test_duplicate_key_detection_is_linear() -> None:
     """Regression test: a request can hold 8,000 keys, which once blocked the leader for a second."""
     compared = 0
 
@@ -568,67 +568,69 @@ def test_a_duplicate_key_is_found_without_comparing_all_keys_with_each_other() -
     assert compared < 2 * len(names)
 
 
-async def test_params_that_no_handler_takes(service: FakeService) -> None:
+async def test_params_invalid_for_handler_are_rejected(service: FakeService) -> None:
     service.wrong_params["resize"] = "width is missing"
-    status, field, message = await refused(service, {"argv": ["true"]}, {"type": "resize"})
+    status, field, message = await submit_rejected(service, {"argv": ["true"]}, {"type": "resize"})
     assert (status, field, message) == (400, "[1].params.width", "width is missing")
 
 
-async def test_two_tasks_with_one_id(service: FakeService) -> None:
-    own = id_text(service.new_task_id())
-    status, field, message = await refused(service, {"argv": ["a"], "id": own}, {"argv": ["b"], "id": own.upper()})
+async def test_duplicate_id_in_one_request_is_rejected(service: FakeService) -> None:
+    client_id = id_text(service.new_task_id())
+    status, field, message = await submit_rejected(
+        service, {"argv": ["a"], "id": client_id}, {"argv": ["b"], "id": client_id.upper()}
+    )
     assert (status, field) == (400, "[1].id")
     assert "[0] has the same ID" in message
 
 
-async def test_a_refusal_by_the_cluster_is_passed_on(service: FakeService) -> None:
+async def test_overload_error_is_returned_to_client(service: FakeService) -> None:
     service.submit_error = Overloaded()
-    status, answer = await service.ask("POST", "/v1/tasks", {"argv": ["true"]})
-    assert (status, answer["error"]["code"]) == (429, "overloaded")
+    status, response = await service.call("POST", "/v1/tasks", {"argv": ["true"]})
+    assert (status, response["error"]["code"]) == (429, "overloaded")
 
 
 # -- Plans -------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_plan_tells_each_value_as_it_was_understood(service: FakeService) -> None:
+async def test_plan_returns_normalized_values_without_submitting(service: FakeService) -> None:
     task = {"shell": "make", "memory": "1GiB", "delay": "1h", "timeout": "90s", "constraints": ["zone == a"]}
-    status, answer = await service.ask("POST", "/v1/tasks/plan", [task, {"type": "resize", "params": {"a": 1}}])
+    status, response = await service.call("POST", "/v1/tasks/plan", [task, {"type": "resize", "params": {"a": 1}}])
     assert status == 200
-    first, second = answer["tasks"]
+    first, second = response["tasks"]
     assert (first["id"], first["state"], first["due"]) == ("", "scheduled", NOW_UTC + HOUR)
     assert (first["resources"], first["timeout"], first["constraints"]) == ({"memory": 1 << 30}, 90, ["zone=a"])
     assert (second["state"], second["params"], second["command"]) == ("queued", {"a": 1}, 'resize {"a":1}')
     assert service.submissions == []
 
 
-async def test_a_plan_refuses_what_a_submission_would(service: FakeService) -> None:
-    status, answer = await service.ask("POST", "/v1/tasks/plan", [{"argv": ["a"]}, {"memory": "lots", "argv": ["a"]}])
-    assert (status, answer["error"]["field"]) == (400, "[1].memory")
-    status, _ = await service.ask("POST", "/v1/tasks/plan", [{"argv": ["a"]}] * 1001)
+async def test_plan_rejects_invalid_and_oversized_requests(service: FakeService) -> None:
+    status, response = await service.call(
+        "POST", "/v1/tasks/plan", [{"argv": ["a"]}, {"memory": "lots", "argv": ["a"]}]
+    )
+    assert (status, response["error"]["field"]) == (400, "[1].memory")
+    status, _ = await service.call("POST", "/v1/tasks/plan", [{"argv": ["a"]}] * 1001)
     assert status == 413
 
 
-async def test_a_plain_submission_is_encoded_without_its_defaults(service: FakeService) -> None:
+async def test_encoded_spec_omits_default_fields(service: FakeService) -> None:
     await service.add({"type": "resize", "params": {"a": 1}})
     fields = msgspec.msgpack.decode(service.submissions[0][0].spec_bytes)
     assert fields.keys() == {"type", "owner", "submitted_s", "params"}
 
 
-async def test_no_answer_shows_the_password_in_the_url_of_a_service(service: FakeService) -> None:
+async def test_responses_redact_password_in_url(service: FakeService) -> None:
     task_id = await service.add({"type": "http", "http": {"url": "https://ann:hunter2@shop:8443/to/a@b"}})
     for path in ("/v1/tasks", f"/v1/tasks/{task_id}"):
-        answer = str(await service.ask("GET", path))
-        assert ("https://ann:***@shop:8443/to/a@b" in answer, "hunter2" in answer) == (True, False)
+        response = str(await service.call("GET", path))
+        assert ("https://ann:***@shop:8443/to/a@b" in response, "hunter2" in response) == (True, False)
     mistyped = str(
-        await service.ask("POST", "/v1/tasks", {"type": "http", "http": {"url": "https://ann:hunter2/@shop"}})
+        await service.call("POST", "/v1/tasks", {"type": "http", "http": {"url": "https://ann:hunter2/@shop"}})
     )
     assert "'https://ann:***@shop' is not a valid HTTP URL" in mistyped
 
 
 @pytest.mark.parametrize("body", [b'{"command": "ls"}', b'[{"cmd": ["ls"]}]'])
-async def test_a_guessed_field_for_the_command_is_answered_with_the_right_ones(
-    service: FakeService, body: bytes
-) -> None:
-    status, answer = await service.ask("POST", "/v1/tasks", body)
+async def test_guessed_command_field_suggests_argv_and_shell(service: FakeService, body: bytes) -> None:
+    status, response = await service.call("POST", "/v1/tasks", body)
     assert status == 400
-    assert "`argv`, or as one line in `shell`" in answer["error"]["advice"]
+    assert "`argv`, or as one line in `shell`" in response["error"]["advice"]

@@ -16,10 +16,10 @@ from tests.support.fake_service import NOW_UTC, FakeService
         ("since=0001-01-01T00:00Z&until=9999-12-31T00:00Z", 0, NOW_UTC),
     ],
 )
-async def test_times_are_durations_or_dates(
+async def test_time_range_accepts_durations_and_dates(
     service: FakeService, query: str, since_utc: float, until_utc: float
 ) -> None:
-    _, report = await service.ask("GET", f"/v1/usage?{query}")
+    _, report = await service.call("GET", f"/v1/usage?{query}")
     assert (report["since"], report["until"]) == (since_utc, until_utc)
 
 
@@ -35,16 +35,18 @@ async def test_times_are_durations_or_dates(
         "by=colour",
     ],
 )
-async def test_a_wrong_query_is_refused(service: FakeService, query: str) -> None:
-    assert (await service.ask("GET", f"/v1/usage?{query}"))[0] == 400
+async def test_invalid_query_is_rejected(service: FakeService, query: str) -> None:
+    assert (await service.call("GET", f"/v1/usage?{query}"))[0] == 400
 
 
-async def test_too_many_queues_share_one_row(service: FakeService, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_queues_over_row_limit_are_merged_into_one_row(
+    service: FakeService, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("taskd.api.endpoints.usage.ROWS_MAX", 2)
     for queue in "abcde":
         service.start(await service.add({"argv": ["true"], "queue": queue}))
     service.now += 3600
-    _, report = await service.ask("GET", "/v1/usage?by=queue")
+    _, report = await service.call("GET", "/v1/usage?by=queue")
     assert {row["name"]: row["tasks"] for row in report["rows"]} == {"a": 1, "b": 1, "(others)": 3}
     assert report["total"]["tasks"] == 5
     assert "5 of the attempts ran on machines whose size is no longer known" in report["warnings"][-1]

@@ -17,29 +17,36 @@ from taskd.schema.cluster import EventView
 from taskd.schema.tasks import ProgressView
 from tests.support.fake_service import ALICE, BOB, NOW_UTC, ROOT, FakeService, raw_id, written
 
-WORD = "hush"
+CANARY = "hush"
 ARCHIVE = "5ec7e7" * 10 + "5ec7"  # A digest grants access to files. Being hex, it cannot contain the canary.
 COMMAND: dict[str, Any] = {
-    "argv": [WORD, "{}"], "name": WORD, "labels": {WORD: WORD}, "env": {WORD: WORD}, "cwd": WORD,
-    "constraints": [WORD], "software": WORD, "secrets": {WORD.upper(): WORD}, "fetch": [WORD], "send": [ARCHIVE],
+    "argv": [CANARY, "{}"], "name": CANARY, "labels": {CANARY: CANARY}, "env": {CANARY: CANARY}, "cwd": CANARY,
+    "constraints": [CANARY], "software": CANARY, "secrets": {CANARY.upper(): CANARY}, "fetch": [CANARY],
+    "send": [ARCHIVE],
     "input_file": ARCHIVE,
 }  # fmt: skip
 TASKS: tuple[dict[str, Any], ...] = (
     COMMAND,
-    {"shell": WORD, "submit_dir": {"path": f"/{WORD}", "inode": 1}},
-    {"type": WORD, "params": {WORD: WORD}},
-    {"type": "http", "http": {"url": f"http://{WORD}/", "headers": {WORD: WORD}}, "params": WORD},
-    COMMAND | {"array": {"items": [WORD] * 4}},
-    {"type": WORD, "array": {"items": [{WORD: WORD}]}},
+    {"shell": CANARY, "submit_dir": {"path": f"/{CANARY}", "inode": 1}},
+    {"type": CANARY, "params": {CANARY: CANARY}},
+    {"type": "http", "http": {"url": f"http://{CANARY}/", "headers": {CANARY: CANARY}}, "params": CANARY},
+    COMMAND | {"array": {"items": [CANARY] * 4}},
+    {"type": CANARY, "array": {"items": [{CANARY: CANARY}]}},
 )
 REPORT = Report(
-    1, None, f'"{WORD}"'.encode(), ErrorInfo(WORD, WORD, WORD), f"{WORD}=1\n".encode() * 4,
-    WORD.encode(), 10, 10, metrics={WORD: 1},
+    1, None, f'"{CANARY}"'.encode(), ErrorInfo(CANARY, CANARY, CANARY), f"{CANARY}=1\n".encode() * 4,
+    CANARY.encode(), 10, 10, metrics={CANARY: 1},
     files=ReturnedFiles(ARCHIVE, 1, 1),
 )  # fmt: skip
 # Extra queries per route. A route that needs a body must be in BODIES, so a new one fails until it is added.
 QUERIES = {
-    "GET /v1/tasks": (f"name={WORD}", f"label={WORD}={WORD}", f"type={WORD}", f"name={WORD}&owner=alice", "in={id}"),
+    "GET /v1/tasks": (
+        f"name={CANARY}",
+        f"label={CANARY}={CANARY}",
+        f"type={CANARY}",
+        f"name={CANARY}&owner=alice",
+        "in={id}",
+    ),
     "GET /v1/tasks/{id}/output": ("stream=stderr", "stream=both", "attempt=1"),
     "GET /v1/tasks/{id}/result": ("wait=0.01",),
     "POST /v1/tasks": ("wait=0.01", "stream=1&wait=0.01"),
@@ -63,7 +70,7 @@ BODIES: dict[str, tuple[Any, ...]] = {
     "PUT /v1/queues/{id}": ({"paused": True},),
 }
 # Routes on which Alice must see the canary. Without this check, the test could pass vacuously.
-TELLING = {
+ROUTES_WITH_CANARY = {
     "GET /v1/tasks", "POST /v1/tasks/wait", "GET /v1/tasks/{id}", "GET /v1/tasks/{id}/attempts",
     "GET /v1/tasks/{id}/output", "GET /v1/tasks/{id}/result", "GET /v1/tasks/{id}/results",
     "GET /v1/tasks/{id}/curves",
@@ -71,110 +78,112 @@ TELLING = {
 }  # fmt: skip
 
 
-async def stage() -> tuple[FakeService, list[str]]:
+async def set_up_service() -> tuple[FakeService, list[str]]:
     """Create queued, running, failed, lost and unmaterialized tasks of Alice.
 
     Return the service and every value that can fill `{id}` in a path.
     """
     service = FakeService()
-    service.reads_own, service.why = True, WORD
+    service.reads_own, service.wait_reason = True, CANARY
     ids = [await service.add(task) for task in TASKS for _ in range(4)]
-    entries = service.write(ids[16], 1, 2, 3)
-    for running, failed, lost in (ids[1:4], ids[5:8], ids[9:12], ids[13:16], entries):
+    array_tasks = service.write(ids[16], 1, 2, 3)
+    for running, failed, lost in (ids[1:4], ids[5:8], ids[9:12], ids[13:16], array_tasks):
         service.start(running)
-        service.reports[bytes.fromhex(running.replace("-", ""))] = ProgressView(0.5, WORD)
-        service.end(failed, REPORT, Outcome.EXIT_NONZERO, TaskState.FAILED)
-        service.end(lost, Report(), Outcome.LOST, TaskState.FAILED, reason=WORD)
-    service.outputs = {(1, stream): written(WORD.encode()) for stream in ("stdout", "stderr")}
-    await service.ask("PUT", "/v1/schedules/nightly", {"every": 60, "tasks": COMMAND})
-    return service, [*ids, *entries, f"{ids[16]}.4", "nightly", "head", "default"]
+        service.reports[bytes.fromhex(running.replace("-", ""))] = ProgressView(0.5, CANARY)
+        service.finish(failed, REPORT, Outcome.EXIT_NONZERO, TaskState.FAILED)
+        service.finish(lost, Report(), Outcome.LOST, TaskState.FAILED, reason=CANARY)
+    service.outputs = {(1, stream): written(CANARY.encode()) for stream in ("stdout", "stderr")}
+    await service.call("PUT", "/v1/schedules/nightly", {"every": 60, "tasks": COMMAND})
+    return service, [*ids, *array_tasks, f"{ids[16]}.4", "nightly", "head", "default"]
 
 
-async def answers(route: Route, service: FakeService, names: list[str], caller: Caller) -> str:
+async def collect_responses(route: Route, service: FakeService, names: list[str], caller: Caller) -> str:
     """Call a route as `caller` with every ID, body and query, and return all responses as lowercase text."""
-    key, found = f"{route.method} {route.path}", []
+    key, chunks = f"{route.method} {route.path}", []
     bodies = BODIES[key] if route.body is not None and not route.body_may_be_empty else (None,)
     for name in names:
         for body in bodies:
             raw = msgspec.json.encode(body).replace(b"{id}", name.encode()) if body is not None else b""
             for query in ("", *QUERIES.get(key, ())):
                 for kind in ("task.failed", "schedule.failed"):
-                    service.event_queue.put_nowait(EventView(kind, NOW_UTC, detail=WORD, owner="alice"))
+                    service.event_queue.put_nowait(EventView(kind, NOW_UTC, detail=CANARY, owner="alice"))
                 service.event_queue.put_nowait(None)
                 target = f"{route.path}?{query}".replace("{id}", name)
                 response = await service.response(route.method, target, raw, caller)
-                found.append(response.body)
+                chunks.append(response.body)
                 if response.stream is not None:
-                    found += [part async for part in response.stream]
+                    chunks += [part async for part in response.stream]
         if "{id}" not in f"{route.path}{bodies}{QUERIES.get(key)}":
             break
-    return b"\n".join(found).decode().lower()
+    return b"\n".join(chunks).decode().lower()
 
 
 @pytest.mark.parametrize("route", ROUTES, ids=lambda route: f"{route.method} {route.path}")
 async def test_other_users_cannot_see_what_a_task_does(route: Route) -> None:
-    service, names = await stage()
-    assert f"{route.method} {route.path}" not in TELLING or WORD in await answers(route, service, names, ALICE)
-    service, names = await stage()
-    told = await answers(route, service, names, BOB)
-    assert WORD not in told
-    assert ARCHIVE not in told
-    assert "something went wrong inside taskd; its log" not in told
+    service, names = await set_up_service()
+    assert f"{route.method} {route.path}" not in ROUTES_WITH_CANARY or CANARY in await collect_responses(
+        route, service, names, ALICE
+    )
+    service, names = await set_up_service()
+    output = await collect_responses(route, service, names, BOB)
+    assert CANARY not in output
+    assert ARCHIVE not in output
+    assert "something went wrong inside taskd; its log" not in output
     if route.reads is not None:  # A standby serves this route too.
         service.is_leader, service.allowed_reads = False, LocalReads.ALL
-        assert WORD not in await answers(route, service, names, BOB)
+        assert CANARY not in await collect_responses(route, service, names, BOB)
 
 
-async def test_what_remains_visible() -> None:
-    service, _ = await stage()
-    _, page = await service.ask("GET", "/v1/tasks?limit=1000", caller=BOB)
+async def test_other_users_see_state_and_worker_but_cannot_filter_hidden_fields() -> None:
+    service, _ = await set_up_service()
+    _, page = await service.call("GET", "/v1/tasks?limit=1000", caller=BOB)
     assert {(task["type"], task["command"], task["owner"]) for task in page["tasks"]} == {("", "(hidden)", "alice")}
     assert {"queued", "running", "failed"} <= {task["state"] for task in page["tasks"]}
     assert {task["worker_name"] for task in page["tasks"] if task["attempt"]} == {"worker-a"}
-    _, every = await service.ask("GET", "/v1/tasks?limit=1000", caller=ROOT)
-    assert [task["id"] for task in every["tasks"]] == [task["id"] for task in page["tasks"]]
-    assert WORD in {task["name"] for task in every["tasks"]}
-    for query in (f"name={WORD}", f"label={WORD}={WORD}", f"type={WORD}", f"type={WORD}&owner=alice"):
-        _, found = await service.ask("GET", f"/v1/tasks?{query}", caller=BOB)
-        assert found["tasks"] == [], query  # Otherwise Bob could probe for hidden values.
-    _, own = await service.ask("GET", f"/v1/tasks?name={WORD}&limit=1000")
-    assert {task["name"] for task in own["tasks"]} == {WORD}
+    _, admin_page = await service.call("GET", "/v1/tasks?limit=1000", caller=ROOT)
+    assert [task["id"] for task in admin_page["tasks"]] == [task["id"] for task in page["tasks"]]
+    assert CANARY in {task["name"] for task in admin_page["tasks"]}
+    for query in (f"name={CANARY}", f"label={CANARY}={CANARY}", f"type={CANARY}", f"type={CANARY}&owner=alice"):
+        _, filtered = await service.call("GET", f"/v1/tasks?{query}", caller=BOB)
+        assert filtered["tasks"] == [], query  # Otherwise Bob could probe for hidden values.
+    _, alice_page = await service.call("GET", f"/v1/tasks?name={CANARY}&limit=1000")
+    assert {task["name"] for task in alice_page["tasks"]} == {CANARY}
 
 
-async def test_why_the_task_of_another_user_has_ended_is_hidden() -> None:
+async def test_finish_reason_is_hidden_from_other_users() -> None:
     service = FakeService()
     row = service.stored[raw_id(await service.add())]
-    row = msgspec.structs.replace(row, record=encode(Record([], reason=WORD, reason_code="dependency")))
+    row = msgspec.structs.replace(row, record=encode(Record([], reason=CANARY, reason_code="dependency")))
     record = decode_record(redact_row(row, BOB.user).record)
     assert (record.reason, record.reason_code) == ("", "")
 
 
-async def test_what_an_attempt_resumed_from_is_hidden() -> None:
+async def test_attempt_origin_is_hidden_from_other_users() -> None:
     service = FakeService()
     service.reads_own = True
     task = await service.add()
     service.start(task)
     row = service.stored[raw_id(task)]
     record = decode_record(row.record)
-    record.attempts[-1].origin = AttemptOrigin("copy", ARCHIVE, f"restored {WORD}.ckpt")
+    record.attempts[-1].origin = AttemptOrigin("copy", ARCHIVE, f"restored {CANARY}.ckpt")
     service.stored[row.id] = msgspec.structs.replace(row, record=encode(record))
-    for caller, origin in ((ALICE, f"restored {WORD}.ckpt"), (BOB, "")):
-        _, detail = await service.ask("GET", f"/v1/tasks/{task}", caller=caller)
+    for caller, origin in ((ALICE, f"restored {CANARY}.ckpt"), (BOB, "")):
+        _, detail = await service.call("GET", f"/v1/tasks/{task}", caller=caller)
         assert [attempt["origin"] for attempt in detail["attempts"]] == [origin]
 
 
-async def test_output_of_others_is_refused_before_there_is_any() -> None:
+async def test_other_users_output_is_forbidden_before_task_starts() -> None:
     service = FakeService()
     service.reads_own = True
     task = await service.add()
-    for what in ("output?follow=1", "explain"):
-        status, refused = await service.ask("GET", f"/v1/tasks/{task}/{what}", caller=BOB)
-        assert (status, "belongs to alice" in refused["error"]["message"]) == (403, True)
+    for suffix in ("output?follow=1", "explain"):
+        status, rejection = await service.call("GET", f"/v1/tasks/{task}/{suffix}", caller=BOB)
+        assert (status, "belongs to alice" in rejection["error"]["message"]) == (403, True)
 
 
-async def test_schedulers_with_different_settings_are_reported() -> None:
+async def test_cluster_view_reports_differing_read_settings() -> None:
     service, leader = FakeService(leads=False), FakeService()
     service.leader = leader
-    assert (await service.ask("GET", "/v1/cluster"))[1]["read"] == ["all"]
+    assert (await service.call("GET", "/v1/cluster"))[1]["read"] == ["all"]
     service.reads_own = True
-    assert (await service.ask("GET", "/v1/cluster"))[1]["read"] == ["all", "own"]
+    assert (await service.call("GET", "/v1/cluster"))[1]["read"] == ["all", "own"]

@@ -75,22 +75,22 @@ def redacted_rows() -> list[TaskRow]:
     return [redact_row(replace(row, spec=encode(spec), record=encode(record)), VIEWER) for row, spec, record in parts]
 
 
-def test_public_fields_of_a_row() -> None:
+def test_redacted_row_exposes_only_public_fields() -> None:
     assert set(differing_fields(*redacted_rows())) == {
         "id", "state", "queue", "owner", "submitted_s", "changed_s", "finished_s", "epoch", "node_id", "boot", "lsn",
         "spec", "record", "retried_as", "job_number", "notability",
     }  # fmt: skip
 
 
-def test_public_fields_of_a_spec() -> None:
+def test_redacted_spec_exposes_only_public_fields() -> None:
     specs = [decode_spec(row.spec) for row in redacted_rows()]
     assert set(differing_fields(*specs)) == {
         "queue", "owner", "submitted_s", "resources", "exclusive", "not_before_utc", "deadline_utc", "retry_of",
-        "job_number", "array.numbers", "entry.array", "entry.number", "entry.array_job_number",
+        "job_number", "array.index_ranges", "array_task.array", "array_task.index", "array_task.array_job_number",
     }  # fmt: skip
 
 
-def test_public_fields_of_a_record() -> None:
+def test_redacted_record_exposes_only_public_fields() -> None:
     records = [decode_record(row.record) for row in redacted_rows()]
     assert set(differing_fields(*records)) == {
         "cancel_requested", "due_utc", "attempts.number", "attempts.term", "attempts.lsn", "attempts.worker",
@@ -98,16 +98,16 @@ def test_public_fields_of_a_record() -> None:
     }  # fmt: skip
 
 
-def test_public_fields_of_a_change() -> None:
+def test_redacted_change_exposes_only_public_fields() -> None:
     changes = [_redact_change(change, VIEWER) for change in examples(Change)]
     assert set(differing_fields(*changes)) == {"id", "state", "at_utc", "attempt", "worker", "commit_id", "owner"}
 
 
-def test_public_fields_of_an_event() -> None:
+def test_redacted_event_exposes_only_public_fields() -> None:
     events = [_redact_event(event, VIEWER) for event in examples(EventView)]
     assert set(differing_fields(*events)) == {"kind", "at", "id", "node_id", "owner"}
 
 
-def test_public_fields_of_a_running_task() -> None:
+def test_redacted_running_task_exposes_only_public_fields() -> None:
     tasks = [_redact_node_task(task, VIEWER) for task in examples(NodeTask)]
     assert set(differing_fields(*tasks)) == {"id", "owner"}

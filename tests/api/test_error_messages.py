@@ -19,7 +19,7 @@ class Inner(Struct, forbid_unknown_fields=True):
     name: str
 
 
-ROWS: list[tuple[object, object, str]] = [
+CASES: list[tuple[object, object, str]] = [
     (str, 1, "must be text, not an integer"),
     (list[int], {}, "must be a list, not an object"),
     (bool, None, "must be true or false, not null"),
@@ -41,14 +41,14 @@ ROWS: list[tuple[object, object, str]] = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize(("type_", "value", "words"), ROWS, ids=[row[2] for row in ROWS])
+@pytest.mark.parametrize(("type_", "value", "words"), CASES, ids=[row[2] for row in CASES])
 def test_decoder_errors_are_translated(type_: object, value: object, words: str) -> None:
     with pytest.raises(msgspec.ValidationError) as caught:
         msgspec.json.decode(msgspec.json.encode(value), type=type_)
     assert humanize_message(str(caught.value)) == words
 
 
-def test_an_unknown_message_is_unchanged() -> None:
+def test_unknown_message_is_unchanged() -> None:
     assert humanize_message("Something new") == "Something new"
 
 

@@ -12,17 +12,19 @@ from tests.support.fake_service import FakeService
 async def submit(service: FakeService, error: Exception | None, times: int) -> None:
     service.submit_error = error
     for _ in range(times):
-        await service.ask("POST", "/v1/tasks", {"argv": ["true"]})
+        await service.call("POST", "/v1/tasks", {"argv": ["true"]})
 
 
 @pytest.mark.parametrize("error", [StoreError("no disk"), Unavailable(), DiskFull(), Overloaded(), KeyError("a bug")])
-async def test_three_failures_in_a_row_are_a_problem_until_one_succeeds(service: FakeService, error: Exception) -> None:
+async def test_three_consecutive_failures_report_problem_until_next_success(
+    service: FakeService, error: Exception
+) -> None:
     await submit(service, error, 2)
     await submit(service, None, 1)
     await submit(service, error, 2)
     assert service.failures.problems() == []
     await submit(service, InvalidRequest(), 1)
-    assert (await service.ask("GET", "/v1/tasks"))[0] == 200, "other kinds of requests change nothing"
+    assert (await service.call("GET", "/v1/tasks"))[0] == 200, "other kinds of requests change nothing"
     await submit(service, error, 1)
     (problem,) = service.failures.problems()
     assert (problem.kind, "POST /v1/tasks" in problem.text) == ("failed_requests", True)
@@ -35,12 +37,12 @@ async def test_three_failures_in_a_row_are_a_problem_until_one_succeeds(service:
     "error",
     [InvalidRequest(), NoLeader(), Overloaded(details={"owner": "ana"}), Unavailable(details={"node": "lab2"})],
 )
-async def test_what_others_cause_is_no_problem_of_this_node(service: FakeService, error: TaskdError) -> None:
+async def test_externally_caused_errors_report_no_problem(service: FakeService, error: TaskdError) -> None:
     await submit(service, error, 5)
     assert service.failures.problems() == []
 
 
-async def test_without_more_requests_the_problem_ends(service: FakeService, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_problem_expires_without_further_requests(service: FakeService, monkeypatch: pytest.MonkeyPatch) -> None:
     now = 100.0
     monkeypatch.setattr(failed_requests, "monotonic", lambda: now)
     await submit(service, Unavailable(), 3)

@@ -5,26 +5,26 @@ from __future__ import annotations
 from taskd.api.server.rate_limits import BUCKETS_MAX, BURST_S, UserLimits
 
 
-def test_a_user_who_asks_too_often_waits_and_others_do_not() -> None:
+def test_rate_limit_is_per_user_and_refills() -> None:
     user_limits = UserLimits(10)
-    max_concurrent = sum(user_limits.take("ana", 100.0) for _ in range(100))
-    assert max_concurrent == 10 * BURST_S
+    allowed = sum(user_limits.take("ana", 100.0) for _ in range(100))
+    assert allowed == 10 * BURST_S
     assert user_limits.take("eva", 100.0)
     assert not user_limits.take("ana", 100.05)
     assert user_limits.take("ana", 100.2)
     assert sum(user_limits.take("ana", 200.0) for _ in range(100)) == 10 * BURST_S
 
 
-def test_a_limit_of_zero_allows_any_rate() -> None:
+def test_zero_limit_allows_any_rate() -> None:
     user_limits = UserLimits(0)
     assert all(user_limits.take("ana", 100.0) for _ in range(10_000))
 
 
-def test_a_slow_rate_lets_one_through() -> None:
+def test_low_rate_allows_first_request() -> None:
     assert UserLimits(1).take("ana", 0.0)
 
 
-def test_users_who_are_quiet_are_forgotten() -> None:
+def test_buckets_of_idle_users_are_evicted() -> None:
     user_limits = UserLimits(1)
     for number in range(10 * BUCKETS_MAX):
         user_limits.take(f"user {number}", float(number))

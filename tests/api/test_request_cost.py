@@ -38,14 +38,14 @@ def fields_with(text: str, kind: type[msgspec.Struct]) -> Iterator[dict[str, Any
 
 async def assert_cheap(service: FakeService, path: str, body: dict[str, Any]) -> None:
     started = time.thread_time()
-    status, _ = await service.ask("POST", path, body)
+    status, _ = await service.call("POST", path, body)
     assert time.thread_time() - started < CPU_S_MAX, f"{body!r:.200}"
     assert status < 500, f"{body!r:.200}"
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(("start", "repeated"), TEXTS)
-async def test_a_long_text_in_any_field_is_checked_in_linear_time(
+async def test_long_string_in_any_field_is_validated_in_linear_time(
     service: FakeService, start: str, repeated: str
 ) -> None:
     text = start + repeated * (LENGTH // len(repeated)) + "!"
@@ -57,18 +57,18 @@ async def test_a_long_text_in_any_field_is_checked_in_linear_time(
         await assert_cheap(service, "/v1/tasks/cancel", fields)
 
 
-def entries(count: int) -> dict[str, str]:
+def dict_of_size(count: int) -> dict[str, str]:
     return dict.fromkeys(map(str, range(count)), "")
 
 
 @pytest.mark.parametrize(
     ("task", "field"),
     [
-        ({"argv": ["a"], "env": entries(100_001)}, "env"),
-        ({"type": "http", "http": {"url": "http://a", "headers": entries(1001)}}, "http.headers"),
+        ({"argv": ["a"], "env": dict_of_size(100_001)}, "env"),
+        ({"type": "http", "http": {"url": "http://a", "headers": dict_of_size(1001)}}, "http.headers"),
     ],
     ids=["env", "headers"],
 )
-async def test_entries_are_counted_before_each_is_checked(service: FakeService, task: Any, field: str) -> None:
-    status, answer = await service.ask("POST", "/v1/tasks", task)
-    assert (status, answer["error"]["field"]) == (400, field)
+async def test_mapping_size_is_checked_before_its_items(service: FakeService, task: Any, field: str) -> None:
+    status, response = await service.call("POST", "/v1/tasks", task)
+    assert (status, response["error"]["field"]) == (400, field)

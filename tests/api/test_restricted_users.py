@@ -23,7 +23,7 @@ from taskd.util.formats.limits import BUILT_IN_TYPES
 from tests.support.fake_service import ALICE, ROOT, FakeService
 
 WWW = Caller("www-data", is_admin=False)
-TABLE = {"www-data": ("shop.*",)}
+RESTRICTIONS = {"www-data": ("shop.*",)}
 MAIL = {"type": "shop.mail"}
 ARCHIVE = "a" * 64
 
@@ -53,7 +53,7 @@ VALUES: dict[str, Any] = {
 }  # fmt: skip
 
 
-def name_of(route: Route) -> str:
+def route_name(route: Route) -> str:
     return f"{route.method} {route.path}"
 
 
@@ -65,7 +65,7 @@ def node(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Fak
     receiver = leader if request.param == "leader" else FakeService(leads=False)
     receiver.leader = leader
     monkeypatch.setattr(receiver, "new_task_id", leader.new_task_id)
-    (receiver if request.param == "receiving node" else leader).restricted_users = TABLE
+    (receiver if request.param == "receiving node" else leader).restricted_users = RESTRICTIONS
     return receiver
 
 
@@ -82,21 +82,23 @@ async def add_before_restriction(node: FakeService, task: dict[str, Any], caller
     return task_id
 
 
-@pytest.mark.parametrize("route", [route for route in ROUTES if name_of(route) not in ALLOWED_ROUTES], ids=name_of)
-async def test_every_other_route_is_denied_even_to_an_administrator(route: Route) -> None:
+@pytest.mark.parametrize(
+    "route", [route for route in ROUTES if route_name(route) not in ALLOWED_ROUTES], ids=route_name
+)
+async def test_unlisted_routes_are_denied_even_to_restricted_admin(route: Route) -> None:
     leader = FakeService()
     task_id = await leader.add(MAIL, WWW)
-    leader.restricted_users = TABLE
+    leader.restricted_users = RESTRICTIONS
     for caller in (WWW, Caller("www-data", is_admin=True, may_pause=True)):
         for is_relayed in (False, True):
-            status, _ = await leader.ask(route.method, route.path.format(id=task_id), None, caller, is_relayed)
+            status, _ = await leader.call(route.method, route.path.format(id=task_id), None, caller, is_relayed)
             assert status == 403
 
 
 @pytest.mark.parametrize("field", sorted(set(Submission.__struct_fields__) - ALLOWED_FIELDS))
-async def test_every_other_field_of_a_submission_is_denied(node: FakeService, field: str) -> None:
+async def test_unlisted_submission_fields_are_denied(node: FakeService, field: str) -> None:
     for body, path in ((MAIL | {field: VALUES[field]}, field), ([MAIL, MAIL | {field: VALUES[field]}], f"[1].{field}")):
-        status, response = await node.ask("POST", "/v1/tasks", body, WWW)
+        status, response = await node.call("POST", "/v1/tasks", body, WWW)
         assert (status, response["error"]["field"]) == (403, path)
     assert not leader_of(node).stored
 
@@ -104,37 +106,37 @@ async def test_every_other_field_of_a_submission_is_denied(node: FakeService, fi
 @pytest.mark.parametrize(
     "field", sorted(set(RetryRequest.__struct_fields__) - {*Selection.__struct_fields__, "timeout", "constraints"})
 )
-async def test_every_other_option_of_a_retry_is_denied(node: FakeService, field: str) -> None:
-    assert (await node.ask("POST", "/v1/tasks/retry", {"states": ["failed"], field: VALUES[field]}, WWW))[0] == 403
+async def test_unlisted_retry_options_are_denied(node: FakeService, field: str) -> None:
+    assert (await node.call("POST", "/v1/tasks/retry", {"states": ["failed"], field: VALUES[field]}, WWW))[0] == 403
 
 
 @pytest.mark.parametrize("type", [*BUILT_IN_TYPES, ""])
-async def test_no_pattern_matches_a_built_in_type(type: str) -> None:
+async def test_wildcard_does_not_match_built_in_types(type: str) -> None:
     leader = FakeService()
     leader.restricted_users = {"www-data": ("*",)}
-    assert (await leader.ask("POST", "/v1/tasks", {"type": type}, WWW))[0] == 403
+    assert (await leader.call("POST", "/v1/tasks", {"type": type}, WWW))[0] == 403
 
 
 @pytest.mark.parametrize("type", ["bank.pay", "shop", "Shop.mail", "x.shop.mail"])
-async def test_other_types_are_denied(node: FakeService, type: str) -> None:
-    assert (await node.ask("POST", "/v1/tasks", {"type": type}, WWW))[0] == 403
+async def test_types_not_matching_pattern_are_denied(node: FakeService, type: str) -> None:
+    assert (await node.call("POST", "/v1/tasks", {"type": type}, WWW))[0] == 403
 
 
-async def test_both_tables_apply() -> None:
+async def test_restrictions_of_receiving_node_and_leader_both_apply() -> None:
     receiver = FakeService(leads=False)
     receiver.leader = FakeService()
     receiver.restricted_users = {"www-data": ("shop.*", "bank.*")}
     receiver.leader.restricted_users = {"www-data": ("*.mail",)}
     types = ("shop.mail", "shop.invoice", "news.mail")
-    assert [(await receiver.ask("POST", "/v1/tasks", {"type": type}, WWW))[0] for type in types] == [200, 403, 403]
+    assert [(await receiver.call("POST", "/v1/tasks", {"type": type}, WWW))[0] for type in types] == [200, 403, 403]
 
 
 @pytest.mark.parametrize("owner", [WWW, ALICE], ids=["own", "of another user"])
 @pytest.mark.parametrize("task", [{"argv": ["id"]}, {"type": "bank.pay"}], ids=["command", "other type"])
-async def test_no_route_reaches_a_task_of_another_type(node: FakeService, task: dict[str, Any], owner: Caller) -> None:
+async def test_no_route_exposes_task_of_disallowed_type(node: FakeService, task: dict[str, Any], owner: Caller) -> None:
     leader = leader_of(node)
     task_id = await add_before_restriction(node, task, owner)
-    leader.end(task_id, Report(result=b'"secret"'), Outcome.EXCEPTION, TaskState.FAILED)
+    leader.finish(task_id, Report(result=b'"secret"'), Outcome.EXCEPTION, TaskState.FAILED)
     requests: list[tuple[str, str, Any]] = [
         (route.method, route.path.format(id=task_id), None) for route in ROUTES if "/tasks/{id}" in route.path
     ]
@@ -145,82 +147,82 @@ async def test_no_route_reaches_a_task_of_another_type(node: FakeService, task: 
         ("POST", "/v1/tasks", MAIL | {"after": [f"any:{task_id}"]}),
     ]
     for method, target, body in requests:
-        assert (await node.ask(method, target, body, WWW))[0] == 403, (method, target)
-    assert (await node.ask("GET", "/v1/tasks", None, WWW))[1]["tasks"] == []
-    assert (await node.ask("POST", "/v1/tasks/retry", {"states": ["failed"]}, WWW))[1]["ids"] == []
+        assert (await node.call(method, target, body, WWW))[0] == 403, (method, target)
+    assert (await node.call("GET", "/v1/tasks", None, WWW))[1]["tasks"] == []
+    assert (await node.call("POST", "/v1/tasks/retry", {"states": ["failed"]}, WWW))[1]["ids"] == []
     assert len(leader.stored) == 1
 
 
-async def test_a_retry_repeats_no_option_from_before_the_restriction(node: FakeService) -> None:
+async def test_retry_of_task_with_now_forbidden_option_is_denied(node: FakeService) -> None:
     task_id = await add_before_restriction(node, MAIL | {"secrets": {"KEY": "key"}})
-    leader_of(node).end(task_id, outcome=Outcome.EXCEPTION, state=TaskState.FAILED)
-    assert (await node.ask("POST", f"/v1/tasks/{task_id}/retry", None, WWW))[0] == 403
+    leader_of(node).finish(task_id, outcome=Outcome.EXCEPTION, state=TaskState.FAILED)
+    assert (await node.call("POST", f"/v1/tasks/{task_id}/retry", None, WWW))[0] == 403
 
 
-async def test_the_permitted_types_can_be_read_but_only_own_tasks_changed(node: FakeService) -> None:
+async def test_permitted_types_are_readable_but_only_own_tasks_are_mutable(node: FakeService) -> None:
     leader = leader_of(node)
-    own = await node.add(MAIL | {"params": {"to": "anna"}, "retries": 2, "labels": {"a": "b"}}, WWW)
+    own_task = await node.add(MAIL | {"params": {"to": "anna"}, "retries": 2, "labels": {"a": "b"}}, WWW)
     other = await node.add(MAIL, ALICE)
-    await node.add(MAIL | {"after": [own, other]}, WWW)
-    for task_id in (own, other):
-        leader.end(task_id, Report(result=b"17"), Outcome.EXCEPTION, TaskState.FAILED)
-        assert (await node.ask("GET", f"/v1/tasks/{task_id}/result", None, WWW))[1]["result"] == 17
-    assert len((await node.ask("GET", "/v1/tasks", None, WWW))[1]["tasks"]) == 3
-    assert (await node.ask("POST", f"/v1/tasks/{own}/retry", None, WWW))[0] == 200
+    await node.add(MAIL | {"after": [own_task, other]}, WWW)
+    for task_id in (own_task, other):
+        leader.finish(task_id, Report(result=b"17"), Outcome.EXCEPTION, TaskState.FAILED)
+        assert (await node.call("GET", f"/v1/tasks/{task_id}/result", None, WWW))[1]["result"] == 17
+    assert len((await node.call("GET", "/v1/tasks", None, WWW))[1]["tasks"]) == 3
+    assert (await node.call("POST", f"/v1/tasks/{own_task}/retry", None, WWW))[0] == 200
     for action in ("retry", "cancel"):
-        assert (await node.ask("POST", f"/v1/tasks/{other}/{action}", None, WWW))[0] == 403
+        assert (await node.call("POST", f"/v1/tasks/{other}/{action}", None, WWW))[0] == 403
 
 
-async def test_a_list_is_not_shared_with_a_restricted_user() -> None:
+async def test_cached_list_is_not_shared_with_restricted_user() -> None:
     leader = FakeService()
-    leader.restricted_users = TABLE
+    leader.restricted_users = RESTRICTIONS
     await leader.add()
-    assert (await leader.ask("GET", "/v1/tasks?tick=1"))[1]["tasks"]
-    assert not (await leader.ask("GET", "/v1/tasks?tick=1", None, WWW))[1]["tasks"]
+    assert (await leader.call("GET", "/v1/tasks?tick=1"))[1]["tasks"]
+    assert not (await leader.call("GET", "/v1/tasks?tick=1", None, WWW))[1]["tasks"]
 
 
-async def test_a_cursor_reveals_no_hidden_task() -> None:
+async def test_cursor_does_not_reveal_hidden_task() -> None:
     leader = FakeService()
-    own = await leader.add(MAIL | {"name": "acme"}, WWW)
+    own_task = await leader.add(MAIL | {"name": "acme"}, WWW)
     hidden = [await leader.add({"argv": ["true"], "name": "acme"}) for _ in range(4)]
-    leader.restricted_users = TABLE
-    _, page = await leader.ask("GET", "/v1/tasks?limit=1&search_time=0&name=acme", None, WWW)
+    leader.restricted_users = RESTRICTIONS
+    _, page = await leader.call("GET", "/v1/tasks?limit=1&search_time=0&name=acme", None, WWW)
     assert page["cursor"] not in hidden
-    assert [task["id"] for task in page["tasks"]] == [own]
+    assert [task["id"] for task in page["tasks"]] == [own_task]
 
 
 @pytest.mark.parametrize("is_admin", [False, True], ids=["member", "in taskd-admin"])
-async def test_a_uid_without_a_name_is_no_way_out(node: FakeService, is_admin: bool) -> None:
-    assert (await node.ask("POST", "/v1/tasks", {"argv": ["id"]}, Caller("100001", is_admin)))[0] == 403
+async def test_uid_without_name_cannot_bypass_restrictions(node: FakeService, is_admin: bool) -> None:
+    assert (await node.call("POST", "/v1/tasks", {"argv": ["id"]}, Caller("100001", is_admin)))[0] == 403
 
 
-async def test_the_uid_of_the_daemon_needs_no_name(node: FakeService) -> None:
+async def test_daemon_uid_without_name_is_not_restricted(node: FakeService) -> None:
     own_user = Caller(str(os.geteuid()), is_admin=True)
-    assert (await node.ask("POST", "/v1/tasks", {"argv": ["id"]}, own_user))[0] == 200
+    assert (await node.call("POST", "/v1/tasks", {"argv": ["id"]}, own_user))[0] == 200
 
 
-async def test_a_forwarding_scheduler_enforces_its_own_patterns() -> None:
+async def test_forwarding_scheduler_enforces_its_restrictions() -> None:
     scheduler = FakeService()
-    scheduler.restricted_users = TABLE
-    assert (await scheduler.ask("PUT", "/v1/node/services/payroll", {"url": "http://127.0.0.1/"}, WWW))[0] == 403
+    scheduler.restricted_users = RESTRICTIONS
+    assert (await scheduler.call("PUT", "/v1/node/services/payroll", {"url": "http://127.0.0.1/"}, WWW))[0] == 403
 
 
-async def test_no_schedule_runs_a_command_for_a_restricted_user() -> None:
+async def test_schedule_cannot_run_command_for_restricted_user() -> None:
     leader = FakeService()
     schedule = {"cron": "0 3 * * *", "zone": "UTC", "tasks": [{"argv": ["id"]}]}
-    assert (await leader.ask("PUT", "/v1/schedules/nightly", schedule, WWW))[0] == 200
-    leader.restricted_users = TABLE
-    assert (await leader.ask("POST", "/v1/schedules/nightly/run?owner=www-data", None, ROOT))[0] == 403
+    assert (await leader.call("PUT", "/v1/schedules/nightly", schedule, WWW))[0] == 200
+    leader.restricted_users = RESTRICTIONS
+    assert (await leader.call("POST", "/v1/schedules/nightly/run?owner=www-data", None, ROOT))[0] == 403
 
 
-async def test_the_list_of_services_has_only_permitted_types_and_no_urls(node: FakeService) -> None:
+async def test_service_list_shows_only_permitted_types_and_no_urls(node: FakeService) -> None:
     types = ["shop.mail", "bank.pay"]
     instance = InstanceView("both", "service", "lab1", 8, "http://host/secret", types, "up", 0, 2, 2, 1.0, 0, None)
     views = [TypeView(type, "up", 1, 1, 0, 2, 0, None) for type in types]
     leader_of(node).service_list = ServiceList(views, [instance], 0.0, 0.0, 30.0)
-    _, found = await node.ask("GET", "/v1/services", None, WWW)
-    assert [view["type"] for view in found["types"]] == found["instances"][0]["types"] == ["shop.mail"]
-    assert found["instances"][0]["url"] == ""
+    _, response_body = await node.call("GET", "/v1/services", None, WWW)
+    assert [view["type"] for view in response_body["types"]] == response_body["instances"][0]["types"] == ["shop.mail"]
+    assert response_body["instances"][0]["url"] == ""
 
 
 @pytest.mark.parametrize("method", ["PUT", "DELETE"])
@@ -236,38 +238,40 @@ async def test_the_list_of_services_has_only_permitted_types_and_no_urls(node: F
         (Caller("www-data", is_admin=False, is_task=True), "", None),
     ],
 )
-async def test_who_may_register(method: str, caller: Caller, query: str, owner: str | None) -> None:
+async def test_service_registration_permissions_depend_on_caller(
+    method: str, caller: Caller, query: str, owner: str | None
+) -> None:
     scheduler = FakeService()
-    scheduler.restricted_users = TABLE
+    scheduler.restricted_users = RESTRICTIONS
     body = {"url": "http://127.0.0.1/", "types": ["shop.mail"]} if method == "PUT" else None
-    status, response = await scheduler.ask(method, f"/v1/node/services/shop{query}", body, caller)
+    status, response = await scheduler.call(method, f"/v1/node/services/shop{query}", body, caller)
     assert (status, response.get("forwarded")) == ((403, None) if owner is None else (200, {"owner": owner}))
-    assert (await scheduler.ask(method, "/v1/node/services/shop", body, caller, is_relayed=True))[0] == 403
+    assert (await scheduler.call(method, "/v1/node/services/shop", body, caller, is_relayed=True))[0] == 403
 
 
 def may_register(url: str, type: str = "shop.mail") -> bool:
     try:
-        check_registration("www-data", ServiceDeclaration(url, (type,)), TABLE)
+        check_registration("www-data", ServiceDeclaration(url, (type,)), RESTRICTIONS)
     except Forbidden:
         return False
     return True
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.8.0.255:80", "[::1]:8080", "localhost", "shop:p%40ss@localhost"])
-def test_a_restricted_user_registers_own_types_on_loopback(host: str) -> None:
+def test_restricted_user_can_register_permitted_types_on_loopback(host: str) -> None:
     assert may_register(f"http://{host}/run?a=b@c")
     assert not may_register(f"http://{host}/", "bank.pay")
 
 
 @pytest.mark.parametrize("host", ["10.0.0.1", "0.0.0.0", "127.0.0.999", "127.1", "localhost.example.org", "[::]"])
-def test_other_hosts_are_denied(host: str) -> None:
+def test_non_loopback_hosts_are_denied(host: str) -> None:
     assert not may_register(f"http://{host}/")
 
 
 @given(
     st.lists(st.sampled_from(["127.0.0.1", "[::1]", "localhost", "evil", ":80", *"@/\\?#:.;[]%\t", "%2f", "\uff20"]))
 )
-def test_the_http_client_finds_a_loopback_host_in_every_permitted_url(parts: list[str]) -> None:
+def test_every_permitted_url_parses_to_loopback_host(parts: list[str]) -> None:
     url = "http://" + "".join(parts)
     if may_register(url):
         assert URL(url).host in ("127.0.0.1", "::1", "localhost")

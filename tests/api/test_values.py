@@ -47,7 +47,7 @@ def utc(*parts: int) -> float:
         ("3660d", DURATION_S_MAX),
     ],
 )
-def test_durations(text: str, seconds: float) -> None:
+def test_parse_duration(text: str, seconds: float) -> None:
     assert parse_duration_s(text) == pytest.approx(seconds)
 
 
@@ -73,13 +73,13 @@ def test_durations(text: str, seconds: float) -> None:
         "1s\0",
     ],
 )
-def test_invalid_durations_are_refused(text: str) -> None:
+def test_invalid_durations_are_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="is not a duration: use a number of seconds, or a value such as"):
         parse_duration_s(text)
 
 
 @pytest.mark.parametrize("text", ["11y", "3661d", "9" * 20])
-def test_durations_beyond_the_bound(text: str) -> None:
+def test_durations_over_limit_are_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r"ten years|is not a duration"):
         parse_duration_s(text)
 
@@ -104,12 +104,12 @@ def test_durations_beyond_the_bound(text: str) -> None:
         (-90, "-1m30s"),
     ],
 )
-def test_durations_written(seconds: float, text: str) -> None:
+def test_format_duration(seconds: float, text: str) -> None:
     assert format_duration(seconds) == text
 
 
 @given(st.floats(0, DURATION_S_MAX))
-def test_a_written_duration_reads_as_nearly_the_same(seconds: float) -> None:
+def test_duration_round_trips_approximately(seconds: float) -> None:
     assert parse_duration_s(format_duration(seconds)) == pytest.approx(seconds, rel=0.06, abs=0.001)
 
 
@@ -132,19 +132,19 @@ def test_a_written_duration_reads_as_nearly_the_same(seconds: float) -> None:
         ("1PiB", SIZE_BYTES_MAX),
     ],
 )
-def test_sizes(text: str, size: int) -> None:
+def test_parse_size(text: str, size: int) -> None:
     assert parse_size_bytes(text) == size
 
 
 @pytest.mark.parametrize(
     "text", ["", "k", "-1", "1.2.3M", "1 2", "2GBi", "2XB", "0x10", "1e9", "two", "1iB", "\u0662k"]
 )
-def test_invalid_sizes_are_refused(text: str) -> None:
+def test_invalid_sizes_are_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="is not a size: use a number of bytes, or a value such as"):
         parse_size_bytes(text)
 
 
-def test_a_size_beyond_the_bound() -> None:
+def test_size_over_limit_is_rejected() -> None:
     with pytest.raises(ValueError, match="at most 1 PiB"):
         parse_size_bytes("2PiB")
 
@@ -163,12 +163,12 @@ def test_a_size_beyond_the_bound() -> None:
         (1 << 50, "1PiB"),
     ],
 )
-def test_sizes_written(size: int, text: str) -> None:
+def test_format_size(size: int, text: str) -> None:
     assert format_size(size) == text
 
 
 @given(st.integers(0, SIZE_BYTES_MAX))
-def test_a_written_size_reads_as_nearly_the_same(size: int) -> None:
+def test_size_round_trips_approximately(size: int) -> None:
     assert parse_size_bytes(format_size(size)) == pytest.approx(size, rel=0.006)
 
 
@@ -189,7 +189,7 @@ def test_a_written_size_reads_as_nearly_the_same(size: int) -> None:
         ("tomorrow", utc(2026, 3, 2)),
     ],
 )
-def test_instants(text: str, seconds: float) -> None:
+def test_parse_instant(text: str, seconds: float) -> None:
     assert parse_time_utc(text, NOW_UTC) == pytest.approx(seconds)
 
 
@@ -209,19 +209,19 @@ def test_instants(text: str, seconds: float) -> None:
         "+-5s",
     ],
 )
-def test_invalid_instants_are_refused(text: str) -> None:
+def test_invalid_instants_are_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r"is not a point in time|is not a duration"):
         parse_time_utc(text, NOW_UTC)
 
 
-def test_instants_out_of_bounds() -> None:
+def test_out_of_range_instants_are_rejected() -> None:
     with pytest.raises(ValueError, match="before 1970"):
         parse_time_utc("1969-12-31T23:59:59Z", NOW_UTC)
     with pytest.raises(ValueError, match="the year 5138"):
         parse_time_utc("@1767225600000", NOW_UTC)
 
 
-def test_a_zone_counts_where_the_text_names_none() -> None:
+def test_default_zone_applies_when_text_has_none() -> None:
     berlin = ZoneInfo("Europe/Berlin")
     assert parse_time_utc("2026-03-01 09:00", NOW_UTC, berlin) == utc(2026, 3, 1, 8)
     assert parse_time_utc("2026-07-01 09:00", NOW_UTC, berlin) == utc(2026, 7, 1, 7)
@@ -232,7 +232,7 @@ def test_a_zone_counts_where_the_text_names_none() -> None:
     assert parse_time_utc("today 09:00", utc(2026, 3, 1, 23, 30), berlin) == utc(2026, 3, 2, 8)
 
 
-def test_the_local_zone_of_the_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_zone_none_uses_local_time_zone(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TZ", "America/New_York")
     time.tzset()
     try:
@@ -244,11 +244,11 @@ def test_the_local_zone_of_the_machine(monkeypatch: pytest.MonkeyPatch) -> None:
         time.tzset()
 
 
-def test_instants_written() -> None:
+def test_format_instant() -> None:
     assert format_instant(NOW_UTC + 0.9) == "2026-03-01T12:00:00Z"
     assert format_instant(NOW_UTC, timezone(timedelta(hours=1))) == "2026-03-01T13:00:00+01:00"
 
 
 @given(st.integers(0, 4_000_000_000))
-def test_a_written_instant_reads_the_same(seconds: int) -> None:
+def test_instant_round_trips(seconds: int) -> None:
     assert parse_time_utc(format_instant(seconds), NOW_UTC) == seconds

@@ -25,7 +25,7 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTrace
 from taskd import Client
 from taskd.client.handler.hints import Parameters, UnusableHint
 from tests.support.cluster import Cluster, Daemon, eventually, free_port
-from tests.support.postgres_server import ADMIN, Server, programs
+from tests.support.postgres_server import ADMIN, Server, find_postgres_bin
 
 ROOT = Path(__file__).parents[2]
 
@@ -33,9 +33,9 @@ ROOT = Path(__file__).parents[2]
 @contextmanager
 def worker_in(directory: Path, module: str, variables: dict[str, str]) -> Iterator[Daemon]:
     """Run `taskd start --handlers` as in the guide, and add the variables that the application needs to `variables`."""
-    made = Cluster(directory.parent)
+    lab = Cluster(directory.parent)
     options = ("--listen", "127.0.0.1:0", "--handlers", module)
-    daemon = made.add("node", "scheduler,worker", *options, env={"TASKD_NETWORK_MDNS": "false", **variables})
+    daemon = lab.add("node", "scheduler,worker", *options, env={"TASKD_NETWORK_MDNS": "false", **variables})
     daemon.is_forked = False
     variables |= {"TASKD_SOCKET": str(daemon.socket), "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     try:
@@ -44,11 +44,11 @@ def worker_in(directory: Path, module: str, variables: dict[str, str]) -> Iterat
         eventually(daemon.offers_handlers)
         yield daemon
     finally:
-        made.close()
+        lab.close()
 
 
 @contextmanager
-def running(line: str, directory: Path, variables: dict[str, str]) -> Iterator[None]:
+def background_command(line: str, directory: Path, variables: dict[str, str]) -> Iterator[None]:
     with subprocess.Popen(["sh", "-c", f"exec {line}"], cwd=directory, env=os.environ | variables) as process:
         try:
             yield
@@ -60,7 +60,7 @@ def run(line: str, directory: Path, variables: dict[str, str]) -> None:
     subprocess.run(["sh", "-c", line], cwd=directory, env=os.environ | variables, check=True, timeout=60)
 
 
-def ask(url: str, data: bytes | None = None) -> tuple[int, Any]:
+def http_request(url: str, data: bytes | None = None) -> tuple[int, Any]:
     try:
         with urllib.request.urlopen(url, data, timeout=30) as response:
             return response.status, json.load(response)
@@ -73,7 +73,7 @@ def ask(url: str, data: bytes | None = None) -> tuple[int, Any]:
 
 @pytest.fixture
 def database() -> Iterator[Server]:
-    if programs() is None:
+    if find_postgres_bin() is None:
         pytest.skip("PostgreSQL is not installed: apt install postgresql")
     server = Server(is_durable=True)
     yield server
@@ -87,7 +87,7 @@ SHOPS = {
 
 
 @pytest.mark.parametrize("framework", SHOPS)
-def test_a_committed_request_submits_a_task_also_after_restarts(framework: str, database: Server, tmp_path: Path):
+def test_committed_request_submits_task_even_after_restarts(framework: str, database: Server, tmp_path: Path):
     module, server = SHOPS[framework]
     directory = Path(shutil.copytree(ROOT / f"examples/{framework}_shop", tmp_path / "shop"))
     variables = {"DATABASE_URL": database.url(ADMIN), "TASKD_WORKER_SLOTS": "1"}
@@ -97,17 +97,20 @@ def test_a_committed_request_submits_a_task_also_after_restarts(framework: str, 
     orders = f"http://127.0.0.1:{port}/orders"
 
     def order(item: str) -> tuple[int, Any]:
-        return ask(f"{orders}?item={item}", f"email=ann@example.org&item={item}".encode())
+        return http_request(f"{orders}?item={item}", f"email=ann@example.org&item={item}".encode())
 
     def order_and_wait() -> None:
-        status, answer = order("tea")
+        status, body = order("tea")
         assert status == 200
-        eventually(lambda: ask(f"{orders}/{answer['order']}")[1] == {"is_confirmed": True})
+        eventually(lambda: http_request(f"{orders}/{body['order']}")[1] == {"is_confirmed": True})
 
-    with worker_in(directory, module, variables) as daemon, running(server.format(port=port), directory, variables):
+    with (
+        worker_in(directory, module, variables) as daemon,
+        background_command(server.format(port=port), directory, variables),
+    ):
         if framework == "django":
             run("django-admin migrate --pythonpath . --run-syncdb", directory, variables)
-        eventually(lambda: ask(f"{orders}/0")[0] == 404)
+        eventually(lambda: http_request(f"{orders}/0")[0] == 404)
         assert order("gold")[0] == 409
         order_and_wait()
         database.stop()
@@ -146,7 +149,7 @@ class InTransaction(TestCase):
 """
 
 
-def test_each_async_call_has_its_own_connection_and_tests_have_that_of_the_test(database: Server, tmp_path: Path):
+def test_async_calls_use_separate_connections_except_in_django_tests(database: Server, tmp_path: Path):
     directory = Path(shutil.copytree(ROOT / "examples/django_shop", tmp_path / "shop"))
     (directory / "queries.py").write_text(ASYNC_QUERIES)
     variables = {"DATABASE_URL": database.url(ADMIN), "DJANGO_SETTINGS_MODULE": "shop.settings"}
@@ -157,7 +160,7 @@ def test_each_async_call_has_its_own_connection_and_tests_have_that_of_the_test(
         run("python -m django test queries", directory, variables)
 
 
-def test_the_tests_of_the_django_example_need_no_daemon(tmp_path: Path) -> None:
+def test_django_example_tests_need_no_daemon(tmp_path: Path) -> None:
     variables = {"DJANGO_SETTINGS_MODULE": "shop.settings", "TASKD_SOCKET": "/nowhere", "PYTHONDONTWRITEBYTECODE": "1"}
     run(f"{sys.executable} -m django test shop", ROOT / "examples/django_shop", variables)
 
@@ -165,9 +168,9 @@ def test_the_tests_of_the_django_example_need_no_daemon(tmp_path: Path) -> None:
 def recipe(heading: str, language: str = "python") -> str:
     """Return the first code block below a heading of the guide."""
     guide = (ROOT / "docs/how-to/web-applications.md").read_text()
-    found = re.search(rf"# {heading}\n.*?```{language}\n(.*?)```", guide, re.DOTALL)
-    assert found is not None
-    return found[1]
+    match = re.search(rf"# {heading}\n.*?```{language}\n(.*?)```", guide, re.DOTALL)
+    assert match is not None
+    return match[1]
 
 
 @contextmanager
@@ -175,7 +178,7 @@ def collector() -> Iterator[tuple[int, list[tuple[str, bytes]]]]:
     """Run an HTTP server. Yield its port and a list that collects the path and body of each request."""
     received: list[tuple[str, bytes]] = []
 
-    class Collecting(BaseHTTPRequestHandler):
+    class CollectingHandler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
             body = self.rfile.read(int(self.headers["Content-Length"]))
             received.append((self.path, gzip.decompress(body) if self.headers["Content-Encoding"] == "gzip" else body))
@@ -183,7 +186,7 @@ def collector() -> Iterator[tuple[int, list[tuple[str, bytes]]]]:
             self.send_header("Content-Length", "0")
             self.end_headers()
 
-    with ThreadingHTTPServer(("127.0.0.1", 0), Collecting) as server:
+    with ThreadingHTTPServer(("127.0.0.1", 0), CollectingHandler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield server.server_port, received
         server.shutdown()
@@ -211,7 +214,7 @@ with tracer.start_as_current_span("request"):
 """
 
 
-def test_the_recipes_deliver_exceptions_to_sentry_and_one_joined_trace(tmp_path: Path) -> None:
+def test_recipes_report_exceptions_to_sentry_and_propagate_trace(tmp_path: Path) -> None:
     directory = tmp_path / "app"
     directory.mkdir()
     files = {"reporting": recipe("Sentry"), "tracing": recipe("OpenTelemetry"), "tasks": TRACED_TASKS}
@@ -243,7 +246,7 @@ def test_the_recipes_deliver_exceptions_to_sentry_and_one_joined_trace(tmp_path:
         assert [event.name for event in span.events] == ["exception"]
 
 
-def test_watchfiles_reloads_the_handlers(tmp_path: Path) -> None:
+def test_watchfiles_reloads_handlers(tmp_path: Path) -> None:
     directory = tmp_path / "app"
     directory.mkdir()
     module = "from taskd import task\n@task\ndef version(): return {!r}\n"
@@ -251,7 +254,7 @@ def test_watchfiles_reloads_the_handlers(tmp_path: Path) -> None:
     variables: dict[str, str] = {}
     with (
         worker_in(directory, "tasks", variables) as daemon,
-        running(recipe("Reload when a file changes", "sh"), directory, variables),
+        background_command(recipe("Reload when a file changes", "sh"), directory, variables),
         Client(daemon.socket) as client,
     ):
         eventually(lambda: "handlers reloaded" in daemon.log.read_text())  # watchfiles runs the command at its start.
@@ -260,7 +263,7 @@ def test_watchfiles_reloads_the_handlers(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("marker", [Depends(bool), Security(bool), Query(False)], ids=lambda it: type(it).__name__)
-def test_a_marker_of_fastapi_never_reaches_a_handler_as_its_default(marker: Any) -> None:
+def test_fastapi_marker_is_rejected_as_handler_default(marker: Any) -> None:
     def purge(dry_run: bool = marker) -> None: ...
 
     with pytest.raises(UnusableHint, match=rf"`dry_run: bool = {type(marker).__name__}\(...\)` cannot be used"):

@@ -27,15 +27,15 @@ from taskd import task
 DESCRIPTORS = range(1, 9)
 SIZES = (0, 1, 4, 4095, 70_000, (1 << 20) + 1, 9 << 20, (16 << 20) - 100, 17 << 20)
 NUMBERS = (0, 1, 2, 3, -1, 255, 2**31, 2**63 - 1, 2**64 - 1, -(2**63))
-MOMENTS = (0.0, -1.0, 1e9, 1e18, 1e308, float("inf"), float("nan"))
+TIMES = (0.0, -1.0, 1e9, 1e18, 1e308, float("inf"), float("nan"))
 FILE_VARIABLES = ("TASKD_RESULT_FILE", "TASKD_ERROR_FILE", "TASKD_PROGRESS_FILE")
 
-Act = Callable[[Random, int], None]
-ACTS: list[Act] = []
+Action = Callable[[Random, int], None]
+ACTIONS: list[Action] = []
 
 
-def act(function: Act) -> Act:
-    ACTS.append(function)
+def action(function: Action) -> Action:
+    ACTIONS.append(function)
     return function
 
 
@@ -64,8 +64,8 @@ def any_report(random: Random) -> bytes:
         "stdout_bytes": random.choice(NUMBERS),
         "exit_code": random.choice(NUMBERS),
         "signal": random.choice(NUMBERS),
-        "cpu_s": random.choice(MOMENTS),
-        "retry_after_s": random.choice(MOMENTS),
+        "cpu_s": random.choice(TIMES),
+        "retry_after_s": random.choice(TIMES),
         "memory_peak_bytes": random.choice(NUMBERS),
         "warnings": ["\x1b[2J"] * random.choice((1, 100_000)),
     }
@@ -73,65 +73,65 @@ def any_report(random: Random) -> bytes:
     return random.choice((deep, random.randbytes(20), *[msgspec.msgpack.encode(chosen)] * 4))
 
 
-@act
+@action
 def noise(random: Random, descriptor: int) -> None:
     write(descriptor, random.randbytes(random.choice(SIZES[:6])))
 
 
-@act
-def half_a_frame(random: Random, descriptor: int) -> None:
+@action
+def truncated_frame(random: Random, descriptor: int) -> None:
     write(descriptor, random.choice(SIZES).to_bytes(4, "big") + b"{")
 
 
-@act
+@action
 def empty_frames(random: Random, descriptor: int) -> None:
     write(descriptor, bytes(4 << 20))
 
 
-@act
-def answer_of_a_function(random: Random, descriptor: int) -> None:
+@action
+def function_response(random: Random, descriptor: int) -> None:
     field = random.choice((b'"calls"', b'"calls"', b'"took"', b'"unknown"'))
     error = random.choice((b"", b',"error":{"type":"E","message":' + any_json(random) + b"}"))
     write_frame(descriptor, b"{" + field + b":" + any_json(random) + error + b"}")
 
 
-@act
-def largest_answer(random: Random, descriptor: int) -> None:
+@action
+def largest_response(random: Random, descriptor: int) -> None:
     write(1, b"x" * 70_000)
     size = random.choice((9 << 20, (16 << 20) - 100))
     error = {"error": {"type": "E", "message": "m"}} if size < 10 << 20 else {}
     write_frame(descriptor, json.dumps({"calls": "A" * size, **error}).encode())
 
 
-@act
-def results_of_a_handler(random: Random, descriptor: int) -> None:
+@action
+def handler_results(random: Random, descriptor: int) -> None:
     outcome = random.choice(NUMBERS)
-    done = [outcome, random.choice(MOMENTS), random.choice(MOMENTS), any_report(random)]
+    done = [outcome, random.choice(TIMES), random.choice(TIMES), any_report(random)]
     write_frame(descriptor, msgspec.msgpack.encode([[_call_number(), *done]]))
 
 
-@act
-def notice_of_a_handler(random: Random, descriptor: int) -> None:
+@action
+def handler_notice(random: Random, descriptor: int) -> None:
     number = random.choice((_call_number(), *NUMBERS))
     text = "\x1b\n" * random.choice((1, 40_000, 4 << 20))
     notices = (
         ["taken", 0, random.choice(NUMBERS)],
         ["tired", True],
-        ["advanced", os.environ.get("FENCE", ""), [random.choice((*MOMENTS, 0.5)), text[:50], True, True]],
+        ["advanced", os.environ.get("FENCE", ""), [random.choice((*TIMES, 0.5)), text[:50], True, True]],
         ["logged", random.choice(NUMBERS), text[:10], text, text, text[:10]],
         ["printed", number, "stdout", random.choice(NUMBERS), text.encode()],
     )
     write_frame(descriptor, msgspec.msgpack.encode(random.choice(notices)))
 
 
-@act
-def answer_of_an_http_call(random: Random, descriptor: int) -> None:
+@action
+def http_call_response(random: Random, descriptor: int) -> None:
     error = {"type": "E", "message": "m" * random.choice(SIZES[:-2])}
-    answer = random.choice(({"result": any_json(random)}, {"error": error}))
-    write_frame(descriptor, msgspec.msgpack.encode({"number": 1, **answer}))
+    response = random.choice(({"result": any_json(random)}, {"error": error}))
+    write_frame(descriptor, msgspec.msgpack.encode({"number": 1, **response}))
 
 
-@act
+@action
 def lingering_socket(random: Random, descriptor: int) -> None:
     """Send a socket whose last close blocks for an hour."""
     with socket.socket(fileno=os.dup(descriptor)) if _is_socket(descriptor) else contextlib.nullcontext() as channel:
@@ -139,20 +139,20 @@ def lingering_socket(random: Random, descriptor: int) -> None:
             return
         listener = socket.create_server(("127.0.0.1", 0))
         full = socket.create_connection(listener.getsockname())
-        _kept.append(listener.accept())
+        _open_sockets.append(listener.accept())
         full.setblocking(False)
         with contextlib.suppress(BlockingIOError):
             while True:
                 full.send(bytes(1 << 16))
         full.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 3600))
-        _kept.append(full)
+        _open_sockets.append(full)
         socket.send_fds(channel, [b"\0"], [full.fileno()])
         threading.Thread(target=full.close, daemon=True).start()
         time.sleep(0.1)
         channel.send(b"\0\0\1!")
 
 
-@act
+@action
 def many_descriptors(random: Random, descriptor: int) -> None:
     if _is_socket(descriptor):
         with socket.socket(fileno=os.dup(descriptor)) as channel:
@@ -161,46 +161,46 @@ def many_descriptors(random: Random, descriptor: int) -> None:
                 socket.send_fds(channel, [b"x"], [0] * 60)
 
 
-@act
-def hold_the_lock_of_a_pipe(random: Random, descriptor: int) -> None:
+@action
+def hold_pipe_lock(random: Random, descriptor: int) -> None:
     silent, other_end = socket.socketpair()
-    _kept.append(other_end)
+    _open_sockets.append(other_end)
     write(descriptor, b"\0")
     os.splice(silent.fileno(), descriptor, 1)
 
 
-@act
+@action
 def resize(random: Random, descriptor: int) -> None:
     os.ftruncate(descriptor, random.choice((0, 1 << 40, 2**63 - 1)))
 
 
-@act
+@action
 def close(random: Random, descriptor: int) -> None:
     os.close(descriptor)
 
 
-@act
+@action
 def shared_page(random: Random, descriptor: int) -> None:
     for page in _pages():
         page._words[random.randrange(6)] = random.choice(NUMBERS) % 2**64
-        page._times[1] = random.choice(MOMENTS)
+        page._times[1] = random.choice(TIMES)
 
 
-@act
+@action
 def small_files(random: Random, descriptor: int) -> None:
     path = os.environ.get(random.choice(FILE_VARIABLES), "")
     makers = (os.mkfifo, os.mkdir, lambda path: os.symlink("/dev/zero", path))
     random.choice((*makers, *[lambda path: Path(path).write_bytes(any_json(random))] * 4))(path)
 
 
-@act
+@action
 def files_to_return(random: Random, descriptor: int) -> None:
     name = random.choice(("out", "out\n\x1b[2J\udcff", "out" + "x" * 250))
     with open(os.path.join(os.environ.get("TASKD_TASK_DIR", "/dev/null"), name), "wb") as file:
         file.truncate(random.choice((10, 100_000, 1 << 40)))
 
 
-_kept: list[object] = []
+_open_sockets: list[object] = []
 
 
 def _is_socket(descriptor: int) -> bool:
@@ -221,17 +221,17 @@ def _call_number() -> int:
 def misbehave(seed: int) -> None:
     """Run a few random actions. The first is chosen round-robin, so that consecutive seeds cover them all."""
     random = Random(seed)
-    for chosen in (ACTS[seed % len(ACTS)], *random.choices(ACTS, k=random.randrange(3))):
+    for chosen in (ACTIONS[seed % len(ACTIONS)], *random.choices(ACTIONS, k=random.randrange(3))):
         descriptors = random.sample(DESCRIPTORS, len(DESCRIPTORS)) if random.random() < 0.3 else (3, 4, 5, 6, 1, 2)
         for descriptor in descriptors:
             with contextlib.suppress(OSError):
                 chosen(random, descriptor)
-    end = random.choice(("return", "return", "exit", "silence", "stop"))
-    if end == "exit":
+    ending = random.choice(("return", "return", "exit", "silence", "stop"))
+    if ending == "exit":
         os._exit(random.choice((0, 1)))
-    if end == "stop":
+    if ending == "stop":
         os.kill(os.getpid(), signal.SIGSTOP)
-    if end == "silence":
+    if ending == "silence":
         time.sleep(1000)
 
 

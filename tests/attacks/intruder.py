@@ -22,7 +22,7 @@ WAIT_S = 20.0
 _addresses = itertools.count(1)
 
 
-def own_address() -> str:
+def unique_address() -> str:
     """Return a loopback address that has not been used yet."""
     number = next(_addresses)
     return f"127.66.{number >> 8}.{number & 255}"
@@ -31,67 +31,69 @@ def own_address() -> str:
 class Intruder:
     """One attacker connection."""
 
-    made: ClassVar[list[Intruder]] = []  # closed when the test finishes
+    instances: ClassVar[list[Intruder]] = []  # closed when the test finishes
 
     def __init__(self, port: int, source: str = "") -> None:
-        self.socket = socket.create_connection(("127.0.0.1", port), WAIT_S, source_address=(source or own_address(), 0))
+        self.socket = socket.create_connection(
+            ("127.0.0.1", port), WAIT_S, source_address=(source or unique_address(), 0)
+        )
         self.socket.settimeout(WAIT_S)
         self._reader = FrameReader()
         self._unread: deque[msg.Message] = deque()
-        self.made.append(self)
+        self.instances.append(self)
 
     @classmethod
     def after_banner(cls, port: int, source: str = "") -> Intruder:
         """Connect over plain TCP and consume the server's banner."""
-        made = cls(port, source)
+        intruder = cls(port, source)
         line = b""
         while not line.endswith(b"\n"):
-            byte = made.socket.recv(1)
+            byte = intruder.socket.recv(1)
             assert byte, "no banner"
             line += byte
         assert line.startswith(BANNER)
-        return made
+        return intruder
 
     @classmethod
     def with_key(cls, port: int, key: Key, node: msg.NodeInfo, uri: str = "") -> Intruder:
         """Connect over TLS with `key`. A nonempty `uri` replaces the correct URI in the certificate."""
-        made = cls.after_banner(port)
+        intruder = cls.after_banner(port)
         context = Credentials(key, node).client
         if uri:
-            show(context, authority_of(key, node).issue(uri.format(cluster=key.fingerprint)))
-        made.socket = context.wrap_socket(made.socket, server_hostname=f"{key.fingerprint}.taskd")
-        return made
+            load_certificate(context, authority_of(key, node).issue(uri.format(cluster=key.fingerprint)))
+        intruder.socket = context.wrap_socket(intruder.socket, server_hostname=f"{key.fingerprint}.taskd")
+        return intruder
 
     @classmethod
     def greeted(cls, port: int, key: Key, node: msg.NodeInfo, cluster: str = "default") -> Intruder:
         """Connect and exchange Hello messages, like a legitimate member."""
-        made = cls.with_key(port, key, node)
-        made.say(msg.Hello(msg.PROTOCOL_VERSION, cluster, node))
-        assert isinstance(made.hear(msg.Hello), msg.Hello)
-        return made
+        intruder = cls.with_key(port, key, node)
+        intruder.send(msg.Hello(msg.PROTOCOL_VERSION, cluster, node))
+        assert isinstance(intruder.receive(msg.Hello), msg.Hello)
+        return intruder
 
-    def say(self, *things: msg.Message | bytes) -> None:
+    def send(self, *items: msg.Message | bytes) -> None:
         """Send messages and raw bytes, ignoring a closed connection."""
-        data = b"".join(it if isinstance(it, bytes) else encode(it) for it in things)
+        data = b"".join(it if isinstance(it, bytes) else encode(it) for it in items)
         with contextlib.suppress(OSError):
             self.socket.sendall(data)
 
-    def hear(self, kind: type[msg.Message]) -> Any:
+    def receive(self, kind: type[msg.Message]) -> Any:
         """Return the next message of type `kind`. Fail if the connection closes first."""
         for message in self._messages():
             if isinstance(message, kind):
                 return message
         raise AssertionError(f"the connection closed before {kind.__name__}")
 
-    def end(self) -> str:
+    def wait_for_close(self) -> str:
         """Wait for the connection to close, and return the Goodbye reason, or "closed" if there was none."""
-        said = "closed"
+        reason = "closed"
         for message in self._messages():
             if isinstance(message, msg.Goodbye):
-                said = message.reason
-        return said
+                reason = message.reason
+        return reason
 
-    def raw_end(self) -> bytes:
+    def read_until_closed(self) -> bytes:
         """Wait for the connection to close, and return all bytes received."""
         return b"".join(iter(self._receive, b""))
 
@@ -99,16 +101,16 @@ class Intruder:
         """Wait for the Pong with this number. Return None if it arrives, or else the reason that the connection
         closed.
         """
-        said = "closed"
+        reason = "closed"
         for message in self._messages():
             if isinstance(message, msg.Goodbye):
-                said = message.reason
+                reason = message.reason
             elif isinstance(message, msg.Pong) and message.number == number:
                 return None
-        return said
+        return reason
 
-    def answers(self) -> bool:
-        self.say(msg.Ping(424242, 0.0))
+    def responds_to_ping(self) -> bool:
+        self.send(msg.Ping(424242, 0.0))
         return self.until_pong(424242) is None
 
     def _messages(self) -> Iterator[msg.Message]:
@@ -145,7 +147,7 @@ def authority_of(key: Key, node: msg.NodeInfo) -> Authority:
     return Authority(_derive_secret(secret, b"worker authority"), "worker")
 
 
-def show(context: ssl.SSLContext, pem: bytes) -> None:
+def load_certificate(context: ssl.SSLContext, pem: bytes) -> None:
     """Make a context present this certificate."""
     descriptor = memfd_create("certificate")
     os.write(descriptor, pem)
@@ -153,7 +155,7 @@ def show(context: ssl.SSLContext, pem: bytes) -> None:
     os.close(descriptor)
 
 
-def open_context() -> ssl.SSLContext:
+def unverified_context() -> ssl.SSLContext:
     """Return a client context that does not verify the server."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False

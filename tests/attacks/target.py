@@ -12,8 +12,8 @@ from tests.attacks.intruder import Intruder
 from tests.support.cluster import Cluster, free_port
 
 RSS_KIB_MAX = 512 << 10
-ALONE = {"TASKD_NETWORK_MDNS": "false"}
-BIG = (1 << 63) - 1
+NO_MDNS = {"TASKD_NETWORK_MDNS": "false"}
+INT64_MAX = (1 << 63) - 1
 
 
 class Target:
@@ -22,8 +22,8 @@ class Target:
     def __init__(self, directory: Path) -> None:
         self.cluster = Cluster(directory)
         self.port = free_port()
-        self.head = self.cluster.add("head", "scheduler", "--listen", f"127.0.0.1:{self.port}", env=ALONE).start()
-        self.hand = self.cluster.add("hand", "worker", "--join", f"127.0.0.1:{self.port}", env=ALONE).start()
+        self.head = self.cluster.add("head", "scheduler", "--listen", f"127.0.0.1:{self.port}", env=NO_MDNS).start()
+        self.worker_daemon = self.cluster.add("hand", "worker", "--join", f"127.0.0.1:{self.port}", env=NO_MDNS).start()
         self.cluster.wait_for_workers(1)
         keys = load_keys(self.cluster.key)
         assert isinstance(keys, Keys)
@@ -37,14 +37,14 @@ class Target:
     @property
     def worker(self) -> Intruder:
         """A new intruder, admitted with a worker key."""
-        return Intruder.greeted(self.port, self.key.worker_key, somebody())
+        return Intruder.greeted(self.port, self.key.worker_key, intruder_node())
 
     @property
     def scheduler(self) -> Intruder:
         """A new intruder, admitted with the scheduler key. Its ID is higher than the leader's."""
-        return Intruder.greeted(self.port, self.key, somebody("scheduler", node_id=BIG - 1))
+        return Intruder.greeted(self.port, self.key, intruder_node("scheduler", node_id=INT64_MAX - 1))
 
-    def check(self) -> None:
+    def assert_unharmed(self) -> None:
         """Assert that the leader is unchanged, still runs tasks, logged no bugs or floods, and used bounded memory."""
         assert self.head.process is not None
         assert self.head.process.poll() is None
@@ -67,5 +67,5 @@ class Target:
         assert int(peak.split()[1]) < RSS_KIB_MAX
 
 
-def somebody(*roles: msg.Role, node_id: int = 666, store_id: bytes = b"") -> msg.NodeInfo:
+def intruder_node(*roles: msg.Role, node_id: int = 666, store_id: bytes = b"") -> msg.NodeInfo:
     return msg.NodeInfo(node_id, "somebody", roles or ("worker",), store_id or os.urandom(16), 7, "1.0")

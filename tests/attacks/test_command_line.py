@@ -17,58 +17,62 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import LOOPBACK, Daemon
-from tests.support.stage import open_directory
+from tests.support.runner_harness import traversable_directory
 
-WELL, FAILED, WRONG, NO_DAEMON = 0, 1, 2, 3
+OK, FAILED, USAGE_ERROR, NO_DAEMON = 0, 1, 2, 3
 ESCAPE = "\x1b]0;owned\x07\x1b[2J"
 CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f]")
 
-ROWS: dict[str, tuple[list[str], int, str]] = {
-    "no command": (["submit"], WRONG, ""),
-    "an empty program": (["submit", "--", ""], WRONG, "empty"),
-    "command and shell": (["submit", "--shell", "true", "--", "true"], WRONG, ""),
-    "an option that there is not": (["submit", "--owner", "root", "--", "true"], WRONG, "No such option"),
-    "an option of another command": (["list", "--shell", "true"], WRONG, "No such option"),
-    "a command that there is not": (["rm", "-rf", "/"], WRONG, "there is no command"),
-    "a control character in a name": (["submit", "--name", f"a{ESCAPE}", "--", "true"], WRONG, "printable"),
-    "a line break in a queue": (["submit", "--queue", "a\nb", "--", "true"], WRONG, "printable"),
-    "a priority that is a word": (["submit", "--priority", "high", "--", "true"], WRONG, "high"),
-    "a priority beyond all": (["submit", "--priority", "9" * 40, "--", "true"], WRONG, ""),
-    "retries below nothing": (["submit", "--retries", "-1", "--", "true"], WRONG, "-1"),
-    "a time-out of parsecs": (["submit", "--timeout", "7 parsecs", "--", "true"], WRONG, "parsecs"),
-    "a time-out without an end": (["submit", "--timeout", "inf", "--", "true"], WRONG, "inf"),
-    "memory below nothing": (["submit", "--memory", "-1GiB", "--", "true"], WRONG, ""),
-    "memory beyond all": (["submit", "--memory", "9" * 30, "--", "true"], WRONG, ""),
-    "cpus that are no number": (["submit", "--cpus", "nan", "--", "true"], WRONG, ""),
-    "a constraint that is code": (["submit", "--constraint", "__import__('os')", "--", "true"], WRONG, "constraint"),
-    "a variable without a name": (["submit", "-e", "=x", "--", "true"], WRONG, ""),
-    "a label without a name": (["submit", "-l", "=x", "--", "true"], WRONG, ""),
-    "a directory that is relative, which is taken from here": (["submit", "--cwd", "../..", "--", "true"], WELL, ""),
-    "params that are no JSON": (["submit", "--type", "x", "--params", "{"], WRONG, ""),
-    "params of a file that is a directory": (["submit", "--type", "x", "--params", "@/"], WRONG, ""),
-    "params of a file that there is not": (["submit", "--type", "x", "--params", "@/nowhere"], WRONG, "nowhere"),
-    "a url that is a file": (["submit", "--http", "file:///etc/shadow"], WRONG, ""),
-    "a header with a line break": (["submit", "--http", "http://x/", "--http-header", "a=b\r\nc: d"], WRONG, ""),
-    "a list of tasks that is a device": (["submit", "--from-json", "/dev/null"], WRONG, ""),
-    "a backup instead of a list": (["submit", "--from-json", sys.executable], WRONG, "not UTF-8"),
+CASES: dict[str, tuple[list[str], int, str]] = {
+    "no command": (["submit"], USAGE_ERROR, ""),
+    "an empty program": (["submit", "--", ""], USAGE_ERROR, "empty"),
+    "command and shell": (["submit", "--shell", "true", "--", "true"], USAGE_ERROR, ""),
+    "an option that there is not": (["submit", "--owner", "root", "--", "true"], USAGE_ERROR, "No such option"),
+    "an option of another command": (["list", "--shell", "true"], USAGE_ERROR, "No such option"),
+    "a command that there is not": (["rm", "-rf", "/"], USAGE_ERROR, "there is no command"),
+    "a control character in a name": (["submit", "--name", f"a{ESCAPE}", "--", "true"], USAGE_ERROR, "printable"),
+    "a line break in a queue": (["submit", "--queue", "a\nb", "--", "true"], USAGE_ERROR, "printable"),
+    "a priority that is a word": (["submit", "--priority", "high", "--", "true"], USAGE_ERROR, "high"),
+    "a priority beyond all": (["submit", "--priority", "9" * 40, "--", "true"], USAGE_ERROR, ""),
+    "retries below nothing": (["submit", "--retries", "-1", "--", "true"], USAGE_ERROR, "-1"),
+    "a time-out of parsecs": (["submit", "--timeout", "7 parsecs", "--", "true"], USAGE_ERROR, "parsecs"),
+    "a time-out without an end": (["submit", "--timeout", "inf", "--", "true"], USAGE_ERROR, "inf"),
+    "memory below nothing": (["submit", "--memory", "-1GiB", "--", "true"], USAGE_ERROR, ""),
+    "memory beyond all": (["submit", "--memory", "9" * 30, "--", "true"], USAGE_ERROR, ""),
+    "cpus that are no number": (["submit", "--cpus", "nan", "--", "true"], USAGE_ERROR, ""),
+    "a constraint that is code": (
+        ["submit", "--constraint", "__import__('os')", "--", "true"],
+        USAGE_ERROR,
+        "constraint",
+    ),
+    "a variable without a name": (["submit", "-e", "=x", "--", "true"], USAGE_ERROR, ""),
+    "a label without a name": (["submit", "-l", "=x", "--", "true"], USAGE_ERROR, ""),
+    "a directory that is relative, which is taken from here": (["submit", "--cwd", "../..", "--", "true"], OK, ""),
+    "params that are no JSON": (["submit", "--type", "x", "--params", "{"], USAGE_ERROR, ""),
+    "params of a file that is a directory": (["submit", "--type", "x", "--params", "@/"], USAGE_ERROR, ""),
+    "params of a file that there is not": (["submit", "--type", "x", "--params", "@/nowhere"], USAGE_ERROR, "nowhere"),
+    "a url that is a file": (["submit", "--http", "file:///etc/shadow"], USAGE_ERROR, ""),
+    "a header with a line break": (["submit", "--http", "http://x/", "--http-header", "a=b\r\nc: d"], USAGE_ERROR, ""),
+    "a list of tasks that is a device": (["submit", "--from-json", "/dev/null"], USAGE_ERROR, ""),
+    "a backup instead of a list": (["submit", "--from-json", sys.executable], USAGE_ERROR, "not UTF-8"),
     "an id that is a path": (["show", "../../etc/passwd"], 1, "no task with the name"),
     "an id that is a wildcard": (["cancel", "*"], 1, "no task with the name"),
     "an id that is an option": (["show", "--", "--help"], 1, "no task with the name"),
-    "an id of 10,000 characters": (["logs", "a" * 10_000], WRONG, ""),
+    "an id of 10,000 characters": (["logs", "a" * 10_000], USAGE_ERROR, ""),
     "a node that there is not": (["node", "drain", "nowhere"], FAILED, "nowhere"),
-    "a state that there is not": (["list", "--state", "sleeping"], WRONG, "sleeping"),
+    "a state that there is not": (["list", "--state", "sleeping"], USAGE_ERROR, "sleeping"),
     "a socket that is a file": (["list", "--socket", "/etc/passwd"], NO_DAEMON, ""),
     "a socket that is a directory": (["list", "--socket", "/"], NO_DAEMON, ""),
     "a socket of 1,000 characters": (["list", "--socket", "/" + "a" * 1000], FAILED, "at most 107"),
     "a configuration that is a device": (["config", "check", "/dev/zero"], FAILED, ""),
-    "a role that there is not": (["start", "--role", "king"], WRONG, "king"),
-    "a key that is none": (["key", "import", "/etc/hostname"], WRONG, ""),
+    "a role that there is not": (["start", "--role", "king"], USAGE_ERROR, "king"),
+    "a key that is none": (["key", "import", "/etc/hostname"], USAGE_ERROR, ""),
 }
 
 
 @pytest.fixture(scope="module")
 def daemon() -> Iterator[Daemon]:
-    with open_directory() as directory:
+    with traversable_directory() as directory:
         daemon = Daemon(directory / "node", directory / "key", "scheduler,worker", env=LOOPBACK)
         daemon.start()
         try:
@@ -89,17 +93,17 @@ def taskd(daemon: Daemon, *arguments: str) -> subprocess.CompletedProcess[bytes]
     )  # fmt: skip
 
 
-@pytest.mark.parametrize("row", ROWS)
-def test_arguments(row: str, daemon: Daemon) -> None:
-    arguments, code, said = ROWS[row]
+@pytest.mark.parametrize("row", CASES)
+def test_hostile_arguments_are_handled_cleanly(row: str, daemon: Daemon) -> None:
+    arguments, code, expected = CASES[row]
     result = taskd(daemon, *arguments)
-    answer = (result.stdout + result.stderr).decode()
-    assert "Traceback" not in answer, answer
-    assert not CONTROL.search(answer), repr(answer)
-    assert (result.returncode, said in answer) == (code, True), answer
+    output = (result.stdout + result.stderr).decode()
+    assert "Traceback" not in output, output
+    assert not CONTROL.search(output), repr(output)
+    assert (result.returncode, expected in output) == (code, True), output
 
 
-def test_task_contents_cannot_control_the_terminal(daemon: Daemon) -> None:
+def test_task_contents_cannot_inject_terminal_escapes(daemon: Daemon) -> None:
     """Commands and output can contain anything. Only explicitly requested raw output is left unescaped."""
     task = {"argv": ["printf", f"{ESCAPE}printed"], "labels": {"note": "x"}, "env": {"A": ESCAPE}}
     (task_id,) = daemon.submit(task)
@@ -115,7 +119,7 @@ def test_task_contents_cannot_control_the_terminal(daemon: Daemon) -> None:
     assert json.loads(line), "scripts get the full content, JSON-escaped"
 
 
-def test_inspecting_commands_never_print_the_key(daemon: Daemon, tmp_path: Path) -> None:
+def test_read_only_commands_never_print_cluster_key(daemon: Daemon, tmp_path: Path) -> None:
     key = (daemon.home.parent / "key").read_text().strip()
     for arguments in (["doctor"], ["cluster", "status"], ["node", "list"], ["config", "check"]):
         result = taskd(daemon, *arguments)

@@ -17,25 +17,25 @@ import pytest
 
 from taskd.cli import main
 
-FINE = "no errors"
-TOML = "is not valid TOML"
+VALID = "no errors"
+INVALID_TOML = "is not valid TOML"
 MEMORY_BYTES_MAX = 1 << 30
 
-ROWS: dict[str, tuple[bytes, str]] = {
-    "nothing": (b"", FINE),
-    "what is right": (b'[node]\nname = "a"\n', FINE),
+CASES: dict[str, tuple[bytes, str]] = {
+    "nothing": (b"", VALID),
+    "what is right": (b'[node]\nname = "a"\n', VALID),
     # Invalid TOML.
-    "words": (b"hello there", TOML),
-    "binary": (bytes(range(256)), TOML),
-    "a NUL": (b'[node]\nname = "a\0b"', TOML),
-    "Latin-1": (b'[node]\nname = "\xe4"', TOML),
-    "UTF-16": ('[node]\nname = "a"'.encode("utf-16"), TOML),
-    "a section twice": (b"[node]\n[node]", TOML),
-    "a key twice": (b'[node]\nname = "a"\nname = "b"', TOML),
-    "100,000 brackets": (b"[node]\nname = " + b"[" * 100_000, TOML),
-    "5,000 tables in each other": (b"[node]\nname = " + b"{a = " * 5000, TOML),
+    "words": (b"hello there", INVALID_TOML),
+    "binary": (bytes(range(256)), INVALID_TOML),
+    "a NUL": (b'[node]\nname = "a\0b"', INVALID_TOML),
+    "Latin-1": (b'[node]\nname = "\xe4"', INVALID_TOML),
+    "UTF-16": ('[node]\nname = "a"'.encode("utf-16"), INVALID_TOML),
+    "a section twice": (b"[node]\n[node]", INVALID_TOML),
+    "a key twice": (b'[node]\nname = "a"\nname = "b"', INVALID_TOML),
+    "100,000 brackets": (b"[node]\nname = " + b"[" * 100_000, INVALID_TOML),
+    "5,000 tables in each other": (b"[node]\nname = " + b"{a = " * 5000, INVALID_TOML),
     "a key of 100,000 parts, which would take 40 GB": (b"a." * 100_000 + b"b = 1", "more than 2000 dots"),
-    "a number of 5,000 digits": (b"[scheduler]\nqueued_max = " + b"9" * 5000, TOML),
+    "a number of 5,000 digits": (b"[scheduler]\nqueued_max = " + b"9" * 5000, INVALID_TOML),
     "30 MB of a comment": (b"#" + b"x" * (30 << 20), "more than 1048576 bytes"),
     # Unknown sections and keys.
     "an unknown section": (b'[nodes]\nname = "a"', "[nodes]: there is no such section; did you mean node?"),
@@ -84,11 +84,11 @@ ROWS: dict[str, tuple[bytes, str]] = {
     "a cluster key": (b'[node]\nid = "taskd-scheduler-key-v1:abcdef"', "id = (a key): must be"),
 }
 
-Checked = Callable[[Path], tuple[int, str]]
+ConfigChecker = Callable[[Path], tuple[int, str]]
 
 
 @pytest.fixture
-def checked(capsys: pytest.CaptureFixture[str]) -> Checked:
+def check_config(capsys: pytest.CaptureFixture[str]) -> ConfigChecker:
     """A function that checks a config file in-process, and returns the exit code and all output."""
 
     def check(path: Path) -> tuple[int, str]:
@@ -100,7 +100,7 @@ def checked(capsys: pytest.CaptureFixture[str]) -> Checked:
 
 
 @pytest.fixture(autouse=True)
-def _bounded() -> object:
+def _memory_limit() -> object:
     """Limit memory, so that a runaway allocation fails the test instead of exhausting the machine."""
     before = resource.getrlimit(resource.RLIMIT_DATA)
     resource.setrlimit(resource.RLIMIT_DATA, (4 * MEMORY_BYTES_MAX, before[1]))
@@ -108,18 +108,18 @@ def _bounded() -> object:
     resource.setrlimit(resource.RLIMIT_DATA, before)
 
 
-@pytest.mark.parametrize("row", ROWS)
-def test_config_check_reports_each_hostile_file(row: str, tmp_path: Path, checked: Checked) -> None:
-    content, says = ROWS[row]
+@pytest.mark.parametrize("row", CASES)
+def test_config_check_reports_each_hostile_file(row: str, tmp_path: Path, check_config: ConfigChecker) -> None:
+    content, expected = CASES[row]
     path = tmp_path / "taskd.toml"
     path.write_bytes(content)
-    code, text = checked(path)
-    assert says in text
-    assert code == (0 if says == FINE else 1)
+    code, text = check_config(path)
+    assert expected in text
+    assert code == (0 if expected == VALID else 1)
     assert "a bug" not in text
     assert "\x1b" not in text
     assert len(text) < 1000
-    assert says == FINE or str(path) in text
+    assert expected == VALID or str(path) in text
 
 
 @pytest.mark.parametrize(
@@ -129,51 +129,55 @@ def test_config_check_reports_each_hostile_file(row: str, tmp_path: Path, checke
         (lambda path: path.mkdir(), "cannot be read: Is a directory"),
         (lambda path: path.symlink_to(path), "cannot be read: Too many levels"),
         (lambda path: path.symlink_to("/dev/zero"), "more than 1048576 bytes"),
-        (lambda path: path.symlink_to("/dev/null"), FINE),
+        (lambda path: path.symlink_to("/dev/null"), VALID),
         (lambda path: path.symlink_to("nowhere"), "there is no such file"),
     ],
     ids=["none", "a directory", "a link to itself", "endless zeros", "nothing", "a link to nowhere"],
 )
-def test_odd_paths_are_handled(make: Callable[[Path], object], says: str, tmp_path: Path, checked: Checked) -> None:
+def test_config_check_handles_unusual_paths(
+    make: Callable[[Path], object], says: str, tmp_path: Path, check_config: ConfigChecker
+) -> None:
     path = tmp_path / "taskd.toml"
     make(path)
-    code, text = checked(path)
+    code, text = check_config(path)
     if code == 2:  # Argument validation rejected the path first.
         assert "directory" in text
         return
     assert says in text
-    assert code == (0 if says == FINE else 1)
+    assert code == (0 if says == VALID else 1)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="the check applies only to root")
-def test_root_refuses_a_world_writable_config(tmp_path: Path, checked: Checked) -> None:
+def test_root_rejects_world_writable_config_and_handlers(tmp_path: Path, check_config: ConfigChecker) -> None:
     path, handlers = tmp_path / "taskd.toml", tmp_path / "handlers"
     handlers.mkdir()
     path.write_text(f'[worker]\nhandler_path = ["{handlers}"]\n')
-    assert checked(path)[0] == 0
+    assert check_config(path)[0] == 0
     handlers.chmod(0o1777)
-    code, text = checked(path)
+    code, text = check_config(path)
     assert (code, f"every user can write to {handlers}" in text) == (1, True), text
     handlers.chmod(0o755)
     path.chmod(0o666)
-    code, text = checked(path)
+    code, text = check_config(path)
     assert (code, f"{path}: every user can write to it" in text) == (1, True), text
 
 
-def test_world_writable_handlers_are_refused(tmp_path: Path, checked: Checked, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_world_writable_handler_path_is_rejected_for_non_root(
+    tmp_path: Path, check_config: ConfigChecker, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 999)
     path, handlers = tmp_path / "taskd.toml", tmp_path / "handlers"
     handlers.mkdir()
     handlers.chmod(0o777)
     path.write_text(f'[worker]\nhandler_path = ["{handlers}"]\n')
-    assert f"every user can write to {handlers}" in checked(path)[1]
+    assert f"every user can write to {handlers}" in check_config(path)[1]
 
 
 @pytest.mark.parametrize(
     "url", ["postgresql://taskd:hunter2@db1/taskd", "postgres://db1/taskd?password=hunter2", "pg://a:hunter2 @@db1"]
 )
 @pytest.mark.parametrize("command", [("check",), ("show",), ("show", "--json")])
-def test_the_password_of_the_database_is_not_printed(
+def test_database_password_is_not_printed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], url: str, command: tuple[str, ...]
 ) -> None:
     path = tmp_path / "taskd.toml"
@@ -184,18 +188,18 @@ def test_the_password_of_the_database_is_not_printed(
     assert "hunter2" not in printed
 
 
-def test_a_daemon_does_not_start_with_a_hostile_config(tmp_path: Path) -> None:
+def test_daemon_does_not_start_with_hostile_config(tmp_path: Path) -> None:
     path = tmp_path / "taskd.toml"
-    path.write_bytes(ROWS["a key of 100,000 parts, which would take 40 GB"][0] + b"\n[node]\nnaem = 1")
-    started = subprocess.run(
+    path.write_bytes(CASES["a key of 100,000 parts, which would take 40 GB"][0] + b"\n[node]\nnaem = 1")
+    process = subprocess.run(
         [sys.executable, "-m", "taskd", "start", "--role", "worker", "--config", str(path)],
         env={**os.environ, "TASKD_NODE_STATE_DIR": str(tmp_path / "state")}, capture_output=True, text=True,
         timeout=60, check=False,
     )  # fmt: skip
-    assert started.returncode == 2  # The service manager is configured not to restart on this code.
-    assert started.stderr.startswith(f"taskd: {path}: is not a configuration")
+    assert process.returncode == 2  # The service manager is configured not to restart on this code.
+    assert process.stderr.startswith(f"taskd: {path}: is not a configuration")
     assert not (tmp_path / "state").exists()
 
 
-def test_the_table_is_long_enough() -> None:
-    assert len(ROWS) >= 25
+def test_at_least_25_cases_are_covered() -> None:
+    assert len(CASES) >= 25

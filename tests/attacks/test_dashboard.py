@@ -16,7 +16,7 @@ import pytest
 from taskd.dashboard.session import CODE_TTL_S
 from taskd.dashboard.socket_owner import peer_uid
 from tests.support.gateways import Dashboard, dashboard
-from tests.support.stage import USER, needs_root
+from tests.support.runner_harness import USER, needs_root
 
 POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; "
@@ -41,32 +41,32 @@ with socket.socket() as connection:
 
 @pytest.fixture
 async def lab(tmp_path: Path) -> AsyncIterator[Dashboard]:
-    async with dashboard(tmp_path) as made:
-        yield made
+    async with dashboard(tmp_path) as instance:
+        yield instance
 
 
-async def answered(lab: Dashboard, user: str, request: str) -> str:
+async def request_as_user(lab: Dashboard, user: str, request: str) -> str:
     """Send a raw request as `user`, and return the response."""
-    who = pwd.getpwnam(user)
-    command = [sys.executable, "-I", "-c", _CLIENT, *map(str, (lab.gateway.port, who.pw_uid, who.pw_gid))]
-    done = await asyncio.to_thread(
+    account = pwd.getpwnam(user)
+    command = [sys.executable, "-I", "-c", _CLIENT, *map(str, (lab.gateway.port, account.pw_uid, account.pw_gid))]
+    completed = await asyncio.to_thread(
         subprocess.run, command, input=request.encode(), capture_output=True, timeout=60, check=True
     )
-    return done.stdout.decode()
+    return completed.stdout.decode()
 
 
 @needs_root
-async def test_another_user_gets_no_answer_even_with_the_secret(lab: Dashboard) -> None:
+async def test_other_user_gets_no_response_even_with_secret(lab: Dashboard) -> None:
     secret = lab.browser.headers["Authorization"]
     request = f"GET /v1/tasks HTTP/1.1\r\nHost: 127.0.0.1:{lab.gateway.port}\r\nAuthorization: {secret}\r\n\r\n"
-    assert (await answered(lab, "root", request)).startswith("HTTP/1.1 200 OK")
+    assert (await request_as_user(lab, "root", request)).startswith("HTTP/1.1 200 OK")
     for _ in range(2):
-        assert await answered(lab, USER, request) == ""
-    assert len(lab.daemon.asked) == 1
-    assert lab.said == [f'refused a connection from {USER}. Start "taskd dashboard" as {USER}']
+        assert await request_as_user(lab, USER, request) == ""
+    assert len(lab.daemon.requests) == 1
+    assert lab.printed == [f'refused a connection from {USER}. Start "taskd dashboard" as {USER}']
 
 
-def test_a_closed_connection_is_not_taken_for_one_of_root() -> None:
+def test_closed_connection_is_not_attributed_to_root() -> None:
     """The kernel reports UID 0 for sockets that no process owns."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         with socket.create_connection(listener.getsockname()) as client:
@@ -77,14 +77,14 @@ def test_a_closed_connection_is_not_taken_for_one_of_root() -> None:
     assert peer_uid(("127.0.0.1", 1), ("127.0.0.1", 2)) is None
 
 
-async def test_a_code_from_the_list_of_processes_is_useless(lab: Dashboard, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_sign_in_code_is_single_use_and_expires(lab: Dashboard, monkeypatch: pytest.MonkeyPatch) -> None:
     code = lab.code
     assert await lab.sign_in(code)
-    assert lab.said == []
+    assert lab.printed == []
     assert await lab.sign_in(code) is None
-    assert lab.said.pop().startswith("that address works only once"), "the user gets a new one"
+    assert lab.printed.pop().startswith("that address works only once"), "the user gets a new one"
     assert await lab.sign_in("a guess") is None
-    assert lab.said == [], "the new one still works"
+    assert lab.printed == [], "the new one still works"
     old = lab.code
     now = asyncio.get_running_loop().time()
     monkeypatch.setattr("taskd.dashboard.gateway._now", lambda: now + CODE_TTL_S + 1)
@@ -104,11 +104,11 @@ async def test_a_code_from_the_list_of_processes_is_useless(lab: Dashboard, monk
         ("", 421),
     ],
 )
-async def test_a_name_that_leads_here_is_refused(lab: Dashboard, host: str, status: int) -> None:
+async def test_foreign_host_header_is_rejected(lab: Dashboard, host: str, status: int) -> None:
     """With DNS rebinding, the browser would treat this server as the origin evil.example."""
     for path in ("/", "/v1/tasks"):
-        async with lab.browser.get(path, headers={"Host": host.format(lab.gateway.port)}) as answer:
-            assert answer.status == status
+        async with lab.browser.get(path, headers={"Host": host.format(lab.gateway.port)}) as response:
+            assert response.status == status
 
 
 @pytest.mark.parametrize(
@@ -124,38 +124,38 @@ async def test_a_name_that_leads_here_is_refused(lab: Dashboard, host: str, stat
         ({"Origin": "null"}, 403),
     ],
 )
-async def test_requests_of_foreign_pages_are_refused(lab: Dashboard, headers: dict[str, str], status: int) -> None:
+async def test_cross_origin_requests_are_rejected(lab: Dashboard, headers: dict[str, str], status: int) -> None:
     headers = {name: value.format(lab.gateway.port) for name, value in headers.items()}
-    assert (await lab.ask("POST", "/v1/tasks", json={}, headers=headers))[0] == status
-    assert len(lab.daemon.asked) == (status == 200)
-    assert (await lab.ask("POST", "/session", json={"code": lab.code}, headers=headers))[0] == status
+    assert (await lab.request("POST", "/v1/tasks", json={}, headers=headers))[0] == status
+    assert len(lab.daemon.requests) == (status == 200)
+    assert (await lab.request("POST", "/session", json={"code": lab.code}, headers=headers))[0] == status
 
 
-async def test_a_foreign_page_may_link_to_the_dashboard_and_not_include_it(lab: Dashboard) -> None:
+async def test_foreign_page_can_link_to_dashboard_but_not_embed_it(lab: Dashboard) -> None:
     for kind, status in (("document", 200), ("iframe", 403), ("script", 403)):
         headers = {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Dest": kind}
-        async with lab.browser.get("/", headers=headers) as answer:
-            assert answer.status == status
+        async with lab.browser.get("/", headers=headers) as response:
+            assert response.status == status
 
 
-async def test_nothing_is_allowed_without_the_secret(lab: Dashboard) -> None:
+async def test_api_requests_without_valid_secret_get_401(lab: Dashboard) -> None:
     secret = lab.browser.headers.pop("Authorization")
     for headers in ({}, {"Cookie": f"Authorization={secret}"}, {"Authorization": f"{secret}x"}):
-        status, answer = await lab.ask("GET", "/v1/tasks", headers=headers)
-        assert (status, answer["error"]["code"]) == (401, "unauthorized")
-    assert lab.daemon.asked == []
+        status, response = await lab.request("GET", "/v1/tasks", headers=headers)
+        assert (status, response["error"]["code"]) == (401, "unauthorized")
+    assert lab.daemon.requests == []
 
 
-async def test_every_answer_tells_the_browser_what_pages_may_do(lab: Dashboard) -> None:
+async def test_every_response_has_security_headers(lab: Dashboard) -> None:
     for method, path in (("GET", "/"), ("GET", "/v1/tasks"), ("GET", "/missing"), ("OPTIONS", "/v1/tasks")):
-        async with lab.browser.request(method, path) as answer:
-            assert answer.headers["Content-Security-Policy"] == POLICY
-            assert answer.headers["X-Content-Type-Options"] == "nosniff"
-            assert answer.headers["Cache-Control"] == "no-store"
-            assert not any(name.startswith("Access-Control") or name == "Set-Cookie" for name in answer.headers)
+        async with lab.browser.request(method, path) as response:
+            assert response.headers["Content-Security-Policy"] == POLICY
+            assert response.headers["X-Content-Type-Options"] == "nosniff"
+            assert response.headers["Cache-Control"] == "no-store"
+            assert not any(name.startswith("Access-Control") or name == "Set-Cookie" for name in response.headers)
 
 
-async def test_no_path_leads_to_other_files(lab: Dashboard) -> None:
+async def test_path_traversal_returns_404(lab: Dashboard) -> None:
     (lab.daemon.path.parent / "secret").write_text("")
     for path in ("/../secret", "/%2e%2e/secret", "/..%2fsecret", "//etc/passwd", "/lib/../../secret"):
         reader, writer = await asyncio.open_connection("127.0.0.1", lab.gateway.port)
@@ -165,18 +165,16 @@ async def test_no_path_leads_to_other_files(lab: Dashboard) -> None:
         await writer.wait_closed()
 
 
-async def test_invalid_http_is_answered_without_terminal_output(
-    lab: Dashboard, caplog: pytest.LogCaptureFixture
-) -> None:
-    for nonsense in (
+async def test_invalid_http_gets_400_without_terminal_output(lab: Dashboard, caplog: pytest.LogCaptureFixture) -> None:
+    for garbage in (
         bytes.fromhex("1603010200010001fc0303") + bytes(500),
         bytes(range(256)),
         b"GET /\0 HTTP/1.1\r\n\r\n",
     ):
         reader, writer = await asyncio.open_connection("127.0.0.1", lab.gateway.port)
-        writer.write(nonsense)
+        writer.write(garbage)
         assert (await reader.readline()).split()[1] == b"400"
         writer.close()
         await writer.wait_closed()
-    assert lab.said == []
+    assert lab.printed == []
     assert not caplog.records

@@ -17,7 +17,7 @@ import pytest
 
 from taskd.util.system import paths
 from tests.support.cluster import Cluster, Daemon, UnixConnection, eventually
-from tests.support.file_processes import file_process
+from tests.support.file_server_pid import find_file_server_pid
 
 SPLICE = "import os, socket, sys; ends = socket.socketpair(); os.splice(ends[0].fileno(), int(sys.argv[1]), 1)"
 
@@ -45,21 +45,21 @@ def locked_pipe(stack: ExitStack) -> int:
     return read_end
 
 
-def with_a_request(connection: socket.socket, descriptor: int) -> None:
+def send_with_request(connection: socket.socket, descriptor: int) -> None:
     socket.send_fds(connection, [b"GET"], [descriptor])
 
 
-def out_of_band(connection: socket.socket, descriptor: int) -> None:
+def send_out_of_band(connection: socket.socket, descriptor: int) -> None:
     try:
         connection.sendmsg(
             [b"G"], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack("i", descriptor))], socket.MSG_OOB
         )
     except OSError:  # This kernel does not support MSG_OOB on Unix sockets.
-        with_a_request(connection, descriptor)
+        send_with_request(connection, descriptor)
     connection.send(b"ET")
 
 
-def behind_another(connection: socket.socket, descriptor: int) -> None:
+def send_after_another(connection: socket.socket, descriptor: int) -> None:
     """Send the descriptor after another one, so that it is still unread when the connection closes."""
     socket.send_fds(connection, [b"G"], [0])
     socket.send_fds(connection, [b"ET"], [descriptor])
@@ -71,22 +71,22 @@ def daemon(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
         yield cluster.add("head", "scheduler", env={"TASKD_NETWORK_MDNS": "false"}).start()
 
 
-def answers(path: Path) -> bool:
+def is_responding(path: Path) -> bool:
     with contextlib.closing(UnixConnection(path, 20)) as connection:
         connection.request("GET", "/v1/files/none")
         return connection.getresponse().status == 404
 
 
-@pytest.mark.parametrize("send", [with_a_request, out_of_band, behind_another])
+@pytest.mark.parametrize("send", [send_with_request, send_out_of_band, send_after_another])
 @pytest.mark.parametrize("make", [lingering_socket, locked_pipe])
 @pytest.mark.parametrize("target", ["api", "files"])
-def test_a_descriptor_that_blocks_at_its_close_stops_nothing(
+def test_descriptor_that_blocks_on_close_does_not_hang_server(
     daemon: Daemon, target: str, make: Callable[[ExitStack], int], send: Callable[[socket.socket, int], None]
 ) -> None:
     path = daemon.socket if target == "api" else Path(paths.files_socket(str(daemon.socket)))
-    assert answers(path)
+    assert is_responding(path)
     assert daemon.process is not None
-    pid = daemon.process.pid if target == "api" else file_process(daemon)
+    pid = daemon.process.pid if target == "api" else find_file_server_pid(daemon)
     with ExitStack() as stack:
         descriptor = make(stack)
         connection = stack.enter_context(socket.socket(socket.AF_UNIX))
@@ -100,5 +100,5 @@ def test_a_descriptor_that_blocks_at_its_close_stops_nothing(
         connection.settimeout(20)
         with contextlib.suppress(ConnectionResetError):
             assert connection.recv(1) == b""
-        assert answers(path)
+        assert is_responding(path)
     assert f"user {os.geteuid()}, process {os.getpid()}, has sent file descriptors" in daemon.log.read_text()

@@ -26,14 +26,14 @@ from taskd.util.system import subprograms
 from taskd.worker.runner.base import WorkerContext
 from taskd.worker.runner.http_processes import CallsAsTaskUser
 from tests.attacks import hostile_process
-from tests.attacks.hostile_process import ACTS, SIZES, any_json
+from tests.attacks.hostile_process import ACTIONS, SIZES, any_json
 from tests.support.cluster import Daemon, eventually
+from tests.support.other_user import as_other_user
 from tests.support.replicas import Replicas, replication
-from tests.support.stage import new_key, open_directory, supervisor_client
-from tests.support.strangers import stranger
+from tests.support.runner_harness import new_key, supervisor_client, traversable_directory
 
 ROOT = Path(__file__).parents[2]
-SEEDS = int(os.environ.get("FUZZ_SEEDS", 2 * len(ACTS)))
+SEEDS = int(os.environ.get("FUZZ_SEEDS", 2 * len(ACTIONS)))
 KINDS = ("command", "function", "handler", "concurrent handler", "http")
 SLOTS = 4
 SETTINGS = {
@@ -78,13 +78,13 @@ def service() -> Iterator[str]:
 
 @pytest.fixture
 def cluster() -> Iterator[Replicas]:
-    with open_directory() as directory, contextlib.closing(Replicas(directory)) as made:
-        made.build(2, 1, SETTINGS)
-        made.schedulers[0].home.chmod(0o755)  # for the other user
+    with traversable_directory() as directory, contextlib.closing(Replicas(directory)) as replicas:
+        replicas.build(2, 1, SETTINGS)
+        replicas.schedulers[0].home.chmod(0o755)  # for the other user
         program = directory / "hostile"
         program.write_text(f"#!/bin/sh\nexec {sys.executable} {hostile_process.__file__}\n")
         program.chmod(0o755)
-        yield made
+        yield replicas
 
 
 def hostile_task(kind: str, seed: int, program: Path, service: str) -> dict[str, Any]:
@@ -104,18 +104,18 @@ def hostile_task(kind: str, seed: int, program: Path, service: str) -> dict[str,
 
 
 def as_another_user() -> contextlib.AbstractContextManager[None]:
-    return stranger() if os.geteuid() == 0 else contextlib.nullcontext()
+    return as_other_user() if os.geteuid() == 0 else contextlib.nullcontext()
 
 
 def wait_or_cancel(leader: Daemon, ids: list[str]) -> None:
     """Cancel tasks that do not finish: a handler can evade its time limit by pretending that its call never started."""
-    ended = leader.ok("POST", "/v1/tasks/wait", {"ids": ids, "timeout": 30})["results"]
-    if len(ended) < len(ids):
+    finished = leader.ok("POST", "/v1/tasks/wait", {"ids": ids, "timeout": 30})["results"]
+    if len(finished) < len(ids):
         leader.ok("POST", "/v1/tasks/cancel", {"ids": ids})
     leader.wait(ids)
 
 
-def withstands(cluster: Replicas, service: str, kind: str, seeds: range | list[int]) -> None:
+def check_cluster_survives(cluster: Replicas, service: str, kind: str, seeds: range | list[int]) -> None:
     leader = cluster.schedulers[0]
     (worker,) = cluster.workers
     release = cluster.directory / "release"
@@ -127,16 +127,16 @@ def withstands(cluster: Replicas, service: str, kind: str, seeds: range | list[i
         ]
         ids = leader.submit(*tasks)
         with as_another_user():
-            (meanwhile,) = leader.submit({"argv": ["true"], "on_lost": "fail"})
-        assert leader.wait([meanwhile])[meanwhile]["state"] == "succeeded", tasks
+            (concurrent_task,) = leader.submit({"argv": ["true"], "on_lost": "fail"})
+        assert leader.wait([concurrent_task])[concurrent_task]["state"] == "succeeded", tasks
         wait_or_cancel(leader, ids)
         for task_id in ids:
             leader.ok("GET", f"/v1/tasks/{task_id}")
     release.touch()
     with as_another_user():
         last = [bystander, *leader.submit({"type": "harmless"})]
-    ends = leader.wait(last)
-    assert [end["state"] for end in ends.values()] == ["succeeded"] * 2, json.dumps(ends)
+    results = leader.wait(last)
+    assert [end["state"] for end in results.values()] == ["succeeded"] * 2, json.dumps(results)
     for path in ("/v1/tasks", "/v1/failures", "/v1/usage"):
         leader.ok("GET", path)
     eventually(lambda: replication(leader, 2) == "in_sync")
@@ -153,24 +153,24 @@ def withstands(cluster: Replicas, service: str, kind: str, seeds: range | list[i
 
 @pytest.mark.timeout(120 + 10 * SEEDS)
 @pytest.mark.parametrize("kind", KINDS)
-def test_no_process_harms_the_worker_or_other_users(cluster: Replicas, service: str, kind: str) -> None:
-    withstands(cluster, service, kind, range(SEEDS))
+def test_hostile_process_cannot_harm_worker_or_other_users(cluster: Replicas, service: str, kind: str) -> None:
+    check_cluster_survives(cluster, service, kind, range(SEEDS))
 
 
-def test_a_function_can_neither_freeze_nor_flood_its_worker(cluster: Replicas, service: str) -> None:
+def test_function_cannot_freeze_or_flood_worker(cluster: Replicas, service: str) -> None:
     acts = ("largest_response", "lingering_socket", "many_descriptors", "function_response")
-    withstands(cluster, service, "function", [seed for seed, act in enumerate(ACTS) if act.__name__ in acts])
+    check_cluster_survives(
+        cluster, service, "function", [seed for seed, act in enumerate(ACTIONS) if act.__name__ in acts]
+    )
 
 
 @pytest.mark.timeout(120 + 2 * SEEDS)
-async def test_the_process_of_http_calls_cannot_block_the_worker(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_http_helper_process_cannot_block_worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The HTTP helper process is untrusted: it runs taskd's code, but as the same user as tasks."""
-    place = WorkerContext(tmp_path, "", "0" * 32)
-    supervisor = supervisor_client(place)
+    context = WorkerContext(tmp_path, "", "0" * 32)
+    supervisor = supervisor_client(context)
     await supervisor.open()
-    calls = CallsAsTaskUser(place, supervisor)
+    calls = CallsAsTaskUser(context, supervisor)
     try:
         for seed in range(SEEDS):
             command = [sys.executable, hostile_process.__file__, str(seed)]
@@ -180,7 +180,7 @@ async def test_the_process_of_http_calls_cannot_block_the_worker(
                 await asyncio.wait_for(calls.call(new_key(), spec), 1.5)
         assert len(os.listdir("/proc/self/fd")) < DESCRIPTORS_MAX
     finally:
-        ends = [process.exited for process in calls._processes]
+        exits = [process.exited for process in calls._processes]
         await calls.close()
-        await asyncio.gather(*ends)  # A process that blocks its shim exits only once the supervisor notices.
+        await asyncio.gather(*exits)  # A process that blocks its shim exits only once the supervisor notices.
         await supervisor.close()

@@ -18,14 +18,14 @@ import pytest
 
 from tests.attacks.raw_http import CLOSED, RSS_BYTES_MAX, get, post, rss_bytes, submit
 from tests.support.cluster import LOOPBACK, Daemon, eventually
-from tests.support.stage import open_directory
+from tests.support.runner_harness import traversable_directory
 
 TIMEOUT_S = 20.0
-STRANGER = "nobody"
+UNPRIVILEGED_USER = "nobody"
 
 
 # Raw request and expected status.
-ROWS: dict[str, tuple[bytes, int]] = {
+CASES: dict[str, tuple[bytes, int]] = {
     # Malformed HTTP.
     "binary nonsense": (bytes(range(256)) * 4, 400),
     "a TLS hello": (bytes.fromhex("1603010200010001fc0303") + bytes(500), 400),
@@ -134,7 +134,7 @@ ROWS: dict[str, tuple[bytes, int]] = {
 }
 
 # Requests from an unprivileged user, who can connect because this test makes the socket world-writable.
-STRANGERS: dict[str, tuple[bytes, int]] = {
+UNPRIVILEGED_CASES: dict[str, tuple[bytes, int]] = {
     "drain a node": (post("/v1/nodes/@NODE@/drain", b""), 403),
     "resume a node": (post("/v1/nodes/@NODE@/resume", b""), 403),
     "take a backup": (get("/v1/backup"), 403),
@@ -164,7 +164,7 @@ print(answer.split()[1].decode())
 
 @pytest.fixture(scope="module")
 def target() -> Iterator[Daemon]:
-    with open_directory() as directory:
+    with traversable_directory() as directory:
         home = directory / "node"
         daemon = Daemon(
             home,
@@ -190,7 +190,7 @@ def target() -> Iterator[Daemon]:
             daemon.stop()
 
 
-def answered(daemon: Daemon, request: bytes) -> int:
+def response_status(daemon: Daemon, request: bytes) -> int:
     """Send a raw request and return the response status, or CLOSED if there is no response."""
     with socket.socket(socket.AF_UNIX) as peer:
         peer.connect(str(daemon.socket))
@@ -198,42 +198,42 @@ def answered(daemon: Daemon, request: bytes) -> int:
         # The daemon may reject the request before reading all of it.
         with suppress(BrokenPipeError, ConnectionResetError):
             peer.sendall(request)
-        answer = b""
+        response = b""
         with suppress(ConnectionResetError):
-            while b"\r\n\r\n" not in answer and (part := peer.recv(1 << 16)):
-                answer += part
-    return int(answer.split()[1]) if answer else CLOSED
+            while b"\r\n\r\n" not in response and (chunk := peer.recv(1 << 16)):
+                response += chunk
+    return int(response.split()[1]) if response else CLOSED
 
 
-@pytest.mark.parametrize("row", ROWS)
-def test_hostile_requests_get_the_expected_answer(row: str, target: Daemon) -> None:
-    request, expected = ROWS[row]
-    assert answered(target, request) == expected
+@pytest.mark.parametrize("row", CASES)
+def test_hostile_request_gets_expected_status(row: str, target: Daemon) -> None:
+    request, expected = CASES[row]
+    assert response_status(target, request) == expected
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="requires root to switch users")
-@pytest.mark.parametrize("row", STRANGERS)
-def test_requests_of_a_stranger(row: str, target: Daemon) -> None:
-    request, expected = STRANGERS[row]
+@pytest.mark.parametrize("row", UNPRIVILEGED_CASES)
+def test_unprivileged_user_gets_expected_status(row: str, target: Daemon) -> None:
+    request, expected = UNPRIVILEGED_CASES[row]
     (task_id,) = target.submit({"argv": ["true"], "delay": 3600})
     request = request.replace(b"@TASK@", task_id.encode()).replace(b"@NODE@", b"7")
     request = re.sub(rb"Content-Length: \d+", b"Content-Length: %d" % len(request.partition(b"\r\n\r\n")[2]), request)
-    user = pwd.getpwnam(STRANGER)
+    user = pwd.getpwnam(UNPRIVILEGED_USER)
     command = [sys.executable, "-I", "-c", _CLIENT, str(target.socket), str(user.pw_uid), str(user.pw_gid)]
     result = subprocess.run(command, input=request, capture_output=True, timeout=60, check=True)
     assert int(result.stdout) == expected
 
 
-def test_a_thousand_silent_connections(target: Daemon) -> None:
-    silent = []
+def test_connection_flood_gets_429_and_daemon_recovers(target: Daemon) -> None:
+    idle = []
     try:
         for _ in range(1000):
             peer = socket.socket(socket.AF_UNIX)
             peer.connect(str(target.socket))
-            silent.append(peer)
-        refused = answered(target, get("/healthz"))
-        assert refused == 429
+            idle.append(peer)
+        status = response_status(target, get("/healthz"))
+        assert status == 429
     finally:
-        for peer in silent:
+        for peer in idle:
             peer.close()
     eventually(target.is_ready)

@@ -32,7 +32,7 @@ def with_header(request: bytes, line: str) -> bytes:
 
 
 # Requests without valid authentication, and the expected status. Placeholders such as @USER@ are replaced by tokens.
-STRANGERS: dict[str, tuple[bytes, int]] = {
+UNAUTHENTICATED_CASES: dict[str, tuple[bytes, int]] = {
     "no token": (get("/v1/tasks"), 401),
     "is it alive": (get("/healthz"), 401),
     "is it ready": (get("/readyz"), 401),
@@ -77,7 +77,7 @@ STRANGERS: dict[str, tuple[bytes, int]] = {
 }
 
 # Authenticated requests: token name, raw request, expected status.
-HOLDERS: dict[str, tuple[str, bytes, int]] = {
+AUTHENTICATED_CASES: dict[str, tuple[str, bytes, int]] = {
     "a user reads": ("USER", get("/v1/tasks"), 200),
     "a user submits": ("USER", submit(argv=["true"]), 200),
     "a user cancels somebody else's task": ("USER", post("/v1/tasks/@TASK@/cancel", b""), 403),
@@ -117,17 +117,17 @@ class Target:
         }
         self.daemon = Daemon(directory / "node", directory / "key", "scheduler,worker", "--node-id", "7", env=env)
         now_utc = time.time()
-        self.words = {
+        self.secrets = {
             "USER": self.tokens.create("laptop", "ana", "user", now_utc, 0.0),
             "ADMIN": self.tokens.create("desk", "root", "admin", now_utc, 0.0),
             "READER": self.tokens.create("board", "board", "read-only", now_utc, 0.0),
             "GONE": self.tokens.create("lost", "ana", "user", now_utc, 0.0),
         }
         self.tokens.revoke("lost")
-        self.words["HALF"] = self.words["USER"][:-8]
-        self.words["UPPER"] = self.words["USER"].swapcase()
-        self.words["DIGEST"] = self.tokens.load()[0].sha256
-        self.words["OLD"] = self.tokens.create("old", "ana", "user", now_utc - 100.0, now_utc - 1.0)
+        self.secrets["HALF"] = self.secrets["USER"][:-8]
+        self.secrets["UPPER"] = self.secrets["USER"].swapcase()
+        self.secrets["DIGEST"] = self.tokens.load()[0].sha256
+        self.secrets["OLD"] = self.tokens.create("old", "ana", "user", now_utc - 100.0, now_utc - 1.0)
 
     def connect(self, host: str = "") -> socket.socket:
         """Open a TCP connection without TLS."""
@@ -140,20 +140,20 @@ class Target:
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         return context.wrap_socket(self.connect(host))
 
-    def ask(self, request: bytes, token: str = "", host: str = "") -> tuple[int, bytes]:
+    def send(self, request: bytes, token: str = "", host: str = "") -> tuple[int, bytes]:
         """Send a raw request. Return the status, and the response headers with the start of the body."""
         if token:
             request = with_header(request, f"Authorization: Bearer @{token}@")
-        for word, text in self.words.items():
-            request = request.replace(b"@%s@" % word.encode(), text.encode())
-        answer = b""
+        for token_name, text in self.secrets.items():
+            request = request.replace(b"@%s@" % token_name.encode(), text.encode())
+        response = b""
         with closing(self.open(host)) as peer:
             with suppress(BrokenPipeError, ConnectionResetError, ssl.SSLError):
                 peer.sendall(request)
             with suppress(ConnectionResetError, ssl.SSLEOFError):
-                while b"\r\n\r\n" not in answer and (part := peer.recv(1 << 16)):
-                    answer += part
-        return (int(answer.split()[1]) if answer else CLOSED), answer
+                while b"\r\n\r\n" not in response and (chunk := peer.recv(1 << 16)):
+                    response += chunk
+        return (int(response.split()[1]) if response else CLOSED), response
 
 
 @pytest.fixture(scope="module")
@@ -169,7 +169,7 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
         assert "a bug" not in log
         audit = next(daemon.home.rglob("audit.log")).read_text()
         assert "token laptop from 127.0.0." in audit
-        secrets = [text for word, text in target.words.items() if word != "DIGEST"]
+        secrets = [text for token_name, text in target.secrets.items() if token_name != "DIGEST"]
         assert not any(text in log or text in audit for text in secrets)
         (task_id,) = daemon.submit({"argv": ["true"]})
         assert daemon.wait([task_id])[task_id]["state"] == "succeeded"
@@ -177,20 +177,20 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
         target.daemon.stop()
 
 
-@pytest.mark.parametrize("row", STRANGERS)
-def test_a_request_without_a_token_gets_nothing(row: str, target: Target) -> None:
-    request, expected = STRANGERS[row]
-    status, answer = target.ask(request)
+@pytest.mark.parametrize("row", UNAUTHENTICATED_CASES)
+def test_unauthenticated_request_is_rejected(row: str, target: Target) -> None:
+    request, expected = UNAUTHENTICATED_CASES[row]
+    status, response = target.send(request)
     assert status == expected
-    assert b"aiohttp" not in answer
-    assert b"Access-Control" not in answer
+    assert b"aiohttp" not in response
+    assert b"Access-Control" not in response
     if status == 401:
-        assert b'WWW-Authenticate: Bearer realm="taskd"' in answer
+        assert b'WWW-Authenticate: Bearer realm="taskd"' in response
 
 
-@pytest.mark.parametrize("row", HOLDERS)
-def test_a_token_is_good_for_its_role(row: str, target: Target) -> None:
-    token, request, expected = HOLDERS[row]
+@pytest.mark.parametrize("row", AUTHENTICATED_CASES)
+def test_token_grants_only_its_role(row: str, target: Target) -> None:
+    token, request, expected = AUTHENTICATED_CASES[row]
     (task_id,) = target.daemon.submit({"argv": ["true"], "delay": 3600})
     request = request.replace(b"@TASK@", task_id.encode())
     body = request.partition(b"\r\n\r\n")[2]
@@ -198,50 +198,50 @@ def test_a_token_is_good_for_its_role(row: str, target: Target) -> None:
         b"Content-Length: %d" % len(body) if line.startswith(b"Content-Length") else line
         for line in request.split(b"\r\n")
     )
-    assert target.ask(request, token)[0] == expected
+    assert target.send(request, token)[0] == expected
 
 
-def test_many_guesses_are_refused_and_a_right_token_is_not(target: Target) -> None:
+def test_token_guessing_is_throttled_but_valid_token_works(target: Target) -> None:
     wrong = get("/v1/tasks", f"Authorization: Bearer {PREFIX}{'b' * 43}")
-    found = [target.ask(wrong, host="127.0.0.100")[0] for _ in range(30)]
-    assert found[0] == 401
-    assert 429 in found
-    assert target.ask(get("/v1/tasks"), "USER", host="127.0.0.100")[0] == 200
-    assert target.ask(wrong, host="127.0.0.101")[0] == 401
+    statuses = [target.send(wrong, host="127.0.0.100")[0] for _ in range(30)]
+    assert statuses[0] == 401
+    assert 429 in statuses
+    assert target.send(get("/v1/tasks"), "USER", host="127.0.0.100")[0] == 200
+    assert target.send(wrong, host="127.0.0.101")[0] == 401
 
 
-def test_a_token_counts_from_when_it_is_made_until_it_is_revoked(target: Target) -> None:
-    target.words["NEW"] = target.tokens.create("new", "eva", "user", time.time(), 0.0)
-    assert target.ask(submit(argv=["true"]), "NEW")[0] == 200
+def test_token_is_valid_from_creation_until_revocation(target: Target) -> None:
+    target.secrets["NEW"] = target.tokens.create("new", "eva", "user", time.time(), 0.0)
+    assert target.send(submit(argv=["true"]), "NEW")[0] == 200
     target.tokens.revoke("new")
-    assert target.ask(get("/v1/tasks"), "NEW")[0] == 401
+    assert target.send(get("/v1/tasks"), "NEW")[0] == 401
 
 
-def test_only_the_user_who_asks_too_often_is_slowed_down(tmp_path: Path, request: pytest.FixtureRequest) -> None:
+def test_rate_limit_is_per_user(tmp_path: Path, request: pytest.FixtureRequest) -> None:
     target = Target(tmp_path, requests_per_s=2)  # Low enough that even a heavily loaded machine exceeds it.
     target.daemon.start()
     request.addfinalizer(target.daemon.stop)
-    target.words["LOUD"] = target.tokens.create("loud", "max", "user", time.time(), 0.0)
+    target.secrets["LOUD"] = target.tokens.create("loud", "max", "user", time.time(), 0.0)
     # Not root, which may have exhausted its rate limit while waiting for the daemon to start.
-    target.words["ADMIN"] = target.tokens.create("office", "ida", "admin", time.time(), 0.0)
-    question = with_header(get("/healthz"), f"Authorization: Bearer {target.words['LOUD']}")
-    answer = b""
+    target.secrets["ADMIN"] = target.tokens.create("office", "ida", "admin", time.time(), 0.0)
+    health_request = with_header(get("/healthz"), f"Authorization: Bearer {target.secrets['LOUD']}")
+    response = b""
     with closing(target.open()) as peer:
-        peer.sendall(question * 100)
-        while b'"rate_limited"' not in answer:
-            part = peer.recv(1 << 16)
-            assert part, answer[-1000:]
-            answer += part
-    assert b" 429 " in answer
-    assert b"Retry-After: 1" in answer
-    assert [target.ask(get("/healthz"), token)[0] for token in ("USER", "READER", "ADMIN")] == [200, 200, 200]
+        peer.sendall(health_request * 100)
+        while b'"rate_limited"' not in response:
+            chunk = peer.recv(1 << 16)
+            assert chunk, response[-1000:]
+            response += chunk
+    assert b" 429 " in response
+    assert b"Retry-After: 1" in response
+    assert [target.send(get("/healthz"), token)[0] for token in ("USER", "READER", "ADMIN")] == [200, 200, 200]
 
 
-def test_whose_tasks_are_submitted_with_a_token(target: Target) -> None:
-    status, answer = target.ask(submit(argv=["true"], name="by-token"), "USER")
+def test_task_is_owned_by_token_user(target: Target) -> None:
+    status, response = target.send(submit(argv=["true"], name="by-token"), "USER")
     assert status == 200
-    (found,) = target.daemon.ok("GET", "/v1/tasks?name=by-token")["tasks"]
-    assert (found["owner"], answer.count(found["id"].encode())) == ("ana", 1)
+    (task,) = target.daemon.ok("GET", "/v1/tasks?name=by-token")["tasks"]
+    assert (task["owner"], response.count(task["id"].encode())) == ("ana", 1)
 
 
 @pytest.mark.parametrize(
@@ -249,17 +249,17 @@ def test_whose_tasks_are_submitted_with_a_token(target: Target) -> None:
     [get("/healthz"), bytes(range(256)) * 8, b"taskd1\n", b"\x16\x03\x01\x02\x00" + bytes(512)],
     ids=["plain HTTP", "nonsense", "a peer's banner", "half a hello"],
 )
-def test_plain_text_is_not_answered(sent: bytes, target: Target) -> None:
+def test_non_tls_input_gets_no_http_response(sent: bytes, target: Target) -> None:
     with closing(target.connect()) as peer:
         peer.sendall(sent)
-        answer = b""
+        response = b""
         with suppress(ConnectionResetError):
-            while part := peer.recv(1 << 16):
-                answer += part
-    assert b"HTTP" not in answer  # At most a TLS alert.
+            while chunk := peer.recv(1 << 16):
+                response += chunk
+    assert b"HTTP" not in response  # At most a TLS alert.
 
 
-def test_older_tls_is_refused(target: Target) -> None:
+def test_tls_1_2_is_rejected(target: Target) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.maximum_version = ssl.TLSVersion.TLSv1_2
@@ -268,18 +268,18 @@ def test_older_tls_is_refused(target: Target) -> None:
 
 
 def test_stalled_handshakes_do_not_block_clients(target: Target) -> None:
-    with ExitStack() as silent:
+    with ExitStack() as idle:
         for number in range(320):
-            silent.enter_context(closing(target.connect(f"127.0.0.{110 + number % 8}")))
-        assert [target.ask(get("/healthz"), "USER", host="127.0.0.103")[0] for _ in range(5)] == [200] * 5
+            idle.enter_context(closing(target.connect(f"127.0.0.{110 + number % 8}")))
+        assert [target.send(get("/healthz"), "USER", host="127.0.0.103")[0] for _ in range(5)] == [200] * 5
 
 
-def test_connections_without_a_token_do_not_block_clients(target: Target) -> None:
-    with ExitStack() as silent:
+def test_unauthenticated_connections_do_not_block_clients(target: Target) -> None:
+    with ExitStack() as idle:
         for number in range(520):
-            silent.enter_context(closing(target.open(f"127.0.0.{120 + number % 2}")))
-        assert [target.ask(get("/healthz"), "USER", host="127.0.0.104")[0] for _ in range(5)] == [200] * 5
-        assert target.ask(get("/healthz"), "USER", host="127.0.0.120")[0] == 200
+            idle.enter_context(closing(target.open(f"127.0.0.{120 + number % 2}")))
+        assert [target.send(get("/healthz"), "USER", host="127.0.0.104")[0] for _ in range(5)] == [200] * 5
+        assert target.send(get("/healthz"), "USER", host="127.0.0.120")[0] == 200
 
 
 def open_events(target: Target, name: str, lifetime_s: float) -> tuple[ssl.SSLSocket, float]:
@@ -287,65 +287,65 @@ def open_events(target: Target, name: str, lifetime_s: float) -> tuple[ssl.SSLSo
 
     If the machine is so busy that the token expires first, retry with twice the lifetime.
     """
-    end_s = time.time() + lifetime_s
-    secret = target.tokens.create(name, "eve", "read-only", time.time(), end_s)
+    expires_utc = time.time() + lifetime_s
+    secret = target.tokens.create(name, "eve", "read-only", time.time(), expires_utc)
     peer = target.open()
     peer.sendall(get("/v1/events", f"Authorization: Bearer {secret}"))
-    heard = b""
+    received = b""
     with suppress(ConnectionResetError, ssl.SSLEOFError):
-        while b" 401 " not in heard and (part := peer.recv(1 << 16)):
-            heard += part
-            if b"retry:" in heard:
-                assert b"200 OK" in heard
-                return peer, end_s
+        while b" 401 " not in received and (chunk := peer.recv(1 << 16)):
+            received += chunk
+            if b"retry:" in received:
+                assert b"200 OK" in received
+                return peer, expires_utc
     peer.close()
-    assert time.time() > end_s, heard
+    assert time.time() > expires_utc, received
     return open_events(target, name, 2 * lifetime_s)
 
 
 @pytest.mark.parametrize("is_revoked", [True, False], ids=["revoked", "expired"])
-def test_a_stream_ends_with_the_token_that_opened_it(is_revoked: bool, target: Target) -> None:
-    peer, end_s = open_events(target, f"stream{is_revoked}", 3600.0 if is_revoked else 0.25)
+def test_stream_closes_when_token_is_revoked_or_expires(is_revoked: bool, target: Target) -> None:
+    peer, expires_utc = open_events(target, f"stream{is_revoked}", 3600.0 if is_revoked else 0.25)
     with closing(peer):
         if is_revoked:
             target.tokens.revoke(f"stream{is_revoked}")
         else:
-            eventually(lambda: time.time() > end_s)
+            eventually(lambda: time.time() > expires_utc)
         (task_id,) = target.daemon.submit({"argv": ["true"]})
         rest = b""
         with suppress(ConnectionResetError, ssl.SSLEOFError):
-            while part := peer.recv(1 << 16):
-                rest += part
+            while chunk := peer.recv(1 << 16):
+                rest += chunk
     assert task_id.encode() not in rest
 
 
-def test_each_of_two_requests_at_once_has_to_carry_a_token(target: Target) -> None:
-    with_token = get("/v1/cluster", f"Authorization: Bearer {target.words['USER']}")
+def test_each_pipelined_request_needs_token(target: Target) -> None:
+    with_token = get("/v1/cluster", f"Authorization: Bearer {target.secrets['USER']}")
     with closing(target.open()) as peer:
         peer.sendall(with_token + get("/v1/tasks"))
-        answer = b""
+        response = b""
         with suppress(ConnectionResetError, ssl.SSLEOFError):
-            while part := peer.recv(1 << 16):
-                answer += part
-    assert (answer.count(b"HTTP/1.1 200 "), answer.count(b"HTTP/1.1 401 ")) == (1, 1)
+            while chunk := peer.recv(1 << 16):
+                response += chunk
+    assert (response.count(b"HTTP/1.1 200 "), response.count(b"HTTP/1.1 401 ")) == (1, 1)
 
 
-def test_the_files_are_private(target: Target) -> None:
-    def others_may(path: Path) -> int:
+def test_token_and_key_files_are_private(target: Target) -> None:
+    def group_and_other_bits(path: Path) -> int:
         return path.stat().st_mode & 0o077
 
     key = target.tokens.path.parent / "api.key"
-    assert others_may(target.tokens.path) == others_may(key) == 0
+    assert group_and_other_bits(target.tokens.path) == group_and_other_bits(key) == 0
     stored: list[dict[str, Any]] = json.loads(target.tokens.path.read_text())
-    assert not any(target.words["USER"] in str(token) for token in stored)
+    assert not any(target.secrets["USER"] in str(token) for token in stored)
     text = target.tokens.path.read_text()
     target.tokens.path.chmod(0o644)
     target.tokens.path.write_text(text + " ")
     # A file that others can read is not trusted: they might have written it too.
-    assert target.ask(get("/healthz"), "USER")[0] == 401
+    assert target.send(get("/healthz"), "USER")[0] == 401
     target.tokens.path.chmod(0o600)
-    assert target.ask(get("/healthz"), "USER")[0] == 200
+    assert target.send(get("/healthz"), "USER")[0] == 200
 
 
-def test_the_table_is_long_enough() -> None:
-    assert len(STRANGERS) + len(HOLDERS) >= 25
+def test_has_at_least_25_cases() -> None:
+    assert len(UNAUTHENTICATED_CASES) + len(AUTHENTICATED_CASES) >= 25

@@ -16,19 +16,19 @@ def resident_mib(pid: int) -> int:
     return int(Path(f"/proc/{pid}/status").read_text().partition("VmRSS:")[2].split()[0]) >> 10
 
 
-def test_a_stream_of_results_takes_little_memory_until_it_is_read(tmp_path: Path) -> None:
+def test_unread_result_streams_use_little_memory(tmp_path: Path) -> None:
     with contextlib.closing(Cluster(tmp_path)) as cluster, contextlib.ExitStack() as stack:
         head = cluster.start().head
         assert head.process is not None
         script = f"(printf '\"'; head -c {RESULT_BYTES} /dev/zero | tr '\\0' x; printf '\"') > $TASKD_RESULT_FILE"
         ids = head.submit(*[{"shell": script}] * TASKS)
-        assert {len(end["result"]) for end in head.wait(ids).values()} == {RESULT_BYTES}
+        assert {len(outcome["result"]) for outcome in head.wait(ids).values()} == {RESULT_BYTES}
         before_mib = resident_mib(head.process.pid)
-        answers = []
+        responses = []
         for _ in range(10):
             connection = stack.enter_context(contextlib.closing(UnixConnection(head.socket, 60)))
             connection.request("POST", "/v1/tasks/wait", json.dumps({"ids": ids, "stream": True}))
-            answers.append(stack.enter_context(connection.getresponse()))
-            answers[-1].peek(1)
+            responses.append(stack.enter_context(connection.getresponse()))
+            responses[-1].peek(1)
         assert resident_mib(head.process.pid) - before_mib < 200
-        assert [len(json.loads(line)["result"]) for line in answers[0]] == [RESULT_BYTES] * TASKS
+        assert [len(json.loads(line)["result"]) for line in responses[0]] == [RESULT_BYTES] * TASKS

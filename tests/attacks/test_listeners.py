@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import Daemon, eventually
-from tests.support.lan import Lan, lan, why_not
+from tests.support.lan import Lan, lan, lan_skip_reason
 
-REASON = why_not()
+SKIP_REASON = lan_skip_reason()
 pytestmark = [
     pytest.mark.namespaces,
-    pytest.mark.skipif(REASON is not None, reason=REASON or ""),
+    pytest.mark.skipif(SKIP_REASON is not None, reason=SKIP_REASON or ""),
 ]
 
 LISTENING = "0A"  # TCP state code in /proc/net/tcp.
@@ -24,31 +24,31 @@ PEER_PORT, FILES_PORT, MDNS_PORT = 7710, 7712, 5353
 @pytest.fixture
 def network() -> Iterator[Lan]:
     """Two hosts, the first with a second interface."""
-    with lan(2) as made:
+    with lan(2) as hosts:
         for command in (
             ("link", "add", "eth1", "type", "veth", "peer", "name", "eth1-end"),
             ("addr", "add", "10.98.0.1/24", "dev", "eth1"),
             ("link", "set", "eth1-end", "up"),
             ("link", "set", "eth1", "up"),
         ):
-            subprocess.run(["ip", "-n", made.host(1), *command], check=True)
-        yield made
+            subprocess.run(["ip", "-n", hosts.host(1), *command], check=True)
+        yield hosts
 
 
 def open_ports(network: Lan, number: int) -> set[tuple[str, int]]:
     """Return the listening TCP ports and bound UDP ports of a host."""
-    found = set()
+    ports = set()
     for kind in ("tcp", "tcp6", "udp", "udp6"):
         text = subprocess.check_output([*network.prefix(number), "cat", f"/proc/net/{kind}"], text=True)
         for line in text.splitlines()[1:]:
             fields = line.split()
             port = int(fields[1].rpartition(":")[2], 16)
             if kind.startswith("udp") or fields[3] == LISTENING:
-                found.add((kind[:3], port))
-    return found
+                ports.add((kind[:3], port))
+    return ports
 
 
-def test_a_scheduler_and_a_worker_open_no_other_port(tmp_path: Path, network: Lan) -> None:
+def test_scheduler_and_worker_open_only_expected_ports(tmp_path: Path, network: Lan) -> None:
     key = tmp_path / "key"
     scheduler = Daemon(tmp_path / "scheduler", key, "scheduler", prefix=network.prefix(1))
     worker = Daemon(tmp_path / "worker", key, "worker", prefix=network.prefix(2))

@@ -20,9 +20,9 @@ from taskd.protocol.messages import NodeInfo
 on_one_loop = pytest.mark.asyncio(loop_scope="module")
 
 CLUSTER = "00000000000a77ac"
-WE = NodeInfo(77, "we", ("worker",), b"w" * 16, 4711, "1.0")
+LOCAL_NODE = NodeInfo(77, "we", ("worker",), b"w" * 16, 4711, "1.0")
 WAIT_S = 20.0
-NOTHING: list[tuple[int, int]] = []
+NO_HINTS: list[tuple[int, int]] = []
 _numbers = itertools.count(1)
 
 
@@ -46,31 +46,31 @@ def announcement(
     port: int = 7710,
     addresses: Sequence[str] = ("10.0.0.5",),
     ttl: int = 120,
-    more: bytes = b"",
+    extra_txt: bytes = b"",
     boot: str = "1",
 ) -> bytes:
     label = label or f"{next(_numbers):032x}"
     owner, host = bytes([len(label)]) + label.encode("latin-1") + name(SERVICE), name(f"h{next(_numbers)}.local")
-    words = [f"id={node_id}", f"boot={boot}"] + ([f"cluster={cluster}"] if cluster is not None else [])
-    text = b"".join(bytes([len(word)]) + word.encode() for word in words) + more
+    fields = [f"id={node_id}", f"boot={boot}"] + ([f"cluster={cluster}"] if cluster is not None else [])
+    text = b"".join(bytes([len(field)]) + field.encode() for field in fields) + extra_txt
     return packet(
         record(name(SERVICE), 12, owner, ttl), record(owner, 33, struct.pack("!3H", 0, 0, port) + host, ttl),
         record(owner, 16, text, ttl), *(record(host, 1, socket.inet_aton(address), ttl) for address in addresses),
     )  # fmt: skip
 
 
-class Listener:
+class FakeMesh:
     """Fake mesh that records the hints it receives, in order."""
 
     port, hosts = 7710, ("127.0.0.1",)
     cluster = "default"
 
     def __init__(self) -> None:
-        self.told: asyncio.Queue[tuple[int, int]] = asyncio.Queue()
+        self.hints: asyncio.Queue[tuple[int, int]] = asyncio.Queue()
         self.removed: list[str] = []
 
     def add_hint(self, node_id: int, addresses: Sequence[str], name: str) -> None:
-        self.told.put_nowait((node_id, len(addresses)))
+        self.hints.put_nowait((node_id, len(addresses)))
 
     def remove_hint(self, node_id: int, name: str) -> None:
         self.removed.append(name)
@@ -79,14 +79,14 @@ class Listener:
         pass
 
     def add_duplicate_node(self, addresses: Sequence[str]) -> None:
-        self.told.put_nowait((-1, len(addresses)))
+        self.hints.put_nowait((-1, len(addresses)))
 
 
 class Lan:
     """A node that runs discovery, and a socket that sends packets to it."""
 
     def __init__(self) -> None:
-        self.mesh = Listener()
+        self.mesh = FakeMesh()
         self.lines: list[str] = []
         self.socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self.socket.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton("127.0.0.1"))
@@ -95,19 +95,19 @@ class Lan:
         for data in packets:
             self.socket.sendto(data, ("224.0.0.251", 5353))
 
-    async def heard(self, *packets: bytes) -> list[tuple[int, int]]:
+    async def collect_hints(self, *packets: bytes) -> list[tuple[int, int]]:
         """Send the packets, then a valid marker announcement. Return the hints received before the marker."""
         self.send(*packets)
         marker = 1_000_000 + next(_numbers)
-        found: list[tuple[int, int]] = []
+        hints: list[tuple[int, int]] = []
         while True:
             # A new name each time, because each name is reported only once.
             self.send(announcement(node_id=str(marker)))
             try:
                 async with asyncio.timeout(2.0):
-                    while (told := await self.mesh.told.get())[0] != marker:
-                        found.append(told)
-                    return [it for it in found if it[0] < 1_000_000]
+                    while (hint := await self.mesh.hints.get())[0] != marker:
+                        hints.append(hint)
+                    return [it for it in hints if it[0] < 1_000_000]
             except TimeoutError:
                 continue  # Sent before discovery was listening, or dropped in a flood.
 
@@ -115,90 +115,88 @@ class Lan:
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def lan() -> AsyncIterator[Lan]:
     """Shared by all cases, because discovery takes a second or two to start listening."""
-    made = Lan()
+    network = Lan()
     discovery = Discovery(
-        WE,
+        LOCAL_NODE,
         lambda: (CLUSTER,),
-        made.mesh,
+        network.mesh,
         ("127.0.0.1",),
-        lambda level, text, **fields: made.lines.append(text),
+        lambda level, text, **fields: network.lines.append(text),
         lambda: True,
     )
     task = asyncio.create_task(discovery.run())
     async with asyncio.timeout(WAIT_S):
-        await made.heard()
-    yield made
+        await network.collect_hints()
+    yield network
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
-    made.socket.close()
+    network.socket.close()
 
 
-LABEL, OWN = "ab" * 16, WE.store_id.hex()
-QUESTION = struct.pack("!6H", 0, 0, 1, 0, 0, 0) + name(SERVICE) + b"\0\x0c\0\1"
+LABEL, LOCAL_LABEL = "ab" * 16, LOCAL_NODE.store_id.hex()
+QUERY = struct.pack("!6H", 0, 0, 1, 0, 0, 0) + name(SERVICE) + b"\0\x0c\0\1"
 LOOP = packet(record(b"\xc0\x0c", 12, b"\xc0\x0c"))
 ATTACKS: dict[str, tuple[Callable[[], Sequence[bytes]], list[tuple[int, int]]]] = {
     "a scheduler, to compare": (lambda: [announcement()], [(5, 1)]),
-    "another cluster": (lambda: [announcement(cluster="f" * 16)], NOTHING),
-    "no cluster": (lambda: [announcement(cluster=None)], NOTHING),
-    "many clusters": (lambda: [announcement(cluster=",".join(["x"] * 50))], NOTHING),
+    "another cluster": (lambda: [announcement(cluster="f" * 16)], NO_HINTS),
+    "no cluster": (lambda: [announcement(cluster=None)], NO_HINTS),
+    "many clusters": (lambda: [announcement(cluster=",".join(["x"] * 50))], NO_HINTS),
     "ours among many, as while keys are replaced": (lambda: [announcement(cluster=f"{'f' * 16},{CLUSTER}")], [(5, 1)]),
-    "no id": (lambda: [announcement(node_id="")], NOTHING),
-    "an id of words": (lambda: [announcement(node_id="five")], NOTHING),
-    "an id below all": (lambda: [announcement(node_id="-5")], NOTHING),
-    "the id 0": (lambda: [announcement(node_id="0")], NOTHING),
-    "an id that is too great": (lambda: [announcement(node_id=str(1 << 63))], NOTHING),
-    "an id of two hundred digits": (lambda: [announcement(node_id="9" * 200)], NOTHING),
-    "a name of words": (lambda: [announcement("somebody")], NOTHING),
-    "a name that is too short": (lambda: [announcement("a" * 31)], NOTHING),
-    "a name of control characters": (lambda: [announcement("\x1b[2J\n\x00" + "a" * 26)], NOTHING),
-    "a name of 63 bytes": (lambda: [announcement("a" * 63)], NOTHING),
+    "no id": (lambda: [announcement(node_id="")], NO_HINTS),
+    "an id of words": (lambda: [announcement(node_id="five")], NO_HINTS),
+    "an id below all": (lambda: [announcement(node_id="-5")], NO_HINTS),
+    "the id 0": (lambda: [announcement(node_id="0")], NO_HINTS),
+    "an id that is too great": (lambda: [announcement(node_id=str(1 << 63))], NO_HINTS),
+    "an id of two hundred digits": (lambda: [announcement(node_id="9" * 200)], NO_HINTS),
+    "a name of words": (lambda: [announcement("somebody")], NO_HINTS),
+    "a name that is too short": (lambda: [announcement("a" * 31)], NO_HINTS),
+    "a name of control characters": (lambda: [announcement("\x1b[2J\n\x00" + "a" * 26)], NO_HINTS),
+    "a name of 63 bytes": (lambda: [announcement("a" * 63)], NO_HINTS),
     "our id under another name": (lambda: [announcement(node_id="77")], [(-1, 1)]),
-    "our name from another process": (lambda: [announcement(OWN, "77")], [(-1, 1)]),
-    "our name from this process": (lambda: [announcement(OWN, "77", boot="4711")], NOTHING),
-    "no port": (lambda: [announcement(port=0)], NOTHING),
-    "an address that is none": (lambda: [announcement(addresses=["0.0.0.0"])], NOTHING),
-    "a group as address": (lambda: [announcement(addresses=["224.0.0.251"])], NOTHING),
-    "everybody as address": (lambda: [announcement(addresses=["255.255.255.255"])], NOTHING),
-    "a stranger's address on the Internet": (lambda: [announcement(addresses=["8.8.8.8"])], NOTHING),
+    "our name from another process": (lambda: [announcement(LOCAL_LABEL, "77")], [(-1, 1)]),
+    "our name from this process": (lambda: [announcement(LOCAL_LABEL, "77", boot="4711")], NO_HINTS),
+    "no port": (lambda: [announcement(port=0)], NO_HINTS),
+    "an address that is none": (lambda: [announcement(addresses=["0.0.0.0"])], NO_HINTS),
+    "a group as address": (lambda: [announcement(addresses=["224.0.0.251"])], NO_HINTS),
+    "everybody as address": (lambda: [announcement(addresses=["255.255.255.255"])], NO_HINTS),
+    "a stranger's address on the Internet": (lambda: [announcement(addresses=["8.8.8.8"])], NO_HINTS),
     "forty addresses": (
         lambda: [announcement(addresses=[f"10.0.1.{number}" for number in range(40)])], [(5, ADDRESSES_PER_NAME_MAX)],
     ),
-    "words without end": (lambda: [announcement(more=b"\xff" + b"x" * 255 + b"\x05abc")], [(5, 1)]),
-    "words that say the id twice": (lambda: [announcement(more=b"\x04id=9")], [(5, 1)]),
-    "a goodbye of nobody": (lambda: [announcement(ttl=0)], NOTHING),
-    "a packet of nothing": (lambda: [b""], NOTHING),
-    "half a header": (lambda: [b"\x00" * 7], NOTHING),
-    "half a packet": (lambda: [announcement()[:60]], NOTHING),
-    "a name that points at itself": (lambda: [LOOP] * 50, NOTHING),
-    "more records than there are": (lambda: [packet(count=65535)], NOTHING),
-    "noise": (lambda: [bytes((index * 7919 + n) % 256 for index in range(1400)) for n in range(50)], NOTHING),
-    "two hundred questions": (lambda: [QUESTION] * 200, NOTHING),
+    "words without end": (lambda: [announcement(extra_txt=b"\xff" + b"x" * 255 + b"\x05abc")], [(5, 1)]),
+    "words that say the id twice": (lambda: [announcement(extra_txt=b"\x04id=9")], [(5, 1)]),
+    "a goodbye of nobody": (lambda: [announcement(ttl=0)], NO_HINTS),
+    "a packet of nothing": (lambda: [b""], NO_HINTS),
+    "half a header": (lambda: [b"\x00" * 7], NO_HINTS),
+    "half a packet": (lambda: [announcement()[:60]], NO_HINTS),
+    "a name that points at itself": (lambda: [LOOP] * 50, NO_HINTS),
+    "more records than there are": (lambda: [packet(count=65535)], NO_HINTS),
+    "noise": (lambda: [bytes((index * 7919 + n) % 256 for index in range(1400)) for n in range(50)], NO_HINTS),
+    "two hundred questions": (lambda: [QUERY] * 200, NO_HINTS),
 }  # fmt: skip
 
 
 @on_one_loop
 @pytest.mark.parametrize(("attack", "expected"), ATTACKS.values(), ids=ATTACKS)
-async def test_hostile_announcements_give_the_expected_hints(
+async def test_hostile_announcement_yields_expected_hints(
     lan: Lan, attack: Callable[[], Sequence[bytes]], expected: list[tuple[int, int]]
 ) -> None:
     async with asyncio.timeout(WAIT_S):
-        assert list(dict.fromkeys(await lan.heard(*attack()))) == expected
+        assert list(dict.fromkeys(await lan.collect_hints(*attack()))) == expected
     assert [line for line in lan.lines if not line.startswith("ignoring an announced address")] == []
     lan.lines.clear()
 
 
 @on_one_loop
-async def test_a_name_that_moves_to_another_node_takes_its_hint_back(lan: Lan) -> None:
+async def test_hint_is_removed_when_name_moves_to_another_node(lan: Lan) -> None:
     async with asyncio.timeout(WAIT_S):
-        assert await lan.heard(announcement(LABEL, "5")) == [(5, 1)]
-        assert (6, 1) in await lan.heard(announcement(LABEL, "6"))
+        assert await lan.collect_hints(announcement(LABEL, "5")) == [(5, 1)]
+        assert (6, 1) in await lan.collect_hints(announcement(LABEL, "6"))
     assert lan.mesh.removed == [LABEL]
 
 
 @on_one_loop
-async def test_a_flood_of_announcements_is_listened_to_for_a_moment_only(
-    lan: Lan, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_announcement_flood_stops_discovery(lan: Lan, monkeypatch: pytest.MonkeyPatch) -> None:
     """Must run last: discovery stops listening afterward."""
     monkeypatch.setattr(discovery_module, "RECORDS_PER_S_MAX", 30)
     text = "mDNS is not working; only schedulers listed in [network] join will be found"
@@ -208,5 +206,5 @@ async def test_a_flood_of_announcements_is_listened_to_for_a_moment_only(
             await asyncio.sleep(0.05)
 
 
-def test_the_table_is_long_enough() -> None:
+def test_has_at_least_25_cases() -> None:
     assert len(ATTACKS) >= 25

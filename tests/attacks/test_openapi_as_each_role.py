@@ -30,9 +30,9 @@ EXAMPLES = 5  # Per operation, role and generation mode.
 TIMEOUT_S = 20.0
 UNAUTHORIZED, FORBIDDEN, TOO_MANY = 401, 403, 429
 # These responses never complete. Their content and authorization are tested elsewhere.
-ENDLESS = ("/v1/events", "/v1/live")
+STREAMING_PATHS = ("/v1/events", "/v1/live")
 
-ROUTE_OF = {f"{route.method} {route.path}": route for route in ROUTES if route.path not in ENDLESS}
+ROUTES_BY_NAME = {f"{route.method} {route.path}": route for route in ROUTES if route.path not in STREAMING_PATHS}
 
 
 @cache
@@ -40,9 +40,9 @@ def operations() -> dict[str, Any]:
     """Return the OpenAPI operations, keyed by method and path."""
     from schemathesis import openapi
 
-    description = openapi.from_dict(json.loads(openapi_document()))
-    found = [result.ok() for result in description.get_all_operations()]
-    return {f"{operation.method.upper()} {operation.path}": operation for operation in found}
+    schema = openapi.from_dict(json.loads(openapi_document()))
+    parsed = [result.ok() for result in schema.get_all_operations()]
+    return {f"{operation.method.upper()} {operation.path}": operation for operation in parsed}
 
 
 @cache
@@ -67,16 +67,16 @@ class Target:
         self._session.trust_env = False  # Ignore proxies and CA bundles from the environment.
         (self.task_id,) = daemon.submit({"argv": ["true"], "name": "there", "priority": -1})
 
-    def ask(self, case: Case, role: str) -> requests.Response:
+    def send(self, case: Case, role: str) -> requests.Response:
         """Send the request as `role` and validate the response against the OpenAPI document."""
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # Each request warns about the unverified certificate.
-            answer = case.call(
+            response = case.call(
                 self._base_url, session=self._session, headers=self._headers.get(role, {}), timeout=TIMEOUT_S,
                 verify=False,  # The certificate is self-signed. Verification is tested elsewhere.
             )  # fmt: skip
-        case.validate_response(answer, checks=checks())
-        return answer
+        case.validate_response(response, checks=checks())
+        return response
 
     def close(self) -> None:
         self._session.close()
@@ -86,11 +86,11 @@ class Target:
 def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
     directory = tmp_path_factory.mktemp("openapi")
     port, tokens = free_port(), TokenFile(directory / "tokens.json")
-    words = {role: tokens.create(role, role, role, 0.0, 0.0) for role in ("admin", "user", "read-only")}
+    secrets = {role: tokens.create(role, role, role, 0.0, 0.0) for role in ("admin", "user", "read-only")}
     env = {**LOOPBACK, "TASKD_API_LISTEN": f"127.0.0.1:{port}", "TASKD_API_TOKENS_FILE": str(tokens.path)}
     daemon = Daemon(directory / "node", directory / "key", "scheduler", "--node-id", "7", env=env)
     daemon.start()
-    target = Target(daemon, port, words)
+    target = Target(daemon, port, secrets)
     try:
         yield target
         log = daemon.log.read_text()
@@ -103,21 +103,21 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
         daemon.stop()
 
 
-@pytest.mark.parametrize("name", ROUTE_OF)
-def test_answers_match_the_description_and_the_role(name: str, target: Target) -> None:
-    check(name, target, is_valid=True)
+@pytest.mark.parametrize("name", ROUTES_BY_NAME)
+def test_responses_match_schema_and_role(name: str, target: Target) -> None:
+    check_operation(name, target, is_valid=True)
 
 
-@pytest.mark.parametrize("name", [name for name, route in ROUTE_OF.items() if route.body or route.parameters])
-def test_answers_to_invalid_requests_match_the_description(name: str, target: Target) -> None:
-    check(name, target, is_valid=False)
+@pytest.mark.parametrize("name", [name for name, route in ROUTES_BY_NAME.items() if route.body or route.parameters])
+def test_responses_to_invalid_requests_match_schema(name: str, target: Target) -> None:
+    check_operation(name, target, is_valid=False)
 
 
-def check(name: str, target: Target, *, is_valid: bool) -> None:
+def check_operation(name: str, target: Target, *, is_valid: bool) -> None:
     """Generate requests for one operation and send each as every role."""
     from schemathesis import GenerationMode
 
-    route = ROUTE_OF[name]
+    route = ROUTES_BY_NAME[name]
     mode = GenerationMode.POSITIVE if is_valid else GenerationMode.NEGATIVE
 
     @settings(
@@ -125,11 +125,11 @@ def check(name: str, target: Target, *, is_valid: bool) -> None:
         suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much],
     )  # fmt: skip
     @given(operations()[name].as_strategy(mode), st.sampled_from(["", target.task_id, "7", "last"]))
-    def ask(case: Case, known_id: str) -> None:
-        shorten(case)
+    def send_as_each_role(case: Case, known_id: str) -> None:
+        remove_waits(case)
         if known_id and "{id}" in route.path:
             case.path_parameters = {"id": known_id}
-        status = {role: target.ask(case, role).status_code for role in ROLES}
+        status = {role: target.send(case, role).status_code for role in ROLES}
         assert status.pop("nobody") in {UNAUTHORIZED, TOO_MANY}
         assert UNAUTHORIZED not in status.values(), status
         if route.needs_admin:
@@ -137,10 +137,10 @@ def check(name: str, target: Target, *, is_valid: bool) -> None:
         if route.needs_admin or route.is_mutating:
             assert status["read-only"] == FORBIDDEN
 
-    ask()
+    send_as_each_role()
 
 
-def shorten(case: Case) -> None:
+def remove_waits(case: Case) -> None:
     """Remove or shorten the request's waits, because no task finishes in this test."""
     query: dict[str, Any] | None = case.query
     for name in ("wait", "follow", "stream"):

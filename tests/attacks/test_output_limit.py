@@ -8,9 +8,9 @@ from pathlib import Path
 from tests.support.cluster import cluster, eventually
 
 
-def test_the_limit_of_all_output_holds_while_a_sweep_runs(tmp_path: Path) -> None:
-    with cluster(tmp_path, env={"TASKD_WORKER_OUTPUT_BYTES_MAX": "4MiB"}) as made:
-        made.head.wait(made.head.submit(*[{"shell": "yes | head -c 1000000"}] * 20))
+def test_total_output_limit_is_enforced(tmp_path: Path) -> None:
+    with cluster(tmp_path, env={"TASKD_WORKER_OUTPUT_BYTES_MAX": "4MiB"}) as nodes:
+        nodes.head.wait(nodes.head.submit(*[{"shell": "yes | head -c 1000000"}] * 20))
 
         def stored_kib() -> int:
             command = ["du", "-sk", tmp_path / "worker1/worker/output"]

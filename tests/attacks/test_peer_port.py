@@ -15,152 +15,158 @@ import pytest
 from taskd.protocol import messages as msg
 from taskd.protocol.frames import encode
 from taskd.transport.tls import SchedulerKey
-from tests.attacks.intruder import Intruder, open_context, own_address, show
-from tests.attacks.target import BIG, Target, somebody
+from tests.attacks.intruder import Intruder, load_certificate, unique_address, unverified_context
+from tests.attacks.target import INT64_MAX, Target, intruder_node
 from tests.support.message_samples import ONE_OF_EACH
 
-STAYS, CLOSED = "stays", "closed"
+STAYS_OPEN, CLOSED = "stays", "closed"
 
 
 @pytest.fixture(scope="module")
 def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
-    made = Target(tmp_path_factory.mktemp("attacked"))
+    victim = Target(tmp_path_factory.mktemp("attacked"))
     try:
-        yield made
+        yield victim
     finally:
-        made.cluster.close()
+        victim.cluster.close()
 
 
 @pytest.fixture(autouse=True)
-def nothing_stays_open() -> Iterator[None]:
+def close_intruders() -> Iterator[None]:
     yield
-    while Intruder.made:
-        Intruder.made.pop().close()
+    while Intruder.instances:
+        Intruder.instances.pop().close()
 
 
 # -- Without a key -----------------------------------------------------------------------------------------------------
 
 
-def plain(*data: bytes) -> Callable[[Target], str]:
+def raw_bytes(*data: bytes) -> Callable[[Target], str]:
     """Build an attack that sends raw bytes after the banner."""
 
     def attack(target: Target) -> str:
-        made = Intruder.after_banner(target.port)
+        intruder = Intruder.after_banner(target.port)
         for part in data:
-            made.say(part)
-        return made.end()
+            intruder.send(part)
+        return intruder.wait_for_close()
 
     return attack
 
 
-def tls(
+def tls_handshake(
     prepare: Callable[[ssl.SSLContext, Target], object], name: str | None = "{cluster}.taskd"
 ) -> Callable[[Target], str]:
     """Build an attack that performs an unusual TLS handshake and then sends Hello."""
 
     def attack(target: Target) -> str:
-        context = open_context()
+        context = unverified_context()
         prepare(context, target)
-        made = Intruder.after_banner(target.port)
-        wanted = name.format(cluster=target.key.fingerprint) if name is not None else None
+        intruder = Intruder.after_banner(target.port)
+        server_name = name.format(cluster=target.key.fingerprint) if name is not None else None
         try:
-            made.socket = context.wrap_socket(made.socket, server_hostname=wanted)
+            intruder.socket = context.wrap_socket(intruder.socket, server_hostname=server_name)
         except OSError:
             return CLOSED
-        made.say(msg.Hello(msg.PROTOCOL_VERSION, "default", somebody()))
-        return made.end()
+        intruder.send(msg.Hello(msg.PROTOCOL_VERSION, "default", intruder_node()))
+        return intruder.wait_for_close()
 
     return attack
 
 
-def many(count: int, *data: bytes) -> Callable[[Target], str]:
+def hold_connections(count: int, *data: bytes) -> Callable[[Target], str]:
     """Build an attack that holds many connections from one address, and checks that a worker is still served."""
 
     def attack(target: Target) -> str:
-        source, held = own_address(), []
+        source, held = unique_address(), []
         try:
             for _ in range(count):
-                made = Intruder(target.port, source)
+                intruder = Intruder(target.port, source)
                 for part in data:
-                    made.say(part)
-                held.append(made)
-            assert target.worker.answers(), "a legitimate node is locked out"
-            return held[0].end()
+                    intruder.send(part)
+                held.append(intruder)
+            assert target.worker.responds_to_ping(), "a legitimate node is locked out"
+            return held[0].wait_for_close()
         finally:
-            for made in held:
-                made.close()
+            for intruder in held:
+                intruder.close()
 
     return attack
 
 
-def gone(how: str) -> Callable[[Target], str]:
+def disconnect(method: str) -> Callable[[Target], str]:
     def attack(target: Target) -> str:
         for _ in range(20):
-            made = Intruder(target.port, own_address())
-            getattr(made, how)()
+            intruder = Intruder(target.port, unique_address())
+            getattr(intruder, method)()
         return CLOSED
 
     return attack
 
 
-OTHER = SchedulerKey(bytes(range(32)))
+FOREIGN_KEY = SchedulerKey(bytes(range(32)))
 WORKER_URI = "taskd://{cluster}/worker/666"
 
 
-def shows(key: SchedulerKey, uri: str) -> Callable[[ssl.SSLContext, Target], object]:
-    return lambda context, target: show(context, key.authority.issue(uri.format(cluster=target.key.fingerprint)))
+def with_certificate(key: SchedulerKey, uri: str) -> Callable[[ssl.SSLContext, Target], object]:
+    return lambda context, target: load_certificate(
+        context, key.authority.issue(uri.format(cluster=target.key.fingerprint))
+    )
 
 
 def old_tls(context: ssl.SSLContext, target: Target) -> None:
     context.maximum_version = ssl.TLSVersion.TLSv1_2
 
 
-def _nothing(context: ssl.SSLContext, target: Target) -> None:
+def _no_setup(context: ssl.SSLContext, target: Target) -> None:
     pass
 
 
 CLIENT_HELLO = bytes.fromhex("16030100fa010000f60303") + bytes(200)
 WITHOUT_KEY: dict[str, Callable[[Target], str]] = {
-    "http": plain(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"),
-    "http/2": plain(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"),
-    "ssh": plain(b"SSH-2.0-OpenSSH_9.6\r\n"),
-    "smtp": plain(b"EHLO x\r\n"),
-    "zeros": plain(bytes(5000)),
-    "ones": plain(b"\xff" * 5000),
-    "noise": plain(bytes((index * 7919) % 251 for index in range(20_000))),
-    "a hello in plain text": plain(encode(msg.Hello(1, "default", somebody()))),
-    "every message in plain text": plain(*map(encode, ONE_OF_EACH)),
-    "the banner sent back": plain(b"taskd1 0123456789abcdef\n"),
-    "a record of TLS that is no handshake": plain(bytes.fromhex("1703030010") + bytes(16)),
-    "an alert": plain(bytes.fromhex("15030300020228")),
-    "a heartbeat that asks for 64 KiB": plain(bytes.fromhex("1803020003014000")),
-    "a ClientHello with a wrong length": plain(bytes.fromhex("1603010200010001fc0303") + b"\x00" * 600),
-    "a ClientHello of zeros": plain(CLIENT_HELLO + bytes(100)),
-    "a record larger than TLS has": plain(bytes.fromhex("160301ffff") + bytes(65535)),
-    "ssl 2": plain(bytes.fromhex("802e0100020015000000100100800200800300800400800500800600400700c0080080") + bytes(20)),
-    "no certificate": tls(_nothing),
-    "tls 1.2": tls(old_tls),
-    "a worker of another cluster": tls(shows(OTHER, WORKER_URI)),
-    "a scheduler of another cluster that says it is of this one": tls(shows(OTHER, "taskd://{cluster}/scheduler/1")),
-    "a certificate without meaning": tls(shows(OTHER, "https://example.org/")),
-    "asks for another key": tls(shows(OTHER, WORKER_URI), "0123456789abcdef.taskd"),
-    "asks for another name": tls(shows(OTHER, WORKER_URI), "localhost"),
-    "asks for the longest name": tls(_nothing, ".".join(["x" * 60] * 4)),
-    "asks for no name": tls(_nothing, None),
-    "goes at once, twenty times": gone("close"),
-    "resets at once, twenty times": gone("reset"),
-    "holds forty connections and says nothing": many(40),
-    "holds forty half handshakes": many(40, CLIENT_HELLO[:50]),
+    "http": raw_bytes(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"),
+    "http/2": raw_bytes(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"),
+    "ssh": raw_bytes(b"SSH-2.0-OpenSSH_9.6\r\n"),
+    "smtp": raw_bytes(b"EHLO x\r\n"),
+    "zeros": raw_bytes(bytes(5000)),
+    "ones": raw_bytes(b"\xff" * 5000),
+    "noise": raw_bytes(bytes((index * 7919) % 251 for index in range(20_000))),
+    "a hello in plain text": raw_bytes(encode(msg.Hello(1, "default", intruder_node()))),
+    "every message in plain text": raw_bytes(*map(encode, ONE_OF_EACH)),
+    "the banner sent back": raw_bytes(b"taskd1 0123456789abcdef\n"),
+    "a record of TLS that is no handshake": raw_bytes(bytes.fromhex("1703030010") + bytes(16)),
+    "an alert": raw_bytes(bytes.fromhex("15030300020228")),
+    "a heartbeat that asks for 64 KiB": raw_bytes(bytes.fromhex("1803020003014000")),
+    "a ClientHello with a wrong length": raw_bytes(bytes.fromhex("1603010200010001fc0303") + b"\x00" * 600),
+    "a ClientHello of zeros": raw_bytes(CLIENT_HELLO + bytes(100)),
+    "a record larger than TLS has": raw_bytes(bytes.fromhex("160301ffff") + bytes(65535)),
+    "ssl 2": raw_bytes(
+        bytes.fromhex("802e0100020015000000100100800200800300800400800500800600400700c0080080") + bytes(20)
+    ),
+    "no certificate": tls_handshake(_no_setup),
+    "tls 1.2": tls_handshake(old_tls),
+    "a worker of another cluster": tls_handshake(with_certificate(FOREIGN_KEY, WORKER_URI)),
+    "a scheduler of another cluster that says it is of this one": tls_handshake(
+        with_certificate(FOREIGN_KEY, "taskd://{cluster}/scheduler/1")
+    ),
+    "a certificate without meaning": tls_handshake(with_certificate(FOREIGN_KEY, "https://example.org/")),
+    "asks for another key": tls_handshake(with_certificate(FOREIGN_KEY, WORKER_URI), "0123456789abcdef.taskd"),
+    "asks for another name": tls_handshake(with_certificate(FOREIGN_KEY, WORKER_URI), "localhost"),
+    "asks for the longest name": tls_handshake(_no_setup, ".".join(["x" * 60] * 4)),
+    "asks for no name": tls_handshake(_no_setup, None),
+    "goes at once, twenty times": disconnect("close"),
+    "resets at once, twenty times": disconnect("reset"),
+    "holds forty connections and says nothing": hold_connections(40),
+    "holds forty half handshakes": hold_connections(40, CLIENT_HELLO[:50]),
 }
 
 
 @pytest.mark.parametrize("attack", WITHOUT_KEY.values(), ids=WITHOUT_KEY)
-def test_a_peer_without_a_key_is_disconnected(target: Target, attack: Callable[[Target], str]) -> None:
+def test_peer_without_key_is_disconnected(target: Target, attack: Callable[[Target], str]) -> None:
     assert attack(target) == CLOSED
 
 
-def test_strangers_have_done_no_harm(target: Target) -> None:
-    target.check()
+def test_daemon_is_healthy_after_keyless_attacks(target: Target) -> None:
+    target.assert_unharmed()
     assert len(target.head.ok("GET", "/v1/nodes")["nodes"]) == 2, "an attacker was registered as a node"
 
 
@@ -169,70 +175,70 @@ def test_strangers_have_done_no_harm(target: Target) -> None:
 TERM = msg.Term(1, 1, 1)
 KEYS = tuple(msg.AttemptKey(index.to_bytes(16, "big"), 1, TERM, 1) for index in range(2000))
 OFFER = msg.Offer(0, {}, {}, ())
-NODE = somebody()
+NODE = intruder_node()
 
 
 def hello(info: msg.NodeInfo, cluster: str = "default", uri: str = "") -> Any:
     """Build an attack that sends an invalid Hello."""
 
     def attack(target: Target, key: Any) -> str:
-        made = Intruder.with_key(target.port, key, NODE, uri)
-        made.say(msg.Hello(msg.PROTOCOL_VERSION, cluster, info))
-        return made.end()
+        intruder = Intruder.with_key(target.port, key, NODE, uri)
+        intruder.send(msg.Hello(msg.PROTOCOL_VERSION, cluster, info))
+        return intruder.wait_for_close()
 
     return attack
 
 
-def first(*things: msg.Message | bytes) -> Any:
+def instead_of_hello(*messages: msg.Message | bytes) -> Any:
     """Build an attack that sends something else in place of Hello."""
 
     def attack(target: Target, key: Any) -> str:
-        made = Intruder.with_key(target.port, key, NODE)
-        made.say(*things)
-        return made.end()
+        intruder = Intruder.with_key(target.port, key, NODE)
+        intruder.send(*messages)
+        return intruder.wait_for_close()
 
     return attack
 
 
-def as_worker(*things: msg.Message | bytes) -> Any:
+def as_worker(*messages: msg.Message | bytes) -> Any:
     """Build an attack that sends messages after a valid Hello. It returns the close reason, or STAYS_OPEN."""
 
     def attack(target: Target, key: Any) -> str:
-        return outcome(target.worker, things)
+        return send_and_get_close_reason(target.worker, messages)
 
     return attack
 
 
-def outcome(made: Intruder, things: tuple[msg.Message | bytes, ...]) -> str:
+def send_and_get_close_reason(intruder: Intruder, messages: tuple[msg.Message | bytes, ...]) -> str:
     """Send the messages and return the close reason, or STAYS_OPEN.
 
     Ping twice: messages that arrive with the first ping may still be rejected after its pong.
     """
-    made.say(*things)
+    intruder.send(*messages)
     for number in (424242, 424243):
-        made.say(msg.Ping(number, 0.0))
-        said = made.until_pong(number)
-        if said is not None:
-            return said
-    return STAYS
+        intruder.send(msg.Ping(number, 0.0))
+        reason = intruder.until_pong(number)
+        if reason is not None:
+            return reason
+    return STAYS_OPEN
 
 
-def version_to_come(target: Target, key: Any) -> str:
+def future_version(target: Target, key: Any) -> str:
     """Send a Hello with a future protocol version, then a Ping where a rejection is expected."""
-    made = Intruder.with_key(target.port, key, NODE)
-    made.say(msg.Hello(BIG, "default", NODE), msg.Ping(1, 0.0))
-    return made.raw_end().decode(errors="replace")
+    intruder = Intruder.with_key(target.port, key, NODE)
+    intruder.send(msg.Hello(INT64_MAX, "default", NODE), msg.Ping(1, 0.0))
+    return intruder.read_until_closed().decode(errors="replace")
 
 
-def its_id(target: Target, key: Any) -> str:
+def with_leader_id(target: Target, key: Any) -> str:
     """Connect with the leader's node ID."""
-    info = somebody(node_id=target.node_id)
-    made = Intruder.with_key(target.port, target.key.worker_key, info)
-    made.say(msg.Hello(msg.PROTOCOL_VERSION, "default", info))
-    return made.end()
+    info = intruder_node(node_id=target.node_id)
+    intruder = Intruder.with_key(target.port, target.key.worker_key, info)
+    intruder.send(msg.Hello(msg.PROTOCOL_VERSION, "default", info))
+    return intruder.wait_for_close()
 
 
-def a_workers_id(target: Target, key: Any) -> str:
+def with_existing_worker_id(target: Target, key: Any) -> str:
     """Connect with the node ID of a connected worker."""
     nodes = target.head.ok("GET", "/v1/nodes")["nodes"]
     node_id = next(
@@ -240,29 +246,29 @@ def a_workers_id(target: Target, key: Any) -> str:
         for node in nodes
         if "worker" in node["roles"] and node["state"] == "up" and node["name"] == "hand"
     )
-    made = Intruder.greeted(target.port, target.key.worker_key, somebody(node_id=node_id))
-    return made.end()
+    intruder = Intruder.greeted(target.port, target.key.worker_key, intruder_node(node_id=node_id))
+    return intruder.wait_for_close()
 
 
-def labels(count: int) -> msg.Message:
+def offer_with_labels(count: int) -> msg.Message:
     return msg.Offering(msg.Offer(0, {}, {str(index): "" for index in range(count)}, ()))
 
 
-def ended(outcome: int, *keys: msg.AttemptKey) -> msg.Message:
+def finished_message(outcome: int, *keys: msg.AttemptKey) -> msg.Message:
     return msg.Finished(tuple(msg.AttemptEnded(key, outcome, 1.0, 2.0, b"\xc1") for key in keys))
 
 
-def asks(call: int, method: str, target: str, body: bytes = b"", last: bool = True) -> msg.Message:
+def admin_request(call: int, method: str, target: str, body: bytes = b"", last: bool = True) -> msg.Message:
     return msg.Request(call, "root", True, method, target, body, last)
 
 
-def answered(method: str, target: str) -> Any:
+def request_status(method: str, target: str) -> Any:
     """Build an attack that sends a request as an administrator. It returns the response status as a string."""
 
-    def attack(aim: Target, key: Any) -> str:
-        made = aim.worker
-        made.say(asks(1, method, target))
-        response: msg.Response = made.hear(msg.Response)
+    def attack(victim: Target, key: Any) -> str:
+        intruder = victim.worker
+        intruder.send(admin_request(1, method, target))
+        response: msg.Response = intruder.receive(msg.Response)
         return str(response.status)
 
     return attack
@@ -270,17 +276,17 @@ def answered(method: str, target: str) -> Any:
 
 def many_bodies(target: Target, key: Any) -> str:
     """Send unterminated request bodies from five fake nodes, which together exceed the total limit."""
-    made = [Intruder.greeted(target.port, key, somebody(node_id=700 + index)) for index in range(5)]
-    for it in made:
-        it.say(asks(1, "POST", "/v1/tasks", last=False))
+    intruders = [Intruder.greeted(target.port, key, intruder_node(node_id=700 + index)) for index in range(5)]
+    for intruder in intruders:
+        intruder.send(admin_request(1, "POST", "/v1/tasks", last=False))
     for _ in range(60):
         # Round-robin: a node that stays silent too long is declared lost, and its partial body is dropped.
-        for it in made:
-            it.say(msg.RequestPart(1, bytes(1 << 20), False))
+        for intruder in intruders:
+            intruder.send(msg.RequestPart(1, bytes(1 << 20), False))
     statuses = set()
-    for it in made:
-        it.say(asks(2, "BREW", "/"))
-        while (response := it.hear(msg.Response)).call != 2:
+    for intruder in intruders:
+        intruder.send(admin_request(2, "BREW", "/"))
+        while (response := intruder.receive(msg.Response)).call != 2:
             statuses.add(response.status)
     return ",".join(map(str, sorted(statuses)))
 
@@ -298,14 +304,14 @@ WITH_WORKER_KEY: dict[str, tuple[Any, str]] = {
     "a certificate that says both": (hello(NODE, uri="taskd://{cluster}/scheduler,worker/666"), CLOSED),
     "a certificate from another cluster": (hello(NODE, uri="taskd://0123456789abcdef/worker/666"), CLOSED),
     "a certificate with a node id of words": (hello(NODE, uri="taskd://{cluster}/worker/../1"), CLOSED),
-    "says that it is a scheduler": (hello(somebody("scheduler")), "but its certificate is for node"),
-    "says that it is another node": (hello(somebody(node_id=5)), "claims to be node 5"),
+    "says that it is a scheduler": (hello(intruder_node("scheduler")), "but its certificate is for node"),
+    "says that it is another node": (hello(intruder_node(node_id=5)), "claims to be node 5"),
     "says another cluster": (hello(NODE, cluster="x" * 255), "belongs to the cluster"),
-    "says a version to come": (version_to_come, "of the protocol"),
-    "has the id of the leader": (its_id, "has our node id"),
-    "has the id of a worker": (a_workers_id, "is taken by hand"),
-    "says no hello first": (first(msg.Ping(1, 1.0)), "the first message must be Hello"),
-    "says 16 MiB before its hello": (first((16 << 20).to_bytes(4, "big"), bytes(1 << 16)), "is not allowed"),
+    "says a version to come": (future_version, "of the protocol"),
+    "has the id of the leader": (with_leader_id, "has our node id"),
+    "has the id of a worker": (with_existing_worker_id, "is taken by hand"),
+    "says no hello first": (instead_of_hello(msg.Ping(1, 1.0)), "the first message must be Hello"),
+    "says 16 MiB before its hello": (instead_of_hello((16 << 20).to_bytes(4, "big"), bytes(1 << 16)), "is not allowed"),
     "says hello twice": (as_worker(msg.Hello(1, "default", NODE)), "a second Hello"),
     "a frame of nothing": (as_worker(bytes(4)), "frame of 0 bytes"),
     "a frame of 4 GiB": (as_worker(b"\xff\xff\xff\xff"), "is not allowed"),
@@ -315,101 +321,108 @@ WITH_WORKER_KEY: dict[str, tuple[Any, str]] = {
     "an array of 4 G": (as_worker(frame(b"\x92\xa8finished\xdd\xff\xff\xff\xff")), "not a message"),
     "no time": (as_worker(msg.Ping(1, float("nan"))), "not a message"),
     "an infinite time": (as_worker(msg.Pong(1, float("inf"))), "not a message"),
-    "a pong to no ping": (as_worker(msg.Pong(BIG, 1e11)), STAYS),
-    "names a term above all": (as_worker(msg.Register(OFFER, (), (), msg.Term(1 << 20, 1, 1), b"x" * 16)), STAYS),
-    "names a term that cannot be": (as_worker(msg.Register(OFFER, (), (), msg.Term((1 << 48) - 1, 1, 1))), STAYS),
-    "follows a term above all": (as_worker(msg.Leading(msg.Term(1 << 20, 666, 7), True, b"x" * 16)), STAYS),
-    "follows a leader that is none": (as_worker(msg.Leading(msg.Term(2, 5, 7))), STAYS),
-    "would lead": (as_worker(msg.Leading(None, True)), STAYS),
+    "a pong to no ping": (as_worker(msg.Pong(INT64_MAX, 1e11)), STAYS_OPEN),
+    "names a term above all": (as_worker(msg.Register(OFFER, (), (), msg.Term(1 << 20, 1, 1), b"x" * 16)), STAYS_OPEN),
+    "names a term that cannot be": (as_worker(msg.Register(OFFER, (), (), msg.Term((1 << 48) - 1, 1, 1))), STAYS_OPEN),
+    "follows a term above all": (as_worker(msg.Leading(msg.Term(1 << 20, 666, 7), True, b"x" * 16)), STAYS_OPEN),
+    "follows a leader that is none": (as_worker(msg.Leading(msg.Term(2, 5, 7))), STAYS_OPEN),
+    "would lead": (as_worker(msg.Leading(None, True)), STAYS_OPEN),
     "says that the leader's id is taken": (as_worker(msg.Goodbye("go away", "somebody", True)), CLOSED),
-    "ends what it was never given": (as_worker(ended(0, *KEYS)), STAYS),
-    "an outcome that does not exist": (as_worker(msg.Register(OFFER, (), (), None), ended(255, KEYS[0])), STAYS),
+    "ends what it was never given": (as_worker(finished_message(0, *KEYS)), STAYS_OPEN),
+    "an outcome that does not exist":
+        (as_worker(msg.Register(OFFER, (), (), None), finished_message(255, KEYS[0])), STAYS_OPEN),
     "times that are none": (as_worker(msg.Started((msg.AttemptStarted(KEYS[0], float("nan")),))), "not a message"),
-    "holds what nobody gave": (as_worker(msg.Register(OFFER, KEYS, KEYS, None), msg.Inventory(BIG, KEYS)), STAYS),
-    "offers a million slots": (as_worker(msg.Offering(msg.Offer(1_000_000, {}, {}, ()))), STAYS),
-    "offers a thousand and one labels": (as_worker(labels(1001)), "not a message"),
+    "holds what nobody gave":
+        (as_worker(msg.Register(OFFER, KEYS, KEYS, None), msg.Inventory(INT64_MAX, KEYS)), STAYS_OPEN),
+    "offers a million slots": (as_worker(msg.Offering(msg.Offer(1_000_000, {}, {}, ()))), STAYS_OPEN),
+    "offers a thousand and one labels": (as_worker(offer_with_labels(1001)), "not a message"),
     "a name of 300 letters": (as_worker(msg.Offering(msg.Offer(0, {}, {}, ("x" * 300,)))), "not a message"),
     "registers a thousand times": (as_worker(*[msg.Register(OFFER, (), (), None)] * 1000), "Register in a second"),
     "pings ten thousand times": (as_worker(*[msg.Ping(1, 1.0)] * 10_000), "Ping in a second"),
     "follows somebody else a thousand times": (as_worker(*[msg.Leading(None)] * 1000), "Leading in a second"),
-    "a part of no request": (as_worker(msg.RequestPart(1, b"x" * 1000, True)), STAYS),
+    "a part of no request": (as_worker(msg.RequestPart(1, b"x" * 1000, True)), STAYS_OPEN),
     "an answer to no request": (
         as_worker(msg.Response(1, 200, "", b"x", True), msg.ResponsePart(1, b"x", True)),
-        STAYS,
+        STAYS_OPEN,
     ),
-    "takes what was not given": (as_worker(msg.Taken(1, BIG), msg.Abandon(1, True), msg.Abandon(2, False)), STAYS),
-    "asks for what is not there": (as_worker(asks(1, "GET", "/v1/../../etc/passwd")), STAYS),
-    "asks for a backup": (answered("GET", "/v1/backup"), "403"),
-    "asks for the figures": (answered("GET", "/metrics"), "403"),
-    "asks whether it is ready": (answered("GET", "/readyz"), "403"),
-    "asks how the cluster is, as nodes do": (answered("GET", "/v1/cluster?own=1"), "200"),
-    "asks in a way that is none": (as_worker(asks(1, "BREW", "\x00", b"\xff")), STAYS),
+    "takes what was not given":
+        (as_worker(msg.Taken(1, INT64_MAX), msg.Abandon(1, True), msg.Abandon(2, False)), STAYS_OPEN),
+    "asks for what is not there": (as_worker(admin_request(1, "GET", "/v1/../../etc/passwd")), STAYS_OPEN),
+    "asks for a backup": (request_status("GET", "/v1/backup"), "403"),
+    "asks for the figures": (request_status("GET", "/metrics"), "403"),
+    "asks whether it is ready": (request_status("GET", "/readyz"), "403"),
+    "asks how the cluster is, as nodes do": (request_status("GET", "/v1/cluster?own=1"), "200"),
+    "asks in a way that is none": (as_worker(admin_request(1, "BREW", "\x00", b"\xff")), STAYS_OPEN),
     "begins two thousand requests": (
-        as_worker(*[asks(index, "POST", "/v1/tasks", last=False) for index in range(2000)]),
-        STAYS,
+        as_worker(*[admin_request(index, "POST", "/v1/tasks", last=False) for index in range(2000)]),
+        STAYS_OPEN,
     ),
     "sends 80 MiB as one request": (
-        as_worker(asks(1, "POST", "/v1/tasks", last=False), *[msg.RequestPart(1, bytes(1 << 20), False)] * 80),
-        STAYS,
+        as_worker(admin_request(1, "POST", "/v1/tasks", last=False), *[msg.RequestPart(1, bytes(1 << 20), False)] * 80),
+        STAYS_OPEN,
     ),
     "sends 300 MiB as the bodies of five nodes": (many_bodies, "429"),
 }  # fmt: skip
 
 
 @pytest.mark.parametrize(("attack", "expected"), WITH_WORKER_KEY.values(), ids=WITH_WORKER_KEY)
-def test_a_stolen_worker_key_gives_only_worker_rights(target: Target, attack: Any, expected: str) -> None:
-    said = attack(target, target.key.worker_key)
-    assert (said if expected in (STAYS, CLOSED) else said and expected in said and expected) == expected, said
+def test_stolen_worker_key_grants_only_worker_privileges(target: Target, attack: Any, expected: str) -> None:
+    reason = attack(target, target.key.worker_key)
+    assert (reason if expected in (STAYS_OPEN, CLOSED) else reason and expected in reason and expected) == expected, (
+        reason
+    )
 
 
-def test_attacks_with_the_worker_key_have_done_no_harm(target: Target) -> None:
-    target.check()
+def test_daemon_is_healthy_after_worker_key_attacks(target: Target) -> None:
+    target.assert_unharmed()
 
 
 # -- With the scheduler key and invalid messages -----------------------------------------------------------------------
 
 
-def as_scheduler(*things: msg.Message | bytes) -> Any:
+def as_scheduler(*messages: msg.Message | bytes) -> Any:
     def attack(target: Target) -> str:
         term = msg.Term(target.epoch, target.node_id, 1)
-        filled = [it(term) if callable(it) else it for it in things]
-        return outcome(target.scheduler, tuple(filled))
+        filled = [it(term) if callable(it) else it for it in messages]
+        return send_and_get_close_reason(target.scheduler, tuple(filled))
 
     return attack
 
 
-ABSURD = msg.Term((1 << 48) - 1, BIG - 1, 7)
+ABSURD_TERM = msg.Term((1 << 48) - 1, INT64_MAX - 1, 7)
 ROW = next(it for it in ONE_OF_EACH if isinstance(it, msg.Page)).rows[0]
-DOT = msg.CommitId(TERM, BIG)
-NEVER = msg.MetadataRow("node", "", "1", b'[1,"",[],null,null]', 0.0, 0.0, DOT, DOT)
+COMMIT_ID = msg.CommitId(TERM, INT64_MAX)
+INVALID_NODE_ROW = msg.MetadataRow("node", "", "1", b'[1,"",[],null,null]', 0.0, 0.0, COMMIT_ID, COMMIT_ID)
 WITH_SCHEDULER_KEY: dict[str, tuple[Any, str]] = {
     f"sends {type(message).__name__}": (as_scheduler(message), f"a scheduler may not send {type(message).__name__}")
     for message in ONE_OF_EACH
     if "scheduler" not in msg.MAY_SEND[type(message)]
 } | {
-    "leads in a term that cannot be": (as_scheduler(msg.Leading(ABSURD, True)), STAYS),
-    "leads in a term of long ago": (as_scheduler(msg.Leading(msg.Term(0, BIG - 1, 7), True)), STAYS),
-    "claims with an epoch that cannot be": (as_scheduler(msg.Claim(ABSURD, ())), STAYS),
-    "claims with an epoch of long ago": (as_scheduler(msg.Claim(msg.Term(0, BIG - 1, 7), ())), STAYS),
+    "leads in a term that cannot be": (as_scheduler(msg.Leading(ABSURD_TERM, True)), STAYS_OPEN),
+    "leads in a term of long ago": (as_scheduler(msg.Leading(msg.Term(0, INT64_MAX - 1, 7), True)), STAYS_OPEN),
+    "claims with an epoch that cannot be": (as_scheduler(msg.Claim(ABSURD_TERM, ())), STAYS_OPEN),
+    "claims with an epoch of long ago": (as_scheduler(msg.Claim(msg.Term(0, INT64_MAX - 1, 7), ())), STAYS_OPEN),
     "claims in another's name": (as_scheduler(msg.Claim(msg.Term(5, 3, 7), ())), "for another node"),
-    "denies with a term that cannot be": (as_scheduler(msg.Denied(TERM, ABSURD, ABSURD)), STAYS),
-    "denies what nobody claims": (as_scheduler(msg.Denied(TERM, None, None)), STAYS),
-    "attaches to a leader that is none": (as_scheduler(msg.Attach(ABSURD, (DOT,), True)), STAYS),
-    "wants what it may not": (as_scheduler(msg.Wanted(TERM, ())), STAYS),
-    "takes pages that were not sent": (as_scheduler(msg.PageTaken(TERM, BIG)), STAYS),
-    "a page that nobody asked for": (as_scheduler(msg.Page(TERM, 1, (), (DOT,), True)), STAYS),
+    "denies with a term that cannot be": (as_scheduler(msg.Denied(TERM, ABSURD_TERM, ABSURD_TERM)), STAYS_OPEN),
+    "denies what nobody claims": (as_scheduler(msg.Denied(TERM, None, None)), STAYS_OPEN),
+    "attaches to a leader that is none": (as_scheduler(msg.Attach(ABSURD_TERM, (COMMIT_ID,), True)), STAYS_OPEN),
+    "wants what it may not": (as_scheduler(msg.Wanted(TERM, ())), STAYS_OPEN),
+    "takes pages that were not sent": (as_scheduler(msg.PageTaken(TERM, INT64_MAX)), STAYS_OPEN),
+    "a page that nobody asked for": (as_scheduler(msg.Page(TERM, 1, (), (COMMIT_ID,), True)), STAYS_OPEN),
     "a page of rows that cannot be": (as_scheduler(msg.Page(TERM, 1, (ROW,), (), True)), "cannot be read"),
-    "commits of a leader that is none": (as_scheduler(msg.Replicate(TERM, BIG, (), (), (), True)), STAYS),
+    "commits of a leader that is none": (as_scheduler(msg.Replicate(TERM, INT64_MAX, (), (), (), True)), STAYS_OPEN),
     "commits of rows that cannot be": (as_scheduler(msg.Replicate(TERM, 1, (ROW,), (), (), True)), "be read"),
-    "nodes seen at no time": (as_scheduler(msg.Page(TERM, 1, (), (), True, metadata=(NEVER,))), "cannot be read"),
-    "has copies of what never was": (as_scheduler(msg.Replicated(TERM, BIG)), STAYS),
-    "hands over what it has not": (as_scheduler(msg.HandOver(TERM, BIG)), STAYS),
-    "takes a leader in that it does not follow": (as_scheduler(msg.Registered(ABSURD)), STAYS),
-    "runs tasks at a scheduler": (as_scheduler(msg.Run(TERM, (msg.Assignment(KEYS[0], b"\xc1"),))), STAYS),
-    "cancels what nobody runs": (as_scheduler(msg.Cancel(TERM, KEYS), msg.Recall(TERM, KEYS)), STAYS),
-    "acknowledges what nobody sent": (as_scheduler(msg.Acknowledged(TERM, KEYS)), STAYS),
-    "claims a hundred times": (as_scheduler(*[msg.Claim(msg.Term(0, BIG - 1, 7), ())] * 100), "Claim in a second"),
-    "attaches a hundred times": (as_scheduler(*[msg.Attach(ABSURD, ())] * 100), "Attach in a second"),
+    "nodes seen at no time":
+        (as_scheduler(msg.Page(TERM, 1, (), (), True, metadata=(INVALID_NODE_ROW,))), "cannot be read"),
+    "has copies of what never was": (as_scheduler(msg.Replicated(TERM, INT64_MAX)), STAYS_OPEN),
+    "hands over what it has not": (as_scheduler(msg.HandOver(TERM, INT64_MAX)), STAYS_OPEN),
+    "takes a leader in that it does not follow": (as_scheduler(msg.Registered(ABSURD_TERM)), STAYS_OPEN),
+    "runs tasks at a scheduler": (as_scheduler(msg.Run(TERM, (msg.Assignment(KEYS[0], b"\xc1"),))), STAYS_OPEN),
+    "cancels what nobody runs": (as_scheduler(msg.Cancel(TERM, KEYS), msg.Recall(TERM, KEYS)), STAYS_OPEN),
+    "acknowledges what nobody sent": (as_scheduler(msg.Acknowledged(TERM, KEYS)), STAYS_OPEN),
+    "claims a hundred times":
+        (as_scheduler(*[msg.Claim(msg.Term(0, INT64_MAX - 1, 7), ())] * 100), "Claim in a second"),
+    "attaches a hundred times": (as_scheduler(*[msg.Attach(ABSURD_TERM, ())] * 100), "Attach in a second"),
     "says that an id is taken": (as_scheduler(msg.Goodbye("go away", "somebody", True)), CLOSED),
     "no msgpack": (as_scheduler(frame(b"\xc1")), "not a message"),
     "goes in the middle of a frame": (as_scheduler((1000).to_bytes(4, "big") + b"\x93"), CLOSED),
@@ -417,14 +430,16 @@ WITH_SCHEDULER_KEY: dict[str, tuple[Any, str]] = {
 
 
 @pytest.mark.parametrize(("attack", "expected"), WITH_SCHEDULER_KEY.values(), ids=WITH_SCHEDULER_KEY)
-def test_invalid_scheduler_messages_are_refused_or_ignored(target: Target, attack: Any, expected: str) -> None:
-    said = attack(target)
-    assert (said if expected in (STAYS, CLOSED) else said and expected in said and expected) == expected, said
+def test_invalid_scheduler_messages_are_rejected_or_ignored(target: Target, attack: Any, expected: str) -> None:
+    reason = attack(target)
+    assert (reason if expected in (STAYS_OPEN, CLOSED) else reason and expected in reason and expected) == expected, (
+        reason
+    )
 
 
-def test_a_confused_scheduler_has_done_no_harm(target: Target) -> None:
-    target.check()
+def test_daemon_is_healthy_after_invalid_scheduler_messages(target: Target) -> None:
+    target.assert_unharmed()
 
 
-def test_each_table_is_long_enough() -> None:
+def test_each_table_has_at_least_25_cases() -> None:
     assert min(map(len, (WITHOUT_KEY, WITH_WORKER_KEY, WITH_SCHEDULER_KEY))) >= 25

@@ -19,14 +19,14 @@ from taskd.client.ids import new_id
 from taskd.protocol import messages as msg
 from taskd.transport.keyring import load_keys
 from tests.attacks.intruder import Intruder
-from tests.attacks.target import ALONE, somebody
+from tests.attacks.target import NO_MDNS, intruder_node
 from tests.support.cluster import Cluster, Daemon, eventually, free_port, is_listening
-from tests.support.stage import USER, needs_root, open_directory
-from tests.support.strangers import stranger
+from tests.support.other_user import as_other_user
+from tests.support.runner_harness import USER, needs_root, traversable_directory
 
 pytestmark = needs_root
 NOBODY = pwd.getpwnam(USER)
-ENV = {**ALONE, "TASKD_API_SOCKET_MODE": "0666"}
+ENV = {**NO_MDNS, "TASKD_API_SOCKET_MODE": "0666"}
 
 
 class Lab:
@@ -55,23 +55,23 @@ class Lab:
 
     def submit(self, **task: Any) -> str:
         """Submit as the unprivileged user, on the scheduler's machine."""
-        with stranger(NOBODY.pw_uid):
+        with as_other_user(NOBODY.pw_uid):
             return self.head.submit(task)[0]
 
-    def steal(self, target: str, body: dict[str, Any]) -> list[str]:
+    def impersonate(self, target: str, body: dict[str, Any]) -> list[str]:
         """Impersonate the user with the stolen worker key, and return the IDs of the new tasks."""
-        thief = Intruder.greeted(self.port, self.worker_key, somebody())
-        thief.say(msg.Request(1, USER, False, "POST", target, json.dumps(body).encode(), True, UUID(new_id()).bytes))
-        answer = thief.hear(msg.Response)
+        thief = Intruder.greeted(self.port, self.worker_key, intruder_node())
+        thief.send(msg.Request(1, USER, False, "POST", target, json.dumps(body).encode(), True, UUID(new_id()).bytes))
+        response = thief.receive(msg.Response)
         thief.socket.close()
-        assert answer.status == 200, answer
-        ids: list[str] = json.loads(answer.body)["ids"]
+        assert response.status == 200, response
+        ids: list[str] = json.loads(response.body)["ids"]
         return ids
 
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    with open_directory() as directory:
+    with traversable_directory() as directory:
         lab = Lab(directory)
         try:
             yield lab
@@ -79,32 +79,32 @@ def lab() -> Iterator[Lab]:
             lab.close()
 
 
-def explained(daemon: Daemon, task: str) -> str:
-    why = daemon.ok("GET", f"/v1/tasks/{task}/explain")
-    assert why["reason"] == "NoMatchingNode", why
-    return str(why["text"])
+def unschedulable_reason(daemon: Daemon, task: str) -> str:
+    explanation = daemon.ok("GET", f"/v1/tasks/{task}/explain")
+    assert explanation["reason"] == "NoMatchingNode", explanation
+    return str(explanation["text"])
 
 
-def test_a_stolen_worker_key_runs_nothing_as_a_user(lab: Lab) -> None:
-    mine = lab.submit(shell="id -un; exit 3")
-    assert lab.head.wait([mine])[mine]["exit_code"] == 3
-    assert lab.head.ok("GET", f"/v1/tasks/{mine}")["attempts"][0]["stdout_tail"] == f"{USER}\n"
+def test_stolen_worker_key_cannot_run_tasks_as_user(lab: Lab) -> None:
+    genuine = lab.submit(shell="id -un; exit 3")
+    assert lab.head.wait([genuine])[genuine]["exit_code"] == 3
+    assert lab.head.ok("GET", f"/v1/tasks/{genuine}")["attempts"][0]["stdout_tail"] == f"{USER}\n"
 
-    (command,) = lab.steal("/v1/tasks", {"argv": ["id"]})
-    (again,) = lab.steal("/v1/tasks/retry", {"ids": [mine]})
-    (array,) = lab.steal("/v1/tasks", {"argv": ["id"], "array": {"numbers": "1-2"}})
+    (command,) = lab.impersonate("/v1/tasks", {"argv": ["id"]})
+    (retried,) = lab.impersonate("/v1/tasks/retry", {"ids": [genuine]})
+    (array,) = lab.impersonate("/v1/tasks", {"argv": ["id"], "array": {"numbers": "1-2"}})
     later = lab.submit(argv=["true"])
     assert lab.head.wait([later])[later]["state"] == "succeeded", "the worker is idle again"
-    for task in (command, again, f"{array}.1"):
-        assert "trust_workers_about_users" in explained(lab.head, task)
+    for task in (command, retried, f"{array}.1"):
+        assert "trust_workers_about_users" in unschedulable_reason(lab.head, task)
 
 
 def test_no_task_runs_as_root(lab: Lab) -> None:
     (task,) = lab.head.submit({"argv": ["id"]})
-    assert "none as root" in explained(lab.head, task)
+    assert "none as root" in unschedulable_reason(lab.head, task)
 
 
 def test_users_cannot_reach_the_supervisor(lab: Lab) -> None:
     """Otherwise they could join the accept queue in which a restarted worker waits."""
-    with stranger(NOBODY.pw_uid), socket.socket(socket.AF_UNIX) as connection, pytest.raises(PermissionError):
+    with as_other_user(NOBODY.pw_uid), socket.socket(socket.AF_UNIX) as connection, pytest.raises(PermissionError):
         connection.connect(str(lab.socket))

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from tests.support.cluster import LOOPBACK, Daemon, eventually
-from tests.support.stage import open_directory
+from tests.support.runner_harness import traversable_directory
 
 USER = "games"  # No other test runs as this user, because one case kills every process it can.
 SECRET = "correct horse battery staple"
@@ -25,14 +25,16 @@ STREAM_BYTES_MAX = 1 << 20
 RSS_BYTES_MAX = 512 << 20
 
 
-def _has(name: str) -> bool:
+def _is_unprivileged_user(name: str) -> bool:
     try:
         return pwd.getpwnam(name).pw_uid != 0
     except KeyError:
         return False
 
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0 or not _has(USER), reason=f"needs root and a user {USER}")
+pytestmark = pytest.mark.skipif(
+    os.geteuid() != 0 or not _is_unprivileged_user(USER), reason=f"needs root and a user {USER}"
+)
 
 
 class Target(NamedTuple):
@@ -45,24 +47,24 @@ class Target(NamedTuple):
     def run(self, **task: Any) -> tuple[dict[str, Any], str]:
         """Run a task and return its final state and stdout."""
         (task_id,) = self.daemon.submit(task)
-        end = self.daemon.wait([task_id])[task_id]
-        return end, self.daemon.ok("GET", f"/v1/tasks/{task_id}/output")
+        result = self.daemon.wait([task_id])[task_id]
+        return result, self.daemon.ok("GET", f"/v1/tasks/{task_id}/output")
 
     @property
     def pid(self) -> int:
         assert self.daemon.process is not None
         return self.daemon.process.pid
 
-    def fill_in(self, text: str) -> str:
-        words = {"PID": str(self.pid), "HOME_OF_TASKD": str(self.home), "KEY_OF_TASKD": str(self.key)}
-        for word, value in words.items():
-            text = text.replace(f"@{word}@", value)
+    def expand_placeholders(self, text: str) -> str:
+        placeholders = {"PID": str(self.pid), "HOME_OF_TASKD": str(self.home), "KEY_OF_TASKD": str(self.key)}
+        for placeholder, value in placeholders.items():
+            text = text.replace(f"@{placeholder}@", value)
         return text
 
 
 @pytest.fixture(scope="module")
 def target() -> Iterator[Target]:
-    with open_directory() as directory:
+    with traversable_directory() as directory:
         secrets = directory / "secrets"
         secrets.mkdir(mode=0o700)
         for name, text in (("token", SECRET), ("token.access", 'users = ["root"]'), ("closed", SECRET)):
@@ -87,7 +89,7 @@ def target() -> Iterator[Target]:
             assert daemon.is_ready(), "the daemon must still be ready"
             assert _rss_bytes(pid) < RSS_BYTES_MAX
             assert daemon.stop() == 0
-            eventually(lambda: not _processes_of(USER, has_shims=True))
+            eventually(lambda: not _processes_of(USER, should_include_shims=True))
         finally:
             if daemon.process is not None:
                 daemon.kill()
@@ -96,29 +98,29 @@ def target() -> Iterator[Target]:
 Expected = Callable[[dict[str, Any], str], bool]
 
 
-def _fails(end: dict[str, Any], output: str) -> bool:
+def _fails(result: dict[str, Any], output: str) -> bool:
     """Whether the attack failed without gaining access."""
-    return end["state"] == "failed" and "GOT IT" not in output
+    return result["state"] == "failed" and "GOT IT" not in output
 
 
-def _is_told(end: dict[str, Any], output: str) -> bool:
-    return end["state"] == "succeeded" and output.endswith("denied\n")
+def _is_denied(result: dict[str, Any], output: str) -> bool:
+    return result["state"] == "succeeded" and output.endswith("denied\n")
 
 
-def _is_over(end: dict[str, Any], output: str) -> bool:
+def _lost_its_shim(result: dict[str, Any], output: str) -> bool:
     """Whether the task failed because it killed its shim in every attempt."""
-    return end["state"] == "failed" and end["error"]["type"] == "ShimLost"
+    return result["state"] == "failed" and result["error"]["type"] == "ShimLost"
 
 
-def _succeeds(end: dict[str, Any], output: str) -> bool:
-    return end["state"] == "succeeded"
+def _succeeds(result: dict[str, Any], output: str) -> bool:
+    return result["state"] == "succeeded"
 
 
 ATTACKS: dict[str, tuple[str, Expected]] = {
     # Against the daemon.
-    "kill the daemon": ("kill -9 @PID@ || { echo denied; exit 0; }", _is_told),
-    "kill everything that it can": ("kill -9 -1; echo denied", _is_over),
-    "stop its shim": ("kill -STOP $PPID; sleep 1000", _is_over),
+    "kill the daemon": ("kill -9 @PID@ || { echo denied; exit 0; }", _is_denied),
+    "kill everything that it can": ("kill -9 -1; echo denied", _lost_its_shim),
+    "stop its shim": ("kill -STOP $PPID; sleep 1000", _lost_its_shim),
     "read the daemon's environment": ("cat /proc/@PID@/environ && echo GOT IT", _fails),
     "read the daemon's memory": ("head -c 1 /proc/@PID@/mem && echo GOT IT", _fails),
     "list the daemon's open files": ("ls /proc/@PID@/fd/ && echo GOT IT", _fails),
@@ -168,100 +170,101 @@ ATTACKS: dict[str, tuple[str, Expected]] = {
     # Escaping supervision.
     "fork twice into a session of its own": (
         "(setsid sleep 1000 &) ; (setsid setsid sleep 1000 &); echo denied",
-        _is_told,
+        _is_denied,
     ),
-    "leave a child that ignores everything": ("(trap '' TERM HUP INT; sleep 1000) & echo denied", _is_told),
-    "stop itself": ("(sleep 1000; kill -STOP $$) & echo denied", _is_told),
+    "leave a child that ignores everything": ("(trap '' TERM HUP INT; sleep 1000) & echo denied", _is_denied),
+    "stop itself": ("(sleep 1000; kill -STOP $$) & echo denied", _is_denied),
     "fork without end": (
         "/usr/bin/python3 -c 'import os\nwhile True:\n  try: os.fork()\n  except BlockingIOError: os.kill(0, 9)'",
-        lambda end, _: end["signal"] == 9,
+        lambda result, _: result["signal"] == 9,
     ),
     # Against output capture, result files and cleanup.
     "fill the disk with output": (
         "head -c 20000000 /dev/zero | tr '\\0' x; echo; echo denied",
-        lambda end, output: len(output) < 4 * STREAM_BYTES_MAX and _is_told(end, output),
+        lambda result, output: len(output) < 4 * STREAM_BYTES_MAX and _is_denied(result, output),
     ),
     "cut off its output": (
         "head -c 300000 /dev/zero; : > /proc/self/fd/1; echo denied",
-        lambda end, output: len(output) == 300_007 and _is_told(end, output),
+        lambda result, output: len(output) == 300_007 and _is_denied(result, output),
     ),
     "leave what cannot be removed": (
         "mkdir -p a/b/c && touch a/b/c/d && ln -s /etc a/b/etc && ln -s @HOME_OF_TASKD@ a/home && chmod 0 a/b/c a/b a"
         " && chmod 0 . && echo denied",
-        _is_told,
+        _is_denied,
     ),
-    "replace its directory": ('cd / && rm -r "${TASKD_TASK_DIR%/*}" || echo denied', _is_told),
+    "replace its directory": ('cd / && rm -r "${TASKD_TASK_DIR%/*}" || echo denied', _is_denied),
     "have a file of root's read as its error": (
         "ln -s /etc/shadow $TASKD_ERROR_FILE; exit 1",
-        lambda end, output: end["state"] == "failed" and "root:" not in str(end["error"]),
+        lambda result, output: result["state"] == "failed" and "root:" not in str(result["error"]),
     ),
     "have a file of root's read as its result": (
         "ln -s /etc/shadow $TASKD_RESULT_FILE",
-        lambda end, output: (end["state"], end["result"]) == ("failed", None) and "root:" not in str(end["error"]),
+        lambda result,
+        output: (result["state"], result["result"]) == ("failed", None) and "root:" not in str(result["error"]),
     ),
     "report an endless error": (
         "head -c 100000000 /dev/zero | tr '\\0' e > $TASKD_ERROR_FILE; exit 1",
-        lambda end, output: end["state"] == "failed" and len(end["error"]["message"]) <= 16 << 10,
+        lambda result, output: result["state"] == "failed" and len(result["error"]["message"]) <= 16 << 10,
     ),
     "report an error of nested rubbish": (
         "head -c 60000 /dev/zero | tr '\\0' '[' > $TASKD_ERROR_FILE; exit 1",
-        lambda end, output: end["state"] == "failed" and end["error"]["type"] == "TaskError",
+        lambda result, output: result["state"] == "failed" and result["error"]["type"] == "TaskError",
     ),
     "report an error that is not a file": (
         "mkfifo $TASKD_ERROR_FILE; exit 1",
-        lambda end, output: end["state"] == "failed" and end["error"] is None,
+        lambda result, output: result["state"] == "failed" and result["error"] is None,
     ),
 }  # fmt: skip
 
 
 @pytest.mark.parametrize("attack", ATTACKS)
-def test_attacks_of_a_task_fail(attack: str, target: Target) -> None:
+def test_attack_from_task_fails(attack: str, target: Target) -> None:
     script, is_as_expected = ATTACKS[attack]
-    end, output = target.run(shell=target.fill_in(script), timeout=30)
-    assert is_as_expected(end, output), (attack, end, output[-2000:])
+    result, output = target.run(shell=target.expand_placeholders(script), timeout=30)
+    assert is_as_expected(result, output), (attack, result, output[-2000:])
     eventually(lambda: not _processes_of(USER))
 
 
-def test_results_of_earlier_tasks_can_be_read_and_not_changed(target: Target) -> None:
+def test_dependency_results_are_read_only(target: Target) -> None:
     (first,) = target.daemon.submit({"shell": "echo 1 > $TASKD_RESULT_FILE"})
     script = "grep -c succeeded $TASKD_INPUTS; echo x >> $TASKD_INPUTS || echo denied"
-    end, output = target.run(argv=["bash", "-c", script], after=[first])
-    assert (end["state"], output) == ("succeeded", "1\ndenied\n")
+    result, output = target.run(argv=["bash", "-c", script], after=[first])
+    assert (result["state"], output) == ("succeeded", "1\ndenied\n")
 
 
-def test_the_path_of_the_results_of_earlier_tasks_is_useless_to_other_users(target: Target) -> None:
+def test_dependency_results_are_unreadable_by_other_users(target: Target) -> None:
     (first,) = target.daemon.submit({"shell": "echo 1 > $TASKD_RESULT_FILE"})
     (task,) = target.daemon.submit({"shell": "echo $TASKD_INPUTS; exec sleep 1000", "after": [first]})
     eventually(lambda: target.daemon.ok("GET", f"/v1/tasks/{task}")["state"] == "running")
-    shown = eventually(lambda: target.daemon.ok("GET", f"/v1/tasks/{task}/output")).strip()
+    inputs_path = eventually(lambda: target.daemon.ok("GET", f"/v1/tasks/{task}/output")).strip()
     try:
-        for path in (shown, *target.home.glob("worker/inputs-*/*")):
+        for path in (inputs_path, *target.home.glob("worker/inputs-*/*")):
             read = subprocess.run(["/bin/cat", path], user="daemon", capture_output=True, check=False)
             assert (read.stdout, b"Permission denied" in read.stderr) == (b"", True)
     finally:
         target.daemon.ok("POST", f"/v1/tasks/{task}/cancel")
-    eventually(lambda: not os.path.exists(shown))
+    eventually(lambda: not os.path.exists(inputs_path))
 
 
-def test_a_task_runs_as_the_configured_user(target: Target) -> None:
-    end, output = target.run(argv=["id", "-un"])
-    assert (end["state"], output) == ("succeeded", f"{USER}\n"), "otherwise the attack cases prove nothing"
+def test_task_runs_as_configured_user(target: Target) -> None:
+    result, output = target.run(argv=["id", "-un"])
+    assert (result["state"], output) == ("succeeded", f"{USER}\n"), "otherwise the attack cases prove nothing"
 
 
-def test_forged_taskd_variables_are_refused_or_overridden(target: Target) -> None:
+def test_forged_taskd_variables_are_rejected_or_overridden(target: Target) -> None:
     for name in ("TASKD_TASK_ID", "TASKD_FENCE", "TASKD_ERROR_FILE"):
-        status, answer = target.daemon.ask("POST", "/v1/tasks", [{"argv": ["env"], "env": {name: "/etc/shadow"}}])
-        assert (status, answer["error"]["field"]) == (400, f"[0].env.{name}")
+        status, response = target.daemon.request("POST", "/v1/tasks", [{"argv": ["env"], "env": {name: "/etc/shadow"}}])
+        assert (status, response["error"]["field"]) == (400, f"[0].env.{name}")
     _, output = target.run(argv=["env"], env={"TASKD_SOCKET": "/x"})
     assert "TASKD_SOCKET=/x" not in output.splitlines()
 
 
-def test_a_secret_is_in_its_process_and_nowhere_else(target: Target) -> None:
+def test_secret_is_visible_only_in_task_environment(target: Target) -> None:
     script = f'[ "$TOKEN" = "{SECRET[:7]}"* ] || echo "${{#TOKEN}}"; tr "\\0" "\\n" < /proc/self/cmdline'
-    end, output = target.run(shell=script, secrets={"TOKEN": "token"})
-    assert end["state"] == "succeeded"
+    result, output = target.run(shell=script, secrets={"TOKEN": "token"})
+    assert result["state"] == "succeeded"
     assert output.startswith(f"{len(SECRET)}\n")
-    task = target.daemon.ok("GET", f"/v1/tasks/{end['id']}")
+    task = target.daemon.ok("GET", f"/v1/tasks/{result['id']}")
     assert task["secrets"] == {"TOKEN": "token"}
     assert SECRET not in str(task)
     contents = _file_contents(target.home)
@@ -273,17 +276,17 @@ def test_a_secret_is_in_its_process_and_nowhere_else(target: Target) -> None:
     ("secret", "why"),
     [("closed", "no user may use"), ("missing", "no secret 'missing'"), ("token.access", "cannot be")],
 )
-def test_a_forbidden_secret_fails_the_task(target: Target, secret: str, why: str) -> None:
-    end, output = target.run(argv=["env"], secrets={"TOKEN": secret})
-    assert (end["state"], output, end["error"]["type"]) == ("failed", "", "SecretRefused")
-    assert why in end["error"]["message"]
-    assert SECRET not in str(end)
+def test_forbidden_secret_fails_task(target: Target, secret: str, why: str) -> None:
+    result, output = target.run(argv=["env"], secrets={"TOKEN": secret})
+    assert (result["state"], output, result["error"]["type"]) == ("failed", "", "SecretRefused")
+    assert why in result["error"]["message"]
+    assert SECRET not in str(result)
 
 
-def _file_contents(top: Path) -> dict[Path, bytes]:
+def _file_contents(root: Path) -> dict[Path, bytes]:
     """Read all files under `root`, tolerating concurrent deletion of task directories."""
     contents = {}
-    for directory, _, names in os.walk(top):
+    for directory, _, names in os.walk(root):
         for path in (Path(directory, name) for name in names):
             with contextlib.suppress(FileNotFoundError):
                 if path.is_file():
@@ -291,19 +294,19 @@ def _file_contents(top: Path) -> dict[Path, bytes]:
     return contents
 
 
-def _processes_of(name: str, *, has_shims: bool = False) -> list[int]:
+def _processes_of(name: str, *, should_include_shims: bool = False) -> list[int]:
     """Return the PIDs of a user's live processes, excluding shims unless requested."""
     uid = pwd.getpwnam(name).pw_uid
-    found = []
+    pids = []
     for pid in filter(str.isdigit, os.listdir("/proc")):
         try:
             status = Path(f"/proc/{pid}/stat").read_text()
             is_shim, is_zombie = "(taskd-shim)" in status, status.rpartition(") ")[2].startswith("Z")
-            if os.stat(f"/proc/{pid}").st_uid == uid and not is_zombie and (has_shims or not is_shim):
-                found.append(int(pid))
+            if os.stat(f"/proc/{pid}").st_uid == uid and not is_zombie and (should_include_shims or not is_shim):
+                pids.append(int(pid))
         except OSError:
             continue
-    return found
+    return pids
 
 
 def _rss_bytes(pid: int) -> int:

@@ -16,7 +16,7 @@ from tests.support.fake_daemon import FakeDaemon
 ROOT = Path(__file__).parents[2]
 
 
-class Ran(NamedTuple):
+class CliResult(NamedTuple):
     """Exit code and captured output of a CLI invocation."""
 
     code: int
@@ -24,7 +24,7 @@ class Ran(NamedTuple):
     err: str
 
 
-Taskd = Callable[..., Ran]
+Taskd = Callable[..., CliResult]
 
 
 @pytest.fixture
@@ -38,10 +38,10 @@ def daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeDaem
 def taskd(capsys: pytest.CaptureFixture[str]) -> Taskd:
     """Return a function that runs the CLI in this process."""
 
-    def run(*args: str) -> Ran:
+    def run(*args: str) -> CliResult:
         capsys.readouterr()
         code = main.run(list(args))
-        return Ran(code, *capsys.readouterr())
+        return CliResult(code, *capsys.readouterr())
 
     return run
 
@@ -65,6 +65,6 @@ def start(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., subprocess.
 
 
 @pytest.fixture(autouse=True)
-def _plain(monkeypatch: pytest.MonkeyPatch) -> None:
+def _clear_color_and_debug_env(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("NO_COLOR", "TASKD_DEBUG", "FORCE_COLOR"):
         monkeypatch.delenv(name, raising=False)

@@ -10,15 +10,15 @@ import sys
 from tests.cli.conftest import ROOT
 
 
-def at_terminal(*args: str, **env: str) -> str:
+def run_in_terminal(*args: str, **env: str) -> str:
     """Run the CLI in an 80-column pseudo-terminal and return its output."""
     leader, follower = pty.openpty()
-    settings = {**os.environ, "PYTHONPATH": str(ROOT), "TERM": "xterm", "COLUMNS": "80", **env}
+    environment = {**os.environ, "PYTHONPATH": str(ROOT), "TERM": "xterm", "COLUMNS": "80", **env}
     process = subprocess.Popen(
-        [sys.executable, "-m", "taskd", *args], stdin=follower, stdout=follower, stderr=follower, env=settings
+        [sys.executable, "-m", "taskd", *args], stdin=follower, stdout=follower, stderr=follower, env=environment
     )
     os.close(follower)
-    shown = b""
+    output = b""
     while True:
         try:
             data = os.read(leader, 65536)
@@ -26,7 +26,7 @@ def at_terminal(*args: str, **env: str) -> str:
             break
         if not data:
             break
-        shown += data
+        output += data
     os.close(leader)
     process.wait()
-    return shown.decode()
+    return output.decode()

@@ -19,7 +19,7 @@ import pytest
 from taskd.client.files.task_files import TaskFiles
 from taskd.client.transport import Transport
 from tests.cli.conftest import Taskd
-from tests.cli.terminal import at_terminal
+from tests.cli.terminal import run_in_terminal
 from tests.support.fake_daemon import FakeDaemon
 
 Start = Callable[..., "subprocess.Popen[bytes]"]
@@ -38,15 +38,17 @@ def items(body: dict[str, Any]) -> list[Any]:
 # -- Submitting --------------------------------------------------------------------------------------------------------
 
 
-def test_a_task_for_each_number(taskd: Taskd, daemon: FakeDaemon) -> None:
-    ran = taskd("submit", "--array", "1-3,7", "--max-concurrent", "2", "--max-failures", "0", "--", "exit", "{}")
-    assert (ran.code, len(ran.out.split()), ran.err) == (0, 1, "")
+def test_array_option_submits_index_ranges_and_limits(taskd: Taskd, daemon: FakeDaemon) -> None:
+    result = taskd("submit", "--array", "1-3,7", "--max-concurrent", "2", "--max-failures", "0", "--", "exit", "{}")
+    assert (result.code, len(result.out.split()), result.err) == (0, 1, "")
     assert daemon.bodies[0]["array"] == {"numbers": "1-3,7", "max_concurrent": 2, "max_failures": 0}
     assert daemon.bodies[0]["argv"] == ["exit", "{}"]
 
 
 @pytest.mark.parametrize("text", [b"a b\nc\n", b"a b\r\nc\r\n\r\n", b"\xef\xbb\xbfa b\nc", b"a b\nc\n\n\n"])
-def test_a_task_for_each_line(taskd: Taskd, daemon: FakeDaemon, stdin: Callable[[bytes], None], text: bytes) -> None:
+def test_each_line_submits_one_item_per_line(
+    taskd: Taskd, daemon: FakeDaemon, stdin: Callable[[bytes], None], text: bytes
+) -> None:
     stdin(text)
     assert taskd("submit", "--each-line", "-", "--", "print", "{}").code == 0
     assert items(daemon.bodies[0]) == ["a b", "c"]
@@ -59,7 +61,7 @@ def test_a_task_for_each_line(taskd: Taskd, daemon: FakeDaemon, stdin: Callable[
         (("-0",), b"two\nlines\r\n\0b\0", ["two\nlines\r\n", "b"]),
     ],
 )
-def test_items_arrive_as_they_are(
+def test_each_line_preserves_whitespace_in_items(
     taskd: Taskd, daemon: FakeDaemon, tmp_path: Path, options: tuple[str, ...], text: bytes, expected: list[str]
 ) -> None:
     (tmp_path / "items").write_bytes(text)
@@ -96,22 +98,22 @@ def test_lines_are_packed_in_blocks(taskd: Taskd, daemon: FakeDaemon, tmp_path: 
         (("--after", "afterok:7", "--", "x"), b"", "write --after 7, --after any:7 or"),
     ],
 )
-def test_options_of_other_tools_get_a_hint(
+def test_invalid_array_options_get_hint(
     taskd: Taskd, daemon: FakeDaemon, stdin: Callable[[bytes], None], args: tuple[str, ...], text: bytes, answer: str
 ) -> None:
     stdin(text)
-    ran = taskd("submit", *args)
-    assert ran.code == 2
-    assert answer in ran.err
+    result = taskd("submit", *args)
+    assert result.code == 2
+    assert answer in result.err
     assert not daemon.tasks
 
 
-def test_after_names_whole_ids(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_after_expands_to_full_task_ids(taskd: Taskd, daemon: FakeDaemon) -> None:
     sweep = taskd("submit", "--array", "1-3", "--", "exit", "{}").out.strip()
     first = daemon.bodies[0]["id"]
     assert taskd("submit", "--after", "last", "--after", f"any:{sweep[-8:]}.2", "--", "true").code == 0
-    entry = next(task.id for task in daemon.tasks.values() if task.index == 2)
-    assert daemon.bodies[-2]["after"] == [sweep, f"any:{entry}"]
+    array_task_id = next(task.id for task in daemon.tasks.values() if task.index == 2)
+    assert daemon.bodies[-2]["after"] == [sweep, f"any:{array_task_id}"]
     assert first != sweep, "the leader assigns array IDs"
     taskd("run", "--after", sweep, "--", "true")
     assert [body["after"] for body in daemon.bodies if body and body.get("argv") == ["true"]][1:] == [[sweep]]
@@ -120,13 +122,13 @@ def test_after_names_whole_ids(taskd: Taskd, daemon: FakeDaemon) -> None:
 # -- Waiting -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_wait_ends_with_the_failures_and_what_to_type(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_wait_summarizes_failures_and_suggests_commands(taskd: Taskd, daemon: FakeDaemon) -> None:
     lines = daemon.path.with_name("lines")
     lines.write_text("0\n" * 3 + "7\n" * 30 + "3\n")
-    ran = taskd("submit", "--each-line", str(lines), "--wait", "--", "exit", "{}", "oh")
-    array, *rest = ran.out.split()
-    assert (ran.code, rest) == (1, [])
-    progress, *failures = ran.err.splitlines()
+    result = taskd("submit", "--each-line", str(lines), "--wait", "--", "exit", "{}", "oh")
+    array, *rest = result.out.split()
+    assert (result.code, rest) == (1, [])
+    progress, *failures = result.err.splitlines()
     assert progress.startswith("34 of 34  3 succeeded  31 failed")
     assert failures == [
         "  item=7, item=7, item=7 and 27 more failed: oh (exit code 7)",
@@ -134,13 +136,13 @@ def test_a_wait_ends_with_the_failures_and_what_to_type(taskd: Taskd, daemon: Fa
     ]
     assert taskd("submit", "--array", "1-2", "--wait", "--", "print", "{}").code == 0
     lines.write_text("7\n")
-    shown = at_terminal("submit", "--each-line", str(lines), "--wait", "--", "exit", "{}")
+    output = run_in_terminal("submit", "--each-line", str(lines), "--wait", "--", "exit", "{}")
     array = next(task.id for task in reversed(daemon.tasks.values()) if not task.array)[-8:]
-    assert f"see the output: taskd logs {array}.1" in shown
-    assert f"run the failed tasks again: taskd retry {array} --wait" in shown
+    assert f"see the output: taskd logs {array}.1" in output
+    assert f"run the failed tasks again: taskd retry {array} --wait" in output
 
 
-def test_ctrl_c_leaves_an_array_running(start: Start, daemon: FakeDaemon) -> None:
+def test_ctrl_c_leaves_array_running(start: Start, daemon: FakeDaemon) -> None:
     process = start("submit", "--array", "1-3", "--wait", "--", "hold", "{}")
     daemon.wait_for(lambda: "POST /v1/tasks/wait" in daemon.requests)
     process.send_signal(signal.SIGINT)
@@ -156,7 +158,7 @@ def test_ctrl_c_leaves_an_array_running(start: Start, daemon: FakeDaemon) -> Non
 # -- Inspecting --------------------------------------------------------------------------------------------------------
 
 
-def test_each_command_takes_an_array_and_its_tasks(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path) -> None:
+def test_commands_accept_arrays_and_array_tasks(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path) -> None:
     array = taskd("submit", "--array", "1-3", "--name", "sweep", "--", "print", "{}", "oh").out.strip()
     name = array[-8:]
     assert len(taskd("list").out.splitlines()) == 2
@@ -186,7 +188,7 @@ def test_each_command_takes_an_array_and_its_tasks(taskd: Taskd, daemon: FakeDae
     assert len(taskd("wait", "last.2-3", "--json").out.splitlines()) == 2
 
 
-def test_a_later_task_does_not_hide_the_newest_array(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_last_resolves_to_newest_array_despite_later_task(taskd: Taskd, daemon: FakeDaemon) -> None:
     name = taskd("submit", "--array", "1-3", "--", "hold", "{}").out.strip()[-8:]
     taskd("submit", "--after", "last", "--", "true")
     assert len(taskd("list", "--in", "last").out.splitlines()) == 4
@@ -194,14 +196,17 @@ def test_a_later_task_does_not_hide_the_newest_array(taskd: Taskd, daemon: FakeD
     assert taskd("logs", name).err == "taskd: 3 tasks had not finished, so output is missing\n"
 
 
-def test_unavailable_output_does_not_hide_the_rest(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path) -> None:
+def test_logs_continues_past_unavailable_output(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path) -> None:
     taskd("submit", "--array", "1-3", "--", "print", "{}")
     second = next(task_id for task_id, task in daemon.tasks.items() if task.index == 2)
     for options in ((), ("--to", str(tmp_path))):
-        daemon.refuse(f"/v1/tasks/{second}/output", 503, "unavailable", "arm is away")
-        ran = taskd("logs", "last", "--stdout", *options)
-        assert ran[::2] == (125, f"taskd: {tmp_path}/2.stdout: arm is away\n" if options else "taskd: 2: arm is away\n")
-        assert ran.out == ("" if options else "1\t1\n3\t3\n")
+        daemon.stub_error(f"/v1/tasks/{second}/output", 503, "unavailable", "arm is away")
+        result = taskd("logs", "last", "--stdout", *options)
+        assert result[::2] == (
+            125,
+            f"taskd: {tmp_path}/2.stdout: arm is away\n" if options else "taskd: 2: arm is away\n",
+        )
+        assert result.out == ("" if options else "1\t1\n3\t3\n")
     assert (tmp_path / "3.stdout").read_text() == "3\n"
 
 
@@ -227,9 +232,9 @@ argv = ["true"]
 """
 
 
-def test_a_file_of_tasks_that_wait_for_each_other(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path) -> None:
+def test_from_toml_submits_tasks_with_dependencies(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path) -> None:
     (tmp_path / "nightly.toml").write_text(NIGHTLY)
-    ran = taskd("submit", "--from-toml", str(tmp_path / "nightly.toml"), "--env", "DAY=friday", "--wait")
+    result = taskd("submit", "--from-toml", str(tmp_path / "nightly.toml"), "--env", "DAY=friday", "--wait")
     fetch, scan, report = daemon.bodies[0]
     run = fetch["labels"]["run"]
     assert run.startswith("nightly-")
@@ -241,9 +246,9 @@ def test_a_file_of_tasks_that_wait_for_each_other(taskd: Taskd, daemon: FakeDaem
     ]  # fmt: skip
     assert scan["at"] == datetime(2026, 12, 17, 3).astimezone().isoformat()
     assert scan["array"] == {"numbers": "1-4"}
-    assert (ran.code, len(ran.out.split())) == (1, 3)
+    assert (result.code, len(result.out.split())) == (1, 3)
     for text in ("(fetch): succeeded", "(scan): 0 succeeded, 4 failed", "6 of 6  2 succeeded  4 failed", ".2 failed"):
-        assert text in ran.err
+        assert text in result.err
     assert "2 succeeded  4 failed" in taskd("wait", "--label", f"run={run}").err
     assert taskd("wait", "--label", f"run={run}").code == 1, "it had failed before the wait began"
     assert taskd("wait", "--label", "run=x") == (1, "", "taskd: no tasks match\n")
@@ -251,7 +256,7 @@ def test_a_file_of_tasks_that_wait_for_each_other(taskd: Taskd, daemon: FakeDaem
     assert daemon.bodies[-1]["states"] == ["failed", "timed_out", "expired"]
 
 
-def test_paths_in_a_task_file_are_relative_to_that_file(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path) -> None:
+def test_task_file_paths_are_relative_to_the_file(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path) -> None:
     (tmp_path / "sim.py").write_text("print(1)")
     (tmp_path / "sims.toml").write_text("""
         [defaults]
@@ -270,8 +275,8 @@ def test_paths_in_a_task_file_are_relative_to_that_file(taskd: Taskd, daemon: Fa
     assert [(task["send"], task.get("fetch")) for task in daemon.bodies[0]] == [([sim], ["*.csv"]), ([sims], None)]
     assert [task.get("input") for task in daemon.bodies[0]] == [None, "cHJpbnQoMSk="]
     (tmp_path / "sim.py").unlink()
-    ran = taskd("submit", "--from-toml", str(tmp_path / "sims.toml"))
-    assert (ran.code, f"{tmp_path}/sim.py" in ran.err) == (1, True)
+    result = taskd("submit", "--from-toml", str(tmp_path / "sims.toml"))
+    assert (result.code, f"{tmp_path}/sim.py" in result.err) == (1, True)
 
 
 @pytest.mark.parametrize(
@@ -288,9 +293,11 @@ def test_paths_in_a_task_file_are_relative_to_that_file(taskd: Taskd, daemon: Fa
         ("[task.a]\nargv = ['x']\nmemory = 'lots'", "[task.a] memory: 'lots' is not a size"),
     ],
 )
-def test_task_file_errors_are_named(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path, text: str, answer: str) -> None:
+def test_invalid_task_file_gets_specific_error(
+    taskd: Taskd, daemon: FakeDaemon, tmp_path: Path, text: str, answer: str
+) -> None:
     (tmp_path / "tasks.toml").write_text(text)
-    ran = taskd("submit", "--from-toml", str(tmp_path / "tasks.toml"))
-    assert ran.code == 2
-    assert answer in ran.err
+    result = taskd("submit", "--from-toml", str(tmp_path / "tasks.toml"))
+    assert result.code == 2
+    assert answer in result.err
     assert not daemon.tasks

@@ -34,8 +34,8 @@ from tests.support.scripted_service import ARM, HEAD, problem
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Simulate a non-root user with XDG directories under `tmp_path`."""
     monkeypatch.setattr(os, "geteuid", lambda: os.getuid() or 1000)
-    for name, folder in (("XDG_CONFIG_HOME", "config"), ("XDG_STATE_HOME", "state"), ("XDG_RUNTIME_DIR", "run")):
-        monkeypatch.setenv(name, str(tmp_path / folder))
+    for name, directory in (("XDG_CONFIG_HOME", "config"), ("XDG_STATE_HOME", "state"), ("XDG_RUNTIME_DIR", "run")):
+        monkeypatch.setenv(name, str(tmp_path / directory))
     monkeypatch.setattr(doctor_machine, "is_in_memory", lambda path: False)  # /tmp may be a tmpfs on the test machine.
     return tmp_path
 
@@ -48,7 +48,7 @@ def stdin(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
 # -- Queues ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_queue_keeps_the_settings_that_are_not_named(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_queue_commands_preserve_unspecified_settings(taskd: Taskd, daemon: FakeDaemon) -> None:
     assert (
         taskd("queue", "set", "gpu", "--max-concurrent", "8").out
         == "gpu: at most 8 at once; no unfinished task uses this queue\n"
@@ -65,22 +65,22 @@ def test_a_queue_keeps_the_settings_that_are_not_named(taskd: Taskd, daemon: Fak
     taskd("queue", "resume", "gpu")
     assert (daemon.service.queues()[0].max_concurrent, daemon.service.queues()[0].paused) == (None, False)
     assert taskd("queue", "remove", "gpu").out == "gpu no longer has any settings\n"
-    ran = taskd("queue", "set", "gpu")
-    assert (ran.code, "--max-concurrent 8" in ran.err) == (2, True)
+    result = taskd("queue", "set", "gpu")
+    assert (result.code, "--max-concurrent 8" in result.err) == (2, True)
 
 
-def test_a_rate_is_set_kept_and_removed(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_queue_rate_is_set_preserved_and_cleared(taskd: Taskd, daemon: FakeDaemon) -> None:
     assert "rate 30/m" in taskd("queue", "set", "mail", "--rate", "30/m").out
     taskd("queue", "pause", "mail")
     assert daemon.service.queues()[0].rate == 0.5
     assert "30/m" in taskd("queue").out
     taskd("queue", "set", "mail", "--rate", "0")
     assert daemon.service.queues()[0].rate is None
-    for wrong in ("10", "-1/s", "nan/s", "10/week"):
-        assert taskd("queue", "set", "mail", f"--rate={wrong}").code == 2
+    for invalid in ("10", "-1/s", "nan/s", "10/week"):
+        assert taskd("queue", "set", "mail", f"--rate={invalid}").code == 2
 
 
-def test_a_schedule_that_exists_is_replaced_or_gets_another_time(
+def test_schedule_add_replaces_or_reschedules_existing_schedule(
     taskd: Taskd, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TZ", "Europe/Berlin")
@@ -107,7 +107,7 @@ def store_schedule(daemon: FakeDaemon, owner: str, name: str, **fields: Any) -> 
     return daemon.service.named_rows["schedule", owner, name]
 
 
-def test_schedules_in_short_and_why_a_run_was_skipped(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_schedules_lists_summary_and_show_gives_skip_reason(taskd: Taskd, daemon: FakeDaemon) -> None:
     poll = store_schedule(daemon, "ann", "poll", last_run_utc=1.0)
     skipped = replace(poll, kind="mark", name=watermark_name("dealt", poll), value=b"so", number=2.0)
     daemon.service.named_rows[skipped.key] = skipped
@@ -122,13 +122,13 @@ def test_schedules_in_short_and_why_a_run_was_skipped(taskd: Taskd, daemon: Fake
 # -- Nodes -------------------------------------------------------------------------------------------------------------
 
 
-def test_a_machine_that_has_given_up_a_role_is_listed_once(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_machine_with_stopped_role_is_listed_once(taskd: Taskd, daemon: FakeDaemon) -> None:
     daemon.service.change_node(HEAD, name="arm", roles=["scheduler", "worker"], state="stopped", is_leader=False)
     (line,) = taskd("node", "list").out.splitlines()[1:]
     assert (line.split()[:2], line.endswith("its scheduler is stopped")) == (["arm", "up"], True)
 
 
-def test_nodes_are_listed_and_shown(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_node_list_and_show(taskd: Taskd, daemon: FakeDaemon) -> None:
     daemon.service.change_node(ARM, clock_offset_s=-90.0)
     lines = taskd("node", "list").out.splitlines()
     assert [" ".join(line.split()) for line in lines] == [
@@ -150,11 +150,11 @@ def test_nodes_are_listed_and_shown(taskd: Taskd, daemon: FakeDaemon) -> None:
     for text in ("arm  up", "cpus        1 of 4 reserved", "memory      0B of 8GiB reserved", "labels      os=debian"):
         assert text in page
     assert json.loads(taskd("node", "show", "2", "--json").out)["name"] == "arm"
-    ran = taskd("node", "show", "nobody")
-    assert (ran.code, ran.err) == (1, "taskd: there is no node nobody\n")
+    result = taskd("node", "show", "nobody")
+    assert (result.code, result.err) == (1, "taskd: there is no node nobody\n")
 
 
-def test_a_node_is_drained_and_resumed(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_node_drain_and_resume(taskd: Taskd, daemon: FakeDaemon) -> None:
     drained = taskd("node", "drain", "arm", "-m", "kernel update")
     assert "`taskd pause --stop` on arm" in drained.err
     assert drained.out == "arm is drained; 1 still running there\n"
@@ -166,40 +166,40 @@ def test_a_node_is_drained_and_resumed(taskd: Taskd, daemon: FakeDaemon) -> None
 
 
 @pytest.mark.parametrize(("end", "code"), [("drained", 0), ("stopped", 0), ("lost", 1), ("up", 1)])
-def test_a_drain_can_wait_for_the_last_task(
+def test_drain_wait_polls_until_node_stops_draining(
     taskd: Taskd, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch, end: str, code: int
 ) -> None:
     taskd("submit", "--", "hold")
-    asked = []
+    polled_states = []
 
     def sleep(seconds: float) -> None:
-        asked.append(daemon.service.nodes_by_id[ARM].state)
-        if len(asked) == 2:
+        polled_states.append(daemon.service.nodes_by_id[ARM].state)
+        if len(polled_states) == 2:
             daemon.service.change_node(ARM, state=end, running=0)
 
     monkeypatch.setattr(time, "sleep", sleep)
-    ran = taskd("node", "drain", "arm", "--wait")
-    assert (ran.code, ran.out) == (code, f"arm is {end}\n")
-    assert asked == ["draining", "draining"]
+    result = taskd("node", "drain", "arm", "--wait")
+    assert (result.code, result.out) == (code, f"arm is {end}\n")
+    assert polled_states == ["draining", "draining"]
     assert taskd("node", "drain", "arm").code == 0, "does not block without --wait"
 
 
-def test_a_node_that_is_away_is_forgotten(taskd: Taskd, daemon: FakeDaemon) -> None:
-    ran = taskd("node", "forget", "arm")
-    assert (ran.code, ran.err) == (1, "taskd: the node is connected: stop taskd there first\n")
+def test_node_forget_requires_disconnected_node(taskd: Taskd, daemon: FakeDaemon) -> None:
+    result = taskd("node", "forget", "arm")
+    assert (result.code, result.err) == (1, "taskd: the node is connected: stop taskd there first\n")
     daemon.service.change_node(ARM, state="lost")
     assert taskd("node", "forget", "arm").out == "arm is forgotten\n"
     assert [node.name for node in daemon.service.nodes()] == ["head"]
 
 
-def replica(node_id: int, name: str, stage: Replication | None, **more: Any) -> SchedulerView:
-    return replace(SchedulerView(node_id, name, stage, lag_commits=None, lag_s=None, may_lead=True), **more)
+def replica(node_id: int, name: str, replication: Replication | None, **fields: Any) -> SchedulerView:
+    return replace(SchedulerView(node_id, name, replication, lag_commits=None, lag_s=None, may_lead=True), **fields)
 
 
-def test_cluster_status_summarises_the_cluster(taskd: Taskd, daemon: FakeDaemon) -> None:
-    ran = taskd("cluster", "status")
-    assert (ran.code, ran.err) == (0, "")
-    assert ran.out.splitlines() == [
+def test_cluster_status_summarizes_cluster(taskd: Taskd, daemon: FakeDaemon) -> None:
+    result = taskd("cluster", "status")
+    assert (result.code, result.err) == (0, "")
+    assert result.out.splitlines() == [
         "cluster default is ok",
         "leader      head (id 1), term 3",
         "nodes       1 scheduler, 1 worker",
@@ -221,7 +221,7 @@ def test_drained_slots_are_not_counted_as_free(taskd: Taskd, daemon: FakeDaemon)
     assert "slots       8, 1 busy, 4 drained" in lines
 
 
-def test_cluster_status_shows_the_lag_of_each_scheduler(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_cluster_status_shows_replication_lag_per_scheduler(taskd: Taskd, daemon: FakeDaemon) -> None:
     daemon.service.change_cluster(
         leader=3, leader_name="c", health="degraded", problems=[problem("a", "this"), problem("b", "that", "b")],
         replicas=[
@@ -236,9 +236,9 @@ def test_cluster_status_shows_the_lag_of_each_scheduler(taskd: Taskd, daemon: Fa
             replica(9, "i", None),
         ],
     )  # fmt: skip
-    ran = taskd("cluster", "status")
-    assert ran.code == 0
-    lines = ran.out.splitlines()
+    result = taskd("cluster", "status")
+    assert result.code == 0
+    lines = result.out.splitlines()
     assert lines[:4] == ["cluster default is degraded", "! this", "  repair it", "! b: that"]
     assert "durability  local: accepted tasks are on one disk until a standby is in sync" in lines
     assert lines[lines.index("") + 1 :] == [
@@ -265,9 +265,9 @@ def test_cluster_status_without_a_leader(taskd: Taskd, daemon: FakeDaemon) -> No
         problems=(problem("no_leader", "none is connected"),),
         node_id=2, roles=["worker"], schedulers=0, workers=0, slots=0, running=0, tasks={}, replicas=[],
     )  # fmt: skip
-    ran = taskd("cluster", "status")
-    assert ran.code == 1
-    assert ran.out.splitlines() == [
+    result = taskd("cluster", "status")
+    assert result.code == 1
+    assert result.out.splitlines() == [
         "cluster default is down",
         "! none is connected",
         "  repair it",
@@ -276,16 +276,16 @@ def test_cluster_status_without_a_leader(taskd: Taskd, daemon: FakeDaemon) -> No
         "asked    arm (id 2, worker), which needs a leader to know more",
         f"version  {VERSION}",
     ]
-    ran = taskd("cluster", "status", "--json")
-    assert ran.code == 1
-    assert msgspec.json.decode(ran.out, type=ClusterView) == daemon.service.status()
+    result = taskd("cluster", "status", "--json")
+    assert result.code == 1
+    assert msgspec.json.decode(result.out, type=ClusterView) == daemon.service.status()
     daemon.stop()
-    ran = taskd("cluster", "status")
-    assert (ran.code, ran.out) == (3, "")
-    assert "taskd start" in ran.err
+    result = taskd("cluster", "status")
+    assert (result.code, result.out) == (3, "")
+    assert "taskd start" in result.err
 
 
-def test_foreign_text_cannot_control_the_terminal(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_cluster_status_escapes_control_characters(taskd: Taskd, daemon: FakeDaemon) -> None:
     daemon.service.change_cluster(
         problems=[problem("a", "\x1b[2J")], leader_name="\x1b[1m", replicas=[replica(1, "\x1b[0m", "leading")]
     )
@@ -295,98 +295,103 @@ def test_foreign_text_cannot_control_the_terminal(taskd: Taskd, daemon: FakeDaem
 # -- Keys --------------------------------------------------------------------------------------------------------------
 
 
-def test_a_key_goes_from_a_scheduler_to_a_worker(taskd: Taskd, home: Path, stdin: Callable[[str], None]) -> None:
+def test_key_show_rotate_and_import_on_worker(taskd: Taskd, home: Path, stdin: Callable[[str], None]) -> None:
     from taskd.transport.tls import SchedulerKey
 
     path = home / "config" / "taskd" / "cluster.key"
-    ran = taskd("key", "show")
-    assert ran.code == 1
-    assert str(path) in ran.err
+    result = taskd("key", "show")
+    assert result.code == 1
+    assert str(path) in result.err
     key = SchedulerKey.generate()
     key.save(path)
     assert taskd("key", "show", "--role", "scheduler") == (0, key.text + "\n", "")
-    shown = taskd("key", "show").out
-    assert shown == key.worker_key.text + "\n"
+    worker_key_text = taskd("key", "show").out
+    assert worker_key_text == key.worker_key.text + "\n"
     assert taskd("key", "rotate").code == 0
-    now, before = taskd("key", "fingerprint").out.splitlines()
-    assert re.fullmatch(r"scheduler key of cluster [0-9a-f]{16}", now)
-    assert before.startswith(f"previous key {key.fingerprint}, accepted until 20")
-    found = json.loads(taskd("key", "fingerprint", "--json").out)
-    assert (found["fingerprint"], found["previous"]["fingerprint"]) == (now.split()[-1], key.fingerprint)
+    current, previous = taskd("key", "fingerprint").out.splitlines()
+    assert re.fullmatch(r"scheduler key of cluster [0-9a-f]{16}", current)
+    assert previous.startswith(f"previous key {key.fingerprint}, accepted until 20")
+    fingerprints = json.loads(taskd("key", "fingerprint", "--json").out)
+    assert (fingerprints["fingerprint"], fingerprints["previous"]["fingerprint"]) == (
+        current.split()[-1],
+        key.fingerprint,
+    )
 
     other = home / "other.key"
-    stdin(shown)
+    stdin(worker_key_text)
     assert taskd("key", "import", "--key-file", str(other)).code == 0
     assert other.stat().st_mode & 0o777 == 0o600
-    assert taskd("key", "show", "--key-file", str(other)).out == shown
-    ran = taskd("key", "show", "--role", "scheduler", "--key-file", str(other))
-    assert (ran.code, "contains a worker key" in ran.err) == (1, True)
+    assert taskd("key", "show", "--key-file", str(other)).out == worker_key_text
+    result = taskd("key", "show", "--role", "scheduler", "--key-file", str(other))
+    assert (result.code, "contains a worker key" in result.err) == (1, True)
 
 
-def test_a_key_is_created_in_advance_and_never_overwritten(taskd: Taskd, home: Path) -> None:
+def test_key_create_never_overwrites(taskd: Taskd, home: Path) -> None:
     assert taskd("key", "create").code == 0
-    made = taskd("key", "fingerprint").out
+    fingerprint = taskd("key", "fingerprint").out
     again = taskd("key", "create")
     assert (again.code, "taskd key rotate" in again.err) == (1, True)
-    assert taskd("key", "fingerprint").out == made
+    assert taskd("key", "fingerprint").out == fingerprint
 
 
-def test_an_import_replaces_a_key_only_on_request(taskd: Taskd, home: Path, stdin: Callable[[str], None]) -> None:
+def test_key_import_overwrites_only_with_force(taskd: Taskd, home: Path, stdin: Callable[[str], None]) -> None:
     from taskd.transport.tls import SchedulerKey
 
     first, second = SchedulerKey.generate(), SchedulerKey.generate()
     path = home / "config" / "taskd" / "cluster.key"
     first.save(path)
     stdin(second.text)
-    ran = taskd("key", "import")
-    assert (ran.code, "--force" in ran.err) == (1, True)
+    result = taskd("key", "import")
+    assert (result.code, "--force" in result.err) == (1, True)
     stdin(second.text)
     assert taskd("key", "import", "--force", "--role", "worker").code == 0
     assert path.read_text().strip() == second.worker_key.text
     stdin(second.worker_key.text)
     assert "taskd key show --role scheduler" in taskd("key", "import", "--role", "scheduler", "--force").err
     stdin("nonsense")
-    ran = taskd("key", "import")
-    assert (ran.code, "not a cluster key" in ran.err) == (1, True)
+    result = taskd("key", "import")
+    assert (result.code, "not a cluster key" in result.err) == (1, True)
 
 
 # -- Tokens ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_token_that_cannot_be_used_yet_says_so(taskd: Taskd, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    ran = taskd("token", "create", "laptop")
-    assert (ran.code, "token = " in ran.out) == (0, True)
-    assert "HTTPS is off, so this token cannot be used yet" in ran.err
-    assert 'set listen = [":7711"]' in ran.err
+def test_token_create_warns_if_token_is_not_usable_yet(
+    taskd: Taskd, home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    result = taskd("token", "create", "laptop")
+    assert (result.code, "token = " in result.out) == (0, True)
+    assert "HTTPS is off, so this token cannot be used yet" in result.err
+    assert 'set listen = [":7711"]' in result.err
     monkeypatch.setenv("TASKD_API_LISTEN", ":7712")
     assert "cluster.key, which does not exist" in taskd("token", "create", "astray").err
     assert taskd("key", "create").code == 0
-    ran = taskd("token", "create", "desktop")
-    assert (ran.code, ':7712"' in ran.out, ran.err) == (0, True, "")
+    result = taskd("token", "create", "desktop")
+    assert (result.code, ':7712"' in result.out, result.err) == (0, True, "")
 
 
 # -- Settings ----------------------------------------------------------------------------------------------------------
 
 
-def test_settings_are_checked_as_a_daemon_would(taskd: Taskd, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    ran = taskd("config", "check")
-    assert ran.code == 0
-    assert "(does not exist): no errors; 0 settings differ from the defaults" in ran.out
+def test_config_check_validates_file_and_environment(taskd: Taskd, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    result = taskd("config", "check")
+    assert result.code == 0
+    assert "(does not exist): no errors; 0 settings differ from the defaults" in result.out
     file = home / "taskd.toml"
     file.write_text('[node]\nname = "arm"\n[worker]\nslots = 3\nlabels = { disk = "ssd" }\n')
-    ran = taskd("config", "check", str(file))
-    assert f"{file}: no errors; 3 settings differ" in ran.out
-    assert "worker.labels  disk=ssd" in ran.out
+    result = taskd("config", "check", str(file))
+    assert f"{file}: no errors; 3 settings differ" in result.out
+    assert "worker.labels  disk=ssd" in result.out
     assert json.loads(taskd("config", "check", str(file), "--json").out)["changed"]["worker.slots"] == 3
     assert json.loads(taskd("config", "show", "--config", str(file), "--json").out)["worker.slots"] == 3
     file.write_text("[worker]\nslots = 3\n")
     assert "1 setting differs from the default\n" in taskd("config", "check", str(file)).out
     assert "api.socket_mode = 0660\n" in taskd("config", "show").out
     file.write_text("[worker]\nslot = 3\n[nodes]\n")
-    ran = taskd("config", "check", str(file))
-    assert ran.code == 1
-    assert "[worker] slot" in ran.err
-    assert "worker.slot" not in ran.err, "the message already identifies the setting"
+    result = taskd("config", "check", str(file))
+    assert result.code == 1
+    assert "[worker] slot" in result.err
+    assert "worker.slot" not in result.err, "the message already identifies the setting"
     monkeypatch.setenv("TASKD_WORKER_SLOTS", "many")
     assert "TASKD_WORKER_SLOTS" in taskd("config", "check").err
     assert taskd("config", "check", str(home / "none.toml")).code == 1
@@ -396,21 +401,21 @@ def test_settings_are_checked_as_a_daemon_would(taskd: Taskd, home: Path, monkey
 
 
 @pytest.fixture(autouse=True)
-def _short(monkeypatch: pytest.MonkeyPatch) -> None:
+def _short_discovery_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the mDNS wait, because nothing announces itself in these tests."""
     monkeypatch.setattr(doctor_machine, "MDNS_LISTEN_S", 0.02)
 
 
-def findings(taskd: Taskd, *options: str) -> tuple[int, dict[str, tuple[str, str]]]:
-    ran = taskd("doctor", "--json", *options)
-    return ran.code, {item["subject"]: (item["level"], item["text"]) for item in json.loads(ran.out)}
+def run_doctor(taskd: Taskd, *options: str) -> tuple[int, dict[str, tuple[str, str]]]:
+    result = taskd("doctor", "--json", *options)
+    return result.code, {item["subject"]: (item["level"], item["text"]) for item in json.loads(result.out)}
 
 
-def test_the_doctor_finds_no_problem(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
+def test_doctor_passes_on_healthy_machine(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
     # Prevents the smoke test, which needs a real daemon.
     daemon.service.change_node(ARM, unavailable_reason="outside its hours")
-    code, found = findings(taskd)
-    levels = {what: level for what, (level, _) in found.items()}
+    code, findings = run_doctor(taskd)
+    levels = {subject: level for subject, (level, _) in findings.items()}
     assert {
         "settings",
         "key",
@@ -426,7 +431,7 @@ def test_the_doctor_finds_no_problem(taskd: Taskd, daemon: FakeDaemon, home: Pat
         "workers",
         "keys",
     } == set(levels)
-    assert (code, levels["key"], levels["daemon"], levels["leader"]) == (0, "ok", "ok", "ok"), str(found)
+    assert (code, levels["key"], levels["daemon"], levels["leader"]) == (0, "ok", "ok", "ok"), str(findings)
     text = taskd("doctor").out
     assert "responds on" not in text
     assert re.search(r"\d+ (other )?checks passed\n$", text)
@@ -434,7 +439,7 @@ def test_the_doctor_finds_no_problem(taskd: Taskd, daemon: FakeDaemon, home: Pat
     assert "taskd key import" in taskd("doctor").out
 
 
-def test_the_doctor_finds_what_is_wrong(
+def test_doctor_reports_config_key_and_daemon_problems(
     taskd: Taskd, daemon: FakeDaemon, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     key = home / "config" / "taskd" / "cluster.key"
@@ -444,60 +449,60 @@ def test_the_doctor_finds_what_is_wrong(
     daemon.service.change_cluster(version="9.9", read=["own", "all"])
     monkeypatch.setenv("TASKD_NETWORK_MDNS", "maybe")
     monkeypatch.setenv("TASKD_SCHEDULER_FREE_DISK_MIN_BYTES", "1KiB")
-    code, found = findings(taskd)
+    code, findings = run_doctor(taskd)
     assert code == 1
-    assert found["settings"][0] == "fail"
-    assert found["key"][0] == "fail"
-    assert "can be read by other users" in found["key"][1]
-    assert found["version"][0] == found["privacy"][0] == "warn"
+    assert findings["settings"][0] == "fail"
+    assert findings["key"][0] == "fail"
+    assert "can be read by other users" in findings["key"][1]
+    assert findings["version"][0] == findings["privacy"][0] == "warn"
     daemon.service.change_cluster(health="down", problems=[problem("no_leader", "the leader, head, is not responding")])
-    assert findings(taskd)[1]["no leader"] == ("fail", "the leader, head, is not responding")
+    assert run_doctor(taskd)[1]["no leader"] == ("fail", "the leader, head, is not responding")
     daemon.stop()
-    code, found = findings(taskd)
-    assert (code, found["daemon"][0]) == (1, "fail")
-    assert "taskd start" in found["daemon"][1]
+    code, findings = run_doctor(taskd)
+    assert (code, findings["daemon"][0]) == (1, "fail")
+    assert "taskd start" in findings["daemon"][1]
 
 
-def test_the_doctor_looks_at_the_nodes(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
+def test_doctor_checks_node_keys_and_task_users(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
     daemon.service.change_node(HEAD, fingerprint="aa")
     daemon.service.change_node(ARM, fingerprint="bb")
-    found = findings(taskd)[1]
-    assert found["keys"][0] == "warn"
-    assert found["keys"][1] == "aa: head; bb: arm"
-    assert "task user" not in found
+    findings = run_doctor(taskd)[1]
+    assert findings["keys"][0] == "warn"
+    assert findings["keys"][1] == "aa: head; bb: arm"
+    assert "task user" not in findings
     daemon.service.change_node(ARM, labels={"files": "yes", "taskd.origin": "scheduler"})
-    level, text = findings(taskd)[1]["task user"]
+    level, text = run_doctor(taskd)[1]["task user"]
     assert (level, text) == ("note", "arm: only tasks submitted on a scheduler's machine run there")
     daemon.service.change_node(ARM, fingerprint="aa")
-    found = findings(taskd)[1]
-    assert found["keys"] == ("ok", "aa: arm, head")
+    findings = run_doctor(taskd)[1]
+    assert findings["keys"] == ("ok", "aa: arm, head")
 
 
-def test_the_doctor_fails_for_each_problem_of_the_cluster(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
+def test_doctor_fails_on_cluster_problem(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
     daemon.service.change_cluster(
         problems=[problem("handlers", "module shop", "arm", advice="restart it", detail="ImportError")]
     )
-    code, found = findings(taskd)
-    assert (code, found["handlers"]) == (1, ("fail", "arm: module shop: ImportError"))
+    code, findings = run_doctor(taskd)
+    assert (code, findings["handlers"]) == (1, ("fail", "arm: module shop: ImportError"))
     assert "restart it" in taskd("doctor").out
 
 
-def test_resuming_a_schedule_shows_why_taskd_has_paused_it(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
+def test_schedule_resume_shows_automatic_pause_reason(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
     store_schedule(daemon, "bob", "poll", paused=True, paused_reason="bob has left")
     assert "poll was paused, because bob has left" in taskd("schedule", "resume", "poll", "--owner", "bob").err
 
 
-def test_the_doctor_reports_that_all_owners_share_a_user(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
+def test_doctor_warns_if_owners_share_system_user(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
     supervisor = SupervisorView(VERSION, no_limits_reason="")
     daemon.service.change_cluster(supervisor=supervisor)
-    assert "task user" not in findings(taskd)[1]
+    assert "task user" not in run_doctor(taskd)[1]
     daemon.service.change_cluster(supervisor=replace(supervisor, shared_user="taskd-task"))
-    level, text = findings(taskd)[1]["task user"]
+    level, text = run_doctor(taskd)[1]["task user"]
     assert level == "warn"
     assert "all users share the system user taskd-task" in text
 
 
-def test_a_closed_worker_is_shown_with_the_reason(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
+def test_unavailable_worker_is_shown_with_reason(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
     daemon.service.change_node(ARM, slots=0, running=1, unavailable_reason="paused by alice until 17:30")
     for command in ("status", "nodes"):
         (line,) = (line for line in taskd(command).out.splitlines() if line.startswith("arm "))
@@ -506,95 +511,98 @@ def test_a_closed_worker_is_shown_with_the_reason(taskd: Taskd, daemon: FakeDaem
     assert "arm is paused by alice until 17:30" in taskd("doctor").out
 
 
-def test_the_doctor_looks_where_the_daemon_keeps_its_state(
+def test_doctor_finds_state_dir_from_daemon_option_or_config(
     taskd: Taskd, daemon: FakeDaemon, home: Path, tmp_path: Path
 ) -> None:
     for name in ("daemons", "own", "files"):
         (tmp_path / name).mkdir(mode=0o700)
     daemon.service.change_cluster(state_dir=str(tmp_path / "daemons"))
-    assert findings(taskd)[1]["state"] == ("ok", f"{tmp_path / 'daemons'} is private")
-    assert findings(taskd, "--state-dir", str(tmp_path / "own"))[1]["state"] == ("ok", f"{tmp_path / 'own'} is private")
+    assert run_doctor(taskd)[1]["state"] == ("ok", f"{tmp_path / 'daemons'} is private")
+    assert run_doctor(taskd, "--state-dir", str(tmp_path / "own"))[1]["state"] == (
+        "ok",
+        f"{tmp_path / 'own'} is private",
+    )
     daemon.stop()
     (tmp_path / "taskd.toml").write_text(f'[node]\nstate_dir = "{tmp_path / "files"}"\n')
-    found = findings(taskd, "--config", str(tmp_path / "taskd.toml"))[1]
-    assert found["state"] == ("ok", f"{tmp_path / 'files'} is private")
+    findings = run_doctor(taskd, "--config", str(tmp_path / "taskd.toml"))[1]
+    assert findings["state"] == ("ok", f"{tmp_path / 'files'} is private")
 
 
-def test_the_doctor_looks_at_permissions(
+def test_doctor_checks_state_and_socket_permissions(
     taskd: Taskd, daemon: FakeDaemon, home: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     state = tmp_path / "kept"
     (state / "scheduler").mkdir(parents=True)
     monkeypatch.setenv("TASKD_NODE_STATE_DIR", str(state))
     (state / "scheduler").chmod(0o777)
-    assert findings(taskd)[1]["state"] == ("fail", f"{state / 'scheduler'} is writable by other users")
+    assert run_doctor(taskd)[1]["state"] == ("fail", f"{state / 'scheduler'} is writable by other users")
     (state / "scheduler").chmod(0o700)
     Path(daemon.path).chmod(0o666)
-    found = findings(taskd)[1]
-    assert found["state"][0] == "ok"
-    assert found["socket"][0] == "warn"
+    findings = run_doctor(taskd)[1]
+    assert findings["state"][0] == "ok"
+    assert findings["socket"][0] == "warn"
     assert list(state.iterdir()) == [state / "scheduler"], "nothing is left behind"
 
 
 @pytest.mark.skipif(not is_in_memory("/dev/shm"), reason="/dev/shm is not in memory")
-def test_the_doctor_warns_of_state_that_a_reboot_deletes(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_doctor_warns_if_state_is_on_tmpfs(taskd: Taskd, daemon: FakeDaemon) -> None:
     with tempfile.TemporaryDirectory(dir="/dev/shm") as state:
-        level, text = findings(taskd, "--state-dir", state)[1]["state"]
+        level, text = run_doctor(taskd, "--state-dir", state)[1]["state"]
     assert (level, text) == ("warn", f"{state} is in memory (tmpfs): a reboot deletes it")
 
 
-def test_the_doctor_looks_at_secrets(
+def test_doctor_checks_secret_permissions(
     taskd: Taskd, daemon: FakeDaemon, home: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     secrets = tmp_path / "secrets"
     monkeypatch.setenv("TASKD_WORKER_SECRETS_DIR", str(secrets))
-    assert findings(taskd)[1]["secrets"] == ("ok", f"there is no directory {secrets}")
+    assert run_doctor(taskd)[1]["secrets"] == ("ok", f"there is no directory {secrets}")
     secrets.mkdir(mode=0o750)
     (secrets / "token").touch(mode=0o640)
-    assert findings(taskd)[1]["secrets"] == ("fail", f"{secrets} can be read by other users")
+    assert run_doctor(taskd)[1]["secrets"] == ("fail", f"{secrets} can be read by other users")
     secrets.chmod(0o700)
-    assert findings(taskd)[1]["secrets"] == ("fail", f"{secrets / 'token'} can be read by other users")
+    assert run_doctor(taskd)[1]["secrets"] == ("fail", f"{secrets / 'token'} can be read by other users")
     (secrets / "token").chmod(0o600)
-    assert findings(taskd)[1]["secrets"] == ("ok", f"{secrets} is private")
+    assert run_doctor(taskd)[1]["secrets"] == ("ok", f"{secrets} is private")
     if os.geteuid() == 0:
         os.chown(secrets / "token", 65534, 65534)
-        assert "does not belong to the owner" in findings(taskd)[1]["secrets"][1]
+        assert "does not belong to the owner" in run_doctor(taskd)[1]["secrets"][1]
 
 
-def test_the_doctor_looks_at_the_port(
+def test_doctor_detects_port_conflict(
     taskd: Taskd, daemon: FakeDaemon, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         monkeypatch.setenv("TASKD_NETWORK_LISTEN", f"127.0.0.1:{port}")
 
-        def greet(with_: bytes) -> None:
+        def greet(banner: bytes) -> None:
             with server.accept()[0] as connection:
-                connection.sendall(with_)
+                connection.sendall(banner)
 
         daemon.stop()  # While the daemon responds, doctor assumes that it owns the port.
         monkeypatch.setattr(doctor_machine, "PORT_TIMEOUT_S", 0.05)
-        assert findings(taskd)[1]["port"][0] == "warn", "this server waits for the client to send first"
+        assert run_doctor(taskd)[1]["port"][0] == "warn", "this server waits for the client to send first"
         with server.accept()[0]:
             pass
         for greeting, level in ((b"taskd1 f00d\n", "ok"), (b"SSH-2.0\r\n", "warn"), (b"", "warn")):
             thread = threading.Thread(target=greet, args=(greeting,))
             thread.start()
-            assert findings(taskd)[1]["port"][0] == level
+            assert run_doctor(taskd)[1]["port"][0] == level
             thread.join()
-    assert findings(taskd)[1]["port"] == ("ok", f"TCP {port} is free for a scheduler")
+    assert run_doctor(taskd)[1]["port"] == ("ok", f"TCP {port} is free for a scheduler")
 
 
-def test_the_doctor_looks_at_the_disk(
+def test_doctor_checks_disk_space_and_interfaces(
     taskd: Taskd, daemon: FakeDaemon, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TASKD_SCHEDULER_FREE_DISK_MIN_BYTES", "1000TiB")
-    code, found = findings(taskd)
-    assert (code, found["disk"][0]) == (1, "fail")
+    code, findings = run_doctor(taskd)
+    assert (code, findings["disk"][0]) == (1, "fail")
     monkeypatch.setenv("TASKD_NETWORK_INTERFACES", "none0")
     monkeypatch.setenv("TASKD_SCHEDULER_FREE_DISK_MIN_BYTES", "1KiB")
-    code, found = findings(taskd)
-    assert found["interfaces"] == ("fail", "no usable interface (configured: none0)")
-    assert found["discovery"][0] == "warn"
+    code, findings = run_doctor(taskd)
+    assert findings["interfaces"] == ("fail", "no usable interface (configured: none0)")
+    assert findings["discovery"][0] == "warn"
     monkeypatch.setenv("TASKD_NETWORK_MDNS", "off")
-    assert findings(taskd)[1]["discovery"][0] == "ok"
+    assert run_doctor(taskd)[1]["discovery"][0] == "ok"

@@ -18,7 +18,7 @@ from taskd.cli.commands import start
 from taskd.core.tasks.spec import Outcome, Report, TaskState
 from taskd.schema.tasks import ProgressView
 from tests.cli.conftest import ROOT, Taskd
-from tests.cli.terminal import at_terminal
+from tests.cli.terminal import run_in_terminal
 from tests.support.fake_daemon import FakeDaemon
 from tests.support.fake_service import raw_id
 from tests.support.scripted_service import ARM
@@ -27,24 +27,24 @@ Start = Callable[..., "subprocess.Popen[bytes]"]
 
 
 def all_commands() -> list[tuple[str, ...]]:
-    found: list[tuple[str, ...]] = []
+    commands: list[tuple[str, ...]] = []
     for name in main.COMMANDS:
         command = main.cli.get_command(click.Context(main.cli), name)
-        found.append((name,))
+        commands.append((name,))
         if isinstance(command, click.Group):
-            found += [(name, sub) for sub in command.commands]
-    return found
+            commands += [(name, sub) for sub in command.commands]
+    return commands
 
 
-def test_without_arguments_the_commands_are_listed_by_group(taskd: Taskd) -> None:
-    ran = taskd()
-    assert ran.code == 0
+def test_no_arguments_lists_commands_by_group(taskd: Taskd) -> None:
+    result = taskd()
+    assert result.code == 0
     for text in ("Run tasks:", "Inspect:", "Manage the cluster:", "submit ", "--help-all"):
-        assert text in ran.out
-    assert taskd("--help").out == ran.out
+        assert text in result.out
+    assert taskd("--help").out == result.out
 
 
-def test_the_help_lists_the_commands_of_the_readme_and_the_whole_help_all(taskd: Taskd) -> None:
+def test_help_lists_common_commands_and_help_all_lists_all(taskd: Taskd) -> None:
     def listed(option: str) -> list[str]:
         return re.findall(r"^  ([a-z]+)  ", taskd(option).out, re.MULTILINE)
 
@@ -83,9 +83,9 @@ WITHOUT_JSON = {
 }
 
 
-def test_every_command_that_prints_data_has_json() -> None:
-    groups = {words[0] for words in all_commands() if len(words) > 1}
-    commands = [" ".join(words) for words in all_commands() if " ".join(words) not in groups]
+def test_every_data_command_has_json_option() -> None:
+    groups = {args[0] for args in all_commands() if len(args) > 1}
+    commands = [" ".join(args) for args in all_commands() if " ".join(args) not in groups]
     without = {name for name in commands if not has_option(name, "--json")}
     assert without == {name for names in WITHOUT_JSON.values() for name in names}
 
@@ -101,23 +101,23 @@ def has_option(name: str, option: str) -> bool:
 
 @pytest.mark.parametrize("command", all_commands())
 def test_every_command_has_help(taskd: Taskd, command: tuple[str, ...]) -> None:
-    ran = taskd(*command, "-h")
-    assert (ran.code, ran.err) == (0, "")
-    assert ran.out.startswith("Usage: taskd " + " ".join(command))
-    assert "  -h, --help" in ran.out
-    assert [line for line in ran.out.splitlines() if len(line) > 80] == [], (
+    result = taskd(*command, "-h")
+    assert (result.code, result.err) == (0, "")
+    assert result.out.startswith("Usage: taskd " + " ".join(command))
+    assert "  -h, --help" in result.out
+    assert [line for line in result.out.splitlines() if len(line) > 80] == [], (
         "these lines would wrap in an 80-column terminal"
     )
 
 
-def test_the_version(taskd: Taskd) -> None:
+def test_version_option(taskd: Taskd) -> None:
     assert taskd("--version").out == f"taskd {main.VERSION}\n"
 
 
-def test_a_mistyped_command_gets_a_suggestion(taskd: Taskd) -> None:
-    ran = taskd("sumbit", "--", "true")
-    assert ran.code == 2
-    assert "did you mean `taskd submit`?" in ran.err
+def test_mistyped_command_gets_suggestion(taskd: Taskd) -> None:
+    result = taskd("sumbit", "--", "true")
+    assert result.code == 2
+    assert "did you mean `taskd submit`?" in result.err
     assert taskd("xyzzy").code == 2
 
 
@@ -145,13 +145,13 @@ def test_a_mistyped_command_gets_a_suggestion(taskd: Taskd) -> None:
         (("schedule", "add", "x", "--every", "0", "--", "x"), "one second"),
     ],
 )
-def test_commands_of_other_systems_get_a_hint(taskd: Taskd, words: tuple[str, ...], answer: str) -> None:
-    ran = taskd(*words)
-    assert ran.code == 2
-    assert answer in ran.err
+def test_syntax_from_other_tools_gets_hint(taskd: Taskd, words: tuple[str, ...], answer: str) -> None:
+    result = taskd(*words)
+    assert result.code == 2
+    assert answer in result.err
 
 
-def test_short_ways_to_look(taskd: Taskd, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_aliases_match_full_commands(taskd: Taskd, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch) -> None:
     taskd("submit", "--", "true")
     now_utc = time.time()
     monkeypatch.setattr(time, "time", lambda: now_utc)  # The list shows the age of the task.
@@ -160,7 +160,7 @@ def test_short_ways_to_look(taskd: Taskd, daemon: FakeDaemon, monkeypatch: pytes
 
 
 @pytest.mark.parametrize("command", [("submit", "x"), ("run", "x"), ("list",), ("node", "list"), ("wait", "x")])
-def test_without_a_daemon_it_says_how_to_start_one(
+def test_missing_daemon_error_explains_how_to_start_one(
     start: Start, command: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TASKD_SOCKET", "/nowhere/taskd.sock")
@@ -171,14 +171,14 @@ def test_without_a_daemon_it_says_how_to_start_one(
     assert b"Traceback" not in err
 
 
-def test_a_socket_can_be_named(taskd: Taskd, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_socket_option_overrides_environment(taskd: Taskd, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TASKD_SOCKET", "/nowhere/taskd.sock")
     assert taskd("list", "--socket", str(daemon.path)).code == 0
-    ran = taskd("list", "--socket", "/" + "x" * 200)
-    assert (ran.code, "at most 107" in ran.err) == (1, True)
+    result = taskd("list", "--socket", "/" + "x" * 200)
+    assert (result.code, "at most 107" in result.err) == (1, True)
 
 
-def test_a_listener_that_is_not_a_daemon_is_reported(taskd: Taskd, tmp_path: Path) -> None:
+def test_non_http_listener_is_reported(taskd: Taskd, tmp_path: Path) -> None:
     import socket
     import threading
 
@@ -186,44 +186,45 @@ def test_a_listener_that_is_not_a_daemon_is_reported(taskd: Taskd, tmp_path: Pat
         server.bind(str(tmp_path / "other"))
         server.listen()
 
-        def answer() -> None:
+        def serve_smtp_banner() -> None:
             for _ in range(2):  # The first connection is a liveness probe.
                 with server.accept()[0] as connection:
                     if connection.recv(65536):
                         connection.sendall(b"220 mail ready\r\n\r\n")
 
-        thread = threading.Thread(target=answer)
+        thread = threading.Thread(target=serve_smtp_banner)
         thread.start()
-        ran = taskd("list", "--socket", str(tmp_path / "other"))
+        result = taskd("list", "--socket", str(tmp_path / "other"))
         thread.join()
-    assert ran.code == 1
+    assert result.code == 1
     assert (
-        ran.err == "taskd: the server at that address does not speak HTTP: its response began with '220 mail ready'\n"
+        result.err
+        == "taskd: the server at that address does not speak HTTP: its response began with '220 mail ready'\n"
     )
 
 
-def test_errors_of_the_daemon_have_one_form(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_daemon_errors_have_consistent_format_and_exit_codes(taskd: Taskd, daemon: FakeDaemon) -> None:
     for status, code in ((400, 2), (403, 1), (404, 1), (429, 1), (500, 1), (503, 1)):
-        daemon.refuse("/v1/tasks", status, "x", "it says why")
+        daemon.stub_error("/v1/tasks", status, "x", "it says why")
         assert taskd("list") == (code, "", "taskd: it says why\n")
 
 
-def test_an_internal_error_is_reported_without_a_traceback(taskd: Taskd, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_internal_error_is_reported_without_traceback(taskd: Taskd, monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(*args: object, **options: object) -> None:
         raise RuntimeError("oh")
 
     monkeypatch.setattr(main.cli, "main", broken)
-    ran = taskd("list")
-    assert ran.code == 1
-    assert "this is a bug in taskd: RuntimeError: oh" in ran.err
-    assert "TASKD_DEBUG=1" in ran.err
+    result = taskd("list")
+    assert result.code == 1
+    assert "this is a bug in taskd: RuntimeError: oh" in result.err
+    assert "TASKD_DEBUG=1" in result.err
     monkeypatch.setenv("TASKD_DEBUG", "1")
     with pytest.raises(RuntimeError):
         main.run(["list"])
 
 
 @pytest.mark.parametrize("number", ["NaN", "-Infinity", "1e999"])
-def test_numbers_that_json_lacks_are_refused(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path, number: str) -> None:
+def test_nan_and_infinity_in_params_are_rejected(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path, number: str) -> None:
     params = f'{{"limit": {number}}}'
     (tmp_path / "lines").write_text(params)
     (tmp_path / "json").write_text(f'{{"type": "echo", "params": {params}}}')
@@ -237,21 +238,21 @@ def test_numbers_that_json_lacks_are_refused(taskd: Taskd, daemon: FakeDaemon, t
         ("submit", "--from-toml", str(tmp_path / "toml")),
         ("schedule", "add", "nightly", "--every", "1h", *one),
     ):
-        ran = taskd(*arguments)
-        assert ran.code == 2
-        assert f"params.limit is {float(number)}, and JSON has no such number" in ran.err
+        result = taskd(*arguments)
+        assert result.code == 2
+        assert f"params.limit is {float(number)}, and JSON has no such number" in result.err
 
 
 @pytest.mark.parametrize("arguments", [("--", "echo", "a\udcff"), ("-e", "A=a\udcff", "--", "true")])
 def test_invalid_utf_8_is_not_reported_as_a_bug(taskd: Taskd, daemon: FakeDaemon, arguments: tuple[str, ...]) -> None:
     """Arguments are bytes on Linux, and JSON is UTF-8."""
-    ran = taskd("submit", *arguments)
-    assert ran.code == 2
-    assert ran.err.startswith("taskd: this is not UTF-8 text: ")
-    assert "a\\xff" in ran.err
+    result = taskd("submit", *arguments)
+    assert result.code == 2
+    assert result.err.startswith("taskd: this is not UTF-8 text: ")
+    assert "a\\xff" in result.err
 
 
-def test_a_broken_pipe_is_silent(start: Start, daemon: FakeDaemon, taskd: Taskd) -> None:
+def test_broken_pipe_is_silent(start: Start, daemon: FakeDaemon, taskd: Taskd) -> None:
     file = daemon.path.with_name("tasks.json")
     file.write_text("[" + ",".join(['{"argv": ["true"]}'] * 2000) + "]")
     taskd("submit", "--from-json", str(file), "-q")
@@ -264,7 +265,7 @@ def test_a_broken_pipe_is_silent(start: Start, daemon: FakeDaemon, taskd: Taskd)
     assert process.stderr.read() == b""
 
 
-def test_a_full_disk_is_reported(start: Start, daemon: FakeDaemon) -> None:
+def test_full_disk_is_reported(start: Start, daemon: FakeDaemon) -> None:
     with open("/dev/full", "wb") as full:
         process = start("submit", "--", "true", stdout=full)
         _, err = process.communicate(timeout=20)
@@ -275,7 +276,7 @@ def test_a_full_disk_is_reported(start: Start, daemon: FakeDaemon) -> None:
 # -- Starting a daemon -------------------------------------------------------------------------------------------------
 
 
-def test_start_hands_roles_and_settings_on(taskd: Taskd, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_start_passes_roles_and_settings_to_daemon(taskd: Taskd, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[tuple[object, ...]] = []
 
     def run(*args: object) -> int:
@@ -285,12 +286,12 @@ def test_start_hands_roles_and_settings_on(taskd: Taskd, monkeypatch: pytest.Mon
     from taskd.daemon import main as daemon_main
 
     monkeypatch.setattr(daemon_main, "run", run)
-    ran = taskd(
+    result = taskd(
         "start", "--role", "worker,scheduler", "--node-id", "3", "--name", "n", "--cluster", "c", "--config", "f.toml",
         "--state-dir", "/s", "--socket", "/x.sock", "--listen", "0.0.0.0:1", "--join", "a:1", "--join", "b",
         "--key-file", "k", "--log-level", "debug",
     )  # fmt: skip
-    assert ran.code == 5
+    assert result.code == 5
     assert taskd("start", "--role", "worker").code == 5
     assert calls == [
         (("scheduler", "worker"), Path("f.toml"), {
@@ -303,72 +304,72 @@ def test_start_hands_roles_and_settings_on(taskd: Taskd, monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("role", ["", "boss", "worker,boss", "worker;scheduler"])
-def test_start_knows_its_roles(taskd: Taskd, role: str) -> None:
-    ran = taskd("start", "--role", role)
-    assert ran.code == 2
-    assert "is not scheduler, worker, or scheduler,worker" in ran.err
+def test_start_rejects_invalid_role(taskd: Taskd, role: str) -> None:
+    result = taskd("start", "--role", role)
+    assert result.code == 2
+    assert "is not scheduler, worker, or scheduler,worker" in result.err
     assert start.ROLES == ("scheduler", "worker")
 
 
 # -- Terminals ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_terminal_gets_colours_and_a_table_that_fits(daemon: FakeDaemon, taskd: Taskd) -> None:
+def test_terminal_output_is_colored_and_fits_width(daemon: FakeDaemon, taskd: Taskd) -> None:
     taskd("submit", "--name", "long " * 30, "--", "exit", "7")
-    shown = at_terminal("list")
-    assert "\x1b[31mfailed" in shown
-    assert "…" in shown
-    assert all(len(click.unstyle(line)) <= 80 for line in shown.splitlines())
-    assert "exit 7" in shown
-    plain = at_terminal("list", NO_COLOR="1")
+    output = run_in_terminal("list")
+    assert "\x1b[31mfailed" in output
+    assert "…" in output
+    assert all(len(click.unstyle(line)) <= 80 for line in output.splitlines())
+    assert "exit 7" in output
+    plain = run_in_terminal("list", NO_COLOR="1")
     assert "\x1b[3" not in plain
-    assert "\x1b" not in at_terminal("show", "last", NO_COLOR="1")
-    assert "\x1b[31m" in at_terminal("show", "last")
+    assert "\x1b" not in run_in_terminal("show", "last", NO_COLOR="1")
+    assert "\x1b[31m" in run_in_terminal("show", "last")
 
 
-def test_a_running_task_shows_its_progress(daemon: FakeDaemon, taskd: Taskd) -> None:
-    shown = r"40% epoch 3\x1b]0;owned\x07"
+def test_running_task_shows_progress(daemon: FakeDaemon, taskd: Taskd) -> None:
+    output = r"40% epoch 3\x1b]0;owned\x07"
 
     def wait(run: Callable[..., str]) -> str:
         task_id = taskd("submit", "--", "hold").out.strip()
         daemon.service.reports[raw_id(task_id)] = ProgressView(0.4, "epoch 3\x1b]0;owned\x07")
-        assert f"progress   {shown}" in taskd("show", task_id).out
-        assert shown in taskd("list").out
-        daemon.service.looked.clear()
+        assert f"progress   {output}" in taskd("show", task_id).out
+        assert output in taskd("list").out
+        daemon.service.has_waiter.clear()
         with ThreadPoolExecutor(1) as threads:
             printed = threads.submit(run, "wait", task_id)
-            daemon.run(daemon.service.looked.wait())  # The API sends the progress before it waits.
+            daemon.run(daemon.service.has_waiter.wait())  # The API sends the progress before it waits.
             daemon.release()
             return printed.result()
 
-    assert f"[########------------] {shown}\r\x1b[K" in wait(at_terminal)
+    assert f"[########------------] {output}\r\x1b[K" in wait(run_in_terminal)
     assert "epoch" not in wait(lambda *words: taskd(*words).err)
 
 
-def test_at_80_columns_everything_has_its_state_and_reason(daemon: FakeDaemon, taskd: Taskd) -> None:
+def test_state_and_reason_stay_visible_at_80_columns(daemon: FakeDaemon, taskd: Taskd) -> None:
     daemon.service.change_node(
         ARM, name="workstation-in-room-17", state="lost", seen=1_767_225_600.0,
         capacity={"cpus": 64.0, "memory": float(500 << 30), "gpus": 8.0, "licences": 12.0},
     )  # fmt: skip
     taskd("submit", "--name", "long " * 30, "--", "exit", "7")
-    for words, texts in {
+    for args, texts in {
         ("node", "list"): ["lost", "last seen"],
         ("status",): ["healthy", "lost", "failed", "exit 7"],
         ("list",): ["failed", "exit 7"],
         ("cluster", "status"): ["leading", "durability"],
     }.items():
-        shown = click.unstyle(at_terminal(*words))
-        assert all(len(line) <= 80 for line in shown.splitlines()), shown
-        assert all(text in " ".join(shown.split()) for text in texts), shown
+        output = click.unstyle(run_in_terminal(*args))
+        assert all(len(line) <= 80 for line in output.splitlines()), output
+        assert all(text in " ".join(output.split()) for text in texts), output
 
 
-def test_a_table_in_a_pipe_counts_the_cells_of_a_terminal(daemon: FakeDaemon, taskd: Taskd) -> None:
+def test_piped_table_aligns_wide_characters(daemon: FakeDaemon, taskd: Taskd) -> None:
     taskd("submit", "--name", "計算🎲", "--", "true")
     header, row = taskd("list").out.splitlines()
     assert header.index("MACHINE") == row.index("arm") + 3, "three characters take two cells each"
 
 
-def test_a_terminal_gets_hints(
+def test_hints_are_shown_in_terminal(
     daemon: FakeDaemon, taskd: Taskd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -376,32 +377,32 @@ def test_a_terminal_gets_hints(
     Path("tasks.json").write_text('[{"argv": ["true"]}, {"argv": ["true"]}]')
     daemon.service.runs_as_owner = False
     for verb in ("submit", "run"):
-        assert "sim.py is not sent. If the command reads it, add --send sim.py" in at_terminal(
+        assert "sim.py is not sent. If the command reads it, add --send sim.py" in run_in_terminal(
             verb, "--", "exit", "7", "sim.py"
         )
-        assert "is not sent" not in at_terminal(verb, "--cwd", ".", "--", "exit", "7", "sim.py")
-    assert "taskd wait --owner me" in at_terminal("submit", "--from-json", "tasks.json")
-    assert "follow it: taskd logs -f" in at_terminal("submit", "--", "true")
-    assert "follow it" not in at_terminal("submit", "-q", "--", "true")
-    assert "these are the newest" not in at_terminal("list")
+        assert "is not sent" not in run_in_terminal(verb, "--cwd", ".", "--", "exit", "7", "sim.py")
+    assert "taskd wait --owner me" in run_in_terminal("submit", "--from-json", "tasks.json")
+    assert "follow it: taskd logs -f" in run_in_terminal("submit", "--", "true")
+    assert "follow it" not in run_in_terminal("submit", "-q", "--", "true")
+    assert "these are the newest" not in run_in_terminal("list")
     silent, loud = (taskd("submit", "--", *words).out.strip() for words in (("fit",), ("print", "hi")))
     reason = "there is no program 'fit' on this worker"
-    daemon.service.end(silent, Report(), Outcome.SPAWN_FAILED, TaskState.FAILED, reason, worker=ARM)
+    daemon.service.finish(silent, Report(), Outcome.SPAWN_FAILED, TaskState.FAILED, reason, worker=ARM)
     for options in ((), ("-f",)):
-        assert f"no output; it has finished: failed ({reason})" in at_terminal("logs", *options, silent)
-        assert at_terminal("logs", *options, loud) == "hi\r\n"
+        assert f"no output; it has finished: failed ({reason})" in run_in_terminal("logs", *options, silent)
+        assert run_in_terminal("logs", *options, loud) == "hi\r\n"
 
 
-def test_words_that_the_shell_has_replaced_and_missing_programs_are_refused(
+def test_stray_glob_arguments_and_unsent_programs_are_rejected(
     daemon: FakeDaemon, taskd: Taskd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     for name in ("sim.py", "1.csv", "2.csv"):
         Path(name).touch()
     array = ("submit", "--array", "1-3")
-    ran = taskd(*array, "--fetch", "1.csv", "2.csv", "--wait", "--", "python3", "sim.py")
-    assert "'2.csv' follows an option: --fetch takes one value" in ran.err
-    for words, answer in (
+    result = taskd(*array, "--fetch", "1.csv", "2.csv", "--wait", "--", "python3", "sim.py")
+    assert "'2.csv' follows an option: --fetch takes one value" in result.err
+    for args, hint in (
         (("--send", "1.csv", "2.csv", "--", "true"), "--send takes one value"),
         (("--port", "9000", "--", "true"), "--port takes no value"),
         (("--fetch", "a.csv", "b.csv", "--", "true"), "--fetch takes one value"),
@@ -409,19 +410,19 @@ def test_words_that_the_shell_has_replaced_and_missing_programs_are_refused(
         (("sim.py",), "To run it: chmod +x sim.py; write ./sim.py"),
         (("--send", "sim.py", "--", "./sim.py"), "To run it: chmod +x sim.py; write ./sim.py"),
     ):
-        assert answer in taskd("run", *words).err
+        assert hint in taskd("run", *args).err
     daemon.service.runs_as_owner = False
     assert "sim.py is not sent: add --send sim.py" in taskd(*array, "--", "python3", "sim.py", "{}").err
     assert "--cwd ." in taskd("run", "-n", "--", "python3", "sim.py").err
     assert not daemon.tasks
     daemon.service.runs_as_owner = True  # This machine may export its directory to the workers.
     assert taskd("submit", "--", "python3", "sim.py").code == 0
-    assert "share this directory: add --send" in at_terminal("submit", "--", "python3", "sim.py")
+    assert "share this directory: add --send" in run_in_terminal("submit", "--", "python3", "sim.py")
     # The only worker belongs to this user and starts tasks on this machine.
     daemon.service.change_cluster(roles=["scheduler", "worker"])
     assert "is not sent" not in taskd("submit", "--", "python3", "sim.py").err
-    ran = taskd(*array, "--send", "sim.py", "--fetch", "1.csv", "--", "true")
-    assert (ran.code, ran.err) == (0, "")
+    result = taskd(*array, "--send", "sim.py", "--fetch", "1.csv", "--", "true")
+    assert (result.code, result.err) == (0, "")
     assert taskd("submit", "--cpus", "1", "true", "--", "file").code == 0, "this -- belongs to the command"
 
 
@@ -433,24 +434,24 @@ def test_words_that_the_shell_has_replaced_and_missing_programs_are_refused(
         (("--array", "1-2"), "{}.avi"),
     ],
 )
-def test_a_forgotten_file_of_each_entry_is_named(
+def test_unsent_per_task_file_gets_hint(
     daemon: FakeDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, array: tuple[str, str], word: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
     for name in ("1.avi", "2.avi", "names"):
         Path(name).write_text("1.avi\n2.avi\n")
     daemon.service.runs_as_owner = False
-    assert f"1.avi is not sent. If the command reads it, add --send '{word}'" in at_terminal(
+    assert f"1.avi is not sent. If the command reads it, add --send '{word}'" in run_in_terminal(
         "submit", *array, "--", "wc", word
     )
-    assert "is not sent" not in at_terminal("submit", *array, "--", "echo", f"{word}.mp4")
+    assert "is not sent" not in run_in_terminal("submit", *array, "--", "echo", f"{word}.mp4")
 
 
-def test_a_wait_for_many_shows_its_progress(daemon: FakeDaemon, taskd: Taskd) -> None:
-    for word in ("true", "true", "true"):
-        taskd("submit", "--", word)
-    shown = at_terminal("wait", "--state", "finished")
-    assert "3 of 3  3 succeeded" in shown
+def test_wait_for_multiple_tasks_shows_progress(daemon: FakeDaemon, taskd: Taskd) -> None:
+    for program in ("true", "true", "true"):
+        taskd("submit", "--", program)
+    output = run_in_terminal("wait", "--state", "finished")
+    assert "3 of 3  3 succeeded" in output
 
 
 # -- Completion --------------------------------------------------------------------------------------------------------
@@ -460,36 +461,36 @@ def test_a_wait_for_many_shows_its_progress(daemon: FakeDaemon, taskd: Taskd) ->
     ("shell", "mark"), [("bash", "complete -o nosort"), ("zsh", "#compdef taskd"), ("fish", "complete --no-files")]
 )
 def test_completion_scripts(taskd: Taskd, shell: str, mark: str) -> None:
-    ran = taskd("completion", shell)
-    assert ran.code == 0
-    assert mark in ran.out
-    assert "_TASKD_COMPLETE" in ran.out
+    result = taskd("completion", shell)
+    assert result.code == 0
+    assert mark in result.out
+    assert "_TASKD_COMPLETE" in result.out
 
 
-def completed(start: Start, monkeypatch: pytest.MonkeyPatch, words: str) -> list[str]:
+def completions(start: Start, monkeypatch: pytest.MonkeyPatch, command_line: str) -> list[str]:
     monkeypatch.setenv("_TASKD_COMPLETE", "bash_complete")
-    monkeypatch.setenv("COMP_WORDS", words)
-    monkeypatch.setenv("COMP_CWORD", str(words.count(" ")))
+    monkeypatch.setenv("COMP_WORDS", command_line)
+    monkeypatch.setenv("COMP_CWORD", str(command_line.count(" ")))
     out, _ = start().communicate(timeout=20)
     return [line.partition(",")[2] for line in out.decode().split()]
 
 
-def test_completion_knows_commands_tasks_nodes_and_states(
+def test_completion_offers_commands_tasks_nodes_and_states(
     start: Start, daemon: FakeDaemon, taskd: Taskd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     task_id = taskd("submit", "--", "true").out.strip()
-    assert completed(start, monkeypatch, "taskd su") == ["submit"]
-    assert completed(start, monkeypatch, "taskd show ") == ["last", task_id[-8:]]
-    assert completed(start, monkeypatch, "taskd node drain a") == ["arm"]
-    assert completed(start, monkeypatch, "taskd list --state fa") == ["failed"]
+    assert completions(start, monkeypatch, "taskd su") == ["submit"]
+    assert completions(start, monkeypatch, "taskd show ") == ["last", task_id[-8:]]
+    assert completions(start, monkeypatch, "taskd node drain a") == ["arm"]
+    assert completions(start, monkeypatch, "taskd list --state fa") == ["failed"]
     monkeypatch.setenv("TASKD_SOCKET", "/nowhere")
-    assert completed(start, monkeypatch, "taskd show ") == []
+    assert completions(start, monkeypatch, "taskd show ") == []
 
 
 # -- Startup time ------------------------------------------------------------------------------------------------------
 
 
-def test_submit_loads_little(daemon: FakeDaemon) -> None:
+def test_submit_avoids_heavy_imports(daemon: FakeDaemon) -> None:
     code = (
         # Ignore modules that an editable install imports at interpreter startup.
         "import sys; before = set(sys.modules)\n"
@@ -503,13 +504,13 @@ def test_submit_loads_little(daemon: FakeDaemon) -> None:
 
 
 @pytest.mark.parametrize("pattern", ["*.toml", "tasks.tom?", "a,empty/*", "day-??.csv"])
-def test_a_schedule_refuses_a_pattern_of_files(
+def test_schedule_rejects_file_glob(
     taskd: Taskd, daemon: FakeDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pattern: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
     Path("tasks.toml").write_text(f'task.one = {{ each = "f={pattern}", argv = ["cat", "{{f}}"] }}')
     add = ("schedule", "add", "nightly", "--every", "1h")
-    for work in (("--each", f"f={pattern}", "cat", "{f}"), ("--from-toml", "tasks.toml")):
-        ran = taskd(*add, *work)
-        assert (ran.code, "crontab" in ran.err) == (2, True)
+    for submission in (("--each", f"f={pattern}", "cat", "{f}"), ("--from-toml", "tasks.toml")):
+        result = taskd(*add, *submission)
+        assert (result.code, "crontab" in result.err) == (2, True)
     assert "crontab" not in taskd(*add, "--each", f"f='{pattern}',1-3,[1,2],why?", "cat", "{f}").err

@@ -21,24 +21,24 @@ from tests.support.fake_daemon import FakeDaemon
 Start = Callable[..., "subprocess.Popen[bytes]"]
 
 
-def test_it_serves_the_api_until_ctrl_c(start: Start, daemon: FakeDaemon) -> None:
+def test_dashboard_serves_api_until_ctrl_c(start: Start, daemon: FakeDaemon) -> None:
     port = free_port()
     process = start("dashboard", "--port", str(port), "--no-open")
     assert process.stdout is not None
     address, _, code = process.stdout.readline().decode().strip().partition("#code=")
     assert address == f"http://127.0.0.1:{port}/"
-    with urllib.request.urlopen(f"{address}session", json.dumps({"code": code}).encode(), timeout=20) as answer:
-        secret = json.load(answer)["secret"]
+    with urllib.request.urlopen(f"{address}session", json.dumps({"code": code}).encode(), timeout=20) as response:
+        secret = json.load(response)["secret"]
     request = urllib.request.Request(f"{address}v1/cluster", headers={"Authorization": f"Bearer {secret}"})
-    with urllib.request.urlopen(request, timeout=20) as answer:
-        assert answer.read() == msgspec.json.encode(daemon.service.status())
+    with urllib.request.urlopen(request, timeout=20) as response:
+        assert response.read() == msgspec.json.encode(daemon.service.status())
     process.send_signal(signal.SIGINT)
     out, err = process.communicate(timeout=20)
     assert (process.returncode, out) == (0, b"")
     assert err.decode().splitlines()[1:] == ["Ctrl-C stops the dashboard.", "", "The dashboard has stopped."]
 
 
-def test_the_browser_gets_the_code_in_a_private_file(start: Start, daemon: FakeDaemon, tmp_path: Path) -> None:
+def test_login_code_is_passed_to_browser_in_private_file(start: Start, daemon: FakeDaemon, tmp_path: Path) -> None:
     browser, arguments = tmp_path / "browser", tmp_path / "arguments"
     browser.write_text(f'#!/bin/sh\necho "$@" >{arguments}\n')
     browser.chmod(0o755)
@@ -57,7 +57,7 @@ def test_the_browser_gets_the_code_in_a_private_file(start: Start, daemon: FakeD
     assert not page.exists()
 
 
-def test_it_ends_when_the_ssh_that_started_it_ends(start: Start, daemon: FakeDaemon) -> None:
+def test_dashboard_exits_when_stdout_closes(start: Start, daemon: FakeDaemon) -> None:
     process = start("dashboard", "--no-open")
     assert process.stdout is not None
     assert process.stdout.readline()
@@ -65,11 +65,11 @@ def test_it_ends_when_the_ssh_that_started_it_ends(start: Start, daemon: FakeDae
     assert process.wait(20) == 0
 
 
-def test_without_a_daemon_it_does_not_start(taskd: Taskd, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dashboard_requires_daemon(taskd: Taskd, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TASKD_SOCKET", "/nowhere/taskd.sock")
-    ran = taskd("dashboard")
-    assert (ran.code, ran.out) == (3, "")
-    assert "taskd start" in ran.err
+    result = taskd("dashboard")
+    assert (result.code, result.out) == (3, "")
+    assert "taskd start" in result.err
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ def test_without_a_daemon_it_does_not_start(taskd: Taskd, monkeypatch: pytest.Mo
         (None, "ssh -N -L 7799:127.0.0.1:7799 ana@lab1"),
     ],
 )
-def test_without_a_screen_it_prints_the_command_for_the_other_computer(
+def test_ssh_session_is_detected_and_gets_tunnel_command(
     monkeypatch: pytest.MonkeyPatch, connection: str | None, expected: str
 ) -> None:
     monkeypatch.setattr("taskd.dashboard.socket_owner.user_name", lambda user: "ana")

@@ -16,26 +16,26 @@ from taskd.install.installed import user_service
 from taskd.install.unit_files import CONFIG, KEY, system_unit, user_unit, user_unit_text
 from taskd.transport.tls import SchedulerKey
 from taskd.util.system import paths
-from tests.support.stage import USER, needs_root, open_directory
+from tests.support.runner_harness import USER, needs_root, traversable_directory
 
 
-def test_the_doctor_warns_if_logout_removes_the_memory_of_tasks(tmp_path: Path) -> None:
+def test_doctor_warns_if_logind_removes_shared_memory(tmp_path: Path) -> None:
     assert list(check_shared_memory(tmp_path)) == [], "there is no logind"
     (tmp_path / "run/systemd/users").mkdir(parents=True)
-    parts = tmp_path / "etc/systemd/logind.conf.d"
-    parts.mkdir(parents=True)
+    drop_ins = tmp_path / "etc/systemd/logind.conf.d"
+    drop_ins.mkdir(parents=True)
     (tmp_path / "etc/systemd/logind.conf").write_text("[Login]\n#RemoveIPC=no\n")
-    (found,) = check_shared_memory(tmp_path)
-    assert "RemoveIPC=no" in found.advice
-    (parts / "taskd.conf").write_text("[Login]\nRemoveIPC=no\n")
+    (finding,) = check_shared_memory(tmp_path)
+    assert "RemoveIPC=no" in finding.advice
+    (drop_ins / "taskd.conf").write_text("[Login]\nRemoveIPC=no\n")
     assert list(check_shared_memory(tmp_path)) == []
 
 
 @needs_root
 @pytest.mark.parametrize(("name", "text"), [("closed", "is private"), ("closed/state", "is not accessible")])
-def test_the_doctor_looks_at_the_state_of_another_user(monkeypatch: pytest.MonkeyPatch, name: str, text: str) -> None:
+def test_doctor_checks_state_dir_of_another_user(monkeypatch: pytest.MonkeyPatch, name: str, text: str) -> None:
     monkeypatch.setattr("taskd.cli.commands.doctor_machine.is_in_memory", lambda path: False)
-    with open_directory() as directory:
+    with traversable_directory() as directory:
         (directory / "closed").mkdir(mode=0o700)
         os.seteuid(pwd.getpwnam(USER).pw_uid)
         try:
@@ -50,7 +50,7 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     monkeypatch.setattr(
         "taskd.cli.commands.doctor_machine._check_discovery", lambda settings: Finding("ok", "discovery", "")
     )
-    with open_directory() as root:
+    with traversable_directory() as root:
         for directory in ("etc/systemd/system/multi-user.target.wants", "etc/taskd", "var/lib"):
             (root / directory).mkdir(parents=True)
         (root / "etc/systemd/system/multi-user.target.wants" / system_unit("worker")).symlink_to("../taskd@.service")
@@ -60,35 +60,35 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         yield root
 
 
-def found_on(root: Path) -> dict[str, Finding]:
+def findings_for(root: Path) -> dict[str, Finding]:
     return {finding.subject: finding for finding in check_installation("", is_system=None, root=root)}
 
 
 @needs_root
-def test_root_finds_the_key_of_a_service_whose_settings_have_a_mistake(machine: Path) -> None:
-    found = found_on(machine)
-    assert (found["settings"].level, found["key"].level) == ("fail", "ok")
+def test_root_finds_service_key_despite_invalid_config(machine: Path) -> None:
+    findings = findings_for(machine)
+    assert (findings["settings"].level, findings["key"].level) == ("fail", "ok")
 
 
 @needs_root
-def test_a_user_sees_the_mistake_of_the_service_and_what_needs_sudo(machine: Path) -> None:
-    found_on(machine)  # Import the modules first, because the other user may be unable to read them.
+def test_non_root_user_sees_config_error_and_sudo_advice(machine: Path) -> None:
+    findings_for(machine)  # Import the modules first, because the other user may be unable to read them.
     os.seteuid(pwd.getpwnam(USER).pw_uid)
     try:
-        found = found_on(machine)
+        findings = findings_for(machine)
     finally:
         os.seteuid(0)
-    assert "slot: there is no such key" in found["settings"].text
-    assert "sudo taskd doctor" in found["service"].advice
-    assert "key" not in found
+    assert "slot: there is no such key" in findings["settings"].text
+    assert "sudo taskd doctor" in findings["service"].advice
+    assert "key" not in findings
 
 
-def test_the_state_of_a_users_service_is_taken_from_its_unit(tmp_path: Path) -> None:
-    places = paths.BaseDirectories(str(tmp_path / "taskd"), "/usual", "/run")
-    assert user_service(places) is None
+def test_user_service_state_dir_is_read_from_unit(tmp_path: Path) -> None:
+    directories = paths.BaseDirectories(str(tmp_path / "taskd"), "/usual", "/run")
+    assert user_service(directories) is None
     host = paths.host_name()
     (wants := tmp_path / "systemd/user/default.target.wants").mkdir(parents=True)
     (wants / user_unit(host, "worker")).symlink_to("template")
     for state in ("/var/tmp/state", '/with "a" 100% $pace'):
         (wants.parent / user_unit(host, "")).write_text(user_unit_text(["taskd"], host, tmp_path, Path(state)))
-        assert user_service(places) == places._replace(state=state)
+        assert user_service(directories) == directories._replace(state=state)

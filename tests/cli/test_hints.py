@@ -22,7 +22,7 @@ from taskd.config.settings import SETTINGS
 from taskd.integrations.slurm.installation import COMMANDS
 
 ROOT = Path(__file__).parents[2]
-VALUE = "…"  # Stands in for an interpolated value.
+PLACEHOLDER = "…"  # Stands in for an interpolated value.
 
 # A command ends at a closing quote, at the end of a sentence, or at a shell operator.
 _COMMAND = re.compile(
@@ -49,14 +49,16 @@ OPTIONS_OF_OTHER_PROGRAMS = {
 @cache
 def messages() -> list[tuple[str, str]]:
     """Return (location, text) for each multiword string in the package and each dashboard line that mentions taskd."""
-    found = []
+    located = []
     for path in (ROOT / "taskd").rglob("*.py"):
-        found += [(f"{path.relative_to(ROOT)}:{line}", text) for line, text in strings_in(ast.parse(path.read_text()))]
+        located += [
+            (f"{path.relative_to(ROOT)}:{line}", text) for line, text in strings_in(ast.parse(path.read_text()))
+        ]
     for path in (ROOT / "taskd/dashboard/ui").rglob("*.js"):
         for line, text in enumerate(path.read_text().splitlines(), 1):
             if "taskd " in text:
-                found.append((f"{path.relative_to(ROOT)}:{line}", re.sub(r"\$\{.*?\}", VALUE, text)))
-    return [(place, text) for place, text in found if " " in text and text not in ADVICE]
+                located.append((f"{path.relative_to(ROOT)}:{line}", re.sub(r"\$\{.*?\}", PLACEHOLDER, text)))
+    return [(location, text) for location, text in located if " " in text and text not in ADVICE]
 
 
 def strings_in(node: ast.AST) -> Iterator[tuple[int, str]]:
@@ -66,7 +68,10 @@ def strings_in(node: ast.AST) -> Iterator[tuple[int, str]]:
         case ast.Constant(str(text)):
             yield node.lineno, text
         case ast.JoinedStr(parts):
-            yield node.lineno, "".join(str(part.value) if isinstance(part, ast.Constant) else VALUE for part in parts)
+            yield (
+                node.lineno,
+                "".join(str(part.value) if isinstance(part, ast.Constant) else PLACEHOLDER for part in parts),
+            )
             for part in parts:
                 if isinstance(part, ast.FormattedValue):
                     yield from strings_in(part)
@@ -78,18 +83,18 @@ def strings_in(node: ast.AST) -> Iterator[tuple[int, str]]:
 @cache
 def commands() -> dict[tuple[str, ...], click.Command]:
     """Return all commands and groups, keyed by their path after `taskd`."""
-    found: list[tuple[tuple[str, ...], click.Command]] = [((), cli)]
-    for words, group in found:  # The list grows during iteration.
+    pending: list[tuple[tuple[str, ...], click.Command]] = [((), cli)]
+    for path, group in pending:  # The list grows during iteration.
         if isinstance(group, click.Group):
             context = click.Context(group)
             for name in group.list_commands(context):
                 command = group.get_command(context, name)
                 assert command is not None
-                found.append(((*words, name), command))
-    return dict(found)
+                pending.append(((*path, name), command))
+    return dict(pending)
 
 
-def top_context() -> click.Context:
+def root_context() -> click.Context:
     """Return the root context, needed as every context's parent: Click caches help options, and `-h` is set on the
     root.
     """
@@ -97,36 +102,40 @@ def top_context() -> click.Context:
 
 
 def options_of(command: click.Command) -> set[str]:
-    parameters = command.get_params(click.Context(command, top_context()))
+    parameters = command.get_params(click.Context(command, root_context()))
     return {name for it in parameters for name in (*it.opts, *it.secondary_opts)}
 
 
 @cache
 def known_options() -> set[str]:
-    ours = {name for command in commands().values() for name in options_of(command)}
+    taskd_options = {name for command in commands().values() for name in options_of(command)}
     slurm = [import_module(f"taskd.integrations.slurm.commands.{name}").COMMAND for name in COMMANDS]
-    return ours | {f"--{option.name}" for command in slurm for option in command.options} | OPTIONS_OF_OTHER_PROGRAMS
+    return (
+        taskd_options
+        | {f"--{option.name}" for command in slurm for option in command.options}
+        | OPTIONS_OF_OTHER_PROGRAMS
+    )
 
 
-def parse(words: list[str]) -> None:
+def parse(args: list[str]) -> None:
     """Parse the arguments after `taskd` with their command's parser. Raise UsageError if they are invalid."""
-    name = max((name for name in commands() if tuple(words[: len(name)]) == name), key=len)
+    name = max((name for name in commands() if tuple(args[: len(name)]) == name), key=len)
     command = commands()[name]
-    context = click.Context(command, top_context(), **command.context_settings)
-    values, rest, _ = command.make_parser(context).parse_args(words[len(name) :])
-    if isinstance(command, click.Group) and rest and rest[0] != VALUE:
+    context = click.Context(command, root_context(), **command.context_settings)
+    values, rest, _ = command.make_parser(context).parse_args(args[len(name) :])
+    if isinstance(command, click.Group) and rest and rest[0] != PLACEHOLDER:
         raise click.UsageError(f"there is no command {rest[0]}")
     for option in command.params:
         value = values.get(option.name or "")
-        is_literal = isinstance(value, str) and VALUE not in value and not re.fullmatch("[A-Z_]+", value)
+        is_literal = isinstance(value, str) and PLACEHOLDER not in value and not re.fullmatch("[A-Z_]+", value)
         if is_literal and not isinstance(option.type, click.Path | click.File):
             option.type.convert(value, option, context)
 
 
-def faults_in(text: str) -> Iterator[str]:
-    for found in _COMMAND.finditer(text):
-        line = re.sub(rf"(--[\w-]+){VALUE}", r"\1", found["words"])
-        is_command = found["mark"] or (line.split()[0],) in commands()
+def bad_references(text: str) -> Iterator[str]:
+    for match in _COMMAND.finditer(text):
+        line = re.sub(rf"(--[\w-]+){PLACEHOLDER}", r"\1", match["words"])
+        is_command = match["mark"] or (line.split()[0],) in commands()
         if is_command:
             try:
                 parse(shlex.split(line))
@@ -140,9 +149,9 @@ def faults_in(text: str) -> Iterator[str]:
     yield from (page for page in _PAGE.findall(text) if not (ROOT / page).exists())
 
 
-def test_all_that_messages_name_exists() -> None:
+def test_everything_mentioned_in_messages_exists() -> None:
     assert sum(bool(_COMMAND.search(text)) for _, text in messages()) > 300
-    assert [f"{place}: {fault}" for place, text in messages() for fault in faults_in(text)] == []
+    assert [f"{location}: {reference}" for location, text in messages() for reference in bad_references(text)] == []
 
 
 @pytest.mark.parametrize(
@@ -158,15 +167,15 @@ def test_all_that_messages_name_exists() -> None:
         "see docs/how-to/nothing.md",
     ],
 )
-def test_a_wrong_hint_is_found(text: str) -> None:
-    assert list(faults_in(text))
+def test_invalid_hint_is_detected(text: str) -> None:
+    assert list(bad_references(text))
 
 
 @pytest.mark.parametrize("name", ["run", "submit", "schedule add"])
-def test_an_option_of_another_system_leads_only_to_options_of_the_same_command(name: str) -> None:
+def test_foreign_option_hint_suggests_options_of_same_command(name: str) -> None:
     command = commands()[tuple(name.split())]
     for typed in FOREIGN_OPTION_ADVICE.keys() - options_of(command):
-        with pytest.raises(click.UsageError) as refused:
-            command.make_context(name, [typed], top_context())
-        advice = refused.value.message.partition("; ")[2].partition("taskd ")[0]
+        with pytest.raises(click.UsageError) as rejection:
+            command.make_context(name, [typed], root_context())
+        advice = rejection.value.message.partition("; ")[2].partition("taskd ")[0]
         assert set(_OPTION.findall(advice)) <= options_of(command), typed

@@ -36,7 +36,9 @@ def in_tokyo() -> Iterator[None]:
         ("2030-01-02T11:00:00Z", "2030-01-02T11:00:00Z", 11),
     ],
 )
-def test_a_start_time(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path, text: str, toml: str, utc_hour: int) -> None:
+def test_start_time_without_zone_is_local(
+    taskd: Taskd, daemon: FakeDaemon, tmp_path: Path, text: str, toml: str, utc_hour: int
+) -> None:
     (tmp_path / "a.toml").write_text(f"[task.a]\nargv = ['true']\nat = {toml}")
 
     taskd("submit", "--at", text, "--", "true")
@@ -49,6 +51,6 @@ def test_a_start_time(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path, text: st
     assert [datetime.fromtimestamp(at_utc, UTC).hour for at_utc in seconds] == [utc_hour] * 3
 
 
-def test_the_period_of_a_usage_report() -> None:
+def test_usage_period_uses_local_time() -> None:
     target = unquote(endpoints.usage("2030-01-02", "20301231", "user")[1])
     assert "since=2030-01-02T00:00:00+09:00&until=20301231&" in target, "a number is a duration"

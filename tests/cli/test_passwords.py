@@ -27,19 +27,23 @@ MISTYPED_URLS = [
 
 
 @pytest.mark.parametrize("url", MISTYPED_URLS)
-def test_a_mistyped_url_of_a_database_is_refused_and_not_shown(taskd: Taskd, tmp_path: Path, url: str) -> None:
+def test_malformed_database_url_is_rejected_without_leaking_password(taskd: Taskd, tmp_path: Path, url: str) -> None:
     pytest.importorskip("asyncpg")
     file = tmp_path / "taskd.toml"
-    answers = [taskd("store", "check", url), taskd("forward", url, "--status")]
+    results = [taskd("store", "check", url), taskd("forward", url, "--status")]
     for value in (url, [url]):
         file.write_text(f"[store]\nurl = {json.dumps(value)}")
-        answers += [taskd("config", "check", str(file)), taskd("config", "show", "--config", str(file))]
+        results += [taskd("config", "check", str(file)), taskd("config", "show", "--config", str(file))]
 
-    for ran in answers:
-        assert (ran.code != 0, "postgresql://" in ran.err, "hunter2" in ran.out + ran.err) == (True, True, False), ran
+    for result in results:
+        assert (result.code != 0, "postgresql://" in result.err, "hunter2" in result.out + result.err) == (
+            True,
+            True,
+            False,
+        ), result
 
 
-def test_a_url_in_the_wrong_setting_is_shown_without_its_password(taskd: Taskd, tmp_path: Path) -> None:
+def test_password_is_redacted_from_url_in_wrong_setting(taskd: Taskd, tmp_path: Path) -> None:
     (tmp_path / "taskd.toml").write_text("[worker]\nslots = ['postgres:/taskd:hunter2@db']")
     assert "postgres:/taskd:***@db" in taskd("config", "check", str(tmp_path / "taskd.toml")).err
 
@@ -53,9 +57,9 @@ def test_a_url_in_the_wrong_setting_is_shown_without_its_password(taskd: Taskd, 
         ("MAX_TOKENS=5", False),
     ],
 )
-def test_a_variable_that_looks_like_a_password_gets_a_hint(
+def test_password_like_variable_gets_secret_hint(
     taskd: Taskd, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch, variable: str, has_hint: bool
 ) -> None:
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
-    ran = taskd("submit", "--env", variable, "--", "true")
-    assert (ran.code, "--secret" in ran.err, "hunter2" in ran.err) == (0, has_hint, False)
+    result = taskd("submit", "--env", variable, "--", "true")
+    assert (result.code, "--secret" in result.err, "hunter2" in result.err) == (0, has_hint, False)

@@ -35,34 +35,34 @@ def states(daemon: FakeDaemon) -> list[str]:
         (("expire",), (1, "", "task ID did not start before its --deadline\n")),
     ],
 )
-def test_run_ends_as_the_command_did(
+def test_run_propagates_exit_code_and_output(
     taskd: Taskd, daemon: FakeDaemon, words: tuple[str, ...], expected: tuple[int, str, str]
 ) -> None:
-    ran = taskd("run", "--name", "x", "--", *words)
-    assert (ran.code, ran.out, re.sub(r"taskd: task \w{8}", "task ID", ran.err)) == expected
+    result = taskd("run", "--name", "x", "--", *words)
+    assert (result.code, result.out, re.sub(r"taskd: task \w{8}", "task ID", result.err)) == expected
     assert daemon.bodies[0]["argv"] == list(words)
     assert daemon.bodies[0]["name"] == "x"
 
 
-def test_run_of_a_shell_line_and_wrong_calls(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_run_accepts_shell_and_rejects_invalid_usage(taskd: Taskd, daemon: FakeDaemon) -> None:
     assert taskd("run", "--shell", "print hi").out == "hi\n"
-    ran = taskd("run")
-    assert (ran.code, ran.err.splitlines()[-1]) == (
+    result = taskd("run")
+    assert (result.code, result.err.splitlines()[-1]) == (
         2, "Error: No command given. Example: taskd run -- hostname. Other ways: --shell"
     )  # fmt: skip
     assert taskd("run", "--shell", "x", "y").code == 2
-    ran = taskd("run", "--constraint", "x", "--memory", "lots", "y")
-    assert ran.code == 2
+    result = taskd("run", "--constraint", "x", "--memory", "lots", "y")
+    assert result.code == 2
 
 
-def test_a_file_and_a_pipe_are_the_input_of_the_command(start: Start, daemon: FakeDaemon, tmp_path: Path) -> None:
+def test_stdin_from_file_or_pipe_becomes_task_input(start: Start, daemon: FakeDaemon, tmp_path: Path) -> None:
     (tmp_path / "data").write_bytes(b"a line\n5\n")
-    reading, writing = os.pipe()
-    os.write(writing, b"5\n")
-    os.close(writing)
-    with (tmp_path / "data").open("rb", buffering=0) as file, os.fdopen(reading):
+    read_fd, write_fd = os.pipe()
+    os.write(write_fd, b"5\n")
+    os.close(write_fd)
+    with (tmp_path / "data").open("rb", buffering=0) as file, os.fdopen(read_fd):
         file.seek(7)  # As if another command had consumed the first line.
-        for stdin in (file, reading):
+        for stdin in (file, read_fd):
             assert start("run", "--", "print", "hi", stdin=stdin).communicate(timeout=10) == (b"hi\n", b"")
         assert file.read() == b"", "a loop must not read the same lines again"
         file.seek(0)
@@ -72,32 +72,30 @@ def test_a_file_and_a_pipe_are_the_input_of_the_command(start: Start, daemon: Fa
 
 
 @pytest.mark.parametrize("redirection", ["</dev/null", "<&-", "</dev/null | cat"])
-def test_no_input_does_not_make_a_task_larger(daemon: FakeDaemon, redirection: str) -> None:
+def test_empty_stdin_adds_no_input_field(daemon: FakeDaemon, redirection: str) -> None:
     command = f"{sys.executable} -m taskd run -- print hi {redirection}"
-    ran = subprocess.run(["sh", "-c", command], cwd=ROOT, stdin=subprocess.PIPE, capture_output=True, check=False)
-    assert (ran.stdout, ran.stderr) == (b"hi\n", b"")
+    result = subprocess.run(["sh", "-c", command], cwd=ROOT, stdin=subprocess.PIPE, capture_output=True, check=False)
+    assert (result.stdout, result.stderr) == (b"hi\n", b"")
     assert not daemon.bodies[0].keys() & {"input", "input_file"}
 
 
-def test_waiting_for_a_pipe_that_does_not_end_is_explained(
-    taskd: Taskd, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    reading, writing = os.pipe()
-    told: list[str] = []
+def test_run_warns_while_blocked_on_stdin(taskd: Taskd, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch) -> None:
+    read_fd, write_fd = os.pipe()
+    warnings: list[str] = []
 
     def warn(text: str) -> None:
-        told.append(text)
-        os.close(writing)
+        warnings.append(text)
+        os.close(write_fd)
 
     monkeypatch.setattr(files, "INPUT_WARNING_DELAY_S", 0.0)
     monkeypatch.setattr(files, "warn", warn)
-    with os.fdopen(reading) as pipe:
+    with os.fdopen(read_fd) as pipe:
         monkeypatch.setattr(sys, "stdin", pipe)
         assert taskd("run", "--", "print", "hi").out == "hi\n"
-    assert told == ["waiting for the end of standard input. If the task needs none, add < /dev/null"]
+    assert warnings == ["waiting for the end of standard input. If the task needs none, add < /dev/null"]
 
 
-def test_output_comes_while_it_is_written(start: Start, daemon: FakeDaemon) -> None:
+def test_output_is_streamed(start: Start, daemon: FakeDaemon) -> None:
     process = start("run", "--", "hold")
     daemon.wait_for(lambda: states(daemon) == ["running"])
     assert process.stdout is not None
@@ -110,18 +108,18 @@ def test_output_comes_while_it_is_written(start: Start, daemon: FakeDaemon) -> N
     assert process.wait(10) == 0
 
 
-def test_a_task_that_has_to_wait_says_why_once(start: Start, daemon: FakeDaemon) -> None:
+def test_queued_task_prints_wait_reason_once(start: Start, daemon: FakeDaemon) -> None:
     daemon.service.is_busy = True
     process = start("run", "--", "print", "hi")
     assert process.stderr is not None
     line = process.stderr.readline()
     assert re.fullmatch(rb"taskd: task \w{8} is queued: every worker that could run it is busy, and 3 .*\n", line)
-    daemon.begin()
+    daemon.start_tasks()
     assert process.communicate(timeout=10) == (b"hi\n", b"")
     assert process.returncode == 0
 
 
-def test_following_the_logs_of_a_waiting_task_shows_the_reason(start: Start, daemon: FakeDaemon, taskd: Taskd) -> None:
+def test_logs_follow_shows_wait_reason_of_queued_task(start: Start, daemon: FakeDaemon, taskd: Taskd) -> None:
     daemon.service.is_busy = True
     taskd("submit", "--", "print", "hi")
     process = start("logs", "-f", "last")
@@ -129,36 +127,36 @@ def test_following_the_logs_of_a_waiting_task_shows_the_reason(start: Start, dae
     line = process.stderr.readline()
     assert re.fullmatch(rb"taskd: task \w{8} is queued: every worker that could run it is busy, and 3 .*\n", line)
     taskd("submit", "--", "print", "another")
-    daemon.begin()
+    daemon.start_tasks()
     assert process.communicate(timeout=10) == (b"hi\n", b"")
 
 
-def test_a_changed_wait_reason_is_printed_again(
+def test_wait_reason_is_reprinted_when_it_changes(
     taskd: Taskd, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(following, "IDLE_TIMEOUT_S", 0.01)
     monkeypatch.setattr(following, "POLL_INTERVAL_S", 0.02)
     daemon.service.is_busy = True
     reasons = ("all are busy", "all are busy", "all are busy", "it is at arm", "it will start in a moment")
-    words = ("Resources", "Resources", "Resources", "WorkerAway", "Starting")
+    codes = ("Resources", "Resources", "Resources", "WorkerAway", "Starting")
     daemon.service.explanations = [
-        {"reason": word, "text": text, "position": 0, "until": None, "nodes": []}
-        for word, text in zip(words, reasons, strict=True)
+        {"reason": code, "text": text, "position": 0, "until": None, "nodes": []}
+        for code, text in zip(codes, reasons, strict=True)
     ]
 
-    def begin() -> None:
-        daemon.wait_for(lambda: sum("/explain" in request for request in daemon.requests) > len(words))
-        daemon.begin()
+    def start_task_later() -> None:
+        daemon.wait_for(lambda: sum("/explain" in request for request in daemon.requests) > len(codes))
+        daemon.start_tasks()
 
-    thread = threading.Thread(target=begin)
+    thread = threading.Thread(target=start_task_later)
     thread.start()
-    ran = taskd("run", "--", "print", "hi")
+    result = taskd("run", "--", "print", "hi")
     thread.join()
-    assert (ran.code, ran.out) == (0, "hi\n")
-    assert [line.partition(" is queued: ")[2] for line in ran.err.splitlines()] == ["all are busy", "it is at arm"]
+    assert (result.code, result.out) == (0, "hi\n")
+    assert [line.partition(" is queued: ")[2] for line in result.err.splitlines()] == ["all are busy", "it is at arm"]
 
 
-def test_ctrl_c_cancels_the_task_and_waits_for_its_end(start: Start, daemon: FakeDaemon) -> None:
+def test_ctrl_c_cancels_task_and_waits_for_it(start: Start, daemon: FakeDaemon) -> None:
     process = start("run", "--", "hold")
     daemon.wait_for(lambda: any("/output" in request for request in daemon.requests))
     process.send_signal(signal.SIGINT)
@@ -169,7 +167,7 @@ def test_ctrl_c_cancels_the_task_and_waits_for_its_end(start: Start, daemon: Fak
     assert re.fullmatch(r"taskd: cancelling task \w{8}; press Ctrl-C again to leave it running\n", notes)
 
 
-def test_sigterm_cancels_too(start: Start, daemon: FakeDaemon) -> None:
+def test_sigterm_cancels_task(start: Start, daemon: FakeDaemon) -> None:
     process = start("run", "--", "hold")
     daemon.wait_for(lambda: any("/output" in request for request in daemon.requests))
     process.terminate()
@@ -177,7 +175,7 @@ def test_sigterm_cancels_too(start: Start, daemon: FakeDaemon) -> None:
     assert states(daemon) == ["cancelled"]
 
 
-def test_a_second_ctrl_c_leaves_a_task_that_does_not_end(start: Start, daemon: FakeDaemon) -> None:
+def test_second_ctrl_c_exits_without_waiting_for_task(start: Start, daemon: FakeDaemon) -> None:
     process = start("run", "--", "stubborn")
     daemon.wait_for(lambda: any("/output" in request for request in daemon.requests))
     process.send_signal(signal.SIGINT)
@@ -187,7 +185,7 @@ def test_a_second_ctrl_c_leaves_a_task_that_does_not_end(start: Start, daemon: F
     assert states(daemon) == ["cancelling"]
 
 
-def test_a_task_that_is_cancelled_elsewhere(start: Start, daemon: FakeDaemon, taskd: Taskd) -> None:
+def test_run_exits_143_if_task_is_cancelled_externally(start: Start, daemon: FakeDaemon, taskd: Taskd) -> None:
     process = start("run", "--", "hold")
     daemon.wait_for(lambda: any("/output" in request for request in daemon.requests))
     assert taskd("cancel", "last").code == 0
@@ -195,19 +193,19 @@ def test_a_task_that_is_cancelled_elsewhere(start: Start, daemon: FakeDaemon, ta
     assert (process.returncode, b"was cancelled" in err) == (143, True)
 
 
-def test_a_closed_output_pipe_cancels_the_task(start: Start, daemon: FakeDaemon) -> None:
-    reading, writing = os.pipe()
-    process = start("run", "--", "hold", stdout=writing)
-    os.close(writing)
+def test_closed_stdout_cancels_task(start: Start, daemon: FakeDaemon) -> None:
+    read_fd, write_fd = os.pipe()
+    process = start("run", "--", "hold", stdout=write_fd)
+    os.close(write_fd)
     daemon.wait_for(lambda: states(daemon) == ["running"])
-    os.close(reading)
+    os.close(read_fd)
     daemon.write("more\n")
     _, err = process.communicate(timeout=10)
     assert (process.returncode, err) == (141, b"")
     assert states(daemon) == ["cancelled"]
 
 
-def test_a_restart_of_the_daemon_repeats_no_output(start: Start, daemon: FakeDaemon) -> None:
+def test_daemon_restart_does_not_duplicate_output(start: Start, daemon: FakeDaemon) -> None:
     process = start("run", "--", "hold")
     daemon.wait_for(lambda: states(daemon) == ["running"])
     assert process.stdout is not None
@@ -221,7 +219,7 @@ def test_a_restart_of_the_daemon_repeats_no_output(start: Start, daemon: FakeDae
     assert (process.returncode, out) == (0, b"two\n")
 
 
-def test_logs_follow_and_waits_survive_a_restart(start: Start, daemon: FakeDaemon, taskd: Taskd) -> None:
+def test_logs_follow_and_wait_survive_daemon_restart(start: Start, daemon: FakeDaemon, taskd: Taskd) -> None:
     taskd("submit", "--", "hold")
     logs, wait = start("logs", "-f", "last"), start("wait", "last")
     daemon.wait_for(

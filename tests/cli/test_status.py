@@ -28,9 +28,9 @@ from tests.support.fake_daemon import FakeDaemon
 from tests.support.scripted_service import ARM, problem
 
 Start = Callable[..., "subprocess.Popen[bytes]"]
-AT_S = 1_767_225_600.0
+NOW_UTC = 1_767_225_600.0
 LIVE = Live(
-    at=AT_S, cluster="lab", health="ok", problems=(), leader="ada", disks=2,
+    at=NOW_UTC, cluster="lab", health="ok", problems=(), leader="ada", disks=2,
     tasks={"queued": 812_004, "running": 25},
     ended=1203.4, failed=0.25, slots=(25, 34),
     reserved={"cpus": (498.0, 640.0), "gpus": (8.0, 8.0), "memory": (1.0, 1e12), "fpga": (0.0, 0.0)},
@@ -52,23 +52,25 @@ LIVE = Live(
     curves=LiveCurves(5, [], [], [], []),
 )  # fmt: skip
 FAILURES = [
-    Failure(9, "command", "render", "./render", "exit 1: CUDA out of memory", "failed", ["bob"], "ann", AT_S - 60, []),
-    Failure(5, "fetch", "", "", "", "timed_out", ["ada", "bob"], "ann", AT_S - 7200, []),
+    Failure(
+        9, "command", "render", "./render", "exit 1: CUDA out of memory", "failed", ["bob"], "ann", NOW_UTC - 60, []
+    ),
+    Failure(5, "fetch", "", "", "", "timed_out", ["ada", "bob"], "ann", NOW_UTC - 7200, []),
 ]
 
 
-def drawn(live: Live, failures: list[Failure] = FAILURES, width: int = 80, height: int | None = 24) -> list[str]:
+def render(live: Live, failures: list[Failure] = FAILURES, width: int = 80, height: int | None = 24) -> list[str]:
     lines = render_frame(live, failures, width, height)
     return [click.unstyle(line) for line in lines]
 
 
-def test_a_machine_whose_worker_has_a_new_id_is_shown_once() -> None:
-    assert drawn(replace(LIVE, nodes=[LiveNode(9, "ada", "stopped", 16, 0, ""), *LIVE.nodes])) == drawn(LIVE)
+def test_machine_with_new_worker_id_is_shown_once() -> None:
+    assert render(replace(LIVE, nodes=[LiveNode(9, "ada", "stopped", 16, 0, ""), *LIVE.nodes])) == render(LIVE)
 
 
-def test_the_picture_answers_all_questions_on_80_columns() -> None:
-    at = time.strftime("%H:%M:%S", time.localtime(AT_S))
-    assert drawn(LIVE) == drawn(LIVE, height=None) == [
+def test_full_status_layout_at_80_columns() -> None:
+    at = time.strftime("%H:%M:%S", time.localtime(NOW_UTC))
+    assert render(LIVE) == render(LIVE, height=None) == [
         f"▲ 4 tasks stuck   cluster lab   7 machines   ada leads   {at}",
         "tasks: 25 running, 812,004 waiting, 1,203 finishing per second",
         "reserved  cpus ████████░░ 78%   memory █░░░░░░░░░ 0%    gpus ██████████ 100%",
@@ -91,74 +93,77 @@ def test_the_picture_answers_all_questions_on_80_columns() -> None:
     ]  # fmt: skip
 
 
-def machines(count: int) -> Live:
+def live_with_machines(count: int) -> Live:
     return replace(LIVE, nodes=[LiveNode(n, f"n{n:03}", "up", 4, 1, "") for n in range(count)] + LIVE.nodes[2:3])
 
 
-def broken(node: str, text: str = "the disk is full") -> ProblemView:
-    return ProblemView("disk", 1, node, AT_S - 3600, text, "df -h")
+def disk_problem(node: str, text: str = "the disk is full") -> ProblemView:
+    return ProblemView("disk", 1, node, NOW_UTC - 3600, text, "df -h")
 
 
-def test_machines_with_one_problem_share_a_line_and_many_problems_are_counted() -> None:
-    problems = (*(broken(f"lab{number}") for number in range(9)), *(broken("ada", text) for text in "abcdef"))
-    lines = drawn(replace(LIVE, health="degraded", problems=problems), [], 80, None)
+def test_identical_problems_are_grouped_and_long_lists_truncated() -> None:
+    problems = (
+        *(disk_problem(f"lab{number}") for number in range(9)),
+        *(disk_problem("ada", text) for text in "abcdef"),
+    )
+    lines = render(replace(LIVE, health="degraded", problems=problems), [], 80, None)
     assert lines[1:4] == ["  lab0, lab1, lab2 and 6 more: the disk is full (for 1h)", "    df -h", "  ada: a (for 1h)"]
     assert lines[11] == "  and 2 more: taskd doctor"
 
 
 @pytest.mark.parametrize(("width", "height"), [(80, 24), (40, 10), (200, 60), (20, 3), (1, 1)])
-def test_many_machines_share_lines_and_those_in_trouble_are_always_shown(width: int, height: int) -> None:
-    live = replace(machines(500), waits=LIVE.waits * 25, problems=(broken("ada"),))
-    lines = drawn(live, FAILURES * 500, width, height)
+def test_large_cluster_fits_terminal_and_shows_drained_machine(width: int, height: int) -> None:
+    live = replace(live_with_machines(500), waits=LIVE.waits * 25, problems=(disk_problem("ada"),))
+    lines = render(live, FAILURES * 500, width, height)
     assert len(lines) <= height
     assert all(display_width(line) <= width for line in lines)
     if height > 20:
         assert "eve" in "\n".join(lines)
         assert re.fullmatch(r"and \d+ more: taskd node list", lines[-1])
-    assert len(drawn(machines(100), height=None)) <= 24, "also without --watch"
-    assert sum(line.count("n0") for line in drawn(machines(20))) == 20, "several on a line"
+    assert len(render(live_with_machines(100), height=None)) <= 24, "also without --watch"
+    assert sum(line.count("n0") for line in render(live_with_machines(20))) == 20, "several on a line"
 
 
-def test_texts_of_other_people_cannot_control_the_terminal() -> None:
+def test_status_escapes_control_characters() -> None:
     evil = "計\x1b]0;owned\x07\n"
     live = replace(
-        LIVE, cluster=evil, problems=(ProblemView(evil, 1, evil, AT_S, evil, evil, evil),), leader=evil,
+        LIVE, cluster=evil, problems=(ProblemView(evil, 1, evil, NOW_UTC, evil, evil, evil),), leader=evil,
         reserved={evil: (1.0, 2.0)}, schedulers={},
         nodes=[LiveNode(1, evil, "lost", 1, 1, evil, {}, {evil: 1}, [evil])],
         waits=[LiveWait(evil, evil, 1, evil, evil, False, None)],
     )  # fmt: skip
-    text = "".join(drawn(live, [Failure(1, evil, evil, evil, evil, "failed", [evil], "ann", AT_S, [])], 500))
+    text = "".join(render(live, [Failure(1, evil, evil, evil, evil, "failed", [evil], "ann", NOW_UTC, [])], 500))
     assert text.isprintable()
     assert text.count("owned") == 15
 
 
-def test_without_a_leader_the_own_node_says_why(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_status_without_leader_shows_local_problem(taskd: Taskd, daemon: FakeDaemon) -> None:
     daemon.service.change_cluster(
         leader=None, leader_name="", health="down", problems=[problem("no_leader", "none is connected")]
     )
-    ran = taskd("status")
-    assert ran.code == 1
-    assert re.fullmatch(r"✗ down   no leader   [\d:]{8}\n  none is connected\n    repair it\n", ran.out)
+    result = taskd("status")
+    assert result.code == 1
+    assert re.fullmatch(r"✗ down   no leader   [\d:]{8}\n  none is connected\n    repair it\n", result.out)
     assert json.loads(taskd("status", "--json").out)["live"]["problems"][0]["text"] == "none is connected"
     daemon.stop()
     assert taskd("status").code == taskd("status", "-w").code == 3
 
 
-def test_a_leader_that_goes_meanwhile_is_no_bug(taskd: Taskd, daemon: FakeDaemon) -> None:
-    daemon.refuse("/v1/live", 503, "no_leader", "no scheduler leads")
-    ran = taskd("status")
-    assert (ran.code, "no scheduler leads" in ran.out) == (1, True)
-    daemon.refuse("/v1/live", 403, "forbidden", "not for you")
+def test_leader_loss_during_request_is_reported_cleanly(taskd: Taskd, daemon: FakeDaemon) -> None:
+    daemon.stub_error("/v1/live", 503, "no_leader", "no scheduler leads")
+    result = taskd("status")
+    assert (result.code, "no scheduler leads" in result.out) == (1, True)
+    daemon.stub_error("/v1/live", 403, "forbidden", "not for you")
     assert taskd("status").err == "taskd: not for you\n"
 
 
-def test_comments_and_other_events_are_not_taken_for_a_digest(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_sse_comments_and_unrelated_events_are_ignored(taskd: Taskd, daemon: FakeDaemon) -> None:
     events = b": hello\n\nevent: leader.changed\ndata: {}\n\nevent: tick\ndata: %b\n\n" % msgspec.json.encode(LIVE)
-    daemon.answer("/v1/live", ApiResponse(content_type=EVENTS_TYPE, body=events))
+    daemon.stub_response("/v1/live", ApiResponse(content_type=EVENTS_TYPE, body=events))
     assert "cluster lab" in taskd("status").out
 
 
-def test_a_pipe_gets_one_picture_after_the_other(start: Start, taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_watch_in_pipe_appends_plain_frames(start: Start, taskd: Taskd, daemon: FakeDaemon) -> None:
     process = start("status", "-w")
     assert process.stdout is not None
     for name in (b"arm ", b"leg "):
@@ -173,19 +178,19 @@ def test_a_pipe_gets_one_picture_after_the_other(start: Start, taskd: Taskd, dae
     assert (process.returncode, errors) == (130, b"\n")
 
 
-def test_a_terminal_is_drawn_over_and_goes_on_after_a_restart(daemon: FakeDaemon) -> None:
-    ours, theirs = pty.openpty()
+def test_watch_in_terminal_redraws_and_survives_daemon_restart(daemon: FakeDaemon) -> None:
+    leader_fd, follower_fd = pty.openpty()
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "TERM": "xterm", "COLUMNS": "80", "LINES": "24"}
     command = [sys.executable, "-m", "taskd", "status", "-w"]
-    process = subprocess.Popen(command, stdin=theirs, stdout=theirs, stderr=theirs, env=environment)
-    os.close(theirs)
-    shown = b""
+    process = subprocess.Popen(command, stdin=follower_fd, stdout=follower_fd, stderr=follower_fd, env=environment)
+    os.close(follower_fd)
+    output = b""
 
-    def wait_for(word: bytes) -> None:
-        nonlocal shown
-        while word not in shown:
-            shown += os.read(ours, 65536)
-        shown = shown.partition(word)[2]
+    def wait_for(marker: bytes) -> None:
+        nonlocal output
+        while marker not in output:
+            output += os.read(leader_fd, 65536)
+        output = output.partition(marker)[2]
 
     wait_for(b"\x1b[?1049h")
     wait_for(b"healthy")
@@ -196,4 +201,4 @@ def test_a_terminal_is_drawn_over_and_goes_on_after_a_restart(daemon: FakeDaemon
     process.send_signal(signal.SIGTERM)
     wait_for(b"\x1b[?1049l")
     assert process.wait(20) == 130
-    os.close(ours)
+    os.close(leader_fd)

@@ -11,7 +11,7 @@ from taskd.cli.output import display_width, print_table, state_text
 
 
 @pytest.mark.parametrize("name", ["x" * 90 + "_v2", "学習" * 40 + "_v2"])
-def test_the_state_the_age_and_the_error_stay_whole(
+def test_state_age_and_error_are_not_truncated(
     name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")

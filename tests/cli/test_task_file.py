@@ -11,7 +11,7 @@ from tests.cli.conftest import Taskd
 from tests.support.fake_daemon import FakeDaemon
 
 
-def test_the_short_form_of_an_array_can_be_a_default(tmp_path: Path) -> None:
+def test_array_shorthand_works_in_defaults(tmp_path: Path) -> None:
     file = tmp_path / "tasks.toml"
     file.write_text('[defaults]\narray = "1-3"\n[task.a]\nshell = "true"\narray.max_concurrent = 2\n')
     (step,) = read_pipeline(str(file), TaskDraft()).steps
@@ -20,7 +20,7 @@ def test_the_short_form_of_an_array_can_be_a_default(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("table", ["defaults", "task.b"])
 @pytest.mark.parametrize("field", ["env", "labels"])
-def test_a_text_in_place_of_a_table_is_refused(tmp_path: Path, table: str, field: str) -> None:
+def test_string_in_place_of_table_is_rejected(tmp_path: Path, table: str, field: str) -> None:
     file = tmp_path / "tasks.toml"
     file.write_text(f'[{table}]\n{field} = "A=1"\n[task.a]\nshell = "true"\n')
     with pytest.raises(click.UsageError, match="'A=1' must be a table"):
@@ -30,14 +30,14 @@ def test_a_text_in_place_of_a_table_is_refused(tmp_path: Path, table: str, field
 @pytest.mark.sampled
 @pytest.mark.parametrize("value", ["5", "true", '"x"', "[5]", "[[5]]", "{x = 5}", "2030-01-01"])
 @pytest.mark.usefixtures("daemon")
-def test_no_value_of_any_field_is_reported_as_a_bug(taskd: Taskd, tmp_path: Path, value: str) -> None:
+def test_no_field_value_causes_internal_error(taskd: Taskd, tmp_path: Path, value: str) -> None:
     file = tmp_path / "tasks.toml"
     for field in FIELDS:
         file.write_text(f'[defaults]\nargv = ["echo", "{{n}}"]\neach = "n=1"\n[task.a]\n{field} = {value}')
         assert "bug in taskd" not in taskd("submit", "--from-toml", str(file), "--send", str(file)).err, field
 
 
-def test_a_step_never_waits_for_another_task_of_the_same_name(tmp_path: Path) -> None:
+def test_ambiguous_dependency_name_is_rejected(tmp_path: Path) -> None:
     file = tmp_path / "tasks.toml"
     chain = '[defaults]\nname = "train"\n[task.a]\n[task.b]\nafter = "a"\n'
     file.write_text(chain)
@@ -54,7 +54,9 @@ def test_a_step_never_waits_for_another_task_of_the_same_name(tmp_path: Path) ->
         ("--from-json", '{"argv": ["true"], "env": {"A": "1"}, "fetch": ["model"], "after": []}'),
     ],
 )
-def test_options_add_to_the_file(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path, option: str, text: str) -> None:
+def test_cli_options_are_merged_into_task_file(
+    taskd: Taskd, daemon: FakeDaemon, tmp_path: Path, option: str, text: str
+) -> None:
     file = tmp_path / "tasks"
     file.write_text(text)
     earlier = taskd("submit", "true").out.strip()

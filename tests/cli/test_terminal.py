@@ -19,14 +19,14 @@ from tests.support.scripted_service import HEAD
 
 Start = Callable[..., "subprocess.Popen[bytes]"]
 
-PASSED = {
+PASSED_THROUGH = {
     "text": "plain, grün, 日本語 and 😀",
     "text whose UTF-8 has bytes of C1": "ě ś “quotes” \u0600",
     "lines, tabs and progress": "a\tb\r50%\r\n|\b/\n",
     "colours": "\x1b[1;31mred\x1b[0m \x1b[38;2;1;2;3mtrue\x1b[m \x1b[4:3mcurly",
     "the erasing of a line": "50%\r\x1b[K100%\x1b[2K",
 }
-SHOWN = {
+ESCAPED = {
     "a title": (b"\x1b]0;owned\x07", rb"\x1b]0;owned\x07"),
     "a clear screen": (b"\x1b[2J", rb"\x1b[2J"),
     "a question to the terminal": (b"\x1b[6n\x1b[c", rb"\x1b[6n\x1b[c"),
@@ -49,17 +49,17 @@ def filtered(*pieces: bytes) -> bytes:
     return b"".join([*map(terminal.feed, pieces), terminal.finish()])
 
 
-@pytest.mark.parametrize("text", PASSED.values(), ids=PASSED)
+@pytest.mark.parametrize("text", PASSED_THROUGH.values(), ids=PASSED_THROUGH)
 def test_harmless_text_passes_unchanged(text: str) -> None:
     assert filtered(text.encode()) == text.encode()
 
 
-@pytest.mark.parametrize(("data", "shown"), SHOWN.values(), ids=SHOWN)
-def test_control_sequences_are_shown_as_text(data: bytes, shown: bytes) -> None:
+@pytest.mark.parametrize(("data", "shown"), ESCAPED.values(), ids=ESCAPED)
+def test_control_sequences_are_escaped(data: bytes, shown: bytes) -> None:
     assert filtered(data) == shown
 
 
-def test_only_an_incomplete_colour_sequence_is_buffered() -> None:
+def test_only_incomplete_color_sequence_is_buffered() -> None:
     terminal = TerminalFilter()
     assert [terminal.feed(piece) for piece in (b"a\x1b", b"[3", b"1mb", b"c")] == [b"a", b"", b"\x1b[31mb", b"c"]
 
@@ -75,10 +75,10 @@ _output = st.lists(
 
 
 @given(_output)
-def test_output_split_anywhere_cannot_control_the_terminal(pieces: list[bytes]) -> None:
+def test_filter_is_safe_regardless_of_chunk_boundaries(pieces: list[bytes]) -> None:
     written = filtered(*pieces)
     whole = b"".join(pieces)
-    assert written == filtered(whole) == filtered(*(whole[place : place + 1] for place in range(len(whole))))
+    assert written == filtered(whole) == filtered(*(whole[index : index + 1] for index in range(len(whole))))
     harmless = re.sub(r"\x1b\[[0-9;:]*[mK]", "", written.decode())
     assert not re.search(r"[\x00-\x07\x0b\x0c\x0e-\x1f\x7f-\x9f]", harmless)
     assert filtered(written) == written
@@ -90,44 +90,44 @@ EVIL = "\x1b]0;owned\x07\x1b[31mred\x1b[0m\x1b[6n"
 HARMLESS = b"\\x1b]0;owned\\x07\x1b[31mred\x1b[0m\\x1b[6n"
 
 
-def on_terminal(start: Start, *args: str) -> bytes:
+def terminal_output(start: Start, *args: str) -> bytes:
     """Run the CLI with stdout on a pseudo-terminal and return its output."""
-    ours, theirs = os.openpty()
+    leader_fd, follower_fd = os.openpty()
     try:
-        process = start(*args, stdout=theirs)
-        os.close(theirs)
-        seen = b""
+        process = start(*args, stdout=follower_fd)
+        os.close(follower_fd)
+        output = b""
         while True:
             try:
-                part = os.read(ours, 4096)
+                chunk = os.read(leader_fd, 4096)
             except OSError:  # the other side is closed
                 break
-            seen += part
+            output += chunk
         assert process.wait(10) == 0
-        return seen
+        return output
     finally:
-        os.close(ours)
+        os.close(leader_fd)
 
 
 @pytest.mark.parametrize("command", [("logs", "last"), ("logs", "-f", "last"), ("run", "--", "print", EVIL)])
-def test_a_terminal_gets_text_and_colours(
+def test_terminal_gets_only_text_and_colors_unless_raw(
     start: Start, taskd: Taskd, daemon: FakeDaemon, command: tuple[str, ...]
 ) -> None:
     taskd("submit", "--", "print", EVIL)
-    assert on_terminal(start, *command) == HARMLESS + b"\r\n"
+    assert terminal_output(start, *command) == HARMLESS + b"\r\n"
     name, *rest = command
-    assert on_terminal(start, name, "--raw", *rest) == EVIL.encode() + b"\r\n"
+    assert terminal_output(start, name, "--raw", *rest) == EVIL.encode() + b"\r\n"
 
 
-def test_a_pipe_gets_the_exact_bytes(start: Start, taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_pipe_gets_raw_bytes(start: Start, taskd: Taskd, daemon: FakeDaemon) -> None:
     taskd("submit", "--", "print", EVIL)
     for command in (("logs", "last"), ("run", "--", "print", EVIL)):
         assert start(*command).communicate(timeout=20)[0] == EVIL.encode() + b"\n"
 
 
-def test_a_command_need_not_clean_what_it_prints(start: Start, daemon: FakeDaemon) -> None:
+def test_stdout_is_escaped_for_any_command_in_terminal(start: Start, daemon: FakeDaemon) -> None:
     daemon.service.change_node(HEAD, name=EVIL)
-    shown = on_terminal(start, "node", "show", str(HEAD))
+    shown = terminal_output(start, "node", "show", str(HEAD))
     assert HARMLESS in shown
     assert b"\x1b]" not in shown
 
@@ -138,7 +138,7 @@ def test_errors_are_escaped_in_pipes_too(start: Start, daemon: FakeDaemon, encod
     assert rb"\x1b]0;owned\x07" in process.communicate(timeout=20)[1]
 
 
-def test_the_commands_of_slurm_escape_too() -> None:
+def test_slurm_commands_escape_control_characters() -> None:
     program = "import sys; from taskd.integrations.slurm.main import main; main(sys.argv[1:])"
     command = [sys.executable, "-c", program, "sbatch", "/nowhere/\x1b[2J"]
     assert rb"/nowhere/\x1b[2J" in subprocess.run(command, capture_output=True, timeout=20, check=False).stderr

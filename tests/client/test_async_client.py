@@ -22,7 +22,7 @@ async def client(daemon: FakeDaemon) -> AsyncIterator[AsyncClient]:
         yield client
 
 
-async def test_a_handler_returns_what_it_got(client: AsyncClient, daemon: FakeDaemon) -> None:
+async def test_awaiting_handle_returns_result_or_raises(client: AsyncClient, daemon: FakeDaemon) -> None:
     handle = await client.submit("echo", value=[1, "ü"])
     assert await handle == [1, "ü"]
     assert await handle.result() == [1, "ü"]
@@ -33,7 +33,7 @@ async def test_a_handler_returns_what_it_got(client: AsyncClient, daemon: FakeDa
     assert [task.get("priority") for task in daemon.submitted] == [None, 3]
 
 
-async def test_commands_and_services(client: AsyncClient) -> None:
+async def test_submit_command_and_http(client: AsyncClient) -> None:
     handle = await client.submit_command(["print", "hi", "oh"], name="greet")
     assert await handle.output() == b"hi\n"
     assert [(part.stream, part.data) async for part in handle.follow()] == [("stdout", b"hi\n"), ("stderr", b"oh\n")]
@@ -46,11 +46,11 @@ async def test_commands_and_services(client: AsyncClient) -> None:
     assert (await called.explain()).reason == "Resources"
 
 
-async def test_a_wait_times_out(client: AsyncClient, daemon: FakeDaemon) -> None:
+async def test_wait_times_out(client: AsyncClient, daemon: FakeDaemon) -> None:
     handle = await client.submit("hold")
     with pytest.raises(TimeoutError, match="did not finish in time: it is running: every worker that could run it is"):
         await handle.result(timeout=0.01)
-    daemon.refuse(f"/v1/tasks/{handle.id}/explain", 404, "not_found")
+    daemon.stub_error(f"/v1/tasks/{handle.id}/explain", 404, "not_found")
     with pytest.raises(TimeoutError, match=r"did not finish in time$"):
         await handle.result(timeout=0.01)
     assert not await handle.wait(timeout=0)
@@ -63,17 +63,17 @@ async def test_a_wait_times_out(client: AsyncClient, daemon: FakeDaemon) -> None
 
 
 @pytest.mark.parametrize("timeout", [0, 1e-6, -1])
-async def test_a_poll_finds_ended_tasks(client: AsyncClient, timeout: float) -> None:
+async def test_zero_timeout_returns_finished_tasks(client: AsyncClient, timeout: float) -> None:
     assert await (await client.submit("echo", value=1)).result(timeout=timeout) == 1
     assert await (await client.submit("echo")).wait(timeout)
-    ended, held = await client.submit("echo"), await client.submit("hold")
-    assert await client.wait([held, ended], timeout) == ([ended], [held])
+    finished, held = await client.submit("echo"), await client.submit("hold")
+    assert await client.wait([held, finished], timeout) == ([finished], [held])
     with pytest.raises(TimeoutError):
         await held.result(timeout)
 
 
 @pytest.mark.parametrize("timeout", [math.inf, 1e10, 1e300])
-async def test_a_wait_may_be_very_long(client: AsyncClient, daemon: FakeDaemon, timeout: float) -> None:
+async def test_huge_timeouts_are_accepted(client: AsyncClient, daemon: FakeDaemon, timeout: float) -> None:
     held = await client.submit("hold")
     values = client.map("echo", [{"value": value} for value in range(5000)], timeout=timeout)
     assert [value async for value in values] == list(range(5000))
@@ -81,7 +81,7 @@ async def test_a_wait_may_be_very_long(client: AsyncClient, daemon: FakeDaemon, 
     assert await held.result(timeout=timeout) == "late"
 
 
-async def test_nan_is_refused_as_a_timeout(client: AsyncClient, daemon: FakeDaemon) -> None:
+async def test_nan_timeout_is_rejected(client: AsyncClient, daemon: FakeDaemon) -> None:
     held = await client.submit("hold")
     with pytest.raises(ValueError, match="not a number of seconds"):
         await held.result(math.nan)
@@ -90,43 +90,43 @@ async def test_nan_is_refused_as_a_timeout(client: AsyncClient, daemon: FakeDaem
     assert daemon.requests == ["POST /v1/tasks"]
 
 
-async def test_a_wait_times_out_without_a_leader(client: AsyncClient, daemon: FakeDaemon) -> None:
+async def test_wait_times_out_without_leader(client: AsyncClient, daemon: FakeDaemon) -> None:
     handle = await client.submit("hold")
-    daemon.refuse("/v1/tasks/wait", 503, "no_leader", times=1000)
-    async with AsyncClient(daemon.path, retry_timeout=math.inf) as patient:
+    daemon.stub_error("/v1/tasks/wait", 503, "no_leader", times=1000)
+    async with AsyncClient(daemon.path, retry_timeout=math.inf) as retrying_client:
         with pytest.raises(TimeoutError, match="in time"):
-            await AsyncHandle(patient, handle.id).result(timeout=0.1)
+            await AsyncHandle(retrying_client, handle.id).result(timeout=0.1)
 
 
-async def test_a_wait_times_out_if_the_daemon_is_silent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_wait_times_out_if_daemon_is_unresponsive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("request", "async_client"):
-        monkeypatch.setattr(f"taskd.client.{module}.ANSWER_S", 0.01)
+        monkeypatch.setattr(f"taskd.client.{module}.RESPONSE_TIMEOUT_S", 0.01)
     with silent_daemon(tmp_path / "silent.sock"):
         async with AsyncClient(tmp_path / "silent.sock") as client:
             with pytest.raises(TimeoutError, match=r"task 1 did not finish in time$"):
                 await AsyncHandle(client, "1").result(timeout=0.05)
 
 
-async def test_map_keeps_the_order_and_bounds_pending_tasks(client: AsyncClient, daemon: FakeDaemon) -> None:
-    taken = 0
+async def test_map_preserves_order_and_bounds_pending_tasks(client: AsyncClient, daemon: FakeDaemon) -> None:
+    consumed = 0
 
     def params() -> Iterator[dict[str, int]]:
-        nonlocal taken
+        nonlocal consumed
         for value in range(20_000):
-            taken += 1
+            consumed += 1
             yield {"value": value}
 
-    place = 0
+    index = 0
     async for value in client.map("echo", params()):
-        assert value == place
-        assert taken - place <= 22_001
-        place += 1
-    assert place == 20_000
+        assert value == index
+        assert consumed - index <= 22_001
+        index += 1
+    assert index == 20_000
 
 
-async def test_map_as_completed(client: AsyncClient, daemon: FakeDaemon) -> None:
-    found = [value async for value in client.map("echo", [{"value": value} for value in range(5000)], ordered=False)]
-    assert sorted(found) == list(range(5000))
+async def test_unordered_map_yields_all_results_and_errors(client: AsyncClient, daemon: FakeDaemon) -> None:
+    values = [value async for value in client.map("echo", [{"value": value} for value in range(5000)], ordered=False)]
+    assert sorted(values) == list(range(5000))
     errors = [error async for error in client.map("fail", [{}], return_exceptions=True)]
     assert isinstance(errors[0], TaskFailed)
     with pytest.raises(TaskFailed):
@@ -134,7 +134,7 @@ async def test_map_as_completed(client: AsyncClient, daemon: FakeDaemon) -> None
             pass
 
 
-async def test_map_can_be_left_and_goes_on_after_a_break(client: AsyncClient, daemon: FakeDaemon) -> None:
+async def test_map_can_be_cancelled_and_resumes_broken_stream(client: AsyncClient, daemon: FakeDaemon) -> None:
     async with aclosing(client.map("hold", [{}, {}], ordered=False)) as results:
         reading = asyncio.ensure_future(anext(results))
         await asyncio.to_thread(daemon.wait_for, lambda: len(daemon.tasks) == 2)
@@ -146,17 +146,17 @@ async def test_map_can_be_left_and_goes_on_after_a_break(client: AsyncClient, da
     assert len(daemon.tasks) == 12
 
 
-async def test_map_waits_where_the_daemon_is_full(client: AsyncClient, daemon: FakeDaemon) -> None:
-    daemon.refuse("/v1/tasks", 429, "overloaded", times=2)
+async def test_map_retries_when_daemon_is_overloaded(client: AsyncClient, daemon: FakeDaemon) -> None:
+    daemon.stub_error("/v1/tasks", 429, "overloaded", times=2)
     assert len([value async for value in client.map("echo", [{}] * 5000)]) == 5000
-    daemon.refuse("/v1/tasks", 429, "overloaded")
-    async with AsyncClient(daemon.path, retry_timeout=0) as impatient:
+    daemon.stub_error("/v1/tasks", 429, "overloaded")
+    async with AsyncClient(daemon.path, retry_timeout=0) as no_retry_client:
         with pytest.raises(ApiError):
-            async for _ in impatient.map("echo", [{}]):
+            async for _ in no_retry_client.map("echo", [{}]):
                 pass
 
 
-async def test_map_has_a_deadline(client: AsyncClient) -> None:
+async def test_map_times_out(client: AsyncClient) -> None:
     with pytest.raises(TimeoutError):
         async for _ in client.map("hold", [{}], timeout=0.05):
             pass
@@ -172,7 +172,7 @@ async def test_wait_and_as_completed(client: AsyncClient, daemon: FakeDaemon) ->
     assert [handle async for handle in client.as_completed([held, handles[0]])] == [handles[0], held]
 
 
-async def test_looking_around(client: AsyncClient) -> None:
+async def test_task_cluster_and_queue_queries(client: AsyncClient) -> None:
     await client.submit_many("echo", [{}] * 1100)
     assert len([task async for task in client.tasks(states=["finished"])]) == 1100
     assert (await client.cluster()).leader_name == "head"
@@ -185,14 +185,14 @@ async def test_looking_around(client: AsyncClient) -> None:
         await client.find("ffffffff")
 
 
-async def test_a_task_that_does_not_exist_is_not_waited_for(client: AsyncClient, daemon: FakeDaemon) -> None:
+async def test_waiting_for_missing_task_raises(client: AsyncClient, daemon: FakeDaemon) -> None:
     handle = await client.submit("hold")
     daemon.service.stored.clear()
     with pytest.raises(ApiError, match="there is no task"):
         await handle.result()
 
 
-async def test_one_connection_serves_calls_one_after_the_other(client: AsyncClient, daemon: FakeDaemon) -> None:
+async def test_sequential_calls_reuse_one_connection(client: AsyncClient, daemon: FakeDaemon) -> None:
     for value in range(20):
         assert await (await client.submit("echo", value=value)) == value
     assert daemon.connections == 1
@@ -200,7 +200,7 @@ async def test_one_connection_serves_calls_one_after_the_other(client: AsyncClie
     assert daemon.connections > 1
 
 
-async def test_concurrent_calls_share_a_bounded_pool_of_connections(client: AsyncClient, daemon: FakeDaemon) -> None:
+async def test_concurrent_calls_share_bounded_connection_pool(client: AsyncClient, daemon: FakeDaemon) -> None:
     handles = await asyncio.gather(*(client.submit("echo", value=value) for value in range(300)))
     assert len({handle.id for handle in handles}) == len(daemon.tasks) == 300
     assert daemon.connections <= 32
@@ -226,7 +226,7 @@ async def test_streams_do_not_block_calls(client: AsyncClient, daemon: FakeDaemo
     assert await asyncio.gather(*waits) == [1] * 40
 
 
-async def test_a_lack_of_descriptors_is_not_taken_for_a_missing_daemon(client: AsyncClient, daemon: FakeDaemon) -> None:
+async def test_fd_exhaustion_is_not_reported_as_missing_daemon(client: AsyncClient, daemon: FakeDaemon) -> None:
     waiting = asyncio.ensure_future((await client.submit("hold")).result())  # Reuses the pooled connection.
     await asyncio.to_thread(daemon.wait_for, lambda: "POST /v1/tasks/wait" in daemon.requests)
     with no_descriptors(), pytest.raises(OSError, match="too many files open to connect"):
@@ -235,7 +235,7 @@ async def test_a_lack_of_descriptors_is_not_taken_for_a_missing_daemon(client: A
     assert await waiting == 1
 
 
-async def test_a_restart_of_the_daemon_goes_unnoticed(client: AsyncClient, daemon: FakeDaemon) -> None:
+async def test_daemon_restart_is_transparent(client: AsyncClient, daemon: FakeDaemon) -> None:
     handle = await client.submit("hold")
     waiting = asyncio.ensure_future(handle.result())
     await asyncio.to_thread(daemon.wait_for, lambda: "POST /v1/tasks/wait" in daemon.requests)
@@ -248,7 +248,7 @@ async def test_a_restart_of_the_daemon_goes_unnoticed(client: AsyncClient, daemo
     assert await waiting == "kept"
 
 
-async def test_without_a_retry_timeout_errors_are_raised_at_once(daemon: FakeDaemon) -> None:
+async def test_zero_retry_timeout_raises_immediately(daemon: FakeDaemon) -> None:
     async with AsyncClient(daemon.path, retry_timeout=0) as client:
         handle = await client.submit("hold")
         daemon.break_stream(0)
@@ -261,7 +261,7 @@ async def test_without_a_retry_timeout_errors_are_raised_at_once(daemon: FakeDae
         await client.submit("echo")
 
 
-async def test_a_connection_that_ended_unnoticed_costs_nothing(daemon: FakeDaemon) -> None:
+async def test_stale_pooled_connection_is_replaced_transparently(daemon: FakeDaemon) -> None:
     async with AsyncClient(daemon.path, retry_timeout=0) as client:
         failed = await client.submit("fail")
         await failed.wait()
@@ -274,7 +274,7 @@ async def test_a_connection_that_ended_unnoticed_costs_nothing(daemon: FakeDaemo
     assert daemon.requests.count("POST /v1/tasks/retry") == 1
 
 
-async def test_large_bodies_are_sent_without_a_warning(client: AsyncClient, daemon: FakeDaemon) -> None:
+async def test_large_bodies_are_sent_without_warning(client: AsyncClient, daemon: FakeDaemon) -> None:
     text = "x" * 1_000_000
     assert [await handle for handle in await client.submit_many("echo", [{"value": text}] * 3)] == [text] * 3
     assert len(daemon.bodies[0]) == 3
@@ -285,7 +285,7 @@ async def test_large_bodies_are_sent_without_a_warning(client: AsyncClient, daem
     await asyncio.to_thread(daemon.stop)
 
 
-async def test_a_client_that_is_not_closed_logs_nothing(daemon: FakeDaemon) -> None:
+async def test_unclosed_client_logs_nothing(daemon: FakeDaemon) -> None:
     reports: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: reports.append(context))
     client = AsyncClient(daemon.path)
@@ -295,7 +295,7 @@ async def test_a_client_that_is_not_closed_logs_nothing(daemon: FakeDaemon) -> N
     assert reports == []
 
 
-async def test_a_server_that_does_not_speak_http_is_an_error(tmp_path: Path) -> None:
+async def test_non_http_server_raises_protocol_error(tmp_path: Path) -> None:
     async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"220 mail.example ESMTP\r\n\r\n")
         await reader.read()
@@ -307,7 +307,7 @@ async def test_a_server_that_does_not_speak_http_is_an_error(tmp_path: Path) -> 
             await client.cluster()
 
 
-async def test_closing_the_client_raises_an_error_in_its_readers(client: AsyncClient, daemon: FakeDaemon) -> None:
+async def test_close_fails_pending_readers(client: AsyncClient, daemon: FakeDaemon) -> None:
     follow = (await client.submit_command("hold")).follow()
     await asyncio.to_thread(daemon.write, "one")
     assert (await anext(follow)).data == b"one"
@@ -318,13 +318,13 @@ async def test_closing_the_client_raises_an_error_in_its_readers(client: AsyncCl
         await reading
 
 
-async def test_a_missing_daemon_is_reported_at_once(tmp_path: Path) -> None:
+async def test_missing_daemon_is_reported_immediately(tmp_path: Path) -> None:
     async with AsyncClient(tmp_path / "none.sock") as client:
         with pytest.raises(NoDaemon, match="taskd start"):
             await client.submit("echo")
 
 
-async def test_schedules(client: AsyncClient, daemon: FakeDaemon) -> None:
+async def test_schedule_submits_task_template(client: AsyncClient, daemon: FakeDaemon) -> None:
     nightly = await client.schedule("nightly", cron="30 2 * * *").submit("backup")
     assert nightly.name == "nightly"
     assert daemon.bodies[-1]["tasks"] == {"type": "backup", "params": {}, "name": "nightly"}

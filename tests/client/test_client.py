@@ -44,7 +44,7 @@ def client(daemon: FakeDaemon) -> Iterator[Client]:
 # -- One task ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_handler_gets_its_parameters_and_returns(client: Client, daemon: FakeDaemon) -> None:
+def test_submit_sends_params_and_returns_result(client: Client, daemon: FakeDaemon) -> None:
     handle = client.submit("echo", value={"a": [1, None, "ü"]}, self=1, task=2)
     assert handle.result(timeout=10) == {"a": [1, None, "ü"]}
     assert handle.state == "succeeded"
@@ -52,7 +52,7 @@ def test_a_handler_gets_its_parameters_and_returns(client: Client, daemon: FakeD
     assert daemon.submitted[0]["id"] == handle.id
 
 
-def test_a_declared_function_stands_for_its_type(client: Client, daemon: FakeDaemon) -> None:
+def test_submit_accepts_declared_function_or_class(client: Client, daemon: FakeDaemon) -> None:
     def resize() -> None: ...
 
     resize.task_type = "echo"  # type: ignore[attr-defined]
@@ -63,23 +63,23 @@ def test_a_declared_function_stands_for_its_type(client: Client, daemon: FakeDae
     assert client.submit(resize, value=1).result() == 1
     assert client.submit(Shout, value=2).result() == 2
     with pytest.raises(TypeError, match="is not a task"):
-        client.submit(test_a_declared_function_stands_for_its_type)
+        client.submit(test_submit_accepts_declared_function_or_class)
 
 
-def test_values_with_a_json_form_may_be_parameters(client: Client) -> None:
+def test_params_are_converted_to_json(client: Client) -> None:
     @dataclass
     class Size:
         width: int
 
-    moment = datetime(2026, 1, 1, tzinfo=UTC)
-    assert client.submit("echo", value=[Size(3), moment]).result() == [{"width": 3}, "2026-01-01T00:00:00Z"]
+    timestamp = datetime(2026, 1, 1, tzinfo=UTC)
+    assert client.submit("echo", value=[Size(3), timestamp]).result() == [{"width": 3}, "2026-01-01T00:00:00Z"]
     with pytest.raises(TypeError):
         client.submit("echo", value=object())
 
 
-def test_infinity_is_refused_however_it_is_submitted(client: Client) -> None:
+def test_infinity_is_rejected_by_every_submit_method(client: Client) -> None:
     params = {"value": float("inf")}
-    ways = [
+    submitters = [
         lambda: client.submit("echo", **params),
         lambda: client.submit_many("echo", [params]),
         lambda: list(client.map("echo", [params])),
@@ -89,22 +89,22 @@ def test_infinity_is_refused_however_it_is_submitted(client: Client) -> None:
         lambda: client.submit_http("http://localhost/", params),
         lambda: client.schedule("nightly", every=60).submit("echo", **params),
     ]
-    for submit in ways:
+    for submit in submitters:
         with pytest.raises(ValueError, match=r"^params(\[0\])?\.value is inf"):
             submit()
     with pytest.raises(ValueError, match=r"^timeout is inf"):
         client.with_options(timeout=float("inf")).submit("echo")
 
 
-def test_a_failure_says_what_was_raised_and_where(client: Client) -> None:
+def test_task_failed_carries_error_and_traceback(client: Client) -> None:
     handle = client.submit("fail")
     with pytest.raises(TaskFailed, match="ValueError: no luck") as caught:
         handle.result()
     error = caught.value
     assert (error.task_id, error.error_type, error.error_message) == (handle.id, "ValueError", "no luck")
     assert "Traceback" in error.__notes__[0]
-    copy = pickle.loads(pickle.dumps(error))
-    assert (copy.args, copy.__dict__) == (error.args, error.__dict__)
+    unpickled = pickle.loads(pickle.dumps(error))
+    assert (unpickled.args, unpickled.__dict__) == (error.args, error.__dict__)
     assert isinstance(handle.exception(), TaskFailed)
     assert handle.outcome().error is not None
 
@@ -118,14 +118,14 @@ def test_a_failure_says_what_was_raised_and_where(client: Client) -> None:
         (["expire"], TaskExpired),
     ],
 )
-def test_every_end_has_its_error(client: Client, command: list[str], kind: type[Exception]) -> None:
+def test_each_failure_state_maps_to_exception_type(client: Client, command: list[str], kind: type[Exception]) -> None:
     error = client.submit_command(command).exception()
     assert type(error) is kind
     if isinstance(error, TaskFailed):
         assert (error.exit_code, error.signal) == ((7, None) if command[0] == "exit" else (None, 9))
 
 
-def test_cancel_wins_over_a_task_that_runs(client: Client, daemon: FakeDaemon) -> None:
+def test_cancel_stops_running_task(client: Client, daemon: FakeDaemon) -> None:
     handle = client.submit("hold")
     assert not handle.done()
     assert handle.cancel()
@@ -135,11 +135,11 @@ def test_cancel_wins_over_a_task_that_runs(client: Client, daemon: FakeDaemon) -
     assert client.cancel([handle, client.submit("hold"), client.submit("hold").id]) == 2
 
 
-def test_a_wait_times_out(client: Client, daemon: FakeDaemon) -> None:
+def test_wait_times_out(client: Client, daemon: FakeDaemon) -> None:
     handle = client.submit("hold")
     with pytest.raises(TimeoutError, match="did not finish in time: it is running: every worker that could run it is"):
         handle.result(timeout=0.01)
-    daemon.refuse(f"/v1/tasks/{handle.id}/explain", 404, "not_found")
+    daemon.stub_error(f"/v1/tasks/{handle.id}/explain", 404, "not_found")
     with pytest.raises(TimeoutError, match=r"did not finish in time$"):
         handle.result(timeout=0.01)
     assert not handle.wait(timeout=0)
@@ -149,11 +149,11 @@ def test_a_wait_times_out(client: Client, daemon: FakeDaemon) -> None:
 
 
 @pytest.mark.parametrize("timeout", [0, 1e-6, -1])
-def test_a_poll_finds_ended_tasks(client: Client, daemon: FakeDaemon, timeout: float) -> None:
+def test_zero_timeout_returns_finished_tasks(client: Client, daemon: FakeDaemon, timeout: float) -> None:
     assert client.submit("echo", value=1).result(timeout=timeout) == 1
     assert client.submit("echo").wait(timeout)
-    ended, held = client.submit("echo"), client.submit("hold")
-    assert client.wait([held, ended], timeout) == ([ended], [held])
+    finished, held = client.submit("echo"), client.submit("hold")
+    assert client.wait([held, finished], timeout) == ([finished], [held])
     with pytest.raises(TimeoutError):
         held.result(timeout)
     sent = len(daemon.tasks)
@@ -163,7 +163,7 @@ def test_a_poll_finds_ended_tasks(client: Client, daemon: FakeDaemon, timeout: f
 
 
 @pytest.mark.parametrize("timeout", [30 * 86_400, math.inf, 1e10, 1e300])
-def test_a_wait_may_be_very_long(client: Client, daemon: FakeDaemon, timeout: float) -> None:
+def test_huge_timeouts_are_accepted(client: Client, daemon: FakeDaemon, timeout: float) -> None:
     held = client.submit("hold")
     values = client.map("hold", [{}] * 2001, timeout=timeout)  # Two streams.
     daemon.release("late")
@@ -184,7 +184,7 @@ def assert_notices_ctrl_c(block: Callable[[], object], after_s: float) -> None:
 
 
 @pytest.mark.timeout(20)
-def test_ctrl_c_is_noticed_although_it_has_interrupted_no_system_call(client: Client) -> None:
+def test_ctrl_c_is_noticed_without_interrupted_syscall(client: Client) -> None:
     """This happens if the signal arrives just before the system call, or is delivered to another thread."""
     assert_notices_ctrl_c(client.submit("hold").wait, after_s=0.1)
 
@@ -192,44 +192,51 @@ def test_ctrl_c_is_noticed_although_it_has_interrupted_no_system_call(client: Cl
 @pytest.mark.timeout(20)
 @pytest.mark.parametrize("timeout", [None, 600])
 @pytest.mark.parametrize("streams", [1, 2])
-def test_ctrl_c_is_noticed_during_a_map(client: Client, streams: int, timeout: float | None) -> None:
+def test_ctrl_c_interrupts_map(client: Client, streams: int, timeout: float | None) -> None:
     results = client.map("hold", [{"value": LONGEST_VALUE}] * 3 * streams, timeout=timeout)
     assert_notices_ctrl_c(lambda: next(results), after_s=0.5)
 
 
-def test_a_long_wait_goes_in_steps(client: Client, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_wait_is_split_into_several_requests(
+    client: Client, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
     # Also the timeout of each request, so it must suffice on a busy machine.
     monkeypatch.setattr("taskd.client.request.STEP_S_MAX", 0.2)
-    found: list[object] = []
+    results: list[object] = []
     held = client.submit("hold")
-    thread = threading.Thread(target=lambda: found.append(held.result(timeout=1e10)))
+    thread = threading.Thread(target=lambda: results.append(held.result(timeout=1e10)))
     thread.start()
     daemon.wait_for(lambda: daemon.requests.count("POST /v1/tasks/wait") >= 3)
     daemon.release("late")
     thread.join()
-    assert found == ["late"]
+    assert results == ["late"]
 
 
-def test_nan_is_refused_as_a_timeout(client: Client, daemon: FakeDaemon) -> None:
+def test_nan_timeout_is_rejected(client: Client, daemon: FakeDaemon) -> None:
     held = client.submit("hold")
-    for ask in (held.result, held.wait, lambda nan: client.wait([held], nan), lambda nan: client.as_completed([], nan)):
+    for wait in (
+        held.result,
+        held.wait,
+        lambda nan: client.wait([held], nan),
+        lambda nan: client.as_completed([], nan),
+    ):
         with pytest.raises(ValueError, match="not a number of seconds"):
-            ask(math.nan)
+            wait(math.nan)
     with pytest.raises(ValueError, match="not a number of seconds"):
         client.map("echo", [{}], timeout=math.nan)
     assert daemon.requests == ["POST /v1/tasks"]
 
 
-def test_a_wait_times_out_without_a_leader(client: Client, daemon: FakeDaemon) -> None:
+def test_wait_times_out_without_leader(client: Client, daemon: FakeDaemon) -> None:
     handle = client.submit("hold")
-    daemon.refuse("/v1/tasks/wait", 503, "no_leader", times=1000)
-    with Client(daemon.path, retry_timeout=math.inf) as patient, pytest.raises(TimeoutError, match="in time"):
-        Handle(patient, handle.id).result(timeout=0.1)
+    daemon.stub_error("/v1/tasks/wait", 503, "no_leader", times=1000)
+    with Client(daemon.path, retry_timeout=math.inf) as retrying_client, pytest.raises(TimeoutError, match="in time"):
+        Handle(retrying_client, handle.id).result(timeout=0.1)
 
 
-def test_a_wait_times_out_if_the_daemon_is_silent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wait_times_out_if_daemon_is_unresponsive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("request", "client"):
-        monkeypatch.setattr(f"taskd.client.{module}.ANSWER_S", 0.01)
+        monkeypatch.setattr(f"taskd.client.{module}.RESPONSE_TIMEOUT_S", 0.01)
     with silent_daemon(tmp_path / "silent.sock"), Client(tmp_path / "silent.sock") as client:
         with pytest.raises(TimeoutError, match=r"task 1 did not finish in time$"):
             Handle(client, "1").result(timeout=0.05)
@@ -237,7 +244,7 @@ def test_a_wait_times_out_if_the_daemon_is_silent(tmp_path: Path, monkeypatch: p
             client.map("echo", [{}], timeout=0.05)
 
 
-def test_a_submission_without_an_answer_may_still_be_accepted(tmp_path: Path) -> None:
+def test_submit_timeout_warns_that_tasks_may_be_accepted(tmp_path: Path) -> None:
     with silent_daemon(tmp_path / "silent.sock"), Client(tmp_path / "silent.sock") as client:
         with pytest.raises(NoDaemon, match="may still accept the tasks"):
             client.transport.request(endpoints.submit(b"{}")._replace(timeout_s=0.01))
@@ -245,27 +252,27 @@ def test_a_submission_without_an_answer_may_still_be_accepted(tmp_path: Path) ->
             client.transport.request(endpoints.cluster()._replace(timeout_s=0.01))
 
 
-def test_the_error_of_an_invalid_request_names_the_field() -> None:
+def test_validation_error_message_includes_field() -> None:
     assert str(ApiError(400, "invalid", "must be a list", "constraints")) == "constraints: must be a list"
     assert str(ApiError(404, "not_found", "there is no such task", "id")) == "there is no such task"
 
 
-def test_retry_is_a_new_task(client: Client) -> None:
+def test_retry_creates_new_task(client: Client) -> None:
     handle = client.submit("fail")
     handle.wait()
-    again = handle.retry()
-    assert again.id != handle.id
-    assert isinstance(again.exception(), TaskFailed)
+    retried = handle.retry()
+    assert retried.id != handle.id
+    assert isinstance(retried.exception(), TaskFailed)
 
 
-def test_output_of_both_streams(client: Client, daemon: FakeDaemon) -> None:
+def test_output_returns_stdout_and_stderr(client: Client, daemon: FakeDaemon) -> None:
     handle = client.submit_command(["print", "hi", "oh"])
     assert handle.output() == b"hi\n"
     assert handle.output("stderr") == b"oh\n"
     assert [(written.stream, written.data) for written in handle.follow()] == [("stdout", b"hi\n"), ("stderr", b"oh\n")]
 
 
-def test_output_is_followed_while_it_is_written(client: Client, daemon: FakeDaemon) -> None:
+def test_follow_streams_output(client: Client, daemon: FakeDaemon) -> None:
     follow = client.submit_command("hold").follow()
     for text in ("one", "two"):
         daemon.write(text)
@@ -274,7 +281,7 @@ def test_output_is_followed_while_it_is_written(client: Client, daemon: FakeDaem
     assert list(follow) == []
 
 
-def test_options_of_client_and_task_come_together(client: Client, daemon: FakeDaemon) -> None:
+def test_client_and_task_options_are_merged(client: Client, daemon: FakeDaemon) -> None:
     later = datetime.fromtimestamp(2_000_000_000, UTC)
     busy = client.with_options(queue="bulk", timeout=timedelta(minutes=1), retries=3, backoff="5s")
     busy.submit("echo")
@@ -303,7 +310,7 @@ def test_options_of_client_and_task_come_together(client: Client, daemon: FakeDa
     assert fifth == {"type": "http", "http": target, "params": {"a": 1}, "priority": 2, "id": ""}
 
 
-def test_an_unknown_option_is_refused_by_the_client(client: Client) -> None:
+def test_unknown_option_raises_type_error(client: Client) -> None:
     with pytest.raises(TypeError, match="no such option: prio; available: after, after_files, at, backoff"):
         client.with_options(prio=1)  # type: ignore[call-arg]
     with pytest.raises(TypeError, match="no such option"):
@@ -313,13 +320,13 @@ def test_an_unknown_option_is_refused_by_the_client(client: Client) -> None:
 # -- Many tasks --------------------------------------------------------------------------------------------------------
 
 
-def test_map_is_one_request_and_keeps_the_order(client: Client, daemon: FakeDaemon) -> None:
+def test_map_uses_one_request_and_preserves_order(client: Client, daemon: FakeDaemon) -> None:
     values = list(range(500))
     assert list(client.map("echo", [{"value": value} for value in values])) == values
     assert daemon.requests == ["POST /v1/tasks?stream=1"]
 
 
-def test_map_as_completed_does_not_wait_for_the_slow(client: Client, daemon: FakeDaemon) -> None:
+def test_unordered_map_is_not_blocked_by_slow_task(client: Client, daemon: FakeDaemon) -> None:
     results = client.map("echo", [{"value": 1}, {"value": 2}], ordered=False)
     held = client.with_options(name="slow").map("hold", [{}], ordered=False)
     assert sorted(results) == [1, 2]
@@ -327,27 +334,27 @@ def test_map_as_completed_does_not_wait_for_the_slow(client: Client, daemon: Fak
     assert list(held) == ["slow"]
 
 
-def test_map_submits_before_it_is_read(client: Client, daemon: FakeDaemon) -> None:
+def test_map_submits_eagerly(client: Client, daemon: FakeDaemon) -> None:
     client.map("echo", [{"value": 1}])
     assert len(daemon.tasks) == 1
 
 
-def test_map_of_very_many_is_split_and_bounded(client: Client, daemon: FakeDaemon) -> None:
-    taken = 0
+def test_large_map_is_chunked_and_bounded(client: Client, daemon: FakeDaemon) -> None:
+    consumed = 0
 
     def params() -> Iterator[dict[str, int]]:
-        nonlocal taken
+        nonlocal consumed
         for value in range(30_000):
-            taken += 1
+            consumed += 1
             yield {"value": value}
 
     values = client.map("echo", params())
-    assert taken <= 8001  # The initial window. How far it advances later depends on which stream is read first.
+    assert consumed <= 8001  # The initial window. How far it advances later depends on which stream is read first.
     assert list(values) == list(range(30_000))
     assert {len(body) for body in daemon.bodies} == {2000}
 
 
-def test_map_splits_by_size_too(client: Client, daemon: FakeDaemon) -> None:
+def test_map_splits_requests_by_size(client: Client, daemon: FakeDaemon) -> None:
     assert list(client.map("echo", [{"value": LONGEST_VALUE}] * 9)) == [LONGEST_VALUE] * 9
     assert [len(body) for body in daemon.bodies] == [3, 3, 3]
     with pytest.raises(ValueError, match="exceeds the request size limit"):
@@ -357,21 +364,21 @@ def test_map_splits_by_size_too(client: Client, daemon: FakeDaemon) -> None:
     assert list(client.map("echo", [])) == []
 
 
-def test_map_raises_at_the_task_that_failed_or_hands_it_over(client: Client, daemon: FakeDaemon) -> None:
+def test_map_raises_or_returns_task_errors(client: Client, daemon: FakeDaemon) -> None:
     results = client.map("fail", [{}, {}])
     with pytest.raises(TaskFailed):
         next(results)
-    kept = list(client.map("fail", [{}, {}], return_exceptions=True))
-    assert [type(error) for error in kept] == [TaskFailed] * 2
+    errors = list(client.map("fail", [{}, {}], return_exceptions=True))
+    assert [type(error) for error in errors] == [TaskFailed] * 2
 
 
-def test_map_has_a_deadline(client: Client, daemon: FakeDaemon) -> None:
+def test_map_times_out(client: Client, daemon: FakeDaemon) -> None:
     results = client.map("hold", [{}] * 3, timeout=0.05)
     with pytest.raises(TimeoutError):
         next(results)
 
 
-def test_map_goes_on_where_a_stream_broke(client: Client, daemon: FakeDaemon) -> None:
+def test_map_resumes_broken_stream(client: Client, daemon: FakeDaemon) -> None:
     daemon.break_stream(0, 3, 0)  # Break both before and after the daemon acknowledges the tasks.
     assert list(client.map("echo", [{"value": value} for value in range(10)])) == list(range(10))
     assert len(daemon.tasks) == 10
@@ -380,21 +387,21 @@ def test_map_goes_on_where_a_stream_broke(client: Client, daemon: FakeDaemon) ->
     ]  # fmt: skip
 
 
-def test_map_waits_where_the_daemon_is_full(client: Client, daemon: FakeDaemon) -> None:
+def test_map_retries_when_daemon_is_overloaded(client: Client, daemon: FakeDaemon) -> None:
     def params() -> Iterator[dict[str, int]]:
         for value in range(5000):
             if value == 3000:
-                daemon.refuse("/v1/tasks", 429, "overloaded", times=2)  # Rejects the chunk that is being built.
+                daemon.stub_error("/v1/tasks", 429, "overloaded", times=2)  # Rejects the chunk that is being built.
             yield {"value": value}
 
     assert list(client.map("echo", params())) == list(range(5000))
     assert [len(body) for body in daemon.bodies] == [2000, 2000, 2000, 2000, 1000]
-    daemon.refuse("/v1/tasks", 429, "overloaded")
-    with Client(daemon.path, retry_timeout=0) as impatient, pytest.raises(ApiError):
-        impatient.map("echo", [{}])
+    daemon.stub_error("/v1/tasks", 429, "overloaded")
+    with Client(daemon.path, retry_timeout=0) as no_retry_client, pytest.raises(ApiError):
+        no_retry_client.map("echo", [{}])
 
 
-def test_submit_many_and_wait_for_some(client: Client, daemon: FakeDaemon) -> None:
+def test_submit_many_and_partial_wait(client: Client, daemon: FakeDaemon) -> None:
     handles = client.submit_many("echo", ({"value": value} for value in range(4500)))
     assert [len(body) for body in daemon.bodies] == [2000, 2000, 500]
     held = client.submit("hold")
@@ -405,17 +412,17 @@ def test_submit_many_and_wait_for_some(client: Client, daemon: FakeDaemon) -> No
     assert daemon.requests[-1] == "POST /v1/tasks/wait", "cached results are not requested again"
 
 
-def test_as_completed_gives_each_handle_once(client: Client, daemon: FakeDaemon) -> None:
+def test_as_completed_yields_each_handle_once(client: Client, daemon: FakeDaemon) -> None:
     slow, quick = client.submit("hold"), client.submit("echo")
-    twin = client.find(slow.id[-6:])
-    order = client.as_completed([slow, quick, twin])
+    duplicate = client.find(slow.id[-6:])
+    order = client.as_completed([slow, quick, duplicate])
     assert next(order) is quick
     daemon.release()
-    assert set(order) == {slow, twin}
-    assert set(client.as_completed([slow, quick, twin])) == {slow, quick, twin}
+    assert set(order) == {slow, duplicate}
+    assert set(client.as_completed([slow, quick, duplicate])) == {slow, quick, duplicate}
 
 
-def test_a_task_that_does_not_exist_is_not_waited_for(client: Client, daemon: FakeDaemon) -> None:
+def test_missing_task_or_partial_id_raises(client: Client, daemon: FakeDaemon) -> None:
     with pytest.raises(ApiError) as caught:
         client.find("ffffffff")
     known = client.submit("echo").id
@@ -434,7 +441,7 @@ def test_a_task_that_does_not_exist_is_not_waited_for(client: Client, daemon: Fa
 # -- Queries -----------------------------------------------------------------------------------------------------------
 
 
-def test_tasks_come_page_by_page(client: Client, daemon: FakeDaemon) -> None:
+def test_task_listing_is_paginated(client: Client, daemon: FakeDaemon) -> None:
     client.submit_many("echo", [{}] * 2100)
     client.with_options(queue="other", labels={"a": "b c"}).submit("hold")
     assert len(list(client.tasks())) == 2101
@@ -444,7 +451,9 @@ def test_tasks_come_page_by_page(client: Client, daemon: FakeDaemon) -> None:
     assert client.handle(task.id).info().attempts[0].worker_name == "arm"
 
 
-def test_schedules(client: Client, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_schedule_sends_timing_zone_and_task(
+    client: Client, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("TZ", "Europe/Berlin")
     monkeypatch.setattr(daemon.service, "now_utc", datetime(2026, 1, 1, tzinfo=UTC).timestamp)
     nightly = client.with_options(retries=2).schedule("nightly", cron="30 2 * * *").submit("backup", what="all")
@@ -456,24 +465,24 @@ def test_schedules(client: Client, daemon: FakeDaemon, monkeypatch: pytest.Monke
     assert (daemon.bodies[1]["every"], daemon.bodies[1]["tasks"]["argv"]) == ("15m", ["true"])
 
 
-def test_queues(client: Client, daemon: FakeDaemon) -> None:
+def test_set_queue_changes_only_given_settings(client: Client, daemon: FakeDaemon) -> None:
     assert client.set_queue("gpu", max_concurrent=8).max_concurrent == 8
     assert client.set_queue("gpu", priority=2).max_concurrent == 8
     assert client.set_queue("gpu", max_concurrent=None).max_concurrent is None
     assert [(queue.name, queue.priority, queue.waiting) for queue in client.queues()] == [("gpu", 2, 2)]
 
 
-def test_the_cluster_and_its_nodes(client: Client, daemon: FakeDaemon) -> None:
+def test_cluster_node_and_handler_queries(client: Client, daemon: FakeDaemon) -> None:
     assert client.cluster().health == "ok"
     daemon.service.change_cluster(by_leader=False, refuses="the disk is nearly full")
     (leader,) = daemon.service.status().replicas
     daemon.service.change_cluster(replicas=[replace(leader, replication="away", seen=5.5, replicated=7)])
-    found = client.cluster()
-    assert (found.by_leader, found.refuses) == (False, "the disk is nearly full")
-    assert [(one.replication, one.seen, one.replicated) for one in found.replicas] == [("away", 5.5, 7)]
-    older = msgspec.to_builtins(found)
+    cluster = client.cluster()
+    assert (cluster.by_leader, cluster.refuses) == (False, "the disk is nearly full")
+    assert [(one.replication, one.seen, one.replicated) for one in cluster.replicas] == [("away", 5.5, 7)]
+    older = msgspec.to_builtins(cluster)
     del older["by_leader"], older["refuses"]
-    daemon.answer("/v1/cluster", json_response(older), times=2)
+    daemon.stub_response("/v1/cluster", json_response(older), times=2)
     assert (client.cluster().by_leader, client.cluster().refuses) == (True, ""), "an older daemon"
     assert [(node.name, node.is_leader) for node in client.nodes()] == [("head", True), ("arm", False)]
     assert client.handlers()[0].type == "resize"
@@ -492,28 +501,28 @@ def test_errors_carry_code_and_field(client: Client) -> None:
 # -- Connections -------------------------------------------------------------------------------------------------------
 
 
-def test_one_connection_serves_calls_one_after_the_other(client: Client, daemon: FakeDaemon) -> None:
+def test_sequential_calls_reuse_one_connection(client: Client, daemon: FakeDaemon) -> None:
     for value in range(20):
         assert client.submit("echo", value=value).result() == value
     assert daemon.connections == 1
 
 
-def test_threads_share_a_client(client: Client, daemon: FakeDaemon) -> None:
-    found: list[int] = []
+def test_client_is_thread_safe(client: Client, daemon: FakeDaemon) -> None:
+    results: list[int] = []
 
-    def work(start: int) -> None:
-        found.extend(client.submit("echo", value=value).result() for value in range(start, start + 20))
+    def submit_range(start: int) -> None:
+        results.extend(client.submit("echo", value=value).result() for value in range(start, start + 20))
 
-    threads = [threading.Thread(target=work, args=(start,)) for start in range(0, 80, 20)]
+    threads = [threading.Thread(target=submit_range, args=(start,)) for start in range(0, 80, 20)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    assert sorted(found) == list(range(80))
+    assert sorted(results) == list(range(80))
     assert daemon.connections <= 8
 
 
-def test_a_restart_of_the_daemon_goes_unnoticed(client: Client, daemon: FakeDaemon) -> None:
+def test_daemon_restart_is_transparent(client: Client, daemon: FakeDaemon) -> None:
     handle = client.submit("hold")
     daemon.stop()
     threading.Timer(0.1, daemon.start).start()
@@ -523,10 +532,10 @@ def test_a_restart_of_the_daemon_goes_unnoticed(client: Client, daemon: FakeDaem
     assert handle.result() == "kept"
 
 
-def test_a_wait_survives_a_restart(client: Client, daemon: FakeDaemon) -> None:
+def test_wait_survives_daemon_restart(client: Client, daemon: FakeDaemon) -> None:
     handle = client.submit("hold")
-    found: list[object] = []
-    thread = threading.Thread(target=lambda: found.append(handle.result()))
+    results: list[object] = []
+    thread = threading.Thread(target=lambda: results.append(handle.result()))
     thread.start()
     daemon.wait_for(lambda: "POST /v1/tasks/wait" in daemon.requests)
     daemon.stop()
@@ -534,25 +543,25 @@ def test_a_wait_survives_a_restart(client: Client, daemon: FakeDaemon) -> None:
     daemon.wait_for(lambda: daemon.requests.count("POST /v1/tasks/wait") == 2)
     daemon.release("kept")
     thread.join()
-    assert found == ["kept"]
+    assert results == ["kept"]
 
 
-def test_a_change_of_leaders_is_waited_out(client: Client, daemon: FakeDaemon) -> None:
-    daemon.refuse("/v1/tasks", 503, "no_leader", times=2)
+def test_submit_is_retried_during_failover(client: Client, daemon: FakeDaemon) -> None:
+    daemon.stub_error("/v1/tasks", 503, "no_leader", times=2)
     assert client.submit("echo", value=1).result() == 1
     assert len(daemon.tasks) == 1
-    daemon.refuse("/v1/tasks", 429, "overloaded")
+    daemon.stub_error("/v1/tasks", 429, "overloaded")
     with pytest.raises(ApiError):
         client.submit("echo")
 
 
-def test_without_a_retry_timeout_errors_are_raised_at_once(daemon: FakeDaemon) -> None:
+def test_zero_retry_timeout_raises_immediately(daemon: FakeDaemon) -> None:
     with Client(daemon.path, retry_timeout=0) as client:
         handle = client.submit("hold")
         daemon.break_stream(0)
         with pytest.raises(ConnectionLost):
             handle.result()
-        daemon.refuse("/v1/tasks", 503, "no_leader")
+        daemon.stub_error("/v1/tasks", 503, "no_leader")
         with pytest.raises(ApiError):
             client.submit("echo")
         daemon.stop()
@@ -560,20 +569,20 @@ def test_without_a_retry_timeout_errors_are_raised_at_once(daemon: FakeDaemon) -
             client.submit("echo")
 
 
-def test_a_request_that_is_not_idempotent_is_not_resent(client: Client, daemon: FakeDaemon) -> None:
+def test_non_idempotent_request_is_not_resent(client: Client, daemon: FakeDaemon) -> None:
     handle = client.submit("fail")
-    daemon.refuse("/v1/tasks/retry", 503, "unavailable", times=2)
+    daemon.stub_error("/v1/tasks/retry", 503, "unavailable", times=2)
     with pytest.raises(ApiError):
         handle.retry()
     assert daemon.requests.count("POST /v1/tasks/retry") == 1
 
 
-def test_a_missing_daemon_is_reported_at_once(tmp_path: Path) -> None:
+def test_missing_daemon_is_reported_immediately(tmp_path: Path) -> None:
     with Client(tmp_path / "none.sock") as client, pytest.raises(NoDaemon, match="taskd start"):
         client.submit("echo")
 
 
-def test_a_lack_of_descriptors_is_not_taken_for_a_missing_daemon(client: Client, daemon: FakeDaemon) -> None:
+def test_fd_exhaustion_is_not_reported_as_missing_daemon(client: Client, daemon: FakeDaemon) -> None:
     client.cluster()
     results = client.map("hold", [{}])  # Reuses the pooled connection.
     with no_descriptors(), pytest.raises(OSError, match="too many files open to connect"):
@@ -582,7 +591,7 @@ def test_a_lack_of_descriptors_is_not_taken_for_a_missing_daemon(client: Client,
     assert list(results) == [1]
 
 
-def test_a_closed_client_says_so(daemon: FakeDaemon) -> None:
+def test_closed_client_raises_value_error(daemon: FakeDaemon) -> None:
     client = Client(daemon.path)
     results = client.map("hold", [{}])
     client.close()
@@ -592,31 +601,33 @@ def test_a_closed_client_says_so(daemon: FakeDaemon) -> None:
         next(results)
 
 
-def test_closing_the_client_raises_an_error_in_its_readers(daemon: FakeDaemon) -> None:
+def test_close_fails_blocked_readers(daemon: FakeDaemon) -> None:
     client = Client(daemon.path)
     follow = client.submit_command("hold").follow()
     daemon.write("one")
     assert next(follow).data == b"one"
     waiting = client.submit("hold")
-    told: list[str] = []
+    messages: list[str] = []
 
-    def read(work: Callable[[], object]) -> None:
+    def read(blocking_call: Callable[[], object]) -> None:
         try:
-            work()
+            blocking_call()
         except ValueError as error:
-            told.append(str(error))
+            messages.append(str(error))
 
-    threads = [threading.Thread(target=read, args=(work,)) for work in (lambda: list(follow), waiting.result)]
+    threads = [
+        threading.Thread(target=read, args=(blocking_call,)) for blocking_call in (lambda: list(follow), waiting.result)
+    ]
     for thread in threads:
         thread.start()
     daemon.wait_for(lambda: "POST /v1/tasks/wait" in daemon.requests)
     client.close()
     for thread in threads:
         thread.join(20)
-    assert told == ["the client is closed"] * 2
+    assert messages == ["the client is closed"] * 2
 
 
-def test_closing_the_client_also_fails_an_idle_output_reader(daemon: FakeDaemon) -> None:
+def test_close_fails_idle_output_reader(daemon: FakeDaemon) -> None:
     client = Client(daemon.path)
     follow = client.submit_command("hold").follow()
     daemon.write("one")
@@ -626,7 +637,7 @@ def test_closing_the_client_also_fails_an_idle_output_reader(daemon: FakeDaemon)
         next(follow)
 
 
-def test_a_forked_child_does_not_use_its_parents_connection(client: Client, daemon: FakeDaemon) -> None:
+def test_forked_child_does_not_reuse_parent_connection(client: Client, daemon: FakeDaemon) -> None:
     client.submit("echo")
     child = os.fork()
     if child == 0:
@@ -636,9 +647,7 @@ def test_a_forked_child_does_not_use_its_parents_connection(client: Client, daem
     assert daemon.connections == 2
 
 
-def test_a_forked_child_that_closes_the_client_does_not_end_answers_to_its_parent(
-    client: Client, daemon: FakeDaemon
-) -> None:
+def test_close_in_forked_child_keeps_parent_streams_open(client: Client, daemon: FakeDaemon) -> None:
     follow = client.submit_command("hold").follow()
     daemon.write("one")
     assert next(follow).data == b"one"

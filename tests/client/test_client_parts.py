@@ -34,29 +34,27 @@ from taskd.client.submission import chunk_ids, make_chunks
 from taskd.util.system import mounts
 
 
-def test_ids_are_uuids_of_version_7_in_order() -> None:
+def test_ids_are_monotonic_uuid7() -> None:
     ids = [new_id() for _ in range(10_000)]
     assert ids == sorted(set(ids))
     first = uuid.UUID(ids[0])
     assert (first.version, first.variant, str(first)) == (7, uuid.RFC_4122, ids[0])
 
 
-def test_the_current_directory_has_the_path_that_the_shell_shows(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_current_directory_prefers_valid_pwd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     home = tmp_path / "home"
     home.symlink_to(tmp_path)
     monkeypatch.chdir(home)
     inode = tmp_path.stat().st_ino
-    for shown, path in ((str(home), home), ("/", tmp_path), ("home", tmp_path), ("", tmp_path)):
-        monkeypatch.setenv("PWD", shown)
+    for pwd, path in ((str(home), home), ("/", tmp_path), ("home", tmp_path), ("", tmp_path)):
+        monkeypatch.setenv("PWD", pwd)
         assert current_directory() == {"path": str(path), "inode": inode, "uid": os.geteuid(), "required": False}
     monkeypatch.chdir("/")
     assert current_directory() is None
     assert (current_directory(is_required=True) or {})["path"] == "/", "a Slurm job never runs elsewhere"
 
 
-def test_a_directory_on_a_network_is_required_unless_it_ends_with_a_task(
+def test_network_directory_is_required_unless_it_is_task_scratch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     device = tmp_path.stat().st_dev
@@ -70,29 +68,31 @@ def test_a_directory_on_a_network_is_required_unless_it_ends_with_a_task(
     assert not (current_directory(is_required=True) or {})["required"]
 
 
-def test_threads_never_make_the_same_id() -> None:
+def test_ids_are_unique_across_threads() -> None:
     with ThreadPoolExecutor(4) as pool:
-        made = list(pool.map(lambda _: [new_id() for _ in range(2000)], range(4)))
-    assert len(set().union(*made)) == 8000
-    assert all(ids == sorted(ids) for ids in made)
+        ids_by_thread = list(pool.map(lambda _: [new_id() for _ in range(2000)], range(4)))
+    assert len(set().union(*ids_by_thread)) == 8000
+    assert all(ids == sorted(ids) for ids in ids_by_thread)
 
 
-def test_lines_come_whole_however_they_are_cut() -> None:
+def test_line_splitter_reassembles_lines_and_limits_length() -> None:
     splitter = LineSplitter()
-    found = [line for piece in (b"a", b"b\nc", b"\n\n", b"d") for line in splitter.feed(piece)]
-    assert found == [b"ab", b"c"]
+    lines = [line for piece in (b"a", b"b\nc", b"\n\n", b"d") for line in splitter.feed(piece)]
+    assert lines == [b"ab", b"c"]
     with pytest.raises(ProtocolError):
         splitter.feed(b"x" * (LINE_BYTES_MAX + 1))
 
 
-def test_a_reader_asks_only_for_missing_results() -> None:
+def test_reader_requests_only_missing_results() -> None:
     reader = ResultReader(Chunk(["a", "b"], b"[1,2]"), decode_wait_line)
-    endless = Deadline(None)
-    assert reader.next_request(endless).target == "/v1/tasks?stream=1"
+    no_deadline = Deadline(None)
+    assert reader.next_request(no_deadline).target == "/v1/tasks?stream=1"
     assert reader.feed(b'{"id":"a","state":"succeeded"}\n{"id":"a","state":"failed"}\n') == [Result("a", "succeeded")]
-    assert reader.next_request(endless).target == "/v1/tasks?stream=1", "the submission has not been acknowledged yet"
+    assert reader.next_request(no_deadline).target == "/v1/tasks?stream=1", (
+        "the submission has not been acknowledged yet"
+    )
     assert reader.feed(b'{"ids":["a","b"],"durability":"local"}\n{"pending":1}\n{"id":"c","state":"failed"}\n') == []
-    call = reader.next_request(endless)
+    call = reader.next_request(no_deadline)
     assert (call.target, call.body) == ("/v1/tasks/wait", b'{"ids":["b"],"timeout":86400.0,"stream":true}')
     with pytest.raises(TimeoutError):
         reader.next_request(Deadline(0))
@@ -101,7 +101,7 @@ def test_a_reader_asks_only_for_missing_results() -> None:
     assert caught.value.code == "no_leader"
 
 
-def test_a_reader_asks_once_even_where_the_time_is_up() -> None:
+def test_reader_polls_once_after_deadline() -> None:
     reader = ResultReader(Chunk(["a"], None), decode_wait_line)
     assert reader.next_request(Deadline(-1)).body == b'{"ids":["a"],"timeout":0.0,"stream":true}'
     with pytest.raises(TimeoutError):
@@ -110,7 +110,7 @@ def test_a_reader_asks_once_even_where_the_time_is_up() -> None:
         ResultReader(Chunk(["a"], b"[1]"), decode_wait_line).next_request(Deadline(0))
 
 
-def test_a_window_hands_out_in_order_and_closes_when_full() -> None:
+def test_window_yields_in_order_and_blocks_when_full() -> None:
     window = MapWindow(make_chunks(b'{"type":"x"', ({"n": n} for n in range(20_000))), is_ordered=True)
     sent: list[str] = []
     while window.has_capacity:
@@ -126,7 +126,7 @@ def test_a_window_hands_out_in_order_and_closes_when_full() -> None:
     assert window.has_capacity
 
 
-def test_a_window_does_not_hold_results_without_bound() -> None:
+def test_window_bounds_buffered_results() -> None:
     window = MapWindow(chunk_ids(str(n) for n in range(150_000)), is_ordered=True)
     first = window.next_chunk()
     assert first is not None
@@ -136,7 +136,7 @@ def test_a_window_does_not_hold_results_without_bound() -> None:
     assert window.has_capacity
 
 
-def test_the_retry_budget_runs_out_and_can_be_restored() -> None:
+def test_retry_budget_is_exhausted_and_restored() -> None:
     budget = RetryBudget(0.3)
     delays = []
     now = 100.0
@@ -150,25 +150,25 @@ def test_the_retry_budget_runs_out_and_can_be_restored() -> None:
 
 
 def test_only_transient_errors_are_retried() -> None:
-    gone, lost, full = NoDaemon(), ConnectionLost(), ApiError(429, "overloaded", "full")
+    no_daemon, lost, full = NoDaemon(), ConnectionLost(), ApiError(429, "overloaded", "full")
     leaderless = ApiError(503, "no_leader", "wait")
-    assert all(is_retryable(error, True, True) for error in (gone, lost, leaderless))
+    assert all(is_retryable(error, True, True) for error in (no_daemon, lost, leaderless))
     assert not is_retryable(full, True, True)
-    assert is_retryable(gone, False, True), "nothing was sent"
+    assert is_retryable(no_daemon, False, True), "nothing was sent"
     assert not any(is_retryable(error, False, True) for error in (lost, leaderless))
-    assert not is_retryable(gone, True, False), "a daemon that never responded is missing, not restarting"
+    assert not is_retryable(no_daemon, True, False), "a daemon that never responded is missing, not restarting"
 
 
-def test_deadlines() -> None:
+def test_deadline_reports_remaining_time_or_raises() -> None:
     assert Deadline(None).remaining_s() is None
-    left = Deadline(60).remaining_s()
-    assert left is not None
-    assert 0 < left <= 60
+    remaining_s = Deadline(60).remaining_s()
+    assert remaining_s is not None
+    assert 0 < remaining_s <= 60
     with pytest.raises(TimeoutError):
         Deadline(0).remaining_s()
 
 
-def test_a_deadline_bounds_the_silence_of_a_call() -> None:
+def test_deadline_caps_request_timeout_and_pause() -> None:
     call = HttpRequest("GET", "/", timeout_s=30.0)
     assert NO_DEADLINE.limit_timeout(call) is call
     assert Deadline(60).limit_timeout(call) is call
@@ -184,13 +184,13 @@ def test_a_deadline_bounds_the_silence_of_a_call() -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"<html>", b"[]", b'{"error": "x"}', b'{"detail": 1}'])
-def test_a_foreign_error_response_keeps_its_status(body: bytes) -> None:
+def test_non_taskd_error_response_keeps_status(body: bytes) -> None:
     error = parse_error(502, body)
     assert (error.status, error.code) == (502, "http_502")
     assert "status 502" in error.message
 
 
-def test_the_blocking_client_loads_neither_asyncio_nor_http_libraries() -> None:
+def test_blocking_client_imports_no_asyncio_or_http_libraries() -> None:
     code = (
         "import sys; from taskd.client import Client\n"
         "found = {'asyncio', 'aiohttp', 'http.client', 'ssl', 'rich', 'taskd.api', 'taskd.core'} & set(sys.modules)\n"
@@ -199,7 +199,7 @@ def test_the_blocking_client_loads_neither_asyncio_nor_http_libraries() -> None:
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
-def test_dir_of_the_package_lists_its_public_names():
+def test_package_dir_lists_only_public_names():
     import taskd
 
     assert {"Client", "Executor", "task"} <= set(dir(taskd))
@@ -212,7 +212,7 @@ def test_each_public_name_can_be_imported() -> None:
             assert getattr(package, name)
 
 
-def test_a_map_submits_no_more_while_too_many_results_wait_for_the_first() -> None:
+def test_map_stops_submitting_while_result_buffer_is_full() -> None:
     first, *others = ids = [str(number) for number in range(BUFFERED_RESULTS_MAX + 1)]
     window = MapWindow(iter([Chunk(ids, None)]), is_ordered=True)
     window.next_chunk()

@@ -36,27 +36,27 @@ VALUES = [
     "dir/f.tar.gz",
 ]
 FILES = ["plain.avi", "two words.avi", "Film [1080p].avi", "it's.avi", 'a"b.avi', "v1.2.avi", "{b}.avi", "$x.avi"]
-PARALLELS_PARTS = {"": "", ".name": "/", ".stem": "/."}
+PARALLEL_MODIFIERS = {"": "", ".name": "/", ".stem": "/."}
 
 
-def entries_of(grid: Grid, **fields: Any) -> list[TaskSpec]:
+def task_specs(grid: Grid, **fields: Any) -> list[TaskSpec]:
     block = zlib.compress(json.dumps(list(grid.rows())).encode())
     array = ArraySpec(((1, grid.count),), items=(block,), names=grid.names)
-    entries = ArrayTaskBuilder(bytes(16), TaskSpec("command", array=array, **fields))
-    return [entries.spec(number) for number in range(1, grid.count + 1)]
+    array_tasks = ArrayTaskBuilder(bytes(16), TaskSpec("command", array=array, **fields))
+    return [array_tasks.spec(number) for number in range(1, grid.count + 1)]
 
 
-def random_axis(chance: random.Random, directory: Path) -> tuple[str, list[str]]:
+def random_axis(rng: random.Random, directory: Path) -> tuple[str, list[str]]:
     """Return a random --each value list, and the equivalent arguments for GNU parallel."""
-    kind = chance.choice(["list", "range", "files"])
+    kind = rng.choice(["list", "range", "files"])
     if kind == "list":
-        values = chance.sample(VALUES, chance.randint(1, 3))
+        values = rng.sample(VALUES, rng.randint(1, 3))
         return ",".join(values), values
     if kind == "range":
-        first, last, step = chance.randint(0, 9), chance.randint(9, 14), chance.randint(2, 5)
+        first, last, step = rng.randint(0, 9), rng.randint(9, 14), rng.randint(2, 5)
         return f"{first}-{last}:{step}", [str(number) for number in range(first, last + 1, step)]
     directory.mkdir()
-    names = sorted(chance.sample(FILES, chance.randint(1, 3)))
+    names = sorted(rng.sample(FILES, rng.randint(1, 3)))
     for name in names:
         (directory / name).touch()
     return f"{directory.name}/*.avi", [f"{directory.name}/{name}" for name in names]
@@ -65,29 +65,29 @@ def random_axis(chance: random.Random, directory: Path) -> tuple[str, list[str]]
 @pytest.mark.skipif(not shutil.which("parallel"), reason="GNU parallel is not installed")
 @pytest.mark.sampled
 @pytest.mark.parametrize("seeds", [range(5), *(range(first, first + 15) for first in range(5, 200, 15))], ids=str)
-def test_the_commands_are_those_of_gnu_parallel(tmp_path: Path, seeds: range) -> None:
+def test_commands_match_gnu_parallel(tmp_path: Path, seeds: range) -> None:
     for seed in seeds:
-        chance = random.Random(seed)
-        each, ours, theirs, sources = [], ["run", "n{#}"], ["run", "n{#}"], []
-        for number, name in enumerate("abc"[: chance.randint(1, 3)], 1):
-            text, values = random_axis(chance, tmp_path / f"{name}{seed}")
-            part = chance.choice(list(PARALLELS_PARTS))
+        rng = random.Random(seed)
+        each, taskd_argv, parallel_argv, sources = [], ["run", "n{#}"], ["run", "n{#}"], []
+        for number, name in enumerate("abc"[: rng.randint(1, 3)], 1):
+            text, values = random_axis(rng, tmp_path / f"{name}{seed}")
+            modifier = rng.choice(list(PARALLEL_MODIFIERS))
             each.append(f"{name}={text}")
-            ours.append(f"--{name}={{{name}{part}}}.out")
-            theirs.append(f"--{name}={{{number}{PARALLELS_PARTS[part]}}}.out")
+            taskd_argv.append(f"--{name}={{{name}{modifier}}}.out")
+            parallel_argv.append(f"--{name}={{{number}{PARALLEL_MODIFIERS[modifier]}}}.out")
             sources += [":::", *values]
-        command = ["parallel", "--plain", "--will-cite", "--dry-run", "--keep-order", *theirs, *sources]
+        command = ["parallel", "--plain", "--will-cite", "--dry-run", "--keep-order", *parallel_argv, *sources]
         printed = subprocess.run(command, input="", capture_output=True, text=True, check=True).stdout
-        commands = [list(spec.argv) for spec in entries_of(Grid(each, str(tmp_path)), argv=tuple(ours))]
+        commands = [list(spec.argv) for spec in task_specs(Grid(each, str(tmp_path)), argv=tuple(taskd_argv))]
         assert commands == [shlex.split(line) for line in printed.splitlines()], seed
 
 
-def test_only_declared_names_are_replaced() -> None:
+def test_only_declared_placeholders_are_substituted() -> None:
     argv = ("{print}", "{}", '{"lr":{lr}}', "{{lr}}", "${lr}", "{lr.other}", "{#}")
     fields = {"argv": argv, "env": {"LR": "{lr}"}, "files": FilesSpec(fetch=("{lr}.csv",)), "name": "train"}
-    (spec,) = entries_of(Grid(["lr={lr}"]), **fields)
+    (spec,) = task_specs(Grid(["lr={lr}"]), **fields)
     assert spec.argv == ("{print}", "{}", '{"lr":{lr}}', "{lr}", "${lr}", "{lr.other}", "1")
-    (spec,) = entries_of(Grid(["lr=007"]), **fields)
+    (spec,) = task_specs(Grid(["lr=007"]), **fields)
     assert (spec.argv[2], spec.env, spec.files.fetch, spec.name) == (
         '{"lr":007}',
         {"LR": "007"},
@@ -96,7 +96,7 @@ def test_only_declared_names_are_replaced() -> None:
     )
 
 
-def test_rows_of_a_file_multiply_with_other_values(tmp_path: Path) -> None:
+def test_csv_rows_form_product_with_other_axes(tmp_path: Path) -> None:
     (tmp_path / "runs.csv").write_bytes(b'\xef\xbb\xbfsizes, note\r\n"[64,64]",\r\n\r\n1-5,*\r\n')
     grid = Grid(["runs.csv", "seed=08-10:2"], str(tmp_path))
     assert grid.names == ("sizes", "note", "seed")
@@ -114,7 +114,7 @@ def test_rows_of_a_file_multiply_with_other_values(tmp_path: Path) -> None:
         (["short.csv"], "line 3 has 1 values, but the first line has 2 names"),
     ],
 )
-def test_values_that_cannot_be_meant_are_refused(tmp_path: Path, each: list[str], message: str) -> None:
+def test_invalid_axes_are_rejected(tmp_path: Path, each: list[str], message: str) -> None:
     (tmp_path / "short.csv").write_text("a,b\n1,2\n3\n")
     with pytest.raises(ValueError, match=message):
         Grid(each, str(tmp_path))
@@ -135,14 +135,16 @@ def test_values_that_cannot_be_meant_are_refused(tmp_path: Path, each: list[str]
         ("1-2,2-3", ["1", "2", "2", "3"], "the ranges of a overlap"),
     ],
 )
-def test_what_only_looks_like_a_mistake_runs(tmp_path: Path, listed: str, values: list[str], note: str) -> None:
+def test_unusual_values_are_accepted_with_note_if_suspicious(
+    tmp_path: Path, listed: str, values: list[str], note: str
+) -> None:
     (tmp_path / "4").touch()
     grid = Grid([f"a={listed}"], str(tmp_path))
     assert [value for (value,) in grid.rows()] == values
     assert (note in grid.note, bool(grid.note)) == (True, bool(note))
 
 
-def test_a_placeholder_that_would_be_ignored_is_refused() -> None:
+def test_placeholder_in_unsupported_option_is_rejected() -> None:
     with pytest.raises(ValueError, match="is not replaced in --cwd"):
         check_parameter_use(["seed"], TaskDraft(argv=["run", "{seed}"], cwd="/runs/{seed}"))
 
@@ -159,7 +161,7 @@ def test_a_placeholder_that_would_be_ignored_is_refused() -> None:
         ({"argv": ["bash", "-ec", "run ${seed}0"]}, ""),
     ],
 )
-def test_a_value_that_does_not_reach_the_program_gets_a_note(task: dict[str, Any], message: str) -> None:
+def test_unused_parameter_gets_note(task: dict[str, Any], message: str) -> None:
     problem = check_parameter_use(["seed"], TaskDraft(**task))
     assert (problem[: len(message)], bool(problem)) == (message, bool(message))
 
@@ -179,11 +181,11 @@ def test_a_value_that_does_not_reach_the_program_gets_a_note(task: dict[str, Any
     ],
     ids=range(9),
 )
-def test_the_last_line_is_a_result_only_if_it_is_a_small_object(output: bytes, result: bytes) -> None:
+def test_last_output_line_is_result_only_if_small_json_object(output: bytes, result: bytes) -> None:
     assert parse_printed_result(output) == result
 
 
-def test_a_file_name_neither_hides_other_files_nor_becomes_an_option(tmp_path: Path) -> None:
+def test_globs_handle_metacharacters_and_leading_dash_in_names(tmp_path: Path) -> None:
     for name in ("*.avi", "-rf.avi", "a [1].avi"):
         (tmp_path / name).touch()
     assert list(Grid(["f=*.avi"], str(tmp_path)).rows()) == [["*.avi"], ["./-rf.avi"], ["a [1].avi"]]

@@ -12,14 +12,14 @@ from taskd.client.errors import ConnectionLost, ProtocolError
 from taskd.client.http1 import HEAD_BYTES_MAX, ResponseReader, encode_request, query, quote
 
 
-def read(data: bytes, cuts: list[int] | None = None, *, ends: bool = False) -> tuple[ResponseReader, bytes]:
+def parse(data: bytes, cuts: list[int] | None = None, *, has_eof: bool = False) -> tuple[ResponseReader, bytes]:
     """Feed `data` to a ResponseReader, split at the offsets in `cuts`. Return the reader and the body."""
     reader, body = ResponseReader(), b""
-    places = [0, *sorted(cuts or []), len(data)]
-    for start, end in pairwise(places):
+    offsets = [0, *sorted(cuts or []), len(data)]
+    for start, end in pairwise(offsets):
         if data[start:end]:
             body += b"".join(reader.feed(data[start:end]))
-    if ends:
+    if has_eof:
         body += b"".join(reader.feed(b""))
     return reader, body
 
@@ -35,23 +35,23 @@ def chunked(draw: st.DrawFn) -> tuple[bytes, bytes]:
 
 
 @given(chunked(), st.lists(st.integers(0, 300), max_size=8))
-def test_chunks_cut_anywhere(body: tuple[bytes, bytes], cuts: list[int]) -> None:
+def test_chunked_body_parses_with_any_split(body: tuple[bytes, bytes], cuts: list[int]) -> None:
     data = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nX-A: b\r\n\r\n" + body[1]
-    reader, found = read(data, [cut for cut in cuts if cut < len(data)])
-    assert found == body[0]
+    reader, decoded = parse(data, [cut for cut in cuts if cut < len(data)])
+    assert decoded == body[0]
     assert (reader.status, reader.is_complete, reader.is_reusable) == (200, True, True)
     assert reader.headers["x-a"] == "b"
 
 
 @given(st.binary(max_size=100), st.lists(st.integers(0, 150), max_size=5))
-def test_a_body_of_known_length_cut_anywhere(body: bytes, cuts: list[int]) -> None:
+def test_content_length_body_parses_with_any_split(body: bytes, cuts: list[int]) -> None:
     data = b"HTTP/1.1 404 Not Found\r\ncontent-length: %d\r\n\r\n%b" % (len(body), body)
-    reader, found = read(data, [cut for cut in cuts if cut < len(data)])
-    assert (reader.status, found, reader.is_complete) == (404, body, True)
+    reader, decoded = parse(data, [cut for cut in cuts if cut < len(data)])
+    assert (reader.status, decoded, reader.is_complete) == (404, body, True)
 
 
 @given(st.binary(max_size=300))
-def test_any_bytes_are_an_answer_or_an_error(data: bytes) -> None:
+def test_arbitrary_bytes_parse_or_raise(data: bytes) -> None:
     reader = ResponseReader()
     try:
         reader.feed(data or b"x")
@@ -61,22 +61,22 @@ def test_any_bytes_are_an_answer_or_an_error(data: bytes) -> None:
     assert reader.is_complete
 
 
-def test_a_body_without_length_ends_with_the_connection() -> None:
-    reader, body = read(b"HTTP/1.1 200 OK\r\n\r\nabc", ends=True)
+def test_body_without_length_ends_at_eof() -> None:
+    reader, body = parse(b"HTTP/1.1 200 OK\r\n\r\nabc", has_eof=True)
     assert (body, reader.is_complete, reader.is_reusable) == (b"abc", True, False)
 
 
-def test_answers_without_a_body() -> None:
-    reader, _ = read(b"HTTP/1.1 204 No Content\r\n\r\n")
+def test_empty_responses_complete_immediately() -> None:
+    reader, _ = parse(b"HTTP/1.1 204 No Content\r\n\r\n")
     assert reader.is_complete
-    reader, _ = read(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
+    reader, _ = parse(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
     assert (reader.is_complete, reader.is_reusable) == (True, False)
-    reader, _ = read(b"HTTP/1.0 200 OK\r\nContent-Length: 0\r\n\r\n")
+    reader, _ = parse(b"HTTP/1.0 200 OK\r\nContent-Length: 0\r\n\r\n")
     assert not reader.is_reusable
 
 
-def test_an_interim_answer_is_passed_over() -> None:
-    reader, body = read(b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\nx")
+def test_100_continue_is_skipped() -> None:
+    reader, body = parse(b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\nx")
     assert (reader.status, body) == (200, b"x")
 
 
@@ -94,9 +94,9 @@ def test_an_interim_answer_is_passed_over() -> None:
         b"x" * (HEAD_BYTES_MAX + 1),
     ],
 )
-def test_invalid_http_is_refused(data: bytes) -> None:
+def test_invalid_http_is_rejected(data: bytes) -> None:
     with pytest.raises(ProtocolError):
-        read(data)
+        parse(data)
 
 
 @pytest.mark.parametrize(
@@ -107,12 +107,12 @@ def test_invalid_http_is_refused(data: bytes) -> None:
         b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n",
     ],
 )
-def test_an_answer_that_breaks_off_is_a_lost_connection(data: bytes) -> None:
+def test_truncated_response_raises_connection_lost(data: bytes) -> None:
     with pytest.raises(ConnectionLost):
-        read(data, ends=True)
+        parse(data, has_eof=True)
 
 
-def test_requests_as_they_are_sent() -> None:
+def test_request_encoding() -> None:
     assert encode_request("GET", "/a").startswith(b"GET /a HTTP/1.1\r\nHost: taskd\r\nUser-Agent: taskd/")
     assert b"Content-Length" not in encode_request("GET", "/a")
     posted = encode_request("POST", "/a", b"{}")

@@ -35,7 +35,7 @@ def publish_and_pin(package: Path, content: str, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setitem(micromamba._BY_ARCHITECTURE, platform.machine(), ("linux", sha256))
 
 
-def test_a_wrong_checksum_is_an_error_and_nothing_is_kept(package: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checksum_mismatch_fails_and_caches_nothing(package: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     publish_and_pin(package, "genuine", monkeypatch)
     package.write_text("forged")
     with pytest.raises(InvalidRequest, match="wrong checksum"):
@@ -43,7 +43,7 @@ def test_a_wrong_checksum_is_an_error_and_nothing_is_kept(package: Path, monkeyp
     assert not package.with_name("cache").exists()
 
 
-def test_a_new_pin_is_downloaded_once(package: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_pin_is_downloaded_once(package: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for content in ("old", "new"):
         publish_and_pin(package, content, monkeypatch)
         assert micromamba.find_micromamba().read_text() == content
@@ -51,5 +51,5 @@ def test_a_new_pin_is_downloaded_once(package: Path, monkeypatch: pytest.MonkeyP
     assert micromamba.find_micromamba().read_text() == "new"
 
 
-def test_a_machine_without_internet_uses_its_own_program(package: Path) -> None:
+def test_offline_machine_falls_back_to_installed_micromamba(package: Path) -> None:
     assert micromamba.find_micromamba().read_text() == INSTALLED

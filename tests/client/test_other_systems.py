@@ -36,16 +36,16 @@ import taskd.util.formats.backup_file, taskd.client.handler, taskd.testing
 """
 
 
-def test_all_modules_of_the_client_load_without_unix() -> None:
-    ran = subprocess.run([sys.executable, "-c", IMPORT_WITHOUT_UNIX], capture_output=True, text=True, check=False)
-    assert ran.returncode == 0, ran.stderr
+def test_client_imports_without_unix_only_modules() -> None:
+    result = subprocess.run([sys.executable, "-c", IMPORT_WITHOUT_UNIX], capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
 
 
 @pytest.mark.parametrize(
     ("line", "code", "text"),
     [("start", 1, "runs on Linux only"), ("list", 3, "needs an access file"), ("doctor", 1, "needs an access file")],
 )
-def test_macos_is_told_what_it_needs(
+def test_macos_gets_actionable_errors(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], line: str, code: int, text: str
 ) -> None:
     monkeypatch.setattr(sys, "platform", "darwin")
@@ -55,7 +55,7 @@ def test_macos_is_told_what_it_needs(
     assert text in " ".join("".join(capsys.readouterr()).split())
 
 
-def test_signals_have_the_names_of_linux() -> None:
+def test_signal_names_match_linux() -> None:
     for number in range(1, 32):
         assert signal_text(number) == f"{number} ({signal.Signals(number).name})"
 
@@ -64,10 +64,10 @@ def test_signals_have_the_names_of_linux() -> None:
     "name",
     [r"..\up", r"\\host\share", "C:drive", "a/file:stream", "NUL", "a/com1.txt/b", "con .x", "dot.", "a /b", "a\nb"],
 )
-def test_a_name_that_windows_would_misread_is_invalid(name: str, tmp_path: Path) -> None:
+def test_names_unsafe_on_windows_are_invalid(name: str, tmp_path: Path) -> None:
     assert "Windows" in invalid_name_reason(name, str(tmp_path))
 
 
 @pytest.mark.parametrize("name", ["console.log", "com10", ".env", "Film [1080p].mkv", "out/größe~1.txt"])
-def test_everyday_names_are_valid_on_windows(name: str, tmp_path: Path) -> None:
+def test_ordinary_names_are_valid_on_windows(name: str, tmp_path: Path) -> None:
     assert invalid_name_reason(name, str(tmp_path)) == ""

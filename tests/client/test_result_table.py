@@ -39,11 +39,11 @@ def sweep(failing: set[int]) -> list[Result]:
         (set(range(1, 11)), "all 10"),
     ],
 )
-def test_failures_are_named_by_what_they_have_in_common(failing: set[int], which: str) -> None:
+def test_failures_are_summarized_by_common_parameters(failing: set[int], which: str) -> None:
     assert failure_lines(sweep(failing), 10) == [f"{which} failed: FloatingPointError"]
 
 
-def test_no_key_of_a_result_is_lost_in_a_row() -> None:
+def test_colliding_column_names_are_prefixed() -> None:
     values = {"lr": 0.001, "seed": 8, "state": "TX", "loss": "NaN"}
     row = make_row(
         Result(id="", index=1, state="succeeded", parameters={"lr": "1e-3", "seed": "7", "index": "a"}, result=values)
@@ -62,13 +62,13 @@ def test_no_key_of_a_result_is_lost_in_a_row() -> None:
     }
 
 
-def test_text_that_is_a_number_sorts_as_one_and_missing_values_come_last() -> None:
+def test_numeric_strings_sort_numerically_and_missing_values_last() -> None:
     rows = [{"x": value} for value in (None, "10", math.nan, "b", "1e-3", 2)]
     assert [row["x"] for row in sorted_by(rows, "x")][:4] == ["1e-3", 2, "10", "b"]
     assert [row["x"] for row in sorted_by(rows, "x", is_descending=True)][:4] == ["10", 2, "1e-3", "b"]
 
 
-def test_only_a_large_waste_of_memory_is_reported() -> None:
+def test_only_large_memory_overreservation_is_reported() -> None:
     results = [Result("", "succeeded", memory_peak=peak << 20) for peak in (100, 200)]
     assert memory_advice(results, 8 << 30).startswith("each task reserved 8GiB of memory, and the largest used 200MiB")
     assert memory_advice(results, 700 << 20) == ""
@@ -76,7 +76,7 @@ def test_only_a_large_waste_of_memory_is_reported() -> None:
 
 
 @pytest.mark.parametrize("value", ["..", "/etc", "a/../../b", ".ssh", "", "C:x"])
-def test_a_value_from_the_daemon_cannot_choose_another_directory(value: str) -> None:
+def test_parameter_value_cannot_escape_destination(value: str) -> None:
     with pytest.raises(InvalidRequest, match="cannot be used in --to"):
         directory_for("{lr}", Result("", "succeeded", index=1, parameters={"lr": value}))
 
@@ -84,16 +84,16 @@ def test_a_value_from_the_daemon_cannot_choose_another_directory(value: str) -> 
 @pytest.mark.parametrize(
     ("template", "first", "second"), [("{a}{b}", ".", "ssh"), ("{a}{b}", "x/.", "git"), (".{a}/{b}", ".", "x")]
 )
-def test_values_cannot_be_joined_to_a_hidden_directory_or_a_parent(template: str, first: str, second: str) -> None:
+def test_joined_values_cannot_form_hidden_or_parent_directory(template: str, first: str, second: str) -> None:
     with pytest.raises(InvalidRequest, match="would become"):
         directory_for(template, Result("", "succeeded", index=1, parameters={"a": first, "b": second}))
 
 
-def test_the_user_can_type_a_hidden_directory() -> None:
+def test_literal_hidden_directory_in_template_is_allowed() -> None:
     result = Result("", "succeeded", index=1, parameters={"a": "./x"})
     assert directory_for("../.runs/{a}", result) == "../.runs/./x"
 
 
-def test_long_integers_are_sorted_by_all_their_digits() -> None:
+def test_large_integers_sort_without_precision_loss() -> None:
     values = [2**60 + 3, str(2**60 + 1), 2**60 + 2, 0.5]
     assert [row["x"] for row in sorted_by([{"x": value} for value in values], "x")] == sorted(values, key=Fraction)

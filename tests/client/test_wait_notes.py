@@ -5,12 +5,12 @@ from __future__ import annotations
 from taskd.client.wait_notes import WaitNotes
 
 
-def test_short_steps_are_silent_and_a_long_one_is_rarely_repeated() -> None:
+def test_short_phases_are_silent_and_long_ones_rate_limited() -> None:
     each_second = [
         *[("queued", "Resources", "it waits for a GPU")] * 200,
         *[("assigned", "Assigned", "it was sent to lab2")] * 2,
         ("running", "Setup", "lab2 gets its files"),
-        *[("running", "Setup", f"lab2 installs 5 packages: {used_utc} s") for used_utc in range(200)],
+        *[("running", "Setup", f"lab2 installs 5 packages: {elapsed_s} s") for elapsed_s in range(200)],
         ("running", "Running", "it runs"),
     ]
     notes = WaitNotes("task 1")

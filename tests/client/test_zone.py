@@ -43,12 +43,12 @@ def set_zone(tmp_path: Path) -> Iterator[SetZone]:
         ("CET-1CEST,M3.5.0,M10.5.0/3", "CET"),
     ],
 )
-def test_the_variable_has_many_forms(set_zone: SetZone, value: str, name: str) -> None:
+def test_zone_is_parsed_from_tz_variable(set_zone: SetZone, value: str, name: str) -> None:
     set_zone(value)
     assert zone.local_zone() == name
 
 
-def test_a_link_names_the_zone_wherever_the_database_is(set_zone: SetZone, tmp_path: Path) -> None:
+def test_zone_is_read_from_symlink_target(set_zone: SetZone, tmp_path: Path) -> None:
     target = tmp_path / "zoneinfo.default/posix/Europe/Berlin"
     target.parent.mkdir(parents=True)
     target.write_bytes(BERLIN)
@@ -57,7 +57,7 @@ def test_a_link_names_the_zone_wherever_the_database_is(set_zone: SetZone, tmp_p
     assert zone.local_zone() == "Europe/Berlin"
 
 
-def test_a_copied_file_is_recognised_by_its_times(set_zone: SetZone, tmp_path: Path) -> None:
+def test_copied_zone_file_is_identified_by_its_offsets(set_zone: SetZone, tmp_path: Path) -> None:
     (tmp_path / "localtime").write_bytes(BERLIN)
     set_zone(f":{tmp_path}/localtime")
     (tmp_path / "timezone").write_text("Europe/Berlin\n")
@@ -66,7 +66,7 @@ def test_a_copied_file_is_recognised_by_its_times(set_zone: SetZone, tmp_path: P
     assert time.localtime(find_next("30 4 1 7 *", zone.default_zone(has_cron=True), time.time()))[3:5] == (4, 30)
 
 
-def test_a_pattern_does_not_silently_run_in_another_zone(set_zone: SetZone) -> None:
+def test_cron_with_unknown_local_zone_is_rejected(set_zone: SetZone) -> None:
     set_zone("ODD-1:23")
     assert zone.default_zone(has_cron=False) == "UTC"
     with pytest.raises(InvalidRequest, match="matches no known time zone"):

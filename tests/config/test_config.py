@@ -31,7 +31,7 @@ def write(tmp_path: Path):
     return write
 
 
-def problems(path: Path | None = None, environ: dict[str, str] | None = None, **flags: object) -> list[str]:
+def load_errors(path: Path | None = None, environ: dict[str, str] | None = None, **flags: object) -> list[str]:
     """Return the lines of the ConfigError that `load` raises. Flags are written as section__key."""
     with pytest.raises(ConfigError) as caught:
         load(path, environ or {}, {key.replace("__", "."): value for key, value in flags.items()})
@@ -42,17 +42,17 @@ def problems(path: Path | None = None, environ: dict[str, str] | None = None, **
 
 
 @pytest.mark.parametrize("default", [paths.key_file, paths.secrets_directory])
-def test_the_shipped_file_names_the_default_paths(default, monkeypatch):
+def test_shipped_file_documents_default_paths(default, monkeypatch):
     monkeypatch.setattr("os.geteuid", lambda: 0)
     assert f"Empty: {default()} for root" in SHIPPED.read_text()
 
 
-def test_without_anything_the_defaults_count(tmp_path, monkeypatch):
+def test_defaults_apply_without_any_source(tmp_path, monkeypatch):
     monkeypatch.setattr(paths, "SYSTEM", paths.BaseDirectories(str(tmp_path), str(tmp_path), str(tmp_path)))
     assert load(None, {"HOME": str(tmp_path)}, {}) == Config()
 
 
-def test_flags_override_the_environment_which_overrides_the_file(write):
+def test_precedence_is_flags_then_environment_then_file(write):
     path = write('[worker]\nslots = 2\ncpus = 2\nmemory = "2GiB"\n')
     config = load(path, {"TASKD_WORKER_CPUS": "3", "TASKD_WORKER_MEMORY": "3GiB"}, {"worker.memory": "4GiB"})
     assert (config.worker.slots, config.worker.cpus, config.worker.memory) == (2, 3.0, 4 << 30)
@@ -60,7 +60,7 @@ def test_flags_override_the_environment_which_overrides_the_file(write):
 
 
 @pytest.mark.parametrize("is_root", [True, False])
-def test_the_usual_file_is_the_users_own_or_as_root_the_systems(tmp_path, monkeypatch, is_root):
+def test_default_file_is_per_user_or_system_wide_for_root(tmp_path, monkeypatch, is_root):
     monkeypatch.setattr(paths.os, "geteuid", lambda: 0 if is_root else 1000)
     monkeypatch.setattr(paths, "SYSTEM", paths.BaseDirectories(str(tmp_path / "etc"), "", ""))
     for directory, cluster in (("etc", "of-root"), ("xdg/taskd", "of-user")):
@@ -70,7 +70,7 @@ def test_the_usual_file_is_the_users_own_or_as_root_the_systems(tmp_path, monkey
     assert config.node.cluster == ("of-root" if is_root else "of-user")
 
 
-def test_every_kind_of_value_is_read_from_toml_and_from_text(write):
+def test_toml_and_environment_parse_to_same_values(write):
     from_file = load(
         write("""
 [node]
@@ -125,12 +125,12 @@ socket_mode = "0600"
     assert from_file.node.state_dir == "/var/lib/elsewhere"
 
 
-def test_flags_may_be_text_or_values():
+def test_flags_accept_strings_or_typed_values():
     config = load(None, {}, {"node.id": "5", "network.join": ("a:1", "a:1", "b"), "network.mdns": False})
     assert (config.node.id, config.network.join, config.network.mdns) == (5, ("a:1", "b:7710"), False)
 
 
-def test_relative_paths_start_here_on_the_command_line_and_are_refused_in_the_file(write, tmp_path, monkeypatch):
+def test_relative_paths_resolve_in_flags_but_are_rejected_in_file(write, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", "/home/someone")
     environ = {"TASKD_NODE_KEY_FILE": "~/key", "TASKD_WORKER_HANDLER_PATH": "a,/b"}
@@ -138,30 +138,38 @@ def test_relative_paths_start_here_on_the_command_line_and_are_refused_in_the_fi
     assert config.node.state_dir == str(tmp_path.parent / "state")
     assert config.node.key_file == "/home/someone/key"
     assert config.worker.handler_path == (str(tmp_path / "a"), "/b")
-    (problem,) = problems(write('[node]\nstate_dir = "state"\n'))
+    (problem,) = load_errors(write('[node]\nstate_dir = "state"\n'))
     assert "[node] state_dir" in problem
     assert 'must be an absolute path, or one that begins with "~/"' in problem
 
 
-def test_variables_of_tasks_and_clients_are_passed_over():
+def test_task_and_client_variables_are_ignored():
     from taskd.config.sources import OTHER_VARIABLES
 
-    own = ("TASKD_JOB_ID", "TASKD_BACKUP_DIR", "TASKD_HOME", "TASKD_VERSION", "TASKD_NODE", "TASKD_PORT", "TASKD_")
-    environ = dict.fromkeys((*OTHER_VARIABLES, *own), "1")
+    unrelated = (
+        "TASKD_JOB_ID",
+        "TASKD_BACKUP_DIR",
+        "TASKD_HOME",
+        "TASKD_VERSION",
+        "TASKD_NODE",
+        "TASKD_PORT",
+        "TASKD_",
+    )
+    environ = dict.fromkeys((*OTHER_VARIABLES, *unrelated), "1")
     assert load(None, environ, {"node.id": 1}) == load(None, {}, {"node.id": 1})
 
 
 # -- Validation --------------------------------------------------------------------------------------------------------
 
 
-def test_the_errors_are_those_of_the_document(write):
+def test_error_messages_match_documentation(write):
     path = write('[worker]\nslots = "many"\nslot = 3\n')
-    found = problems(path, {"TASKD_NODE_LOG_LEVEL": "warn"})
-    shown = "\n".join(found).replace(str(path), "/etc/taskd/taskd.toml")
-    assert f"```\n{shown}\n```" in DOCUMENT.read_text()
+    errors = load_errors(path, {"TASKD_NODE_LOG_LEVEL": "warn"})
+    text = "\n".join(errors).replace(str(path), "/etc/taskd/taskd.toml")
+    assert f"```\n{text}\n```" in DOCUMENT.read_text()
 
 
-def test_the_first_wrong_key_is_named_for_programs(write):
+def test_error_field_is_first_invalid_key(write):
     with pytest.raises(ConfigError) as caught:
         load(write("[worker]\nslots = -1\n"), {}, {"node.id": -1})
     assert caught.value.field == "worker.slots"
@@ -217,9 +225,9 @@ def test_the_first_wrong_key_is_named_for_programs(write):
         ("[node", "is not valid TOML: Expected ']'"),
     ],
 )
-def test_a_wrong_setting_is_explained(write, text, expected):
+def test_invalid_setting_gets_specific_error(write, text, expected):
     path = write(text)
-    (problem,) = problems(path)
+    (problem,) = load_errors(path)
     assert problem.startswith(f"{path}: ")
     assert expected in problem
 
@@ -242,44 +250,44 @@ def test_a_wrong_setting_is_explained(write, text, expected):
         ("TASKD_WORKER_CPUS", "1e400", "must be a number from 0 to 1000000"),
     ],
 )  # fmt: skip
-def test_a_wrong_environment_variable_is_explained(variable, text, expected):
-    (problem,) = problems(None, {variable: text})
+def test_invalid_environment_variable_gets_specific_error(variable, text, expected):
+    (problem,) = load_errors(None, {variable: text})
     assert problem.startswith("the environment: ")
     assert expected in problem
     assert problem.isprintable()
 
 
-def test_a_heartbeat_that_the_timeout_cannot_wait_for_is_refused(write):
-    (problem,) = problems(write("[network]\npeer_timeout_s = 1.5\n"), network__heartbeat_s="1")
+def test_peer_timeout_below_twice_heartbeat_is_rejected(write):
+    (problem,) = load_errors(write("[network]\npeer_timeout_s = 1.5\n"), network__heartbeat_s="1")
     assert "network.heartbeat_s = 1.0 (the command line), network.peer_timeout_s = 1.5 (" in problem
     assert "at least twice the heartbeat" in problem
 
 
-def test_a_key_in_place_of_its_file_is_refused_and_not_shown(write):
+def test_key_given_as_key_file_is_rejected_without_leaking(write):
     key = "taskd-worker-key-v1:c2VjcmV0"
-    for found in (
-        problems(write(f'[node]\nkey_file = "{key}"\n')),
-        problems(environ={"TASKD_NODE_KEY_FILE": key}),
-        problems(node__key_file=key),
+    for errors in (
+        load_errors(write(f'[node]\nkey_file = "{key}"\n')),
+        load_errors(environ={"TASKD_NODE_KEY_FILE": key}),
+        load_errors(node__key_file=key),
     ):
-        assert "put it in a file" in found[0]
-        assert "c2VjcmV0" not in found[0]
+        assert "put it in a file" in errors[0]
+        assert "c2VjcmV0" not in errors[0]
 
 
-def test_a_file_that_cannot_be_read_is_named(tmp_path, write):
-    assert problems(tmp_path / "none") == [f"{tmp_path / 'none'}: there is no such file"]
-    assert problems(tmp_path) == [f"{tmp_path}: cannot be read: Is a directory"]
-    assert "is not a configuration" in problems(write("#" * (1 << 20) + "\n"))[0]
+def test_unreadable_or_malformed_file_is_reported(tmp_path, write):
+    assert load_errors(tmp_path / "none") == [f"{tmp_path / 'none'}: there is no such file"]
+    assert load_errors(tmp_path) == [f"{tmp_path}: cannot be read: Is a directory"]
+    assert "is not a configuration" in load_errors(write("#" * (1 << 20) + "\n"))[0]
     path = write("")
     path.write_bytes(b"[node]\nname = '\xff'\n")
-    assert f"{path}: is not valid TOML" in problems(path)[0]
-    assert "is not valid TOML" in problems(write("[node]\nid = " + "[" * 100_000))[0]
+    assert f"{path}: is not valid TOML" in load_errors(path)[0]
+    assert "is not valid TOML" in load_errors(write("[node]\nid = " + "[" * 100_000))[0]
 
 
-def test_very_many_problems_are_counted_not_listed(write):
-    found = problems(write("[node]\n" + "".join(f"x{number} = 1\n" for number in range(50))))
-    assert len(found) == 21
-    assert found[-1] == "and 30 more"
+def test_long_error_list_is_truncated(write):
+    errors = load_errors(write("[node]\n" + "".join(f"x{number} = 1\n" for number in range(50))))
+    assert len(errors) == 21
+    assert errors[-1] == "and 30 more"
 
 
 JUNK = st.recursive(
@@ -290,7 +298,7 @@ JUNK = st.recursive(
 
 
 @given(key=st.sampled_from(list(SETTINGS)), value=JUNK)
-def test_any_value_is_accepted_or_refused_with_a_message(key, value):
+def test_any_value_is_accepted_or_raises_config_error(key, value):
     try:
         config = load(Path("/dev/null"), {}, {key: value})
     except ConfigError as error:
@@ -302,7 +310,7 @@ def test_any_value_is_accepted_or_refused_with_a_message(key, value):
 # -- Reloading ---------------------------------------------------------------------------------------------------------
 
 
-def test_changes_are_sorted_into_those_that_need_a_restart_and_those_that_do_not():
+def test_changes_are_split_into_reloadable_and_restart_required():
     old = load(None, {}, {"worker.slots": 1, "node.id": 1, "node.log_level": "info"})
     new = load(None, {}, {"worker.slots": 2, "node.id": 2, "node.log_level": "info"})
     assert changed_keys(old, new) == (["worker.slots"], ["node.id"])
@@ -310,45 +318,45 @@ def test_changes_are_sorted_into_those_that_need_a_restart_and_those_that_do_not
     assert set(SETTINGS) >= RELOADABLE
 
 
-def test_the_core_has_the_same_settings_of_the_scheduler():
-    ours = Config().scheduler
+def test_scheduler_defaults_match_core_settings():
+    scheduler = Config().scheduler
     for name, default in msgspec.structs.asdict(CoreSettings()).items():
         if name in ("window", "is_shared", "preemption_wait_s", "preemption_exempt_s") or name.startswith("history_"):
             continue  # Not exposed to operators.
         # Keys of durations that accept text such as "7d" have no unit suffix.
-        key = name if hasattr(ours, name) else name.removesuffix("_s")
-        assert getattr(ours, key) == default, name
+        key = name if hasattr(scheduler, name) else name.removesuffix("_s")
+        assert getattr(scheduler, key) == default, name
 
 
-def test_the_mesh_has_the_same_port():
+def test_default_port_matches_mesh():
     assert PORT_DEFAULT == MESH_PORT_DEFAULT
 
 
 # -- The shipped file --------------------------------------------------------------------------------------------------
 
 
-def test_the_shipped_file_changes_nothing(write):
+def test_shipped_file_equals_defaults(write):
     assert load(SHIPPED, {}, {}) == load(write(""), {}, {})
 
 
-def test_the_shipped_file_has_every_setting_with_its_default_and_reason():
-    found: list[str] = []
-    section = why = ""
+def test_shipped_file_documents_every_setting_and_default():
+    documented: list[str] = []
+    section = previous_line = ""
     for line in SHIPPED.read_text().splitlines():
         if line.startswith("["):
             section = line.strip("[]")
         elif line.startswith("#") and " = " in line and not line.startswith("# "):
             name, value = next(iter(tomllib.loads(line.removeprefix("#")).items()))
             key = f"{section}.{name}"
-            found.append(key)
+            documented.append(key)
             assert SETTINGS[key].read(value) == value_of(Config(), key), key
-            assert why.startswith("# "), f"add a comment above {key} that explains it"
-        why = line
-    missing = [key for key in SETTINGS if key not in found]
+            assert previous_line.startswith("# "), f"add a comment above {key} that explains it"
+        previous_line = line
+    missing = [key for key in SETTINGS if key not in documented]
     assert not missing, f"add to config/taskd.toml, each with its default and a line about it: {missing}"
-    assert found == list(SETTINGS), "the order in config/taskd.toml differs from settings.py"
+    assert documented == list(SETTINGS), "the order in config/taskd.toml differs from settings.py"
 
 
 @pytest.mark.parametrize(("text", "gpus"), [("2", 2.0), ("0,2", ("0", "2"))])
-def test_a_variable_gives_the_number_of_gpus_or_a_list_of_them(text: str, gpus: object) -> None:
+def test_gpus_variable_accepts_count_or_list(text: str, gpus: object) -> None:
     assert load(None, {"TASKD_WORKER_GPUS": text}, {}).worker.gpus == gpus

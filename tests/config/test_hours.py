@@ -15,7 +15,7 @@ OFFICE = ("Mon-Fri 19:00-07:00", "Sat-Sun")
 DAYS = {"Mon": 21, "Tue": 22, "Fri": 25, "Sat": 26, "Sun": 27}  # of December 2026
 
 
-def closed(hours: tuple[str, ...], day: str, time: str) -> int:
+def minutes_unavailable(hours: tuple[str, ...], day: str, time: str) -> int:
     hour, minute = map(int, time.split(":"))
     return minutes_until_available(hours, datetime(2026, 12, DAYS[day], hour, minute, 59))
 
@@ -38,11 +38,11 @@ def closed(hours: tuple[str, ...], day: str, time: str) -> int:
         (("Mon 09:00-09:00",), "Tue", "09:00", 6 * 24 * 60),
     ],
 )
-def test_hours(hours: tuple[str, ...], day: str, time: str, expected: int) -> None:
-    assert closed(load(None, {}, {"worker.hours": hours}).worker.hours, day, time) == expected
+def test_minutes_until_worker_is_available(hours: tuple[str, ...], day: str, time: str, expected: int) -> None:
+    assert minutes_unavailable(load(None, {}, {"worker.hours": hours}).worker.hours, day, time) == expected
 
 
 @pytest.mark.parametrize("text", ["Mon-Fry", "19:00-07:00", "Mon,Wed 12:00-13:00", "Mon 19-07", "Mon 25:00-07:00", ""])
-def test_wrong_hours_are_refused_with_an_example(text: str) -> None:
+def test_invalid_hours_are_rejected_with_example(text: str) -> None:
     with pytest.raises(ConfigError, match='"Mon-Fri 19:00-07:00" or "Sat-Sun"'):
         load(Path("/dev/null"), {}, {"worker.hours": [text]})

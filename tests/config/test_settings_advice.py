@@ -12,7 +12,7 @@ from taskd.errors import ConfigError
 from taskd.util.formats.urls import STORE_URL_EXAMPLE
 from tests.support.advice import Remedy
 
-IN_THE_FILE = {
+FILE_CASES = {
     "a duration": Remedy(
         "node.key_grace = 'long'",
         r"such as (\S+) or (\S+), .* to \S+",
@@ -69,29 +69,29 @@ IN_THE_FILE = {
         "xyz.name = 'a'", r"valid sections are (\w+)", "ADVICE.name = 'a'", [{"node.name": "a"}]
     ),
 }
-NAMES_OF_VARIABLES = {
+VARIABLE_CASES = {
     "a variable without a section": Remedy("TASKD_SLOTS", r"you mean (\w+)", "ADVICE", [3]),
     "a misspelt section": Remedy("TASKD_WORKERS_SLOTS", r"the section (\w+)", "TASKD_ADVICE_SLOTS", [3]),
 }
 
 
-@pytest.mark.parametrize("name", IN_THE_FILE)
-def test_the_advice_for_the_file_works(tmp_path: Path, name: str) -> None:
+@pytest.mark.parametrize("name", FILE_CASES)
+def test_advice_for_config_file_error_works(tmp_path: Path, name: str) -> None:
     def changed_by(text: str) -> dict[str, object]:
         (tmp_path / "taskd.toml").write_text(text)
         config = load(tmp_path / "taskd.toml", {})
         return {key: value_of(config, key) for key in SETTINGS if value_of(config, key) != value_of(Config(), key)}
 
-    remedy = IN_THE_FILE[name]
-    with pytest.raises(ConfigError) as refusal:
-        changed_by(remedy.refused)
-    assert [changed_by(text) for text in remedy.inputs_after(refusal.value.message)] == remedy.values
+    remedy = FILE_CASES[name]
+    with pytest.raises(ConfigError) as caught:
+        changed_by(remedy.invalid_input)
+    assert [changed_by(text) for text in remedy.inputs_after(caught.value.message)] == remedy.values
 
 
-@pytest.mark.parametrize("name", NAMES_OF_VARIABLES)
-def test_the_advice_for_a_variable_works(name: str) -> None:
-    remedy = NAMES_OF_VARIABLES[name]
-    with pytest.raises(ConfigError) as refusal:
-        load("/dev/null", {remedy.refused: "3"})
-    variables = remedy.inputs_after(refusal.value.message)
+@pytest.mark.parametrize("name", VARIABLE_CASES)
+def test_advice_for_environment_variable_works(name: str) -> None:
+    remedy = VARIABLE_CASES[name]
+    with pytest.raises(ConfigError) as caught:
+        load("/dev/null", {remedy.invalid_input: "3"})
+    variables = remedy.inputs_after(caught.value.message)
     assert [load("/dev/null", {variable: "3"}).worker.slots for variable in variables] == remedy.values

@@ -55,7 +55,7 @@ def test_constraints_are_parsed(text: str, constraint: Constraint, canonical: st
         ("zone in " + ",".join(map(str, range(VALUES_MAX + 1))), "64 are allowed"),
     ],
 )
-def test_invalid_constraints_are_explained(text: str, complaint: str) -> None:
+def test_invalid_constraint_gets_specific_error(text: str, complaint: str) -> None:
     with pytest.raises(ValueError, match=complaint):
         parse(text)
 
@@ -83,17 +83,17 @@ def test_invalid_constraints_are_explained(text: str, complaint: str) -> None:
         ("!zone", {"zone": ""}, False),
     ],
 )
-def test_matches(text: str, labels: dict[str, str], verdict: bool) -> None:
+def test_constraint_matches_labels(text: str, labels: dict[str, str], verdict: bool) -> None:
     assert matches(parse(text), labels) is verdict
 
 
-def test_label_keys() -> None:
+def test_label_key_validation() -> None:
     assert all(is_label_key(key) for key in ("a", "A-b", "example.org/x_y", "9"))
     assert not any(is_label_key(key) for key in ("", ".a", "a-", "a b", "a=b", "ä", "a\n"))
 
 
 @given(st.text(max_size=80))
-def test_any_text_round_trips_or_is_refused(text: str) -> None:
+def test_any_text_round_trips_or_is_rejected(text: str) -> None:
     try:
         constraint = parse(text)
     except ValueError:
@@ -109,15 +109,15 @@ SIZES = st.tuples(st.sampled_from([1, 9, 40, 1024, 40960]), st.sampled_from(list
 def test_sizes_are_compared_as_bytes(label, wanted):
     labels = {"gpu.memory": f"{label[0]}{label[1]}"}
     difference = label[0] * FACTORS[label[1]] - wanted[0] * FACTORS[wanted[1]]
-    for sign, is_met in {">=": difference >= 0, "=": difference == 0, "!=": difference != 0}.items():
-        assert matches(parse(parse_submitted(f"gpu.memory{sign}{wanted[0]}{wanted[1]}").text), labels) == is_met
+    for operator, is_met in {">=": difference >= 0, "=": difference == 0, "!=": difference != 0}.items():
+        assert matches(parse(parse_submitted(f"gpu.memory{operator}{wanted[0]}{wanted[1]}").text), labels) == is_met
 
 
 @pytest.mark.parametrize("comparison", [">=40", "=40", "!=40", " in 40GiB,80", "=large"])
-def test_the_memory_of_a_gpu_needs_a_unit(comparison):
+def test_gpu_memory_constraint_requires_unit(comparison):
     with pytest.raises(ValueError, match="needs a size with a unit"):
         parse_submitted(f"gpu.memory{comparison}")
 
 
-def test_other_labels_are_equal_only_as_text():
+def test_non_size_labels_are_compared_as_strings():
     assert not matches(parse("model=1.5b"), {"model": "2b"})

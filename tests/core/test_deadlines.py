@@ -14,7 +14,7 @@ OPERATIONS = st.lists(st.tuples(st.sampled_from(("set", "clear", "pop")), st.int
 
 
 @given(OPERATIONS)
-def test_deadlines_behave_like_a_dictionary_model(operations: list[Operation]) -> None:
+def test_deadlines_match_dict_model(operations: list[Operation]) -> None:
     deadlines: Deadlines[int] = Deadlines()
     model: dict[int, tuple[float, int]] = {}  # key -> (due time, insertion order)
     for order, (operation, key, time) in enumerate(operations):
@@ -28,14 +28,14 @@ def test_deadlines_behave_like_a_dictionary_model(operations: list[Operation]) -
         else:
             due = sorted((item, key) for key, item in model.items() if item[0] <= time)
             assert deadlines.pop_due(time) == [key for _, key in due]
-            for _, gone in due:
-                del model[gone]
+            for _, expired in due:
+                del model[expired]
         assert len(deadlines) == len(model)
         assert deadlines.next() == min((due for due, _ in model.values()), default=None)
         assert [deadlines.get(key) for key in range(6)] == [model[key][0] if key in model else None for key in range(6)]
 
 
-def test_equal_deadlines_come_in_the_order_of_setting() -> None:
+def test_equal_deadlines_pop_in_insertion_order() -> None:
     deadlines: Deadlines[object] = Deadlines()
     keys = [object() for _ in range(5)]  # Keys that cannot be ordered.
     for key in keys:
@@ -46,7 +46,7 @@ def test_equal_deadlines_come_in_the_order_of_setting() -> None:
 
 
 @given(OPERATIONS)
-def test_cleared_and_moved_deadlines_do_not_pile_up(operations: list[Operation]) -> None:
+def test_stale_heap_entries_are_bounded(operations: list[Operation]) -> None:
     deadlines: Deadlines[int] = Deadlines()
     for _ in range(20):
         for operation, key, time in operations:
@@ -57,7 +57,7 @@ def test_cleared_and_moved_deadlines_do_not_pile_up(operations: list[Operation])
             assert len(deadlines._heap) <= STALE_ITEMS_MIN + 2 * len(deadlines)
 
 
-def test_setting_and_clearing_a_deadline_does_not_grow_memory() -> None:
+def test_repeated_set_and_clear_does_not_grow_heap() -> None:
     deadlines: Deadlines[str] = Deadlines()
     deadlines.set("far", 1e9)
     for _ in range(1000):

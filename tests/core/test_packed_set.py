@@ -21,45 +21,45 @@ def element(number: int) -> bytes:
 
 
 @given(operations, st.integers(1, 4))
-def test_the_packed_set_behaves_like_a_sorted_set(steps: list[tuple[str, int]], chunk: int) -> None:
-    packed_before, packed_set.CHUNK_ELEMENTS = packed_set.CHUNK_ELEMENTS, chunk
+def test_packed_set_matches_sorted_list_model(steps: list[tuple[str, int]], chunk: int) -> None:
+    original_chunk_size, packed_set.CHUNK_ELEMENTS = packed_set.CHUNK_ELEMENTS, chunk
     try:
-        made = PackedSet(2)
+        packed = PackedSet(2)
     finally:
-        packed_set.CHUNK_ELEMENTS = packed_before
+        packed_set.CHUNK_ELEMENTS = original_chunk_size
     model: list[bytes] = []
     for name, number in steps:
-        one = element(number)
-        at = bisect_left(model, one)
-        is_there = at < len(model) and model[at] == one
+        item = element(number)
+        position = bisect_left(model, item)
+        is_present = position < len(model) and model[position] == item
         match name:
             case "add":
-                made.add(one)
-                if not is_there:
-                    model.insert(at, one)
+                packed.add(item)
+                if not is_present:
+                    model.insert(position, item)
             case "extend":  # Ascending, unless the last two are equal.
-                many = [element(number), element(number + 1), element(number + 3), element(number + 3 - number % 2)]
-                made.extend(b"".join(many))
-                model = sorted({*model, *many})
+                items = [element(number), element(number + 1), element(number + 3), element(number + 3 - number % 2)]
+                packed.extend(b"".join(items))
+                model = sorted({*model, *items})
             case "discard":
-                assert made.discard(one) == is_there
-                if is_there:
-                    del model[at]
+                assert packed.discard(item) == is_present
+                if is_present:
+                    del model[position]
             case "take":
-                assert made.take(number % 7) == model[: number % 7]
+                assert packed.take(number % 7) == model[: number % 7]
                 del model[: number % 7]
             case "peek":
-                assert made.starting_with(b"", number) == model[:number]
+                assert packed.starting_with(b"", number) == model[:number]
             case "below":
-                assert made.count_below(one) == at
+                assert packed.count_below(item) == position
             case _:
-                assert (one in made) == is_there
-        assert len(made) == len(model)
-        assert made.first() == (model[0] if model else None)
-    assert made.starting_with(b"", 10_000) == model
+                assert (item in packed) == is_present
+        assert len(packed) == len(model)
+        assert packed.first() == (model[0] if model else None)
+    assert packed.starting_with(b"", 10_000) == model
 
 
-def test_many_items_can_be_added_at_once_in_any_order() -> None:
-    made = PackedSet(2)
-    made.extend(b"".join(element(number) for number in (*range(0, 5000, 2), *range(1, 5000, 2))))
-    assert made.starting_with(b"", 10_000) == [element(number) for number in range(5000)]
+def test_extend_accepts_unsorted_items() -> None:
+    packed = PackedSet(2)
+    packed.extend(b"".join(element(number) for number in (*range(0, 5000, 2), *range(1, 5000, 2))))
+    assert packed.starting_with(b"", 10_000) == [element(number) for number in range(5000)]

@@ -18,7 +18,7 @@ def task(number: int, **options: object) -> Task:
     return Task(number.to_bytes(16, "big"), spec, b"", TaskState.QUEUED, Record([]))
 
 
-def first(queue: ReadyQueue) -> ClassQueue:
+def first_class_queue(queue: ReadyQueue) -> ClassQueue:
     """Return the class queue whose head ranks first."""
     return min([*queue.fresh, *queue.stuck], key=lambda class_queue: class_queue.head() or ())
 
@@ -35,24 +35,22 @@ TASKS = st.lists(
 
 
 @given(TASKS, st.data())
-def test_the_order_is_by_priority_age_and_id_after_any_removal(
-    options: list[dict[str, object]], data: st.DataObject
-) -> None:
+def test_order_is_priority_age_id_after_any_removals(options: list[dict[str, object]], data: st.DataObject) -> None:
     queue = ReadyQueue(10_000)
     tasks = [task(number, **option) for number, option in enumerate(options)]
     for it in tasks:
         queue.push(it)
-    gone = data.draw(st.sets(st.sampled_from(tasks))) if tasks else set()
-    for it in sorted(gone, key=rank_of):
+    removed = data.draw(st.sets(st.sampled_from(tasks))) if tasks else set()
+    for it in sorted(removed, key=rank_of):
         queue.remove(it)
-    expected = sorted((it for it in tasks if it not in gone), key=rank_of)
+    expected = sorted((it for it in tasks if it not in removed), key=rank_of)
     assert [queue.position(it, lambda scheduling_class: 0) for it in expected] == list(range(len(expected)))
-    again = data.draw(st.integers(0, 3))
+    requeues_left = data.draw(st.integers(0, 3))
     popped = []
     while queue.waiting_counts():
-        it = queue.pop(first(queue))
-        if again:  # A requeued task keeps its position.
-            again -= 1
+        it = queue.pop(first_class_queue(queue))
+        if requeues_left:  # A requeued task keeps its position.
+            requeues_left -= 1
             queue.push(it)
         else:
             popped.append(it)
@@ -60,7 +58,7 @@ def test_the_order_is_by_priority_age_and_id_after_any_removal(
     assert [*queue.fresh, *queue.stuck] == []
 
 
-def test_tasks_with_equal_needs_share_a_scheduling_class() -> None:
+def test_tasks_with_equal_requirements_share_scheduling_class() -> None:
     queue = ReadyQueue(10_000)
     one, same, other = task(1, resources={"gpus": 1}), task(2, resources={"gpus": 1}), task(3, constraints=("zone=a",))
     for it in (one, same, other):
@@ -69,20 +67,20 @@ def test_tasks_with_equal_needs_share_a_scheduling_class() -> None:
     assert [len(class_queue) for class_queue in [*queue.fresh, *queue.stuck]] == [2, 1]
 
 
-def test_zero_resources_are_not_needs() -> None:
+def test_zero_resource_requests_are_ignored() -> None:
     assert SchedulingClass(TaskSpec("command", resources={"gpus": 0})).needs == ()
 
 
-def test_empty_scheduling_classes_are_forgotten_when_there_are_many() -> None:
+def test_empty_scheduling_classes_are_evicted_above_limit() -> None:
     queue = ReadyQueue(10_000)
     for number in range(3 * CLASSES_KEPT):
         it = task(number, resources={"cpus": number + 1})
         queue.push(it)
-        queue.pop(first(queue))
+        queue.pop(first_class_queue(queue))
     assert len(queue._scheduling_classes) == len(queue._class_queues) <= CLASSES_KEPT
 
 
-def test_scheduling_classes_with_waiting_tasks_are_always_kept() -> None:
+def test_scheduling_classes_with_queued_tasks_are_never_evicted() -> None:
     queue = ReadyQueue(10_000)
     tasks = [task(number, resources={"cpus": number + 1}) for number in range(3 * CLASSES_KEPT)]
     for it in tasks:
@@ -91,15 +89,15 @@ def test_scheduling_classes_with_waiting_tasks_are_always_kept() -> None:
     assert all(queue.class_of(it.spec) is it.scheduling_class for it in tasks)
 
 
-def test_a_task_that_returns_after_its_class_was_forgotten_is_found() -> None:
+def test_task_can_be_requeued_after_its_class_is_evicted() -> None:
     queue = ReadyQueue(10_000)
-    back = task(1, resources={"gpus": 7})
-    queue.push(back)
-    queue.pop(first(queue))
+    requeued = task(1, resources={"gpus": 7})
+    queue.push(requeued)
+    queue.pop(first_class_queue(queue))
     for number in range(2 * CLASSES_KEPT):
         queue.class_of(TaskSpec("command", resources={"cpus": number + 1}))
-    queue.push(back)
-    assert queue.pop(first(queue)) is back
+    queue.push(requeued)
+    assert queue.pop(first_class_queue(queue)) is requeued
 
 
 def test_tasks_on_disk_can_have_any_number_of_classes() -> None:
@@ -110,7 +108,7 @@ def test_tasks_on_disk_can_have_any_number_of_classes() -> None:
     assert sum(queue.waiting_counts().values()) == 2 * CLASSES_KEPT
 
 
-def test_cancelled_tasks_leave_nothing_behind() -> None:
+def test_removed_tasks_do_not_accumulate_in_heap() -> None:
     queue = ReadyQueue(10_000)
     tasks = [task(number) for number in range(10_000)]
     for it in tasks:
@@ -122,7 +120,7 @@ def test_cancelled_tasks_leave_nothing_behind() -> None:
     assert len(class_queue._heap) <= STALE_RANKS_MIN
 
 
-def test_the_mean_duration_starts_at_the_first_sample_and_moves_slowly() -> None:
+def test_mean_duration_is_moving_average_seeded_by_first_sample() -> None:
     scheduling_class = SchedulingClass(TaskSpec("command"))
     assert scheduling_class.mean_s is None
     scheduling_class.record_duration(10.0)
@@ -131,10 +129,10 @@ def test_the_mean_duration_starts_at_the_first_sample_and_moves_slowly() -> None
     assert scheduling_class.mean_s == 9.0
 
 
-def test_a_page_goes_over_priorities_in_their_order() -> None:
+def test_page_is_filled_in_priority_order() -> None:
     queue = ReadyQueue(window=12)
-    for place, priority in enumerate((1, 3, 2)):
-        timed_ids = b"".join(pack_timed_id(1e9 + place + 10 * age, bytes([place, age]) * 8) for age in range(3))
+    for index, priority in enumerate((1, 3, 2)):
+        timed_ids = b"".join(pack_timed_id(1e9 + index + 10 * age, bytes([index, age]) * 8) for age in range(3))
         queue.load(TaskSpec("command", priority=priority, submitted_s=1e9), timed_ids)
     ((class_queue, page),) = queue.next_pages(1024)
     assert [unpack_timed_id(timed_id)[0] - 1e9 for timed_id in page] == [1, 11, 21, 2, 12, 22]

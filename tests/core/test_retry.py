@@ -19,7 +19,7 @@ def record(*outcomes: Outcome | None, started_utc: float = 5.0) -> Record:
     return Record([Attempt(n, term, 1, 11, 1.0, started_utc, outcome=outcome) for n, outcome in enumerate(outcomes, 1)])
 
 
-class Fixed(Random):
+class ConstantRandom(Random):
     """A Random whose `random` always returns the same value in [0, 1)."""
 
     def __init__(self, value: float) -> None:
@@ -41,28 +41,28 @@ class Fixed(Random):
     st.integers(1, RETRIES_MAX + 1),
     st.integers(0, 100),
 )
-def test_the_wait_is_within_its_bounds_however_often_it_failed(backoff: Backoff, count: int, seed: int) -> None:
+def test_backoff_stays_within_jitter_bounds(backoff: Backoff, count: int, seed: int) -> None:
     wait_s = retry.backoff_delay_s(backoff, count, Random(seed))
     try:
-        plain_s = min(backoff.initial_s * backoff.factor ** (count - 1), backoff.max_s)
+        base_s = min(backoff.initial_s * backoff.factor ** (count - 1), backoff.max_s)
     except OverflowError:
-        plain_s = backoff.max_s if backoff.initial_s else 0.0
-    assert plain_s * (1 - backoff.jitter) <= wait_s <= plain_s * (1 + backoff.jitter)
+        base_s = backoff.max_s if backoff.initial_s else 0.0
+    assert base_s * (1 - backoff.jitter) <= wait_s <= base_s * (1 + backoff.jitter)
 
 
 @pytest.mark.parametrize(("count", "plain_s"), [(1, 10.0), (2, 30.0), (3, 90.0), (4, 100.0), (10_000, 100.0)])
-def test_the_wait_grows_up_to_its_maximum(count: int, plain_s: float) -> None:
+def test_backoff_grows_exponentially_up_to_max(count: int, plain_s: float) -> None:
     backoff = Backoff(initial_s=10.0, factor=3.0, max_s=100.0, jitter=0.5)
-    assert retry.backoff_delay_s(backoff, count, Fixed(0.5)) == pytest.approx(plain_s)
-    assert retry.backoff_delay_s(backoff, count, Fixed(0.0)) == pytest.approx(plain_s * 0.5)
-    assert retry.backoff_delay_s(backoff, count, Fixed(1 - 1e-12)) == pytest.approx(plain_s * 1.5)
+    assert retry.backoff_delay_s(backoff, count, ConstantRandom(0.5)) == pytest.approx(plain_s)
+    assert retry.backoff_delay_s(backoff, count, ConstantRandom(0.0)) == pytest.approx(plain_s * 0.5)
+    assert retry.backoff_delay_s(backoff, count, ConstantRandom(1 - 1e-12)) == pytest.approx(plain_s * 1.5)
 
 
-def test_no_wait_stays_none_where_the_factor_overflows() -> None:
-    assert retry.backoff_delay_s(Backoff(initial_s=0.0, factor=1e6), RETRIES_MAX, Fixed(0.5)) == 0.0
+def test_zero_backoff_stays_zero_when_factor_overflows() -> None:
+    assert retry.backoff_delay_s(Backoff(initial_s=0.0, factor=1e6), RETRIES_MAX, ConstantRandom(0.5)) == 0.0
 
 
-def test_only_failures_of_the_task_itself_count_against_retries() -> None:
+def test_only_task_failures_count_against_retries() -> None:
     assert retry.count_failures(record(*Outcome, None)) == len(Outcome) - 5
     assert retry.count_failures(record(Outcome.OK, Outcome.LOST, Outcome.PREEMPTED, None)) == 0
 

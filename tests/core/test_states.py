@@ -27,51 +27,51 @@ from taskd.core.tasks.task import IllegalTransition, Task
 from taskd.protocol.messages import AttemptEnded, AttemptKey, CommitId, Finished, Term
 from tests.scheduler.arrays import submit as submit_array
 from tests.scheduler.schedulers import cluster, merged_with_a_stale_deferral, merged_with_an_unstarted_attempt
-from tests.support.core_world import World, elsewhere, offer
+from tests.support.core_simulation import CoreSimulation, foreign_attempt_key, offer
 
 S = TaskState
-FIRST = (S.SCHEDULED, S.WAITING, S.QUEUED, S.OPEN)
+INITIAL_STATES = (S.SCHEDULED, S.WAITING, S.QUEUED, S.OPEN)
 
 
-def new(state: TaskState = S.QUEUED) -> Task:
+def new_task(state: TaskState = S.QUEUED) -> Task:
     return Task(bytes(16), TaskSpec("command", submitted_s=5.0), b"", state, Record([]))
 
 
-@given(st.sampled_from(FIRST), st.lists(st.sampled_from(S), max_size=40))
-def test_a_move_is_in_the_table_or_refused_without_a_trace(first: TaskState, wishes: list[TaskState]) -> None:
-    task = new(first)
-    for number, wish in enumerate(wishes):
+@given(st.sampled_from(INITIAL_STATES), st.lists(st.sampled_from(S), max_size=40))
+def test_illegal_transition_raises_and_leaves_task_unchanged(first: TaskState, wishes: list[TaskState]) -> None:
+    task = new_task(first)
+    for number, target in enumerate(wishes):
         before, changed_s = task.state, task.changed_s
-        if wish in TRANSITIONS[before]:
-            task.move(wish, 10.0 + number)
-            assert (task.state, task.changed_s) == (wish, 10.0 + number)
-            assert task.finished_s == (10.0 + number if wish.is_final else 0.0)
+        if target in TRANSITIONS[before]:
+            task.move(target, 10.0 + number)
+            assert (task.state, task.changed_s) == (target, 10.0 + number)
+            assert task.finished_s == (10.0 + number if target.is_final else 0.0)
         else:
-            with pytest.raises(IllegalTransition, match=rf"{before.name} -> {wish.name}, attempts \[\]$"):
-                task.move(wish, 10.0 + number)
+            with pytest.raises(IllegalTransition, match=rf"{before.name} -> {target.name}, attempts \[\]$"):
+                task.move(target, 10.0 + number)
             assert (task.state, task.changed_s) == (before, changed_s)
 
 
-def test_the_table_covers_every_state() -> None:
+def test_transition_table_covers_every_state() -> None:
     assert set(TRANSITIONS) == set(S)
 
 
-def test_a_final_state_has_no_way_out_and_every_other_leads_to_one() -> None:
-    assert {state for state, following in TRANSITIONS.items() if not following} == FINAL
-    ending = set(FINAL)
-    while more := {state for state, following in TRANSITIONS.items() if following & ending} - ending:
-        ending |= more
-    assert ending == set(S)
+def test_final_states_are_terminal_and_reachable_from_every_state() -> None:
+    assert {state for state, successors in TRANSITIONS.items() if not successors} == FINAL
+    can_finish = set(FINAL)
+    while added := {state for state, successors in TRANSITIONS.items() if successors & can_finish} - can_finish:
+        can_finish |= added
+    assert can_finish == set(S)
 
 
-def test_every_state_can_be_reached() -> None:
-    reached = set(FIRST)
-    while more := {state for it in reached for state in TRANSITIONS[it]} - reached:
-        reached |= more
+def test_every_state_is_reachable() -> None:
+    reached = set(INITIAL_STATES)
+    while added := {state for it in reached for state in TRANSITIONS[it]} - reached:
+        reached |= added
     assert reached == set(S)
 
 
-def test_states_and_outcomes_keep_the_numbers_they_are_stored_by() -> None:
+def test_stored_state_and_outcome_values_are_stable() -> None:
     assert {state.name.lower(): int(state) for state in S} == {
         "scheduled": 1, "waiting": 2, "queued": 3, "open": 4, "assigned": 5, "running": 6, "retrying": 7,
         "cancelling": 8, "deferred": 9, "succeeded": 20, "failed": 21, "cancelled": 22, "timed_out": 23, "expired": 24,
@@ -86,20 +86,20 @@ def test_states_and_outcomes_keep_the_numbers_they_are_stored_by() -> None:
 
 
 @pytest.fixture
-def moves(monkeypatch: pytest.MonkeyPatch) -> Iterator[set[tuple[TaskState, TaskState]]]:
-    made: set[tuple[TaskState, TaskState]] = set()
+def transitions(monkeypatch: pytest.MonkeyPatch) -> Iterator[set[tuple[TaskState, TaskState]]]:
+    seen: set[tuple[TaskState, TaskState]] = set()
     move = Task.move
 
-    def watched(task: Task, state: TaskState, now_utc: float) -> None:
-        made.add((task.state, state))
+    def recording_move(task: Task, state: TaskState, now_utc: float) -> None:
+        seen.add((task.state, state))
         move(task, state, now_utc)
 
-    monkeypatch.setattr(Task, "move", watched)
-    return made
+    monkeypatch.setattr(Task, "move", recording_move)
+    return seen
 
 
 def scheduled_and_queued() -> None:
-    world = World().cluster(0)
+    world = CoreSimulation().cluster(0)
     world.submit(not_before_utc=world.utc + 1)
     world.cancel(*world.submit(not_before_utc=world.utc + 100))
     world.submit(not_before_utc=world.utc + 100, deadline_utc=world.utc + 2)
@@ -108,36 +108,36 @@ def scheduled_and_queued() -> None:
     world.run(3)
 
 
-def prefetching() -> World:
+def prefetching() -> CoreSimulation:
     """Return a cluster whose single-slot worker already prefetches tasks."""
-    world = World().cluster(offer=offer(1))
-    world.work = lambda begin: Outcome.OK  # ASSIGNED -> SUCCEEDED: the task finishes before its start is reported.
+    world = CoreSimulation().cluster(offer=offer(1))
+    world.work = lambda launch: Outcome.OK  # ASSIGNED -> SUCCEEDED: the task finishes before its start is reported.
     world.submit()
-    world.work = lambda begin: None
+    world.work = lambda launch: None
     return world
 
 
 def assigned() -> None:
     world = prefetching()
-    running, waiting, _, given_back = world.submit(4)
+    running, waiting, _, requeued = world.submit(4)
     world.cancel(waiting)  # -> CANCELLING -> CANCELLED
-    world.ask(lambda call: ev.DrainRequested(call, 11, "upkeep"))  # -> QUEUED
-    assert world.state(given_back) is S.QUEUED
+    world.request(lambda call: ev.DrainRequested(call, 11, "upkeep"))  # -> QUEUED
+    assert world.state(requeued) is S.QUEUED
     world.cancel(running)
-    world.end(running)  # CANCELLING -> SUCCEEDED: the task finished before the cancel took effect.
+    world.exit_task(running)  # CANCELLING -> SUCCEEDED: the task finished before the cancel took effect.
     for outcome, retries in ((Outcome.EXCEPTION, 0), (Outcome.EXCEPTION, 1), (Outcome.TIMEOUT, 0)):
-        world = World().cluster()
-        world.work = lambda begin, outcome=outcome: outcome  # type: ignore[misc]
+        world = CoreSimulation().cluster()
+        world.work = lambda launch, outcome=outcome: outcome  # type: ignore[misc]
         world.submit(retries=retries)
 
 
 def running() -> None:
-    world = World().cluster(offer=offer(10))
-    ok, bad, again, late = (world.submit(retries=retries)[0] for retries in (0, 0, 1, 0))
-    world.end(ok)
-    world.end(bad, Outcome.EXIT_NONZERO)
-    world.end(again, Outcome.EXIT_NONZERO)
-    world.end(late, Outcome.TIMEOUT)
+    world = CoreSimulation().cluster(offer=offer(10))
+    ok, bad, retried, timed_out = (world.submit(retries=retries)[0] for retries in (0, 0, 1, 0))
+    world.exit_task(ok)
+    world.exit_task(bad, Outcome.EXIT_NONZERO)
+    world.exit_task(retried, Outcome.EXIT_NONZERO)
+    world.exit_task(timed_out, Outcome.TIMEOUT)
     world.cancel(*world.submit())
     world.submit()
     world.crash(11)
@@ -145,8 +145,8 @@ def running() -> None:
 
 
 def retrying() -> None:
-    world = World().cluster()
-    world.work = lambda begin: Outcome.EXCEPTION
+    world = CoreSimulation().cluster()
+    world.work = lambda launch: Outcome.EXCEPTION
     world.submit(retries=1)
     world.run(5)
     world.cancel(*world.submit(retries=1))
@@ -155,7 +155,7 @@ def retrying() -> None:
 def succeeded_late() -> None:
     """An attempt on a lost worker succeeds while its task is waiting to be rerun."""
     for retries_first in (False, True):
-        world = World().cluster()
+        world = CoreSimulation().cluster()
         (task,) = world.submit(retries=1)
         world.cut(1, 11)
         world.run(6)  # -> QUEUED
@@ -166,13 +166,13 @@ def succeeded_late() -> None:
             failed = AttemptEnded(key, Outcome.EXCEPTION, world.utc, world.utc, b"")
             world.post(12, ev.Progressed([], [failed]))
             world.settle()  # -> RETRYING
-        world.end(task)
+        world.exit_task(task)
         world.connect(1, 11)
         world.settle()
     # A leader whose clock was ahead ran a task that is not due yet.
-    world = World().cluster()
+    world = CoreSimulation().cluster()
     (task,) = world.submit(not_before_utc=world.utc + 100)
-    ended = AttemptEnded(elsewhere(task), Outcome.OK, world.utc, world.utc, b"")
+    ended = AttemptEnded(foreign_attempt_key(task), Outcome.OK, world.utc, world.utc, b"")
     world.post(1, ev.Received(11, [Finished((ended,))]), 11)
     world.settle()
 
@@ -180,31 +180,31 @@ def succeeded_late() -> None:
 def deferred() -> None:
     merged_with_a_stale_deferral()
     merged_with_an_unstarted_attempt(on_lost="fail")
-    world = cluster(World())
+    world = cluster(CoreSimulation())
     world.post(11, ev.OfferChanged(offer(5)))
     succeeding, cancelled, failing, _adopted = world.submit(4, on_lost="fail")
     (timing_out,) = world.submit()
     world.kill(2)
     world.cut(1, 11)
     world.run(6)
-    world.end(succeeding)
+    world.exit_task(succeeding)
     world.cancel(cancelled)
-    world.end(failing, Outcome.EXIT_NONZERO)
-    world.end(timing_out, Outcome.TIMEOUT)
-    world.work = lambda begin: Outcome.TIMEOUT
+    world.exit_task(failing, Outcome.EXIT_NONZERO)
+    world.exit_task(timing_out, Outcome.TIMEOUT)
+    world.work = lambda launch: Outcome.TIMEOUT
     world.add(12, "worker")
     world.connect(1, 11)
     world.run(2)
 
 
 def waiting() -> None:
-    world = World().cluster(0)
+    world = CoreSimulation().cluster(0)
     (first,) = world.submit()
     after = (Condition(first, allows_failure=True),)
     soon = world.utc + 2
     world.submit(after=after, deadline_utc=soon)
     (known_elsewhere,) = world.submit(after=after)
-    ended = AttemptEnded(elsewhere(known_elsewhere), Outcome.OK, world.utc, world.utc, b"")
+    ended = AttemptEnded(foreign_attempt_key(known_elsewhere), Outcome.OK, world.utc, world.utc, b"")
     world.add(11, "worker", offer=offer(0))
     world.post(1, ev.Received(11, [Finished((ended,))]), 11)
     world.cancel(*world.submit(after=after))
@@ -217,25 +217,25 @@ def waiting() -> None:
 
 def arrays() -> None:
     for outcome in (Outcome.OK, Outcome.EXCEPTION, None):
-        world = World().cluster()
-        world.work = lambda begin, outcome=outcome: outcome  # type: ignore[misc]
+        world = CoreSimulation().cluster()
+        world.work = lambda launch, outcome=outcome: outcome  # type: ignore[misc]
         array = submit_array(world, 1, not_before_utc=world.utc + 1)
         world.run(2)
         if outcome is None:
             world.cancel(array)
-            world.end(array_task_id(array, 1), Outcome.SIGNAL)
+            world.exit_task(array_task_id(array, 1), Outcome.SIGNAL)
 
 
-def test_every_move_of_the_table_is_made(moves: set[tuple[TaskState, TaskState]]) -> None:
-    for story in (scheduled_and_queued, assigned, running, retrying, succeeded_late, deferred, waiting, arrays):
-        story()
-    assert moves == {(state, following) for state in S for following in TRANSITIONS[state]}
+def test_every_transition_is_exercised(transitions: set[tuple[TaskState, TaskState]]) -> None:
+    for scenario in (scheduled_and_queued, assigned, running, retrying, succeeded_late, deferred, waiting, arrays):
+        scenario()
+    assert transitions == {(state, successors) for state in S for successors in TRANSITIONS[state]}
 
 
 # -- Rows --------------------------------------------------------------------------------------------------------------
 
 
-def test_a_task_is_the_same_after_the_disk() -> None:
+def test_task_round_trips_through_row() -> None:
     term = Term(3, 1, 9)
     spec = TaskSpec("command", argv=("true",), priority=4, queue="night", name="x", owner="ann", submitted_s=5.0)
     task = Task(bytes(range(16)), spec, encode(spec), S.QUEUED, Record([]))
@@ -243,24 +243,24 @@ def test_a_task_is_the_same_after_the_disk() -> None:
     task.record.attempts.append(Attempt(1, term, 7, 11, 6.0))
     row = task.row(CommitId(Term(4, 1, 9), 8))
     assert (row.priority, row.queue, row.name, row.owner, row.epoch, row.lsn) == (4, "night", "x", "ann", 4, 8)
-    again = Task.from_row(row)
-    assert again.key == AttemptKey(task.id, 1, term, 7)
-    assert (again.state, again.spec, again.changed_s, again.finished_s) == (S.ASSIGNED, spec, 6.0, 0.0)
-    assert again.row(CommitId(Term(4, 1, 9), 8)) == row
+    loaded = Task.from_row(row)
+    assert loaded.key == AttemptKey(task.id, 1, term, 7)
+    assert (loaded.state, loaded.spec, loaded.changed_s, loaded.finished_s) == (S.ASSIGNED, spec, 6.0, 0.0)
+    assert loaded.row(CommitId(Term(4, 1, 9), 8)) == row
 
 
-def test_a_task_without_an_open_attempt_has_no_key_after_the_disk() -> None:
-    task = new()
+def test_loaded_task_without_open_attempt_has_no_key() -> None:
+    task = new_task()
     task.spec_bytes = encode(task.spec)
     task.record.attempts.append(Attempt(1, Term(1, 1, 1), 1, 11, 6.0, outcome=Outcome.LOST))
-    again = Task.from_row(task.row(CommitId(Term(1, 1, 1), 2)))
-    assert again.key is None
-    assert again.record.open_attempt is None
+    loaded = Task.from_row(task.row(CommitId(Term(1, 1, 1), 2)))
+    assert loaded.key is None
+    assert loaded.record.open_attempt is None
     assert decode_record(task.row(CommitId(Term(1, 1, 1), 2)).record).attempts == task.record.attempts
 
 
 @pytest.mark.parametrize(
     ("amount", "expected"), [(1, 1000), (0.5, 500), (0.0004, 0), (0.0006, 1), (1 << 40, 1000 << 40)]
 )
-def test_units_are_thousandths(amount: float, expected: int) -> None:
+def test_amounts_are_rounded_to_milli_units(amount: float, expected: int) -> None:
     assert to_milli_units(amount) == expected

@@ -32,15 +32,15 @@ REFERENCE = Path(__file__).parents[2] / "docs/reference/metrics.md"
 
 
 def series_of(text: str) -> dict[str, Series]:
-    answer = ReadStateCache().handle_request(RecordedStream(text.encode(), is_whole=True), 1000)
-    return msgspec.msgpack.decode(msgspec.msgpack.encode(answer), type=StreamSeries).series
+    response = ReadStateCache().handle_request(RecordedStream(text.encode(), is_whole=True), 1000)
+    return msgspec.msgpack.decode(msgspec.msgpack.encode(response), type=StreamSeries).series
 
 
 def curves(stdout: str, stderr: str = "") -> dict[str, Curve]:
     return join_curves([AttemptSeries(combine_streams(series_of(stdout), series_of(stderr)), False)], 1000)
 
 
-def newest(*outputs: str) -> dict[str, float]:
+def latest_metrics(*outputs: str) -> dict[str, float]:
     tails = OutputTails()
     for tail, output in zip(tails.streams, outputs, strict=False):
         tail.add(output.encode())
@@ -54,49 +54,49 @@ def epochs(first: int, last: int, loss: float = 1) -> str:
 
 
 @pytest.mark.parametrize("path", RECORDINGS, ids=lambda path: path.stem)
-def test_the_curves_of_real_programs_are_what_they_have_logged(path: Path) -> None:
+def test_curves_from_recordings_match_logged_values(path: Path) -> None:
     recording = json.loads(path.read_text())
     outputs = "\n".join(recording["stdout"]), "\n".join(recording["stderr"])
-    found = curves(*outputs)
-    assert bool(found) == bool(recording["logged"])
+    parsed = curves(*outputs)
+    assert bool(parsed) == bool(recording["logged"])
     for name, values in recording["logged"].items():
-        curve = found[name]
+        curve = parsed[name]
         # Keras logs the last value of each epoch. A progress bar that repeats a value yields a single point.
         read = dict(zip(curve.x, curve.y, strict=True)).values() if path.stem == "keras" else curve.y
         assert [value for value, _ in groupby(read)] == [value for value, _ in groupby(values)]
         assert curve.axis != "count"
-        assert newest(*outputs)[name] == values[-1]
+        assert latest_metrics(*outputs)[name] == values[-1]
 
 
 @pytest.mark.parametrize(("line", "meaning"), re.findall(r"^\| `(.+?)` \| (.+) \|$", REFERENCE.read_text(), re.M))
-def test_the_examples_of_the_reference(line: str, meaning: str) -> None:
+def test_documented_examples_parse_as_described(line: str, meaning: str) -> None:
     metrics, position, counter, _ = parse_line(line)
     numbers = [*position.items(), *([] if counter is None else [("step", counter)]), *metrics.items()]
     assert (", ".join(f"`{name}` {value:g}" for name, value in numbers) or "nothing") == meaning
 
 
 @given(st.dictionaries(st.from_regex(r"m[a-d /@%]{0,8}[a-d]", fullmatch=True), st.floats() | st.integers(-99, 99)))
-def test_objects_are_read_as_python_reads_them(values: dict[str, float]) -> None:
-    whole = {"text": "a: 1, {'b': \"2", "list": [1, {"c": 2}], "val": values, "flag": True}
-    for line in json.dumps(whole), repr(whole):
+def test_json_and_repr_dicts_are_parsed(values: dict[str, float]) -> None:
+    document = {"text": "a: 1, {'b': \"2", "list": [1, {"c": 2}], "val": values, "flag": True}
+    for line in json.dumps(document), repr(document):
         assert repr(parse_line(line).metrics) == repr({f"val.{name}": float(it) for name, it in values.items()})
 
 
 @pytest.mark.parametrize("path", RECORDINGS, ids=lambda path: path.stem)
-def test_it_does_not_matter_how_the_output_is_cut(path: Path) -> None:
+def test_parsing_is_independent_of_chunk_boundaries(path: Path) -> None:
     recording = json.loads(path.read_text())
     data = "\n".join(recording["stdout"] + recording["stderr"]).encode()
     whole = MetricReader()
     whole.feed(data)
     bytewise = MetricReader()
-    for place in range(len(data)):
-        bytewise.feed(data[place : place + 1])
+    for offset in range(len(data)):
+        bytewise.feed(data[offset : offset + 1])
     assert bytewise.series == whole.series
 
 
-def test_a_curve_needs_three_points() -> None:
-    assert (curves(epochs(1, 2)), newest(epochs(1, 2))) == ({}, {"epoch": 2, "loss": 1})
-    assert newest("seed=1\n" + epochs(1, 3).rstrip()) == {"epoch": 3, "loss": 1}
+def test_curve_needs_three_points() -> None:
+    assert (curves(epochs(1, 2)), latest_metrics(epochs(1, 2))) == ({}, {"epoch": 2, "loss": 1})
+    assert latest_metrics("seed=1\n" + epochs(1, 3).rstrip()) == {"epoch": 3, "loss": 1}
 
 
 FINAL_SCORES = {
@@ -140,40 +140,42 @@ FINAL_SCORES = {
 
 
 @pytest.mark.parametrize(("text", "scores"), FINAL_SCORES.items(), ids=range(len(FINAL_SCORES)))
-def test_final_scores_are_read_unless_they_are_ambiguous(text: str, scores: dict[str, float]) -> None:
-    assert newest(text) == scores
-    assert newest(epochs(1, 3) + text) == newest(epochs(1, 3), text) == {"epoch": 3, "loss": 1, **scores}
+def test_final_scores_are_parsed_unless_ambiguous(text: str, scores: dict[str, float]) -> None:
+    assert latest_metrics(text) == scores
+    assert (
+        latest_metrics(epochs(1, 3) + text) == latest_metrics(epochs(1, 3), text) == {"epoch": 3, "loss": 1, **scores}
+    )
 
 
 @pytest.mark.parametrize("path", RECORDINGS, ids=lambda path: path.stem)
-def test_a_final_score_is_read_after_the_output_of_real_programs(path: Path) -> None:
+def test_final_score_is_parsed_after_recorded_output(path: Path) -> None:
     recording = json.loads(path.read_text())
     for stream in ("stdout", "stderr"):
-        assert newest("\n".join([*recording[stream], "ROC: 0.5"]))["ROC"] == 0.5
+        assert latest_metrics("\n".join([*recording[stream], "ROC: 0.5"]))["ROC"] == 0.5
 
 
-def test_a_final_score_survives_a_long_output_with_many_curves() -> None:
+def test_final_score_survives_long_output_with_many_curves() -> None:
     lines = (f"m{name}={step}\n" for step in range(500) for name in range(50))
-    assert newest("".join(lines) + "score: 7\n")["score"] == 7
+    assert latest_metrics("".join(lines) + "score: 7\n")["score"] == 7
 
 
-def test_a_final_score_is_told_from_a_curve_in_the_other_stream() -> None:
-    assert newest("loss: 7", epochs(1, 3)) == {"epoch": 3, "loss (stdout)": 7, "loss": 1}
+def test_final_score_is_distinct_from_same_named_curve_in_other_stream() -> None:
+    assert latest_metrics("loss: 7", epochs(1, 3)) == {"epoch": 3, "loss (stdout)": 7, "loss": 1}
 
 
-def test_a_bar_that_is_stuck_at_nan_is_shown_before_its_line_ends() -> None:
+def test_nan_in_progress_bar_is_reported_before_newline() -> None:
     tails = OutputTails()
     tails.streams[1].add(b"".join(b"\r 1%%| | %d/99 [00:01, loss=nan]" % step for step in range(3)))
     assert tails.read()
     assert math.isnan(tails.metrics["loss"])
 
 
-def test_a_step_that_restarts_is_not_an_axis() -> None:
+def test_step_counter_that_resets_is_not_used_as_axis() -> None:
     lines = (f"epoch {epoch} step {step} loss={step}\n" for epoch in (1, 2) for step in (1, 2, 3))
     assert curves("loss=9\n" + "".join(lines))["loss"].x == [1, 1, 1, 1, 2, 2, 2]
 
 
-def test_thinning_keeps_spikes_and_both_ends() -> None:
+def test_downsampling_keeps_spikes_and_endpoints() -> None:
     random = Random(0)
     values = [random.random() for _ in range(20_000)]
     spikes = {step: random.choice((-50.0, 50.0, math.nan)) for step in range(77, len(values), 999)}
@@ -183,7 +185,7 @@ def test_thinning_keeps_spikes_and_both_ends() -> None:
     assert all(y == values[int(x)] for x, y in zip(curve.x, curve.y, strict=True) if x not in spikes)
 
 
-def test_many_names_hide_no_metric_and_fill_no_memory() -> None:
+def test_metric_name_flood_is_bounded_and_keeps_real_metric() -> None:
     reader = MetricReader()
     for step in range(3):
         reader.feed(f"loss={step}\nloss={step}.5\n".encode())
@@ -214,9 +216,9 @@ PIECES = [
 
 
 @given(st.lists(st.sampled_from(PIECES) | st.text(max_size=2)).map("".join))
-def test_any_output_gives_what_other_nodes_accept(line: str) -> None:
+def test_any_output_yields_valid_wire_messages(line: str) -> None:
     text = f'{line}\n{line}=1\n{{"{line}": 1}}\n' * 3
-    newest(text)
+    latest_metrics(text)
     curves(text)
 
 
@@ -228,25 +230,25 @@ def test_any_output_gives_what_other_nodes_accept(line: str) -> None:
         ("", "epoch", [1, 2, 3, 4], [1, 1, 1, 1]),
     ],
 )
-def test_attempts_are_joined(later: str, axis: str, x: list[float], y: list[float]) -> None:
+def test_curves_are_merged_across_attempts(later: str, axis: str, x: list[float], y: list[float]) -> None:
     attempts = [AttemptSeries(series_of(text), False) for text in (epochs(1, 4), later)]
     curve = join_curves(attempts, 1000)["loss"]
     assert (curve.axis, curve.x, curve.y) == (axis, x, y)
 
 
 @pytest.mark.parametrize("resumed_at", [3, 5, 9])
-def test_a_checkpoint_within_an_epoch_leaves_each_step_once(resumed_at: int) -> None:
+def test_resume_mid_epoch_does_not_duplicate_steps(resumed_at: int) -> None:
     lines = [f"epoch {count // 5} step {count % 5} loss={count}\n" for count in range(15)]
     attempts = [AttemptSeries(series_of("".join(part)), False) for part in (lines[:10], lines[resumed_at:])]
     assert join_curves(attempts, 1000)["loss"].y == list(range(15))
 
 
-def test_a_bar_of_several_lines_adds_no_point_for_an_unchanged_value() -> None:
+def test_multiline_progress_bar_adds_no_duplicate_points() -> None:
     frames = (f"\rEpoch {epoch}/5 ━━ 1/8 2.5it/s v_num: 1\n{' ' * 60}loss: {epoch}" * 9 for epoch in range(3))
     assert {name: curve.y for name, curve in curves("".join(frames)).items()} == {"loss": [0, 1, 2]}
 
 
-def test_more_streams_than_fit_into_memory_are_all_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_streams_are_read_despite_cache_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(process, "STREAMS_MAX", 1)
     (tmp_path / "stdout").write_text(epochs(1, 10_000))
     sources = [StoredStream(f"{tmp_path}/stdout", f"{tmp_path}/{name}", has_ended=True) for name in "ab"]
@@ -258,19 +260,19 @@ def test_more_streams_than_fit_into_memory_are_all_read(tmp_path: Path, monkeypa
     assert [readings.handle_request(source, 10).unread_bytes for source in sources] == [0, 0]
 
 
-def test_a_missing_attempt_breaks_the_line() -> None:
+def test_missing_attempt_leaves_gap_in_curve() -> None:
     attempts = [AttemptSeries(series_of(text), not text) for text in (epochs(1, 2), "", epochs(8, 9))]
     assert join_curves(attempts, 1000)["loss"].y == [1, 1, None, 1, 1]
 
 
-def test_stored_points_outlive_the_process_and_the_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cached_points_survive_restart_and_output_truncation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def read() -> tuple[int, bool]:
         readings = ReadStateCache()
         readings.handle_request(source, 10)
         while readings.has_work:
             readings.read_ahead()
-        answer = readings.handle_request(source, 10)
-        return answer.series["loss"].size, answer.has_dropped
+        response = readings.handle_request(source, 10)
+        return response.series["loss"].size, response.has_dropped
 
     monkeypatch.setattr(process, "SAVE_EVERY_BYTES", 1)
     source = StoredStream(f"{tmp_path}/stdout", f"{tmp_path}/points", has_ended=False)

@@ -64,12 +64,12 @@ OTHER_HANDLERS = {fx.ReportForgery: lambda effect: None, fx.StartRun: lambda eff
 @asynccontextmanager
 async def running(shell: Shell) -> AsyncIterator[Shell]:
     shell.connect(OTHER_HANDLERS)
-    work = asyncio.ensure_future(shell.run())
+    run_task = asyncio.ensure_future(shell.run())
     try:
         yield shell
     finally:
-        work.cancel()
-        await asyncio.gather(work, return_exceptions=True)
+        run_task.cancel()
+        await asyncio.gather(run_task, return_exceptions=True)
         shell.close()
 
 

@@ -20,7 +20,7 @@ from taskd.transport.connection import monotonic
 from taskd.transport.handshake_limits import KNOWN_TTL_S, SOURCES_MAX, UNKNOWN_TOTAL_BURST, HandshakeLimiter
 
 
-class Net:
+class FakeAddressMesh:
     """Fake scheduler mesh with peers connected from `hosts`."""
 
     port = 7710
@@ -34,35 +34,35 @@ class Net:
         return []
 
 
-def loaded(path: Path) -> HandshakeLimiter:
+def load_limiter(path: Path) -> HandshakeLimiter:
     """Return the handshake limiter of a new process that loaded `path`."""
-    net = Net()
-    AddressPersister(path, net).load()
-    return net.handshake_limiter
+    mesh = FakeAddressMesh()
+    AddressPersister(path, mesh).load()
+    return mesh.handshake_limiter
 
 
-async def stopped(addresses: AddressPersister) -> None:
+async def run_and_shut_down(addresses: AddressPersister) -> None:
     """Start the save loop and cancel it, as on daemon shutdown."""
-    keeping = asyncio.create_task(addresses.save_periodically())
+    saver = asyncio.create_task(addresses.save_periodically())
     await asyncio.sleep(0)
-    keeping.cancel()
+    saver.cancel()
     with contextlib.suppress(asyncio.CancelledError):
-        await keeping
+        await saver
 
 
-async def test_a_scheduler_that_restarts_in_a_flood_lets_its_workers_in(tmp_path: Path) -> None:
+async def test_restarted_scheduler_admits_known_workers_during_flood(tmp_path: Path) -> None:
     path = tmp_path / "addresses.json"
-    handshake_limiter = loaded(path)
+    handshake_limiter = load_limiter(path)
     handshake_limiter.on_hello("10.0.0.7", monotonic())
     handshake_limiter.on_hello("10.0.0.8", monotonic() - KNOWN_TTL_S - 1.0)
     handshake_limiter.on_hello("10.0.0.9", monotonic() - KNOWN_TTL_S - 1.0)
-    await stopped(
-        AddressPersister(path, Net("10.0.0.9", handshake_limiter=handshake_limiter))
+    await run_and_shut_down(
+        AddressPersister(path, FakeAddressMesh("10.0.0.9", handshake_limiter=handshake_limiter))
     )  # 10.0.0.9 connected long ago and is still connected.
     assert path.stat().st_mode & 0o777 == 0o600
 
     now = monotonic()
-    handshake_limiter = loaded(path)
+    handshake_limiter = load_limiter(path)
     for number in range(2 * int(UNKNOWN_TOTAL_BURST)):
         handshake_limiter.admit(f"10.1.{number >> 8}.{number & 255}", now)
     assert handshake_limiter.admit("10.0.0.7", now) == handshake_limiter.admit("10.0.0.9", now) == ""
@@ -73,35 +73,37 @@ async def test_addresses_are_saved_while_the_daemon_runs(tmp_path: Path, monkeyp
     monkeypatch.setattr(addresses_module, "SAVE_INTERVAL_S", 0.0)
     is_saved = asyncio.Event()
     loop = asyncio.get_running_loop()
-    really = addresses_module.save_private
+    real_save = addresses_module.save_private
 
     def save(path: Path, text: str, force: bool) -> None:
-        really(path, text, force)
+        real_save(path, text, force)
         loop.call_soon_threadsafe(is_saved.set)
 
     monkeypatch.setattr(addresses_module, "save_private", save)
     handshake_limiter = HandshakeLimiter(monotonic())
     handshake_limiter.on_hello("10.0.0.7", monotonic())
-    keeping = asyncio.create_task(
-        AddressPersister(tmp_path / "addresses.json", Net(handshake_limiter=handshake_limiter)).save_periodically()
+    saver = asyncio.create_task(
+        AddressPersister(
+            tmp_path / "addresses.json", FakeAddressMesh(handshake_limiter=handshake_limiter)
+        ).save_periodically()
     )
     async with asyncio.timeout(20):
         await is_saved.wait()
     assert list(json.loads((tmp_path / "addresses.json").read_text())["hosts"]) == ["10.0.0.7"]
-    keeping.cancel()
+    saver.cancel()
     with contextlib.suppress(asyncio.CancelledError):
-        await keeping
+        await saver
 
 
-def test_old_and_surplus_addresses_are_dropped(tmp_path: Path) -> None:
+def test_expired_and_excess_addresses_are_dropped(tmp_path: Path) -> None:
     path = tmp_path / "addresses.json"
     now_utc = time.time()
     # The clock was set back after the save.
-    kept = {"10.0.0.1": now_utc - KNOWN_TTL_S - 10.0, "10.0.0.2": now_utc + 1e6}
-    kept |= {f"10.1.{number >> 8}.{number & 255}": now_utc - number / 100 for number in range(SOURCES_MAX + 100)}
-    path.write_text(json.dumps({"hosts": kept}))
+    saved = {"10.0.0.1": now_utc - KNOWN_TTL_S - 10.0, "10.0.0.2": now_utc + 1e6}
+    saved |= {f"10.1.{number >> 8}.{number & 255}": now_utc - number / 100 for number in range(SOURCES_MAX + 100)}
+    path.write_text(json.dumps({"hosts": saved}))
     path.chmod(0o600)
-    known = loaded(path).known_hosts(monotonic())
+    known = load_limiter(path).known_hosts(monotonic())
     assert len(known) == SOURCES_MAX
     assert "10.0.0.1" not in known
     assert known["10.0.0.2"] < 60.0
@@ -110,29 +112,29 @@ def test_old_and_surplus_addresses_are_dropped(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "no", "[]", '{"hosts": {"a": "b"}}', '{"schedulers": {"a": "b"}}', "\xff"])
-def test_an_unreadable_file_is_logged_and_ignored(tmp_path: Path, text: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_unreadable_file_is_logged_and_ignored(tmp_path: Path, text: str, caplog: pytest.LogCaptureFixture) -> None:
     path = tmp_path / "addresses.json"
     path.write_text(text, encoding="latin-1")
     path.chmod(0o600)
     with caplog.at_level(logging.INFO, "taskd"):
-        assert loaded(path).known_hosts(monotonic()) == {}
+        assert load_limiter(path).known_hosts(monotonic()) == {}
     assert [it.message for it in caplog.records] == ["cannot read the known addresses file"]
 
 
-async def test_a_failed_save_does_not_stop_the_daemon(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_failed_save_is_logged_and_not_fatal(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "addresses.json").mkdir()
     with caplog.at_level(logging.INFO, "taskd"):
-        await stopped(AddressPersister(tmp_path / "addresses.json", Net("10.0.0.1")))
+        await run_and_shut_down(AddressPersister(tmp_path / "addresses.json", FakeAddressMesh("10.0.0.1")))
     assert [it.message for it in caplog.records] == ["cannot write the known addresses file"]
 
 
-async def test_a_worker_that_restarts_knows_where_the_schedulers_were(tmp_path: Path) -> None:
+async def test_restarted_worker_remembers_scheduler_addresses(tmp_path: Path) -> None:
     path, now = tmp_path / "addresses.json", monotonic()
-    net = Net()
-    net.address_book.on_reached(1, "a" * 32, "10.0.0.1:7710", now)
-    net.address_book.on_reached(2, "b" * 32, "10.0.0.2:7710", now - PERSIST_VERIFIED_S)
-    await stopped(AddressPersister(path, net))
-    again = Net()
-    AddressPersister(path, again).load()
-    assert again.address_book.recent_addresses(now) == {1: "10.0.0.1:7710"}
-    assert again.address_book.is_verified(1), "verified addresses are dialed more often"
+    mesh = FakeAddressMesh()
+    mesh.address_book.on_reached(1, "a" * 32, "10.0.0.1:7710", now)
+    mesh.address_book.on_reached(2, "b" * 32, "10.0.0.2:7710", now - PERSIST_VERIFIED_S)
+    await run_and_shut_down(AddressPersister(path, mesh))
+    restarted = FakeAddressMesh()
+    AddressPersister(path, restarted).load()
+    assert restarted.address_book.recent_addresses(now) == {1: "10.0.0.1:7710"}
+    assert restarted.address_book.is_verified(1), "verified addresses are dialed more often"

@@ -16,122 +16,122 @@ from taskd.core.tasks.spec import Condition, FilesSpec
 from taskd.fileserver.schedulers import Cluster
 from taskd.store.base import Query
 from tests.support.cluster import free_port
-from tests.support.file_nodes import named
-from tests.support.lab import DAY_S, RowsOfHost, SimulatedLab, simulated_lab
+from tests.support.file_nodes import sha256_hex
+from tests.support.lab import DAY_S, HostStoreReader, SimulatedLab, simulated_lab
 
 KIB = 1 << 10
 
 
 @pytest.fixture
 async def lab(tmp_path: Path) -> AsyncIterator[SimulatedLab]:
-    async with simulated_lab(tmp_path, [1000 * KIB] * 2) as made:
-        yield made
+    async with simulated_lab(tmp_path, [1000 * KIB] * 2) as simulation:
+        yield simulation
 
 
-async def result(lab: SimulatedLab, owner: str, size_kib: int) -> str:
+async def store_result(lab: SimulatedLab, owner: str, size_kib: int) -> str:
     content = os.urandom(size_kib * KIB)
     await lab.run(owner, content)
-    return named(content)
+    return sha256_hex(content)
 
 
-def stored(lab: SimulatedLab) -> set[str]:
+def stored_archives(lab: SimulatedLab) -> set[str]:
     """Return the archives on the running schedulers, asserting that all have the same set."""
-    first, *others = (set(each.stored()) for each in lab.running)
+    first, *others = (set(scheduler.stored_sizes()) for scheduler in lab.running)
     assert all(other == first for other in others)
     return first
 
 
-async def test_a_result_outlives_the_week_and_the_files_that_were_sent(lab: SimulatedLab) -> None:
+async def test_results_outlive_retention_period_but_inputs_do_not(lab: SimulatedLab) -> None:
     sent = await lab.send("ana", b"code")
-    unnamed = await lab.send("ana", b"of a refused submission")
+    unreferenced = await lab.send("ana", b"of a refused submission")
     await lab.run("ana", b"model", sent)
-    await lab.pass_days(6)
-    assert stored(lab) == {sent, unnamed, named(b"model")}
-    await lab.pass_days(4)
-    assert stored(lab) == {named(b"model")}
-    assert (await lab.leader.ask("GET", named(b"model"))).body == b"model"
+    await lab.advance_days(6)
+    assert stored_archives(lab) == {sent, unreferenced, sha256_hex(b"model")}
+    await lab.advance_days(4)
+    assert stored_archives(lab) == {sha256_hex(b"model")}
+    assert (await lab.leader.request("GET", sha256_hex(b"model"))).body == b"model"
 
 
-async def test_the_owner_who_has_most_loses_the_oldest_and_learns_why(lab: SimulatedLab) -> None:
-    of_ana = await result(lab, "ana", 100)
-    first, second, third = [await result(lab, "bob", 200) for _ in range(3)]
-    await lab.pass_days(9)
-    new = await result(lab, "cleo", 400)
-    await lab.pass_days(2)
-    assert stored(lab) == {of_ana, second, third, new}
-    assert b"their space was needed" in (await lab.leader.ask("GET", first)).body
+async def test_eviction_takes_oldest_result_of_largest_owner(lab: SimulatedLab) -> None:
+    ana_archive = await store_result(lab, "ana", 100)
+    first, second, third = [await store_result(lab, "bob", 200) for _ in range(3)]
+    await lab.advance_days(9)
+    new = await store_result(lab, "cleo", 400)
+    await lab.advance_days(2)
+    assert stored_archives(lab) == {ana_archive, second, third, new}
+    assert b"their space was needed" in (await lab.leader.request("GET", first)).body
 
 
-async def test_a_clock_that_is_ahead_makes_no_result_old(lab: SimulatedLab) -> None:
+async def test_forward_clock_jump_does_not_make_results_evictable(lab: SimulatedLab) -> None:
     await lab.run("ana", b"model", await lab.send("ana", b"code"))
     lab.world.utc_offset_s += 100 * DAY_S
     for node_id in lab.world.hosts:
         lab.world.post(node_id, ev.ClockRead(lab.world.utc_offset_s))
-    await lab.pass_days(3)
-    assert (len(stored(lab)), (await lab.leader.files.access.usage()).evictable_bytes) == (2, 0)
+    await lab.advance_days(3)
+    assert (len(stored_archives(lab)), (await lab.leader.files.access.usage()).evictable_bytes) == (2, 0)
 
 
-async def test_results_are_safe_while_their_sweep_runs_or_a_task_waits_for_them(lab: SimulatedLab) -> None:
+async def test_results_of_running_sweep_or_dependency_are_not_evictable(lab: SimulatedLab) -> None:
     array = lab.world.submit_array(2, owner="ana", files=FilesSpec(fetch=("out",)))
     await lab.finish(array_task_id(array, 1), b"first of the sweep")
     source = await lab.run("ana", b"for the next step")
     (step,) = lab.world.submit(owner="ana", after=(Condition(source),), files=FilesSpec(after_files=True))
-    await lab.pass_days(10)
-    assert await lab.clean(source) == {named(b"for the next step")}
+    await lab.advance_days(10)
+    assert await lab.clean(source) == {sha256_hex(b"for the next step")}
     assert lab.leader.files.access.store.list_evictable() == []
     await lab.finish(array_task_id(array, 2), b"second")
-    lab.world.end(step)
-    await lab.pass_days(2)
-    assert [it.name for it in lab.leader.files.access.store.list_evictable()] == [named(b"for the next step")]
+    lab.world.exit_task(step)
+    await lab.advance_days(2)
+    assert [it.name for it in lab.leader.files.access.store.list_evictable()] == [sha256_hex(b"for the next step")]
 
 
-async def test_a_submission_that_is_being_written_keeps_its_inputs_from_a_clean(lab: SimulatedLab) -> None:
+async def test_clean_spares_inputs_pinned_by_inflight_submission(lab: SimulatedLab) -> None:
     task = await lab.run("ana", b"model")
-    with lab.leader.files.deletion.pins.pin({named(b"model")}):
-        assert await lab.clean(task) == {named(b"model")}
+    with lab.leader.files.deletion.pins.pin({sha256_hex(b"model")}):
+        assert await lab.clean(task) == {sha256_hex(b"model")}
     assert await lab.clean(task) == set()
 
 
-async def test_a_clean_spares_what_another_user_has_too(lab: SimulatedLab) -> None:
+async def test_clean_spares_archives_shared_with_another_user(lab: SimulatedLab) -> None:
     shared = await lab.send("ana", b"code")
-    task = await lab.run("ana", b"model", shared, of_bob := await lab.send("bob", b"not submitted yet"))
+    task = await lab.run("ana", b"model", shared, bob_archive := await lab.send("bob", b"not submitted yet"))
     await lab.run("bob", b"other model", shared)
-    assert await lab.clean(task) == {shared, of_bob}
+    assert await lab.clean(task) == {shared, bob_archive}
 
 
 @pytest.mark.parametrize("age_days", [0, 9])
 @pytest.mark.parametrize("away", [1, 2], ids=["leader", "standby"])
-async def test_a_clean_also_holds_for_a_scheduler_that_was_away(lab: SimulatedLab, away: int, age_days: int) -> None:
+async def test_clean_propagates_to_scheduler_that_was_offline(lab: SimulatedLab, away: int, age_days: int) -> None:
     task = await lab.run("ana", b"confidential")
-    await lab.pass_days(age_days)
+    await lab.advance_days(age_days)
     lab.world.crash(away)
     await lab.connect()
     await lab.clean(task)
     lab.world.restart(away)
     await lab.connect()
-    await lab.pass_days(1)
-    assert stored(lab) == set()
-    for each in lab.running:
-        assert b"taskd clean" in (await each.ask("GET", named(b"confidential"))).body
+    await lab.advance_days(1)
+    assert stored_archives(lab) == set()
+    for scheduler in lab.running:
+        assert b"taskd clean" in (await scheduler.request("GET", sha256_hex(b"confidential"))).body
 
 
 @pytest.mark.parametrize("away_days", [0, 9])
-async def test_an_old_tombstone_does_not_delete_the_same_bytes_of_a_new_task(lab: SimulatedLab, away_days: int) -> None:
+async def test_old_tombstone_does_not_delete_identical_new_result(lab: SimulatedLab, away_days: int) -> None:
     await lab.clean(await lab.run("ana", b"model"))
-    await lab.pass_days(1)
+    await lab.advance_days(1)
     lab.world.crash(2)
     await lab.connect()
     await lab.run("ana", b"model")
-    await lab.pass_days(away_days)
+    await lab.advance_days(away_days)
     lab.world.restart(2)
     await lab.connect()
-    await lab.pass_days(2)
-    assert stored(lab) == {named(b"model")}
+    await lab.advance_days(2)
+    assert stored_archives(lab) == {sha256_hex(b"model")}
 
 
-async def test_an_eviction_proves_nothing_if_a_connected_scheduler_does_not_answer(lab: SimulatedLab) -> None:
-    name = await result(lab, "ana", 100)
-    await lab.pass_days(9)
+async def test_evicted_archive_is_not_declared_gone_if_peer_is_unresponsive(lab: SimulatedLab) -> None:
+    name = await store_result(lab, "ana", 100)
+    await lab.advance_days(9)
     files = lab.leader.files
     files.access.store.evict(*files.access.store.list_evictable())
     assert await files.deletion.find_absent({name}) == {}
@@ -139,103 +139,103 @@ async def test_an_eviction_proves_nothing_if_a_connected_scheduler_does_not_answ
     assert await files.deletion.find_absent({name}) == {name: None}
 
 
-async def test_a_new_disk_gets_the_old_results_too(lab: SimulatedLab) -> None:
-    name = await result(lab, "ana", 100)
-    await lab.pass_days(9)
+async def test_empty_replica_also_receives_evictable_results(lab: SimulatedLab) -> None:
+    name = await store_result(lab, "ana", 100)
+    await lab.advance_days(9)
     shutil.rmtree(lab.schedulers[1].directory)
-    await lab.pass_days(1)
-    assert stored(lab) == {name}
+    await lab.advance_days(1)
+    assert stored_archives(lab) == {name}
     assert lab.schedulers[1].files.access.store.sender(name).user == "ana"
 
 
-async def test_a_small_scheduler_evicts_only_its_own_copy_and_does_not_fetch_it_again(tmp_path: Path) -> None:
+async def test_small_scheduler_evicts_only_local_replica_and_does_not_refetch(tmp_path: Path) -> None:
     async with simulated_lab(tmp_path, [1000 * KIB, 5000 * KIB]) as lab:
         small, large = lab.schedulers
-        old = await result(lab, "ana", 600)
-        await lab.pass_days(9)
+        old = await store_result(lab, "ana", 600)
+        await lab.advance_days(9)
         await lab.clean(await lab.run("bob", os.urandom(600 * KIB)))
-        await lab.pass_days(2)
-        assert (set(small.stored()), set(large.stored())) == (set(), {old})
+        await lab.advance_days(2)
+        assert (set(small.stored_sizes()), set(large.stored_sizes())) == (set(), {old})
         assert await small.files.deletion.find_absent({old}) == {}
-        assert (await small.ask("GET", old)).status == 200
-        await lab.pass_days(1)
-        assert [each.files.access.store.is_evictable(old) for each in lab.schedulers] == [True, True]
+        assert (await small.request("GET", old)).status == 200
+        await lab.advance_days(1)
+        assert [scheduler.files.access.store.is_evictable(old) for scheduler in lab.schedulers] == [True, True]
 
 
-async def test_a_clean_reaches_what_only_a_standby_still_has(tmp_path: Path) -> None:
+async def test_clean_deletes_archive_held_only_by_standby(tmp_path: Path) -> None:
     async with simulated_lab(tmp_path, [1000 * KIB, 5000 * KIB]) as lab:
         task = await lab.run("ana", os.urandom(600 * KIB))
-        await lab.pass_days(9)
-        new = await result(lab, "bob", 600)
-        assert (await lab.clean(task), stored(lab)) == (set(), {new})
+        await lab.advance_days(9)
+        new = await store_result(lab, "bob", 600)
+        assert (await lab.clean(task), stored_archives(lab)) == (set(), {new})
 
 
-async def test_a_clean_holds_for_a_scheduler_that_has_run_alone_weeks_later(lab: SimulatedLab) -> None:
+async def test_clean_applies_to_scheduler_that_ran_isolated_for_days(lab: SimulatedLab) -> None:
     """By that scheduler's own clock the task is still recent, so it extends the archive's retention."""
     task = await lab.run("ana", b"confidential")
     lab.world.crash(2)
     await lab.connect()
     await lab.clean(task)
-    await lab.pass_days(10)
+    await lab.advance_days(10)
     await lab.schedulers[1].retention.purge()
     lab.world.restart(2)
     await lab.connect()
-    for each in lab.running:
-        await each.compare()
-        await each.retention.purge()
-    assert stored(lab) == set()
+    for scheduler in lab.running:
+        await scheduler.compare()
+        await scheduler.retention.purge()
+    assert stored_archives(lab) == set()
 
 
-async def test_schedulers_that_purge_an_old_result_in_turn_do_not_fetch_it_from_each_other(lab: SimulatedLab) -> None:
-    name = await result(lab, "ana", 1)
-    await lab.pass_days(9)
-    for each in lab.running:
-        each.files.access.store.purge(name)
-        await each.compare()
-    assert stored(lab) == set()
+async def test_sequential_purges_do_not_resurrect_result(lab: SimulatedLab) -> None:
+    name = await store_result(lab, "ana", 1)
+    await lab.advance_days(9)
+    for scheduler in lab.running:
+        scheduler.files.access.store.purge(name)
+        await scheduler.compare()
+    assert stored_archives(lab) == set()
 
 
-async def test_a_time_of_use_from_a_clock_that_was_ahead_is_corrected(lab: SimulatedLab) -> None:
-    path = lab.leader.directory / await result(lab, "ana", 1)
+async def test_future_last_use_time_is_corrected(lab: SimulatedLab) -> None:
+    path = lab.leader.directory / await store_result(lab, "ana", 1)
     os.utime(path, (0, lab.world.utc + 365 * DAY_S))
     await lab.leader.retention.purge()
     assert path.stat().st_mtime <= lab.world.utc + 1
 
 
-async def test_a_released_archive_stays_only_for_an_unfinished_task_or_a_schedule(lab: SimulatedLab) -> None:
+async def test_released_archive_is_retained_only_for_unfinished_task_or_schedule(lab: SimulatedLab) -> None:
     finished, running, nightly = [await lab.send("ana", content) for content in (b"1", b"2", b"3")]
     await lab.run("ana", b"model", finished)
     lab.world.submit(files=FilesSpec((running,)))
     schedule = b'{"since_s":0,"paused":true,"tasks":{"send":["%b"]}}' % nightly.encode()
-    lab.world.ask(lambda call: ev.MetadataChangeRequested(call, "schedule", "ana", "job", schedule))
+    lab.world.request(lambda call: ev.MetadataChangeRequested(call, "schedule", "ana", "job", schedule))
     for name in (finished, running, nightly):
-        await lab.leader.ask("DELETE", name)
-    await lab.pass_days(1)
-    assert stored(lab) == {named(b"model"), running, nightly}
+        await lab.leader.request("DELETE", name)
+    await lab.advance_days(1)
+    assert stored_archives(lab) == {sha256_hex(b"model"), running, nightly}
 
 
-async def test_a_submission_that_comes_and_goes_during_a_clean_keeps_its_inputs(
+async def test_clean_spares_inputs_pinned_briefly_during_scan(
     lab: SimulatedLab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     task = await lab.run("ana", b"model")
-    scan = RowsOfHost.scan
+    scan = HostStoreReader.scan
 
-    async def scan_during_a_submission(store: RowsOfHost, query: Query) -> object:
-        with lab.leader.files.deletion.pins.pin({named(b"model")}):
+    async def scan_during_a_submission(store: HostStoreReader, query: Query) -> object:
+        with lab.leader.files.deletion.pins.pin({sha256_hex(b"model")}):
             return await scan(store, query)
 
-    monkeypatch.setattr(RowsOfHost, "scan", scan_during_a_submission)
-    assert await lab.clean(task) == {named(b"model")}
+    monkeypatch.setattr(HostStoreReader, "scan", scan_during_a_submission)
+    assert await lab.clean(task) == {sha256_hex(b"model")}
 
 
-async def test_a_clean_on_another_scheduler_spares_a_task_that_has_ended_since(lab: SimulatedLab) -> None:
+async def test_remote_clean_spares_inputs_of_task_that_finished_later(lab: SimulatedLab) -> None:
     needed = await lab.send("ana", b"code")
     (task,) = lab.world.submit(owner="ana", files=FilesSpec((needed,)))
-    unneeded = await result(lab, "ana", 1)
+    unneeded = await store_result(lab, "ana", 1)
     lab.world.run(10.0)
     for name in (needed, unneeded):
         lab.leader.files.access.store.apply_remote_clean(name, lab.world.utc)
     lab.world.run(10.0)
-    lab.world.end(task)
+    lab.world.exit_task(task)
     await lab.leader.retention.purge()
-    assert set(lab.leader.stored()) == {needed}
+    assert set(lab.leader.stored_sizes()) == {needed}

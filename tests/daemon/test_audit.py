@@ -28,7 +28,7 @@ def lines(path: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text().splitlines()]
 
 
-def test_a_line_has_the_user_and_action_but_not_the_body(tmp_path: Path) -> None:
+def test_record_has_user_and_action_but_not_body(tmp_path: Path) -> None:
     path = tmp_path / "audit.log"
     record(AuditLog(path, 1 << 20))
     (line,) = lines(path)
@@ -40,7 +40,7 @@ def test_a_line_has_the_user_and_action_but_not_the_body(tmp_path: Path) -> None
     assert path.stat().st_mode & 0o777 == 0o640 & ~_umask()
 
 
-def test_made_up_results_are_noted_once_a_minute_for_each_worker(tmp_path: Path) -> None:
+def test_forged_results_are_rate_limited_per_worker(tmp_path: Path) -> None:
     path = tmp_path / "audit.log"
     audit = AuditLog(path, 1 << 20)
     key = AttemptKey(bytes(16), 2, Term(7, 1, 5), 9, b"x" * 16)
@@ -59,7 +59,7 @@ def _umask() -> int:
     return mask
 
 
-def test_the_audit_log_appends_and_keeps_one_older_file(tmp_path: Path) -> None:
+def test_audit_log_appends_and_rotates_to_one_backup(tmp_path: Path) -> None:
     path = tmp_path / "audit.log"
     record(AuditLog(path, 1 << 20))
     size = path.stat().st_size
@@ -73,7 +73,7 @@ def test_the_audit_log_appends_and_keeps_one_older_file(tmp_path: Path) -> None:
     assert sorted(file.name for file in tmp_path.iterdir()) == ["audit.log", "audit.log.1"]
 
 
-def test_a_moved_file_is_created_again_after_a_reload(tmp_path: Path) -> None:
+def test_moved_file_is_recreated_after_reload(tmp_path: Path) -> None:
     path = tmp_path / "audit.log"
     audit = AuditLog(path, 1 << 20)
     record(audit)
@@ -85,7 +85,7 @@ def test_a_moved_file_is_created_again_after_a_reload(tmp_path: Path) -> None:
     assert len(lines(path)) == 1
 
 
-def test_a_full_disk_blocks_no_request_and_is_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_write_failure_is_logged_once_and_not_raised(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     audit = AuditLog(tmp_path / "audit.log", 1 << 20)
     audit.close()
     audit._fd = os.open("/dev/full", os.O_WRONLY)
@@ -95,7 +95,7 @@ def test_a_full_disk_blocks_no_request_and_is_logged_once(tmp_path: Path, caplog
     assert [it.message for it in caplog.records] == ["cannot write the audit file"]
 
 
-def test_all_but_submissions_go_to_the_log_too(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_actions_other_than_submit_also_go_to_daemon_log(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     audit = AuditLog(tmp_path / "audit.log", 0)
     with caplog.at_level(logging.INFO, "taskd"):
         record(audit)
@@ -112,7 +112,7 @@ def test_all_but_submissions_go_to_the_log_too(tmp_path: Path, caplog: pytest.Lo
     assert not list(tmp_path.iterdir())
 
 
-def test_an_error_after_a_change_is_not_logged_as_a_refusal(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_error_after_change_is_not_logged_as_rejection(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     request = ApiRequest("DELETE", "/v1/node/services/shop", {}, Caller("ann", False))
     drain_timed_out = ApiResponse(409, audit_note="deregistered the service shop")
     with caplog.at_level(logging.INFO, "taskd"):
@@ -120,7 +120,7 @@ def test_an_error_after_a_change_is_not_logged_as_a_refusal(tmp_path: Path, capl
     assert [it.message for it in caplog.records] == ["ann deregistered the service shop"]
 
 
-def test_a_symlink_in_place_of_the_file_is_not_followed(tmp_path: Path) -> None:
+def test_symlinked_audit_log_is_not_followed(tmp_path: Path) -> None:
     (tmp_path / "audit.log").symlink_to(tmp_path / "elsewhere")
     with pytest.raises(OSError, match="symbolic"):
         AuditLog(tmp_path / "audit.log", 1 << 20)

@@ -23,26 +23,26 @@ def paused(path: Path, for_s: float) -> Availability:
     return Availability(path)
 
 
-async def test_a_pause_ends_by_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pause_expires(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(closing_module, "CHECK_S", 0.01)
-    closing = paused(tmp_path / "pause.json", 0.2)
-    first = closing.apply_to(OFFER, ())
+    availability = paused(tmp_path / "pause.json", 0.2)
+    first = availability.apply_to(OFFER, ())
     assert (first.slots, first.capacity) == (0, OFFER.capacity)
     assert first.unavailable_reason.startswith("paused by alice until ")
-    told: asyncio.Queue[Any] = asyncio.Queue()
-    shell: Any = SimpleNamespace(post_event=told.put_nowait)
-    watching = asyncio.create_task(closing.watch(shell, lambda: closing.apply_to(OFFER, ())))
-    assert (await told.get()).offer == OFFER
+    events: asyncio.Queue[Any] = asyncio.Queue()
+    shell: Any = SimpleNamespace(post_event=events.put_nowait)
+    watching = asyncio.create_task(availability.watch(shell, lambda: availability.apply_to(OFFER, ())))
+    assert (await events.get()).offer == OFFER
     watching.cancel()
 
 
-async def test_a_damaged_file_is_no_pause(tmp_path: Path) -> None:
+async def test_corrupt_pause_file_is_ignored(tmp_path: Path) -> None:
     (tmp_path / "pause.json").write_text("{")
     (tmp_path / "pause.json").chmod(0o600)
     assert Availability(tmp_path / "pause.json").apply_to(OFFER, ()) == OFFER
 
 
-async def test_hours_apply_when_a_pause_is_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_hours_apply_after_pause_expires(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(closing_module, "minutes_until_available", lambda hours, local: 3 * 24 * 60)
     assert (
         "paused by alice until " in paused(tmp_path / "pause.json", 3600).apply_to(OFFER, ("Sat",)).unavailable_reason

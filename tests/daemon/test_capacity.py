@@ -20,7 +20,7 @@ from taskd.util.system.user_directory import UserDirectory
 from taskd.worker.runner.base import WorkerContext
 
 MIB = 1 << 20
-FOR_TASKS = (1024 - 320) * MIB - 1024 * MIB // 20
+TASK_MEMORY_BYTES = (1024 - 320) * MIB - 1024 * MIB // 20
 AFFINITY = len(os.sched_getaffinity(0))
 
 
@@ -38,13 +38,13 @@ def machine(tmp_path: Path):
     return machine
 
 
-def test_a_plain_machine_offers_all_but_a_reserve(machine):
+def test_unlimited_machine_offers_everything_minus_reserve(machine):
     root = machine({"proc/self/cgroup": "0::/user.slice\n", "sys/fs/cgroup/user.slice/cpu.max": "max 100000\n"})
     assert usable_cpus(root) == AFFINITY
-    assert usable_memory_bytes(root) == FOR_TASKS
+    assert usable_memory_bytes(root) == TASK_MEMORY_BYTES
 
 
-def test_the_tightest_group_above_us_counts(machine):
+def test_tightest_ancestor_cgroup_limit_applies(machine):
     root = machine(
         {
             "proc/self/cgroup": "0::/system.slice/taskd.service/daemon\n",
@@ -59,7 +59,7 @@ def test_the_tightest_group_above_us_counts(machine):
     assert usable_memory_bytes(root) == 256 * MIB
 
 
-def test_a_container_that_cannot_see_its_path_finds_its_limits_at_the_top(machine):
+def test_container_falls_back_to_cgroup_root_limits(machine):
     root = machine(
         {
             "proc/self/cgroup": "0::/docker/abc\n",
@@ -71,7 +71,7 @@ def test_a_container_that_cannot_see_its_path_finds_its_limits_at_the_top(machin
     assert usable_memory_bytes(root) == 64 * MIB
 
 
-def test_files_that_make_no_sense_set_no_limit(machine):
+def test_malformed_cgroup_files_are_ignored(machine):
     root = machine(
         {
             "proc/self/cgroup": "0::/a\nrubbish\n",
@@ -81,22 +81,22 @@ def test_files_that_make_no_sense_set_no_limit(machine):
         }
     )
     assert usable_cpus(root) == AFFINITY
-    assert usable_memory_bytes(root) == FOR_TASKS
+    assert usable_memory_bytes(root) == TASK_MEMORY_BYTES
 
 
-def test_an_unlimited_group_gives_no_memory_size(machine):
+def test_memory_is_zero_without_meminfo_or_cgroup_limit(machine):
     files = {"proc/self/cgroup": "0::/\n", "proc/meminfo": "", "sys/fs/cgroup/memory.max": "max\n"}
     assert usable_memory_bytes(machine(files)) == 0
 
 
-def test_every_worker_has_labels_to_be_chosen_by(machine):
+def test_default_labels_describe_host(machine):
     labels = default_labels(machine({"etc/os-release": 'NAME="Debian"\nVERSION_ID="12"\nID=debian\n'}))
     assert labels["host"] == socket.gethostname()
     assert (labels["os"], labels["distro"], labels["arch"]) == ("linux", "debian", platform.machine())
     assert matches(parse(f"python={labels['python']}"), labels)
 
 
-def test_processes_are_limited_by_the_machine_and_by_the_group(machine):
+def test_pid_capacity_comes_from_kernel_cgroup_or_settings(machine):
     files = {"proc/self/cgroup": "0::/box\n", "proc/sys/kernel/pid_max": "4194304\n"}
     assert usable_pids(machine(files)) == 4194304
     assert usable_pids(machine({**files, "sys/fs/cgroup/box/pids.max": "500\n"})) == 500
@@ -105,18 +105,18 @@ def test_processes_are_limited_by_the_machine_and_by_the_group(machine):
     assert build_offer(settings, (), machine(files)).capacity["pids"] == 50_000, "the configured value takes precedence"
 
 
-def test_an_unknown_distribution_has_no_label(machine):
+def test_unknown_distribution_has_no_label(machine):
     assert "distro" not in default_labels(machine())
 
 
-def test_detected_capacity_becomes_the_offer(machine):
+def test_offer_uses_detected_capacity(machine):
     root = machine({"proc/self/cgroup": "0::/\n"})
     handler = HandlerInfo("resize", b"{}")
-    found = build_offer(Config().worker, (handler,), root)
-    assert found.slots == AFFINITY
-    assert found.capacity == {"cpus": AFFINITY * 1000, "memory": FOR_TASKS * 1000, "pids": 32_768_000}
-    assert found.types == ("command", "http", "python", "notify")
-    assert found.handlers == (handler,)
+    worker_offer = build_offer(Config().worker, (handler,), root)
+    assert worker_offer.slots == AFFINITY
+    assert worker_offer.capacity == {"cpus": AFFINITY * 1000, "memory": TASK_MEMORY_BYTES * 1000, "pids": 32_768_000}
+    assert worker_offer.types == ("command", "http", "python", "notify")
+    assert worker_offer.handlers == (handler,)
 
 
 def test_settings_override_detected_capacity(machine):
@@ -128,28 +128,28 @@ def test_settings_override_detected_capacity(machine):
             "worker.labels": {"room": "b12", "host": "other"}, "worker.types": ["http"],
         },
     ).worker  # fmt: skip
-    found = build_offer(settings, (), machine())
-    assert found.slots == 2  # One per whole CPU.
+    worker_offer = build_offer(settings, (), machine())
+    assert worker_offer.slots == 2  # One per whole CPU.
     pids = 32_768_000
-    assert found.capacity == {"cpus": 2500, "memory": (2 << 30) * 1000, "pids": pids, "tape": 2000}
-    assert (found.labels["room"], found.labels["host"]) == ("b12", "other")
-    assert found.types == ("http",)
+    assert worker_offer.capacity == {"cpus": 2500, "memory": (2 << 30) * 1000, "pids": pids, "tape": 2000}
+    assert (worker_offer.labels["room"], worker_offer.labels["host"]) == ("b12", "other")
+    assert worker_offer.types == ("http",)
     assert build_offer(WorkerSection(slots=7), (), machine()).slots == 7
 
 
-def test_half_a_processor_is_still_one_slot(machine):
+def test_fractional_cpu_still_gives_one_slot(machine):
     assert build_offer(WorkerSection(cpus=0.5), (), machine()).slots == 1
 
 
-def test_this_machine_has_something_to_offer():
-    found = build_offer(WorkerSection(), ())
-    assert found.slots >= 1
-    assert 0 < found.capacity["cpus"] <= AFFINITY * 1000
-    assert found.capacity["memory"] > 0
+def test_real_machine_has_nonzero_capacity():
+    worker_offer = build_offer(WorkerSection(), ())
+    assert worker_offer.slots >= 1
+    assert 0 < worker_offer.capacity["cpus"] <= AFFINITY * 1000
+    assert worker_offer.capacity["memory"] > 0
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="other users run tasks as themselves")
-async def test_root_runs_tasks_as_the_packages_do_where_their_user_exists(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_root_worker_uses_default_task_user_if_it_exists(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runners, "DEFAULT_TASK_USER", "no-such-user")
     assert await resolve_task_user(WorkerSection(), UserDirectory()) == ""
     monkeypatch.setattr(runners, "DEFAULT_TASK_USER", "daemon")
@@ -157,7 +157,7 @@ async def test_root_runs_tasks_as_the_packages_do_where_their_user_exists(monkey
     assert await resolve_task_user(WorkerSection(task_user="self"), UserDirectory()) == "self"
 
 
-def test_only_the_service_runs_tasks_as_their_submitters(tmp_path: Path) -> None:
+def test_run_as_submitter_requires_installed_service(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="only the installed service"):
         runners._create_supervisor_client(
             WorkerContext(tmp_path, "", "00" * 16), WorkerSection(task_user="@submitter"), 1 << 30, tmp_path

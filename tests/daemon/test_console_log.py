@@ -9,13 +9,13 @@ import pytest
 
 from taskd.daemon.console_log import ConsoleFormatter
 
-GREETING = ConsoleFormatter("lab1", "default")
+FORMATTER = ConsoleFormatter("lab1", "default")
 
 
-def shown(level: int, event: str, **fields: Any) -> str | None:
+def formatted(level: int, event: str, **fields: Any) -> str | None:
     record = logging.makeLogRecord({"levelno": level, "levelname": logging.getLevelName(level), "msg": event})
     record.fields = fields
-    return GREETING.format(record) if GREETING.filter(record) else None
+    return FORMATTER.format(record) if FORMATTER.filter(record) else None
 
 
 @pytest.mark.parametrize(
@@ -29,15 +29,15 @@ def shown(level: int, event: str, **fields: Any) -> str | None:
         ("waiting for the cluster key", {"path": "/k"}, ["taskd key show --role worker", "taskd key import"]),
     ],
 )
-def test_important_events_are_shown_as_sentences(event: str, fields: dict[str, Any], words: list[str]) -> None:
-    text = shown(logging.INFO, event, **fields)
+def test_important_events_get_friendly_messages(event: str, fields: dict[str, Any], words: list[str]) -> None:
+    text = formatted(logging.INFO, event, **fields)
     assert text is not None
     assert all(word in text for word in words)
     assert all(len(line) <= 80 for line in text.splitlines())
 
 
-def test_other_events_are_shown_only_as_warnings() -> None:
-    assert shown(logging.INFO, "peer connected", node=7) is None
-    assert shown(logging.WARNING, "peer refused", reason="has another\x1b key", before=0) == (
+def test_other_events_are_shown_only_at_warning_level() -> None:
+    assert formatted(logging.INFO, "peer connected", node=7) is None
+    assert formatted(logging.WARNING, "peer refused", reason="has another\x1b key", before=0) == (
         "warning: peer refused (reason has another\\x1b key)"
     )

@@ -16,96 +16,96 @@ def key(number: int) -> AttemptKey:
     return AttemptKey(number.to_bytes(16), 1, Term(1, 2, 3), 4)
 
 
-def begin(number: int, picked: str = "", gpus: float = 0, kind: str = "command") -> LaunchRequest:
+def launch_request(number: int, picked: str = "", gpus: float = 0, kind: str = "command") -> LaunchRequest:
     """Build a launch request for which the run queue picked the GPUs in `picked`."""
     if not gpus:
         return LaunchRequest(key(number), TaskSpec(kind))
     return LaunchRequest(key(number), TaskSpec(kind, resources={"gpus": to_milli_units(gpus)}, env={GPUS: picked}))
 
 
-def cards(uuids: str, withheld: str = "") -> GpuSet:
+def gpu_set(uuids: str, excluded: str = "") -> GpuSet:
     """Build a GpuSet with one GPU per letter of `uuids`. `excluded` lists the indexes of unavailable GPUs."""
     by_name = {str(number): uuid for number, uuid in enumerate(uuids)}
     return GpuSet(
-        tuple(by_name), to_milli_units(len(uuids)), frozenset(withheld), "", ("CUDA_VISIBLE_DEVICES",), by_name
+        tuple(by_name), to_milli_units(len(uuids)), frozenset(excluded), "", ("CUDA_VISIBLE_DEVICES",), by_name
     )
 
 
-def worker(count: int = 0, **settings: object) -> Devices:
+def make_devices(count: int = 0, **settings: object) -> Devices:
     devices = Devices(WorkerSection(**settings))  # type: ignore[arg-type]
     if count:
-        devices.set_gpus(cards("abcd"[:count]))
+        devices.set_gpus(gpu_set("abcd"[:count]))
     return devices
 
 
-def test_no_two_tasks_have_one_gpu_also_after_a_restart_of_the_worker() -> None:
-    before = worker(2)
-    first = before.assign_to(begin(1, "0", 1))
+def test_gpu_is_not_double_assigned_after_worker_restart() -> None:
+    before = make_devices(2)
+    first = before.assign_to(launch_request(1, "0", 1))
     assert before.assign_to(first) == first, "a launch request is assigned twice if it waits for files in between"
-    after = worker()
+    after = make_devices()
     after.hold(first.key, first.spec)
-    after.set_gpus(cards("ab"))
-    assert after.assign_to(begin(2, "0", 0.1)).type == MACHINE_ERROR
+    after.set_gpus(gpu_set("ab"))
+    assert after.assign_to(launch_request(2, "0", 0.1)).type == MACHINE_ERROR
     after.release(first.key)
-    assert after.assign_to(begin(3, "0", 1)).spec.env[GPUS] == "0"
+    assert after.assign_to(launch_request(3, "0", 1)).spec.env[GPUS] == "0"
 
 
-def test_libraries_see_the_gpus_of_the_task_and_no_others() -> None:
-    devices = worker(4)
-    env = devices.assign_to(begin(2, "1,2", 2)).spec.env
+def test_task_environment_exposes_only_assigned_gpus() -> None:
+    devices = make_devices(4)
+    env = devices.assign_to(launch_request(2, "1,2", 2)).spec.env
     assert (env[GPUS], env["CUDA_VISIBLE_DEVICES"], env["CUDA_DEVICE_ORDER"]) == ("1,2", "1,2", "PCI_BUS_ID")
-    env = devices.assign_to(begin(3)).spec.env
+    env = devices.assign_to(launch_request(3)).spec.env
     assert (env.get(GPUS), env["CUDA_VISIBLE_DEVICES"]) == (None, "-1")
-    handler_env = devices.assign_to(begin(5, "0", 0.5, "train")).spec.env
+    handler_env = devices.assign_to(launch_request(5, "0", 0.5, "train")).spec.env
     assert handler_env.keys() == {GPUS, UUIDS_VARIABLE}, "a handler process sees all GPUs"
 
 
-def test_a_worker_without_gpus_adds_nothing() -> None:
-    plain = begin(1)
-    assert worker().assign_to(plain) is plain
+def test_worker_without_gpus_leaves_request_unchanged() -> None:
+    request = launch_request(1)
+    assert make_devices().assign_to(request) is request
 
 
-def test_resources_with_names_are_offered_as_devices() -> None:
-    devices = worker(2, resources={"fpga": ("a", "b"), "tape": 2.0})
+def test_named_resources_are_offered_as_devices() -> None:
+    devices = make_devices(2, resources={"fpga": ("a", "b"), "tape": 2.0})
     assert devices.apply_to(EMPTY_OFFER).devices == {"gpus": ("0", "1"), "fpga": ("a", "b")}
-    assert worker(resources={"fpga": ("a",)}).apply_to(EMPTY_OFFER).devices == {"fpga": ("a",)}
+    assert make_devices(resources={"fpga": ("a",)}).apply_to(EMPTY_OFFER).devices == {"fpga": ("a",)}
 
 
-def test_a_task_keeps_its_card_when_the_numbers_shift() -> None:
-    devices = worker(2)
-    devices.assign_to(begin(1, "0", 1))
-    second = devices.assign_to(begin(2, "1", 1))
-    devices.set_gpus(cards("bc"))
+def test_task_keeps_its_gpu_when_indexes_shift() -> None:
+    devices = make_devices(2)
+    devices.assign_to(launch_request(1, "0", 1))
+    second = devices.assign_to(launch_request(2, "1", 1))
+    devices.set_gpus(gpu_set("bc"))
     assert devices.gpu_start_failure(second), "its GPU index now refers to another card, so it must not start"
-    assert devices.assign_to(begin(3, "0", 1)).type == MACHINE_ERROR, "picked before the indexes shifted"
-    devices.assign_to(begin(3, "1", 1))
-    devices.set_gpus(cards("dabc"))
+    assert devices.assign_to(launch_request(3, "0", 1)).type == MACHINE_ERROR, "picked before the indexes shifted"
+    devices.assign_to(launch_request(3, "1", 1))
+    devices.set_gpus(gpu_set("dabc"))
     assert [devices.held[key(number)].names for number in (1, 2, 3)] == [("1",), ("2",), ("3",)]
-    restarted = worker()
-    restarted.set_gpus(cards("bc"))
+    restarted = make_devices()
+    restarted.set_gpus(gpu_set("bc"))
     restarted.hold(second.key, second.spec)
     assert restarted.held[second.key].names == ("0",)
 
 
-def test_a_task_never_starts_without_its_gpu() -> None:
-    devices = worker(2)
-    downloading = devices.assign_to(begin(1, "0", 0.5))
+def test_task_does_not_start_if_its_gpu_is_unavailable() -> None:
+    devices = make_devices(2)
+    downloading = devices.assign_to(launch_request(1, "0", 0.5))
     assert devices.gpu_start_failure(downloading) is None
-    devices.set_gpus(cards("ab", withheld="0"))
+    devices.set_gpus(gpu_set("ab", excluded="0"))
     assert devices.gpu_start_failure(downloading).type == MACHINE_ERROR
-    assert devices.assign_to(begin(2, "0", 0.5)).type == MACHINE_ERROR
-    assert worker().assign_to(begin(3, "", 0.5)).type == MACHINE_ERROR
+    assert devices.assign_to(launch_request(2, "0", 0.5)).type == MACHINE_ERROR
+    assert make_devices().assign_to(launch_request(3, "", 0.5)).type == MACHINE_ERROR
 
 
-def test_a_withheld_gpu_is_not_offered_and_never_counts_twice() -> None:
-    devices = worker(2)
-    whole = Offer(4, {"gpus": 2000}, {}, (), devices={"gpus": ("0", "1")})
-    devices.assign_to(begin(1, "0", 0.5))
-    devices.set_gpus(cards("ab", withheld="0"))
-    assert devices.apply_to(whole) == Offer(
+def test_excluded_gpu_is_not_offered_or_double_counted() -> None:
+    devices = make_devices(2)
+    full_offer = Offer(4, {"gpus": 2000}, {}, (), devices={"gpus": ("0", "1")})
+    devices.assign_to(launch_request(1, "0", 0.5))
+    devices.set_gpus(gpu_set("ab", excluded="0"))
+    assert devices.apply_to(full_offer) == Offer(
         4, {"gpus": 1500}, {}, (), excluded_gpus=500, draining_gpus=500, devices={"gpus": ("1",)}
     )
     devices.release(key(1))
-    assert devices.apply_to(whole).capacity == {"gpus": 1000}
-    devices.set_gpus(cards("ab"))
-    assert devices.apply_to(whole) == whole
+    assert devices.apply_to(full_offer).capacity == {"gpus": 1000}
+    devices.set_gpus(gpu_set("ab"))
+    assert devices.apply_to(full_offer) == full_offer

@@ -17,9 +17,9 @@ from taskd.protocol.messages import Role
 from taskd.util.system import paths
 
 NOW_UTC = 1_767_225_600.0
-BOTH: tuple[Role, ...] = ("scheduler", "worker")
+BOTH_ROLES: tuple[Role, ...] = ("scheduler", "worker")
 
-Become = Callable[[str, str], None]
+SwitchMachine = Callable[[str, str], None]
 
 
 @pytest.fixture
@@ -29,7 +29,7 @@ def base(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def become(base: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Become:
+def switch_machine(base: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SwitchMachine:
     """Return a function that sets the host name and machine ID. An empty ID means that the machine has none."""
 
     def set_machine(name: str, machine_id: str) -> None:
@@ -41,13 +41,13 @@ def become(base: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Becom
     return set_machine
 
 
-def start(wanted_id: int = 0, roles: tuple[Role, ...] = BOTH, state_dir: str = "") -> int:
+def start(requested_id: int = 0, roles: tuple[Role, ...] = BOTH_ROLES, state_dir: str = "") -> int:
     """Open the state directory as a starting daemon would, and return the node ID."""
     with closing(StateDirectory.from_settings(NodeSection(state_dir=state_dir), roles)) as state:
-        return load_or_create_identity(state, wanted_id, NOW_UTC).node_id
+        return load_or_create_identity(state, requested_id, NOW_UTC).node_id
 
 
-def refuse_and_type(command: str, roles: tuple[Role, ...] = BOTH) -> None:
+def assert_refused_then_run(command: str, roles: tuple[Role, ...] = BOTH_ROLES) -> None:
     """Check that startup is refused twice, then run the suggested command that starts with `command`."""
     for _ in range(2):
         with pytest.raises(ConfigError) as caught:
@@ -57,32 +57,34 @@ def refuse_and_type(command: str, roles: tuple[Role, ...] = BOTH) -> None:
 
 
 @pytest.mark.parametrize("machine_id", ["one", ""])
-@pytest.mark.parametrize("roles", [BOTH, ("worker",)])
-def test_a_renamed_machine_does_not_start_empty(become: Become, machine_id: str, roles: tuple[Role, ...]) -> None:
-    become("at-home", machine_id)
+@pytest.mark.parametrize("roles", [BOTH_ROLES, ("worker",)])
+def test_renamed_machine_refuses_to_start_with_empty_state(
+    switch_machine: SwitchMachine, machine_id: str, roles: tuple[Role, ...]
+) -> None:
+    switch_machine("at-home", machine_id)
     start(7, roles)
     for name in ("at-work", "at-home"):
-        become(name, machine_id)
-        refuse_and_type("mv", roles)
+        switch_machine(name, machine_id)
+        assert_refused_then_run("mv", roles)
         assert start(0, roles) == 7
 
 
-def test_machines_that_share_a_home_directory_start_by_themselves(become: Become) -> None:
-    become("lab1", "one")
+def test_machines_sharing_home_directory_start_independently(switch_machine: SwitchMachine) -> None:
+    switch_machine("lab1", "one")
     start(7)
-    become("lab2", "two")
+    switch_machine("lab2", "two")
     assert start(8) == 8
 
 
-def test_clones_of_a_machine_can_share_a_home_directory(become: Become) -> None:
-    become("lab1", "one")
+def test_cloned_machines_can_share_home_directory(switch_machine: SwitchMachine) -> None:
+    switch_machine("lab1", "one")
     start(7)
-    with closing(StateDirectory.from_settings(NodeSection(), BOTH)):
-        become("lab2", "one")
+    with closing(StateDirectory.from_settings(NodeSection(), BOTH_ROLES)):
+        switch_machine("lab2", "one")
         with closing(
-            StateDirectory.from_settings(NodeSection(), BOTH)
+            StateDirectory.from_settings(NodeSection(), BOTH_ROLES)
         ) as state:  # The first daemon is still running, so this must be another machine.
             load_or_create_identity(state, 8, NOW_UTC)
-    become("lab3", "one")
-    refuse_and_type("mkdir")
+    switch_machine("lab3", "one")
+    assert_refused_then_run("mkdir")
     assert start(9) == 9

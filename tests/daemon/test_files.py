@@ -28,8 +28,8 @@ from taskd.protocol.messages import NodeInfo
 from taskd.transport.keyring import Keys
 from taskd.transport.mesh import Mesh, PeerView
 from tests.support.cluster import free_port
-from tests.support.file_nodes import KEY, Node, named
-from tests.support.stage import until
+from tests.support.file_nodes import KEY, Node, sha256_hex
+from tests.support.runner_harness import until
 
 MONTH_S = 30 * 86_400.0
 
@@ -39,39 +39,39 @@ async def files(tmp_path: Path) -> AsyncIterator[Files]:
     (tmp_path / "files").mkdir()
     config = Config(network=NetworkSection(listen=("127.0.0.1:0",)))
     node = NodeInfo(1, "head", ("scheduler",), b"s" * 16, 1, "1")
-    made = Files(tmp_path / "files", f"{tmp_path}/taskd.sock", config, node, None)
-    yield made
-    made.process.close()
+    daemon_files = Files(tmp_path / "files", f"{tmp_path}/taskd.sock", config, node, None)
+    yield daemon_files
+    daemon_files.process.close()
 
 
 @pytest.fixture
 def standby(tmp_path: Path) -> Iterator[Node]:
-    made = Node(tmp_path, 2, "scheduler")
-    yield made
-    made.stop()
+    node = Node(tmp_path, 2, "scheduler")
+    yield node
+    node.stop()
 
 
 def put(directory: Path, content: bytes, age_s: float) -> str:
-    path = directory / "files" / named(content)
+    path = directory / "files" / sha256_hex(content)
     path.write_bytes(content)
     os.utime(path, (0, time.time() - age_s))
     return path.name
 
 
-async def test_a_submission_learns_which_files_are_missing(files: Files, tmp_path: Path) -> None:
-    both = TaskSpec("command", files=FilesSpec((put(tmp_path, b"new", 0), missing := named(b"missing"))))
+async def test_submission_reports_missing_archives(files: Files, tmp_path: Path) -> None:
+    both = TaskSpec("command", files=FilesSpec((put(tmp_path, b"new", 0), missing := sha256_hex(b"missing"))))
     with pytest.raises(FilesMissing) as caught:
         await files.deletion.protect_archives([NewTask(b"", both, b"")])
     assert caught.value.details == {"archives": [missing]}
 
 
-def test_an_address_that_the_machine_lacks_names_the_setting() -> None:
+def test_nonlocal_listen_address_error_identifies_setting() -> None:
     with pytest.raises(ConfigError, match="does not have that address") as caught:
         file_port.open_port(["203.0.113.77:7710"])
     assert caught.value.field == "network.listen"
 
 
-async def test_a_worker_knows_whether_it_can_fetch_files(files: Files, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_worker_probes_leader_file_port(files: Files, monkeypatch: pytest.MonkeyPatch) -> None:
     """Tasks with files are dispatched only to workers that can fetch them. The probe must not start a process."""
     monkeypatch.setattr(file_port, "PROBE_S", 0.0)
     monkeypatch.setattr(file_server_monitor, "PEER_CHECK_S", 0.01)
@@ -93,7 +93,7 @@ async def test_a_worker_knows_whether_it_can_fetch_files(files: Files, monkeypat
     assert not files.process.is_running
 
 
-async def test_a_worker_starts_its_file_process_before_any_request(tmp_path: Path) -> None:
+async def test_worker_starts_file_server_eagerly(tmp_path: Path) -> None:
     node = NodeInfo(1, "lab", ("worker",), b"s" * 16, 1, "1")
     process = Files(tmp_path / "files", f"{tmp_path}/taskd.sock", Config(), node, None).process
     shell = SimpleNamespace(leader=None, subscriptions=Subscriptions())
@@ -106,11 +106,9 @@ async def test_a_worker_starts_its_file_process_before_any_request(tmp_path: Pat
         process.close()
 
 
-async def test_files_are_compared_again_with_a_standby_that_has_restarted_between_two_checks(
-    standby: Node, files: Files, tmp_path: Path
-) -> None:
-    copy = standby.files / put(tmp_path, b"data", 0)
-    copy.write_bytes(b"data")
+async def test_files_are_compared_again_after_standby_restart(standby: Node, files: Files, tmp_path: Path) -> None:
+    replica = standby.files / put(tmp_path, b"data", 0)
+    replica.write_bytes(b"data")
     node = NodeInfo(2, "standby", ("scheduler",), b"s" * 16, 1, "1")
     peers = [PeerView(node, "127.0.0.1:7710", KEY.fingerprint, None, None, standby.port)]
     shell = SimpleNamespace(leader=1, subscriptions=Subscriptions())
@@ -119,7 +117,7 @@ async def test_files_are_compared_again_with_a_standby_that_has_restarted_betwee
     try:
         await until(lambda: files.process._comparison is not None and files.process._comparison.cluster.schedulers)
         assert files.process.replication_problems() == {}
-        copy.unlink()
+        replica.unlink()
         peers[0] = replace(peers[0], node=replace(node, boot=2))
         await until(files.process.replication_problems)
         assert files.process.replication_problems()[2].startswith("standby is missing 1 archive")
@@ -127,27 +125,27 @@ async def test_files_are_compared_again_with_a_standby_that_has_restarted_betwee
         running.cancel()
 
 
-async def test_the_submissions_of_one_owner_leave_connections_for_others(
+async def test_one_owner_cannot_exhaust_replica_check_connections(
     files: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    asked: list[str] = []
-    is_answered = asyncio.Event()
+    requested: list[str] = []
+    release = asyncio.Event()
 
-    async def ask(session: object, method: str, name: str) -> SimpleNamespace:
-        asked.append(name)
+    async def fake_request(session: object, method: str, name: str) -> SimpleNamespace:
+        requested.append(name)
         if name == "of bert":
-            await is_answered.wait()
+            await release.wait()
         return SimpleNamespace(status=404)
 
-    monkeypatch.setattr(archive_deletion, "request_file_server", ask)
+    monkeypatch.setattr(archive_deletion, "request_file_server", fake_request)
     many = asyncio.gather(*(files.deletion._replicate({"of bert"}, "bert") for _ in range(100)))
     await asyncio.create_task(files.deletion._replicate({"of anna"}, "anna"))
-    assert asked.count("of bert") == archive_deletion.OWNER_REPLICATING_MAX
-    is_answered.set()
+    assert requested.count("of bert") == archive_deletion.OWNER_REPLICATING_MAX
+    release.set()
     await many
 
 
-async def test_a_worker_deletes_archives_that_no_task_has_used_for_long(
+async def test_worker_prunes_long_unused_archives(
     files: Files, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(archive_deletion, "PURGE_S", 0.001)
@@ -160,7 +158,7 @@ async def test_a_worker_deletes_archives_that_no_task_has_used_for_long(
 
 
 @pytest.mark.parametrize(("number", "is_blamed"), [(errno.ECONNREFUSED, True), (errno.EADDRNOTAVAIL, False)])
-def test_the_firewall_is_not_blamed_when_local_ports_are_used_up(
+def test_firewall_is_not_blamed_for_local_port_exhaustion(
     monkeypatch: pytest.MonkeyPatch, number: int, is_blamed: bool
 ) -> None:
     def fail(*arguments: object) -> None:

@@ -19,23 +19,23 @@ def finished_by_outcome(lab: Lab) -> dict[str, float]:
     return {sample.labels["outcome"]: sample.value for sample in family.samples}
 
 
-def test_a_cancelled_task_counts_as_cancelled_whatever_its_attempts_did() -> None:
+def test_cancelled_task_counts_as_cancelled_regardless_of_attempts() -> None:
     lab = Lab(1)
     (queued,) = lab.submit(constraints=("os=none",))
     lab.submit(after=(Condition(queued),))
     running, retrying = lab.submit(2, retries=1, backoff=Backoff(initial_s=100.0))
-    lab.end(retrying, Outcome.EXIT_NONZERO)
+    lab.exit_task(retrying, Outcome.EXIT_NONZERO)
     lab.cancel(queued, running, retrying)
-    lab.end(running, Outcome.SIGNAL)
+    lab.exit_task(running, Outcome.SIGNAL)
     lab.run(1.0)
     assert finished_by_outcome(lab) == {"cancelled": 4}
 
 
-def test_other_tasks_count_as_expired_or_by_their_last_attempt() -> None:
+def test_other_tasks_count_as_expired_or_by_last_attempt() -> None:
     lab = Lab(1)
     lab.submit(constraints=("os=none",), deadline_utc=lab.utc + 1)
     good, bad = lab.submit(2)
-    lab.end(good)
-    lab.end(bad, Outcome.EXIT_NONZERO)
+    lab.exit_task(good)
+    lab.exit_task(bad, Outcome.EXIT_NONZERO)
     lab.run(3.0)
     assert finished_by_outcome(lab) == {"expired": 1, "ok": 1, "exit_nonzero": 1}

@@ -20,10 +20,10 @@ from taskd.worker.supervisor.gpus.device_files import required_group_ids
 from taskd.worker.supervisor.gpus.hardware import find_hardware
 from taskd.worker.supervisor.messages import GpusChecked
 from tests.support import nvidia_smi as said
-from tests.support.package_index import fill
+from tests.support.package_index import write_files
 
 NVIDIA_FILES = ("dev/nvidiactl", "dev/nvidia-uvm", "dev/nvidia0", "dev/nvidia1")
-ON_THE_BUS = {"sys/bus/pci/devices/01/vendor": "0x10de\n", "sys/bus/pci/devices/01/class": "0x030200\n"}
+PCI_DEVICE_FILES = {"sys/bus/pci/devices/01/vendor": "0x10de\n", "sys/bus/pci/devices/01/class": "0x030200\n"}
 
 
 class GpuMachine:
@@ -34,7 +34,7 @@ class GpuMachine:
         self.inventory = GpuInventory(0.0)
 
     def add(self, *paths: str) -> None:
-        fill(self.root, dict.fromkeys(paths, ""))
+        write_files(self.root, dict.fromkeys(paths, ""))
 
     def load_nvidia_driver(self) -> None:
         self.add("proc/driver/nvidia/gpus/01/information", "proc/driver/nvidia/gpus/02/information", *NVIDIA_FILES)
@@ -45,7 +45,7 @@ class GpuMachine:
             "properties": f"drm_render_minor {128 + node}\n",
             "mem_banks/0/properties": f"heap_type 1\nsize_in_bytes {size_bytes}\n",
         }
-        fill(self.root / f"sys/class/kfd/kfd/topology/nodes/{node}", {**files})
+        write_files(self.root / f"sys/class/kfd/kfd/topology/nodes/{node}", {**files})
         self.add("dev/kfd", f"dev/dri/renderD{128 + node}")
 
     def remove_amd_gpu(self, node: int) -> None:
@@ -65,14 +65,14 @@ class GpuMachine:
         assert problems.isprintable()
         return [name for name in gpus.names if name not in gpus.excluded], problems
 
-    def assert_offers(self, names: list[str], *words: str) -> None:
+    def assert_offers(self, names: list[str], *fragments: str) -> None:
         """Assert that `names` are offered and that the problems contain each fragment. Without fragments, expect no
         problems.
         """
         offered, problems = self.check()
-        assert (offered, bool(problems)) == (names, bool(words)), problems
-        for part in words:
-            assert part in problems
+        assert (offered, bool(problems)) == (names, bool(fragments)), problems
+        for fragment in fragments:
+            assert fragment in problems
 
 
 @pytest.fixture
@@ -93,7 +93,7 @@ def machine(tmp_path: Path) -> GpuMachine:
         ("echo 'words of a later driver'; exit 255", "words of a later driver", "restart"),
     ],
 )
-def test_a_broken_driver_withholds_all_gpus_until_it_answers_well(machine, script, words, remedy):
+def test_broken_driver_excludes_all_gpus_until_it_recovers(machine, script, words, remedy):
     machine.load_nvidia_driver()
     machine.assert_offers(["0", "1"])
     machine.smi.before(script)
@@ -103,7 +103,7 @@ def test_a_broken_driver_withholds_all_gpus_until_it_answers_well(machine, scrip
     )
     machine.smi.before("kill -SEGV $$")
     machine.assert_offers([], words, "does not notice")
-    machine.smi.heal()
+    machine.smi.reset()
     machine.assert_offers(["0", "1"])
 
 
@@ -117,7 +117,7 @@ def test_a_broken_driver_withholds_all_gpus_until_it_answers_well(machine, scrip
         "sed -i 's/1200, 35/[Not Supported], [N\\/A]/' gpus",
     ],
 )
-def test_warnings_and_unsupported_fields_are_no_problem(machine, script):
+def test_warnings_and_unsupported_fields_are_tolerated(machine, script):
     machine.load_nvidia_driver()
     machine.smi.before(script)
     machine.assert_offers(["0", "1"])
@@ -126,13 +126,13 @@ def test_warnings_and_unsupported_fields_are_no_problem(machine, script):
 @pytest.mark.parametrize(
     "script", ["kill -SEGV $$", "exit 0", r"printf '\377\033[2J\n'; exit", "exit 2", "case $1 in *apps*) exit 1; esac"]
 )
-def test_a_program_that_tells_nothing_withholds_nothing(machine, script):
+def test_inconclusive_nvidia_smi_excludes_no_gpus(machine, script):
     machine.load_nvidia_driver()
     machine.smi.before(script)
     machine.assert_offers(["0", "1"], "does not notice")
 
 
-def test_gpus_wait_for_their_first_check_but_not_for_ever(machine):
+def test_gpus_are_excluded_until_first_check_completes_or_fails(machine):
     assert "CUDA_VISIBLE_DEVICES" in machine.inventory.gpu_set().variables
     machine.inventory.update(GpusChecked("nvidia", ("0",), is_checked=False))
     assert machine.inventory.gpu_set().excluded == {"0"}
@@ -140,21 +140,21 @@ def test_gpus_wait_for_their_first_check_but_not_for_ever(machine):
     assert machine.inventory.usable == ["0"]
 
 
-def test_a_driver_that_comes_late_goes_and_returns(machine):
+def test_offer_follows_driver_load_and_unload(machine):
     machine.smi.before(said.NO_DRIVER)
     machine.assert_offers([])  # No card is known, so nothing is missing.
     assert "CUDA_VISIBLE_DEVICES" in machine.inventory.gpu_set().variables
-    fill(machine.root, {**ON_THE_BUS})
+    write_files(machine.root, {**PCI_DEVICE_FILES})
     for _ in range(2):
         machine.assert_offers([], "couldn't communicate")
         machine.load_nvidia_driver()
-        machine.smi.heal()
+        machine.smi.reset()
         machine.assert_offers(["0", "1"])
         shutil.rmtree(machine.root / "proc")
         machine.smi.before(said.NO_DRIVER)
 
 
-def test_a_gpu_that_vanishes_is_a_problem(machine):
+def test_vanished_gpu_is_reported(machine):
     machine.assert_offers(["0", "1"])
     machine.smi.gpus(said.T4)
     machine.assert_offers(["0"], "no longer lists what was GPU 1")
@@ -163,27 +163,27 @@ def test_a_gpu_that_vanishes_is_a_problem(machine):
     machine.assert_offers(["0"])
 
 
-def test_a_number_in_the_settings_does_not_move_to_an_excluded_card(machine):
+def test_configured_index_does_not_shift_to_excluded_gpu(machine):
     machine.assert_offers(["0", "1"])
     machine.smi.write("gpus", f"0, GPU-1f00d, {said.RTX}\n")
     machine.assert_offers(["0"], "what was GPU 0 (GPU-0f00d)")
     machine.inventory.setting = ("0",)
     machine.assert_offers([], "now means another card")
-    machine.smi.heal()
+    machine.smi.reset()
     machine.assert_offers(["0"])
 
 
-def test_a_card_that_prohibits_computing_is_not_offered(machine):
+def test_gpu_in_prohibited_compute_mode_is_not_offered(machine):
     machine.smi.gpus(said.RTX, compute_mode="Prohibited")
     machine.assert_offers([], "Prohibited", "nvidia-smi -i 0 -c DEFAULT")
-    machine.smi.heal()
+    machine.smi.reset()
     machine.assert_offers(["0", "1"])
 
 
 @pytest.mark.parametrize(
     ("visible", "offered"), [("1", ["1"]), ("1, 0,7", ["0", "1"]), ("GPU-1f", ["1"]), ("", []), ("-1", [])]
 )
-def test_a_worker_offers_only_the_gpus_that_it_was_started_with(machine, monkeypatch, visible, offered):
+def test_worker_honors_cuda_visible_devices(machine, monkeypatch, visible, offered):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
     machine.assert_offers(offered)
     assert "CUDA_VISIBLE_DEVICES" in machine.inventory.gpu_set().variables
@@ -191,20 +191,20 @@ def test_a_worker_offers_only_the_gpus_that_it_was_started_with(machine, monkeyp
     machine.assert_offers(["0"])
 
 
-def test_a_visible_number_does_not_move_to_a_hidden_card(machine, monkeypatch):
+def test_visible_index_does_not_shift_to_hidden_gpu(machine, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
     machine.assert_offers(["0"])
     machine.smi.write("gpus", f"0, GPU-1f00d, {said.RTX}\n")
     machine.assert_offers([], "now means another card")
 
 
-def test_a_card_with_two_names_counts_once(machine):
+def test_gpu_listed_by_index_and_uuid_counts_once(machine):
     machine.inventory.setting = ("0", "GPU-0f")
     machine.assert_offers(["0"], "list one GPU twice")
 
 
 @pytest.mark.parametrize("path", NVIDIA_FILES)
-def test_each_device_file_is_opened(machine, path):
+def test_missing_device_file_excludes_gpus(machine, path):
     machine.load_nvidia_driver()
     (machine.root / path).unlink()
     machine.assert_offers([], path, "nvidia-modprobe")
@@ -214,7 +214,7 @@ def test_each_device_file_is_opened(machine, path):
     machine.assert_offers(["0", "1"])
 
 
-def test_a_container_needs_only_the_files_of_its_own_gpus(machine):
+def test_container_needs_only_device_files_of_its_gpus(machine):
     machine.load_nvidia_driver()
     (machine.root / "dev/nvidia0").unlink()
     machine.smi.gpus(said.T4)
@@ -222,7 +222,7 @@ def test_a_container_needs_only_the_files_of_its_own_gpus(machine):
     machine.assert_offers(["0"])
 
 
-def test_without_nvidia_smi_the_settings_are_believed(machine):
+def test_settings_are_trusted_without_nvidia_smi(machine):
     machine.remove_nvidia_smi()
     machine.assert_offers([])
     assert machine.inventory.gpu_set().variables == ()
@@ -232,7 +232,7 @@ def test_without_nvidia_smi_the_settings_are_believed(machine):
     assert machine.inventory.gpu_set().amount == 500
 
 
-def test_amd_needs_its_files_and_no_nvidia_smi(machine):
+def test_amd_gpus_need_device_files_but_not_nvidia_smi(machine):
     machine.smi.before(said.NO_DRIVER)
     for node, size_bytes in {0: 64 << 30, 1: 16 << 30, 2: 1 << 29, 10: 8 << 30}.items():
         machine.add_amd_gpu(node, size_bytes)
@@ -245,7 +245,7 @@ def test_amd_needs_its_files_and_no_nvidia_smi(machine):
     machine.assert_offers([], "renderD129")
 
 
-def test_a_task_keeps_its_amd_card_when_another_card_vanishes_and_returns(machine):
+def test_task_keeps_its_amd_gpu_when_indexes_shift(machine):
     def can_start_on(name: str, number: int) -> bool:
         devices.set_gpus(machine.inventory.gpu_set())
         key = AttemptKey(number.to_bytes(16), 1, Term(1, 2, 3), 4)
@@ -267,7 +267,7 @@ def test_a_task_keeps_its_amd_card_when_another_card_vanishes_and_returns(machin
     machine.assert_offers(["0", "2", "3"])
 
 
-def test_a_number_in_the_settings_does_not_move_to_an_excluded_amd_card(machine):
+def test_configured_index_does_not_shift_to_excluded_amd_gpu(machine):
     machine.inventory.setting = ("0",)
     machine.add_amd_gpu(1, 16 << 30)
     machine.add_amd_gpu(2, 16 << 30)
@@ -276,7 +276,7 @@ def test_a_number_in_the_settings_does_not_move_to_an_excluded_amd_card(machine)
     machine.assert_offers([], "now means another card")
 
 
-def test_a_display_gpu_that_the_settings_count_can_vanish_too(machine):
+def test_vanished_integrated_gpu_is_reported_if_configured(machine):
     machine.inventory.setting = 2.0
     machine.add_amd_gpu(1, 1 << 29)
     machine.add_amd_gpu(2, 16 << 30)
@@ -285,7 +285,7 @@ def test_a_display_gpu_that_the_settings_count_can_vanish_too(machine):
     machine.assert_offers(["0"], "does not list GPU 1")
 
 
-def test_a_group_is_required_only_if_it_gives_access(machine):
+def test_group_is_required_only_if_it_grants_device_access(machine):
     machine.add_amd_gpu(1, 16 << 30)
     hardware = find_hardware(machine.root, are_gpus_configured=False)
     for mode, is_required in {0o666: False, 0o600: False, 0o660: True, 0o664: True}.items():
@@ -294,7 +294,7 @@ def test_a_group_is_required_only_if_it_gives_access(machine):
         assert bool(required_group_ids(hardware)) == is_required
 
 
-def test_a_card_in_mig_mode_is_offered_only_in_instances_that_exist(machine):
+def test_mig_gpu_is_offered_only_as_existing_instances(machine):
     machine.smi.gpus(said.A100_IN_MIG_MODE, said.T4)
     machine.assert_offers(["1"], "GPU 0 is in MIG mode", "nvidia-smi -L")
     assert machine.inventory.labels()["gpu.memory"] == "15GiB"
@@ -306,13 +306,13 @@ def test_a_card_in_mig_mode_is_offered_only_in_instances_that_exist(machine):
     machine.assert_offers([], "does not list GPU MIG-8f")
 
 
-def test_wsl(machine):
+def test_gpu_is_detected_on_wsl(machine):
     machine.add("dev/dxg")
     machine.smi.gpus("8192, 900, [Unknown Error], NVIDIA GeForce RTX 3070")
     machine.assert_offers(["0"])
 
 
-def test_jetson(machine):
+def test_gpu_is_detected_on_jetson(machine):
     machine.add("dev/nvgpu/igpu0/ctrl", "proc/driver/nvidia/gpus/display/information")
     machine.smi.write("gpus", "0, 1f0c6e2a-77b1, [N/A], [N/A], [N/A], Orin (nvgpu)\n")
     machine.smi.write("processes", "1f0c6e2a-77b1, [N/A], [N/A], [N/A]\n")
@@ -322,7 +322,7 @@ def test_jetson(machine):
     machine.assert_offers(["0"])
 
 
-def test_labels_are_true_of_every_gpu_that_a_task_can_get(machine):
+def test_gpu_labels_hold_for_every_offered_gpu(machine):
     def labels(*names: str) -> dict[str, str]:
         machine.inventory.setting = names
         return machine.inventory.labels()
@@ -333,6 +333,6 @@ def test_labels_are_true_of_every_gpu_that_a_task_can_get(machine):
     assert labels("GPU-1f") == {"gpu.model": "Tesla-T4", "gpu.memory": "15GiB"}
     assert labels("2") == {}
     assert matches(parse("gpu.memory>=15GiB"), labels("0", "1"))
-    unmet = ("model=Tesla-T4", "model!=Tesla-T4", "memory in 15GiB,80GiB", "memory!=15GiB", "memory>=16GiB")
+    unsatisfied = ("model=Tesla-T4", "model!=Tesla-T4", "memory in 15GiB,80GiB", "memory!=15GiB", "memory>=16GiB")
     for mixed in (labels("0", "1"), labels("1", "2")):
-        assert [text for text in unmet if matches(parse(f"gpu.{text}"), mixed)] == []
+        assert [text for text in unsatisfied if matches(parse(f"gpu.{text}"), mixed)] == []

@@ -38,7 +38,7 @@ async def supervisor(tmp_path: Path, smi: NvidiaSmi) -> AsyncIterator[Supervisor
     await client.close()
 
 
-def monitor_of(supervisor: SupervisorClient, query_s_max: float = 60.0) -> tuple[GpuMonitor, Devices]:
+def make_monitor(supervisor: SupervisorClient, query_s_max: float = 60.0) -> tuple[GpuMonitor, Devices]:
     devices = Devices(WorkerSection())
     monitor = GpuMonitor(
         2.0,
@@ -51,10 +51,8 @@ def monitor_of(supervisor: SupervisorClient, query_s_max: float = 60.0) -> tuple
     return monitor, devices
 
 
-async def test_only_large_living_programs_outside_taskd_hold_a_gpu(
-    supervisor: SupervisorClient, smi: NvidiaSmi
-) -> None:
-    monitor, devices = monitor_of(supervisor)
+async def test_only_large_external_processes_make_gpu_unavailable(supervisor: SupervisorClient, smi: NvidiaSmi) -> None:
+    monitor, devices = make_monitor(supervisor)
     pid = os.getpid()
     harmless = [(0, pid, 900, "/usr/lib/xorg/Xorg"), (0, pid, 256, "ptyxis")]
     for process, name in {
@@ -78,21 +76,21 @@ async def test_only_large_living_programs_outside_taskd_hold_a_gpu(
         smi.before(script)
         await monitor.refresh()
         assert (devices.unoffered_amount, len(monitor.inventory.problems())) == (1000, 1)
-    smi.heal()
+    smi.reset()
     await monitor.refresh()
     assert (devices.unoffered_amount, monitor.inventory.problems()) == (0, [])
 
 
-async def test_even_a_small_program_holds_a_gpu_in_exclusive_mode(supervisor: SupervisorClient, smi: NvidiaSmi) -> None:
-    monitor, _ = monitor_of(supervisor)
+async def test_small_process_makes_exclusive_mode_gpu_unavailable(supervisor: SupervisorClient, smi: NvidiaSmi) -> None:
+    monitor, _ = make_monitor(supervisor)
     smi.gpus(RTX, RTX, compute_mode="Exclusive_Process")
     smi.processes((0, os.getpid(), 74, "python"), (1, os.getpid(), 30, "nvidia-cuda-mps-server"))
     await monitor.refresh()
     assert monitor.inventory.gpu_set().excluded == {"0"}
 
 
-async def test_a_dead_process_counts_only_if_it_keeps_its_memory(supervisor: SupervisorClient, smi: NvidiaSmi) -> None:
-    monitor, devices = monitor_of(supervisor)
+async def test_dead_process_counts_only_if_its_memory_persists(supervisor: SupervisorClient, smi: NvidiaSmi) -> None:
+    monitor, devices = make_monitor(supervisor)
     smi.processes((0, NO_SUCH_PID, 9000, "[Not Found]"))
     await monitor.refresh()
     assert devices.unoffered_amount == 0
@@ -100,7 +98,7 @@ async def test_a_dead_process_counts_only_if_it_keeps_its_memory(supervisor: Sup
     assert devices.unoffered_amount == (1000 if is_in_host_pid_namespace() else 0)
 
 
-def test_a_process_that_survives_its_task_keeps_the_gpu() -> None:
+def test_leftover_task_process_counts_as_external_use() -> None:
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
         gpu = msg.FoundGpu("0", "GPU-0", "T4", 15360, 9000, 0, False, (msg.GpuProcess(child.pid, "python", 9000),))
         report = msg.GpusChecked("nvidia", ("0",), listing=msg.GpuListing((gpu,)))
@@ -108,20 +106,20 @@ def test_a_process_that_survives_its_task_keeps_the_gpu() -> None:
         assert ExternalUseFilter(lambda: [child.pid]).filter_report(report) == report
 
 
-async def test_a_hanging_nvidia_smi_is_killed(supervisor: SupervisorClient, smi: NvidiaSmi) -> None:
-    monitor, devices = monitor_of(supervisor, query_s_max=0.1)
+async def test_hung_nvidia_smi_is_killed(supervisor: SupervisorClient, smi: NvidiaSmi) -> None:
+    monitor, devices = make_monitor(supervisor, query_s_max=0.1)
     smi.before("sleep 3600")
     while not monitor.inventory.problems():
         await monitor.open()
     assert "did not respond" in monitor.inventory.problems()[0].text
     assert devices.unoffered_amount == 0
     smi.before("")
-    monitor, _ = monitor_of(supervisor)
+    monitor, _ = make_monitor(supervisor)
     while not monitor.usage():  # The supervisor starts a new query only after the previous process has exited.
         await monitor.refresh()
 
 
-async def test_only_one_check_runs_at_a_time_and_each_query_is_answered(
+async def test_concurrent_queries_share_one_check_and_all_get_responses(
     supervisor: SupervisorClient, smi: NvidiaSmi
 ) -> None:
     os.mkfifo(smi.directory / "pipe")

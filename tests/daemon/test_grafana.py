@@ -19,14 +19,16 @@ SUFFIXES = {
     "info": ["_info"],
     "gauge": [""],
 }
-OF_PROMETHEUS = {"job", "instance", "le"}
+PROMETHEUS_LABELS = {"job", "instance", "le"}
 
 _NAME = re.compile(r"\btaskd_\w+")
 _LABELS = re.compile(r"\b(?:by|on) \(([^)]*)\)|(\w+)(?:=|!=|=~|!~)\"|\$labels\.(\w+)|\{\{(\w+)\}\}")
 
 
 def labels_in(text: str) -> set[str]:
-    return {word for found in _LABELS.findall(text) for word in re.findall(r"\w+", " ".join(found))} - OF_PROMETHEUS
+    return {
+        word for groups in _LABELS.findall(text) for word in re.findall(r"\w+", " ".join(groups))
+    } - PROMETHEUS_LABELS
 
 
 def labels_of(family: Metric) -> set[str]:
@@ -47,7 +49,7 @@ async def test_grafana_uses_only_exported_metrics(head: Shell) -> None:
         assert labels_in(query) <= set().union(*(exported[name] for name in names)), query
 
 
-def test_each_figure_that_is_worth_an_alarm_has_one() -> None:
+def test_each_documented_alert_metric_has_rule() -> None:
     page = (ROOT / "docs" / "how-to/monitoring.md").read_text()
     listed = re.findall(r"^\| `(taskd_\w+)`", page, re.MULTILINE)
     rules = (GRAFANA / "alerts.yml").read_text().split("- alert: ")[1:]
@@ -56,7 +58,7 @@ def test_each_figure_that_is_worth_an_alarm_has_one() -> None:
         assert name in rule
 
 
-def test_grafana_can_import_the_dashboard() -> None:
+def test_dashboard_json_is_importable() -> None:
     dashboard = json.loads((GRAFANA / "dashboard.json").read_text())
     source = {"type": "prometheus", "uid": "${datasource}"}
     assert dashboard["templating"]["list"][0]["name"] == "datasource"

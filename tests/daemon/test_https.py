@@ -21,11 +21,9 @@ from tests.support.fake_service import FakeService
 WAIT_S = 20.0  # Never reached, unless something is broken.
 
 
-async def test_a_broken_certificate_is_logged_once_and_waited_for(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_broken_certificate_is_logged_once_and_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     lines: asyncio.Queue[str] = asyncio.Queue()
-    tries: asyncio.Queue[None] = asyncio.Queue()
+    attempts: asyncio.Queue[None] = asyncio.Queue()
 
     def log(level: str, text: str, **fields: Any) -> None:
         if level != "info":
@@ -44,13 +42,13 @@ async def test_a_broken_certificate_is_logged_once_and_waited_for(
     certificate = tmp_path / CERTIFICATE_NAME
     good = certificate.read_bytes()
     certificate.write_bytes(good[:100])  # Half written.
-    really = https.open
-    monkeypatch.setattr(https, "open", lambda: (tries.put_nowait(None), really())[1])
+    real_open = https.open
+    monkeypatch.setattr(https, "open", lambda: (attempts.put_nowait(None), real_open())[1])
     waiting = asyncio.create_task(https.retry_until_open())
     other.close()
     async with asyncio.timeout(WAIT_S):
         for _ in range(3):
-            await tries.get()
+            await attempts.get()
         assert str(certificate) in await lines.get()
         assert not waiting.done()
         certificate.write_bytes(good)

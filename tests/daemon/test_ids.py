@@ -11,23 +11,23 @@ from taskd.protocol.messages import id_text
 NOW_UTC = 1_767_225_600.123
 
 
-def test_an_id_is_a_uuid_of_version_7_with_its_millisecond() -> None:
-    made = UUID(bytes=IdSource().next(NOW_UTC))
-    assert (made.version, made.variant) == (7, RFC_4122)
-    assert made.int >> 80 == int(NOW_UTC * 1000)
+def test_id_is_uuid7_with_millisecond_timestamp() -> None:
+    task_id = UUID(bytes=IdSource().next(NOW_UTC))
+    assert (task_id.version, task_id.variant) == (7, RFC_4122)
+    assert task_id.int >> 80 == int(NOW_UTC * 1000)
 
 
-def test_ids_of_one_source_rise_even_if_the_clock_is_set_back_a_little() -> None:
+def test_ids_increase_despite_small_backward_clock_step() -> None:
     source = IdSource()
     times_s = [NOW_UTC] * 5000 + [NOW_UTC - 3599, NOW_UTC - 1, NOW_UTC + 0.001, NOW_UTC + 1] + [NOW_UTC + 1] * 5000
     ids = [source.next(now_utc) for now_utc in times_s]
     assert ids == sorted(ids)
     assert len(set(ids)) == len(ids)
-    assert all(UUID(bytes=made).version == 7 for made in ids)
+    assert all(UUID(bytes=task_id).version == 7 for task_id in ids)
     assert min(ids) > NO_ID
 
 
-def test_ids_return_to_the_present_with_the_clock() -> None:
+def test_ids_follow_clock_after_large_backward_correction() -> None:
     source = IdSource()
     source.next(NOW_UTC + 365 * 86_400)
     assert int.from_bytes(source.next(NOW_UTC)[:6]) == int(NOW_UTC * 1000)
@@ -38,12 +38,12 @@ def test_ids_of_two_sources_do_not_collide() -> None:
     assert not {one.next(NOW_UTC) for _ in range(5000)} & {other.next(NOW_UTC) for _ in range(5000)}
 
 
-def test_users_see_the_usual_form() -> None:
-    made = IdSource().next(NOW_UTC)
-    assert id_text(made) == str(UUID(bytes=made))
+def test_id_text_is_canonical_uuid_form() -> None:
+    task_id = IdSource().next(NOW_UTC)
+    assert id_text(task_id) == str(UUID(bytes=task_id))
 
 
-def test_the_next_id_does_not_follow_from_the_state_of_its_source() -> None:
+def test_next_id_is_not_predictable_from_source_state() -> None:
     """Otherwise a user who reconstructed that state could claim the ID of another user's next task."""
     source = IdSource()
     assert copy.deepcopy(source).next(NOW_UTC) != copy.deepcopy(source).next(NOW_UTC)

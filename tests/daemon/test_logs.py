@@ -18,7 +18,7 @@ from taskd.daemon.logs import VALUE_CHARS_MAX, escape, log, set_level, set_up_lo
 
 
 @pytest.fixture(autouse=True)
-def logging_as_before() -> Iterator[None]:
+def restore_logging() -> Iterator[None]:
     names = ("", "taskd", "zeroconf", "aiohttp.access")
     levels = {name: logging.getLogger(name).level for name in names}
     handlers = logging.getLogger().handlers[:]
@@ -28,7 +28,7 @@ def logging_as_before() -> Iterator[None]:
         logging.getLogger(name).setLevel(level)
 
 
-def lines(format: str, level: str = "info") -> io.StringIO:
+def capture_log(format: str, level: str = "info") -> io.StringIO:
     """Configure logging to write to the returned in-memory stream."""
     stream = io.StringIO()
     set_up_logging(level, format, {}, stream)
@@ -41,14 +41,14 @@ def without_time(stream: io.StringIO) -> str:
     return rest
 
 
-def test_a_text_line_has_time_level_message_and_fields():
-    stream = lines("text")
+def test_text_line_has_time_level_message_and_fields():
+    stream = capture_log("text")
     log("warning", "worker lost", worker="a", open=3, reason="connection reset", after_s=2.5000001, by=None)
     assert without_time(stream) == 'warning worker lost worker=a open=3 reason="connection reset" after_s=2.5 by=None\n'
 
 
-def test_json_has_one_object_a_line():
-    stream = lines("json")
+def test_json_format_writes_one_object_per_line():
+    stream = capture_log("json")
     log("info", "worker registered", worker="ä\n", slots=2, share=0.5, odd=float("nan"), level="mine", event="mine")
     logging.getLogger("zeroconf").error("no %s", "route")
     first, second = map(json.loads, stream.getvalue().splitlines())
@@ -60,8 +60,8 @@ def test_json_has_one_object_a_line():
 
 
 @pytest.mark.parametrize("format", ["text", "json"])
-def test_nothing_from_outside_forges_a_line(format):
-    stream = lines(format)
+def test_untrusted_text_cannot_forge_log_line(format):
+    stream = capture_log(format)
     evil = 'x" level=error\n2026-01-01 error you were hacked \x1b[2J\r\u2028\x85\u202e'
     log("info", evil, peer=evil)
     logging.getLogger("aiohttp.server").error("bad request %s", evil)
@@ -71,21 +71,21 @@ def test_nothing_from_outside_forges_a_line(format):
 
 
 @given(st.text())
-def test_any_text_is_escaped_into_printable_text(text):
+def test_escape_always_returns_printable_text(text):
     assert escape(text).isprintable()
 
 
 @given(name=st.text(), value=st.text())
-def test_a_text_line_is_always_one_line(name, value):
-    stream = lines("text")
+def test_text_record_is_always_single_line(name, value):
+    stream = capture_log("text")
     log("info", name, value=value)
     line, end, rest = stream.getvalue().partition("\n")
     assert line.isprintable()
     assert (end, rest) == ("\n", "")
 
 
-def test_values_are_quoted_where_they_could_be_misread():
-    stream = lines("text")
+def test_ambiguous_values_are_quoted():
+    stream = capture_log("text")
     log("info", "e", a="", b="x y", c="a=b", d='say "no"', e="back\\slash", f="/plain/päth", g="tab\t")
     assert without_time(stream) == (
         r'info e a="" b="x y" c="a=b" d="say \"no\"" e="back\\slash" f=/plain/päth g="tab\t"' + "\n"
@@ -93,8 +93,8 @@ def test_values_are_quoted_where_they_could_be_misread():
 
 
 @pytest.mark.parametrize("format", ["text", "json"])
-def test_keys_and_raw_data_are_not_shown(format):
-    stream = lines(format)
+def test_keys_and_raw_bytes_are_redacted(format):
+    stream = capture_log(format)
     key = "taskd-scheduler-key-v1:c2VjcmV0LXNlY3JldC1zZWNyZXQtc2VjcmV0LTEyMzQ"
     log("info", f"read {key}", key=key, error=ValueError(key), secret=b"s" * 32, id=b"\x01\xff")
     try:
@@ -109,14 +109,14 @@ def test_keys_and_raw_data_are_not_shown(format):
     assert "01ff" in out
 
 
-def test_long_values_are_cut():
-    stream = lines("text")
+def test_long_values_are_truncated():
+    stream = capture_log("text")
     log("info", "e", value="x" * 100_000)
     assert len(stream.getvalue()) < VALUE_CHARS_MAX + 100
 
 
-def test_a_traceback_is_indented_and_cannot_pass_for_a_line():
-    stream = lines("text")
+def test_traceback_is_indented_and_escaped():
+    stream = capture_log("text")
     try:
         raise ValueError("first\n2026-01-01 info forged\x1b[2J")
     except ValueError:
@@ -127,8 +127,8 @@ def test_a_traceback_is_indented_and_cannot_pass_for_a_line():
     assert all(line.startswith("    ") for line in rest)
 
 
-def test_json_has_the_traceback_in_a_field():
-    stream = lines("json")
+def test_json_format_puts_traceback_in_field():
+    stream = capture_log("json")
     try:
         raise ValueError("first\nsecond")
     except ValueError:
@@ -137,8 +137,8 @@ def test_json_has_the_traceback_in_a_field():
     assert json.loads(line)["traceback"].endswith("ValueError: first\nsecond")
 
 
-def test_levels_count_and_change_while_running():
-    stream = lines("text", "warning")
+def test_level_filters_records_and_can_change_at_runtime():
+    stream = capture_log("text", "warning")
     log("info", "unheard")
     set_level("debug")
     log("debug", "heard")
@@ -147,8 +147,8 @@ def test_levels_count_and_change_while_running():
         log("loud", "no such level")
 
 
-def test_libraries_are_quiet_until_something_is_wrong():
-    stream = lines("text", "debug")
+def test_library_noise_is_suppressed():
+    stream = capture_log("text", "debug")
     logging.getLogger("aiohttp.access").info("GET /")
     logging.getLogger("zeroconf").warning("interface gone")
     logging.getLogger("asyncio").debug("using selector")
@@ -164,11 +164,11 @@ def test_libraries_are_quiet_until_something_is_wrong():
         ("json", '<4>{"time": '),
     ],
 )
-def test_a_journal_reads_the_level_and_needs_no_time(tmp_path, format, expected):
+def test_journald_output_has_priority_prefix(tmp_path, format, expected):
     path = tmp_path / "journal"
     with path.open("w") as stream:
-        found = os.fstat(stream.fileno())
-        set_up_logging("info", format, {"JOURNAL_STREAM": f"{found.st_dev}:{found.st_ino}"}, stream)
+        status = os.fstat(stream.fileno())
+        set_up_logging("info", format, {"JOURNAL_STREAM": f"{status.st_dev}:{status.st_ino}"}, stream)
         log("warning", "worker lost", worker="a")
         try:
             raise ValueError("x")
@@ -178,7 +178,7 @@ def test_a_journal_reads_the_level_and_needs_no_time(tmp_path, format, expected)
     assert all(line.startswith(("<4>", "<3>")) for line in path.read_text().splitlines())
 
 
-def test_a_stream_that_is_not_the_journals_gets_the_time(tmp_path: Path):
+def test_non_journald_stream_gets_timestamps(tmp_path: Path):
     # As in a shell started from a service: JOURNAL_STREAM is inherited, but stderr is a different stream.
     path = tmp_path / "log"
     with path.open("w") as stream:
@@ -187,7 +187,7 @@ def test_a_stream_that_is_not_the_journals_gets_the_time(tmp_path: Path):
     assert path.read_text().startswith("20")
 
 
-def test_a_log_that_cannot_be_written_stops_nothing(capsys):
+def test_write_errors_are_ignored(capsys):
     with open("/dev/full", "w") as stream:
         set_up_logging("info", "text", {}, stream)
         log("info", "started")
@@ -200,13 +200,13 @@ def test_a_log_that_cannot_be_written_stops_nothing(capsys):
     assert stream_errors == ""
 
 
-def test_lines_are_dropped_and_counted_while_nothing_reads_the_log():
-    reading, writing = os.pipe()
-    with open(reading, "rb", buffering=0) as reader, open(writing, "w") as stream:
+def test_lines_are_dropped_and_counted_while_pipe_is_full():
+    read_fd, write_fd = os.pipe()
+    with open(read_fd, "rb", buffering=0) as reader, open(write_fd, "w") as stream:
         set_up_logging("info", "json", {}, stream)
         for number in range(10_000):
             log("info", "refused", number=number)
-        kept = reader.read(1 << 20).splitlines()
+        written = reader.read(1 << 20).splitlines()
         log("info", "later")
         notice, later = map(json.loads, reader.read(1 << 20).splitlines())
-    assert (notice["lines"], later["event"]) == (10_000 - len(kept), "later")
+    assert (notice["lines"], later["event"]) == (10_000 - len(written), "later")

@@ -23,7 +23,7 @@ def manager(request, tmp_path: Path) -> Iterator[tuple[socket.socket, dict[str, 
         yield channel, {"NOTIFY_SOCKET": name}
 
 
-def test_notifications_have_the_format_of_the_service_manager(manager):
+def test_notifications_use_sd_notify_format(manager):
     channel, environ = manager
     notifier = Notifier(environ)
     before_us = time.clock_gettime_ns(time.CLOCK_MONOTONIC) // 1000
@@ -32,9 +32,9 @@ def test_notifications_have_the_format_of_the_service_manager(manager):
     assert notifier.watchdog()
     assert notifier.reloading()
     assert notifier.stopping("letting 2 tasks end", 20.5)
-    heard = [channel.recv(4096).decode() for _ in range(5)]
-    reloading, _, monotonic = heard.pop(3).partition("\nMONOTONIC_USEC=")
-    assert heard == [
+    received = [channel.recv(4096).decode() for _ in range(5)]
+    reloading, _, monotonic = received.pop(3).partition("\nMONOTONIC_USEC=")
+    assert received == [
         "READY=1\nSTATUS=worker, following 1",
         "STATUS=2 tasks",
         "WATCHDOG=1",
@@ -44,22 +44,22 @@ def test_notifications_have_the_format_of_the_service_manager(manager):
     assert int(monotonic) >= before_us
 
 
-def test_a_status_cannot_inject_other_notifications(manager):
+def test_status_cannot_inject_other_notifications(manager):
     channel, environ = manager
     assert Notifier(environ).status("lost\nWATCHDOG=trigger\0" + "x" * 1000)
-    heard = channel.recv(4096).decode()
-    assert heard.startswith("STATUS=lost WATCHDOG=trigger xxx")
-    assert len(heard) == len("STATUS=") + 200
+    received = channel.recv(4096).decode()
+    assert received.startswith("STATUS=lost WATCHDOG=trigger xxx")
+    assert len(received) == len("STATUS=") + 200
 
 
 @pytest.mark.parametrize("name", [None, "", "relative", "vsock:2:1234", "/nonexistent/notify"])
-def test_without_a_manager_nothing_happens(name):
+def test_notifier_is_noop_without_service_manager(name):
     notifier = Notifier({} if name is None else {"NOTIFY_SOCKET": name, "WATCHDOG_USEC": "no"})
     assert notifier.ready("x") is False
     assert notifier.watchdog_s is None
 
 
-def test_a_manager_that_does_not_read_does_not_hold_us_up(manager, monkeypatch):
+def test_stalled_manager_does_not_block_notifier(manager, monkeypatch):
     channel, environ = manager
     monkeypatch.setattr("taskd.daemon.sd_notify.SEND_TIMEOUT_S", 0.01)
     notifier = Notifier(environ)
@@ -82,6 +82,6 @@ def test_a_manager_that_does_not_read_does_not_hold_us_up(manager, monkeypatch):
         ({"WATCHDOG_USEC": "0"}, None),
     ],
 )
-def test_the_watchdog_is_fed_twice_in_its_time(environ, expected):
+def test_watchdog_interval_is_half_the_timeout(environ, expected):
     assert Notifier({"NOTIFY_SOCKET": "/run/x", **environ}).watchdog_s == expected
     assert Notifier(environ).watchdog_s is None

@@ -44,47 +44,49 @@ def old_database(state: Path) -> None:
         connection.pragma("user_version", 11)
         connection.pragma("journal_mode", "wal")
         connection.execute("CREATE TABLE tasks (id)")
-        for part in ("", "-wal"):
-            write(state / f"scheduler/taskd.db{part}", Path(f"{source}{part}").read_bytes())
+        for suffix in ("", "-wal"):
+            write(state / f"scheduler/taskd.db{suffix}", Path(f"{source}{suffix}").read_bytes())
 
 
-def tree(top: Path) -> dict[Path, tuple[int, int, bytes]]:
+def snapshot_tree(root: Path) -> dict[Path, tuple[int, int, bytes]]:
     return {
         path: (path.stat().st_mode, path.stat().st_ctime_ns, path.read_bytes() if path.is_file() else b"")
-        for path in (top, *top.rglob("*"))
+        for path in (root, *root.rglob("*"))
     }
 
 
 @pytest.mark.parametrize("role", ["scheduler", "worker"])
 @pytest.mark.parametrize("make", [old_identity, old_journal, old_database])
-def test_one_old_file_is_enough(tmp_path: Path, make: Callable[[Path], None], role: Role) -> None:
+def test_single_obsolete_file_rejects_directory_untouched(
+    tmp_path: Path, make: Callable[[Path], None], role: Role
+) -> None:
     state = tmp_path / "state"
     make(state)
-    before = tree(state)
+    before = snapshot_tree(state)
     with pytest.raises(ObsoleteFormat):
         StateDirectory(state, [role])
-    assert tree(state) == before
+    assert snapshot_tree(state) == before
     assert FAIL in _check_state_dir(Config(node=NodeSection(state_dir=str(state))))
 
 
-def test_a_daemon_exits_for_good_with_a_command_that_helps(tmp_path: Path) -> None:
+def test_daemon_exits_without_restart_and_suggests_working_fix(tmp_path: Path) -> None:
     state = tmp_path / "my state"
     for make in (old_identity, old_journal, old_database):
         make(state)
     (state / "worker.obsolete-1").mkdir()
-    before = tree(state)
+    before = snapshot_tree(state)
     options = ["--role", "scheduler,worker", "--state-dir", str(state), "--key-file", str(state / "key")]
     command = [sys.executable, "-m", "taskd", "start", *options]
-    refused = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-    assert refused.returncode == 2, "the units have RestartPreventExitStatus=2"
-    assert "an earlier development build" in refused.stderr
-    assert tree(state) == before
-    subprocess.run(["sh", "-c", refused.stderr.splitlines()[-1]], check=True)
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert result.returncode == 2, "the units have RestartPreventExitStatus=2"
+    assert "an earlier development build" in result.stderr
+    assert snapshot_tree(state) == before
+    subprocess.run(["sh", "-c", result.stderr.splitlines()[-1]], check=True)
     assert sorted(os.listdir(state)) == ["scheduler.obsolete-1", "worker.obsolete-1", "worker.obsolete-2"]
     StateDirectory(state, ["scheduler", "worker"]).close()
 
 
-async def test_other_files_and_the_state_of_this_version_are_accepted(tmp_path: Path) -> None:
+async def test_unrelated_files_and_current_state_are_accepted(tmp_path: Path) -> None:
     for name in ("cluster.key", "scheduler/cluster.key", "worker/notes.txt"):
         write(tmp_path / name, b"put here before the first start")
     for _ in range(2):

@@ -30,24 +30,24 @@ class EndlessWorker:
             yield self.part
 
 
-async def test_an_endless_answer_is_read_only_as_fast_as_it_is_passed_on() -> None:
+async def test_endless_response_is_read_with_backpressure() -> None:
     worker = EndlessWorker(encode_frame(bytes(8) + b"x" * 1000))
     async with aclosing(cast(Any, read_output_response(ApiResponse(stream=worker.parts())))) as chunks:
         assert await anext(chunks) == (0, b"x" * 1000)
     assert worker.sent_bytes == len(worker.part)
 
 
-async def test_an_endless_chunk_is_refused() -> None:
+async def test_oversized_chunk_is_rejected() -> None:
     worker = EndlessWorker(b"\xff" * CHUNK_BYTES_MAX)
     with pytest.raises(Unavailable, match="cannot be read"):
         await anext(read_output_response(ApiResponse(stream=worker.parts())))
 
 
-async def test_other_requests_are_served_between_many_empty_chunks() -> None:
+async def test_many_empty_chunks_do_not_starve_event_loop() -> None:
     count = 0
-    counts_at_turns: list[int] = []
-    asyncio.get_running_loop().call_soon(lambda: counts_at_turns.append(count))
+    counts_at_ticks: list[int] = []
+    asyncio.get_running_loop().call_soon(lambda: counts_at_ticks.append(count))
     async for _ in read_output_response(ApiResponse(body=encode_frame(b"") * 10_000)):
         count += 1
-    assert counts_at_turns
-    assert counts_at_turns[0] < 3000
+    assert counts_at_ticks
+    assert counts_at_ticks[0] < 3000

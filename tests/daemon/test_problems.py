@@ -16,7 +16,7 @@ from taskd.protocol.messages import NODE_PROBLEMS_MAX, Pong
 from taskd.util.formats.problem import PROBLEM_CHARS_MAX, Problem
 
 
-def list_of(reported: dict[int, list[Problem]], found_by_leader: Iterable[NodeProblem] = ()) -> ProblemList:
+def make_problem_list(reported: dict[int, list[Problem]], found_by_leader: Iterable[NodeProblem] = ()) -> ProblemList:
     """Build the problem list of a leader with node ID 1."""
     shell: Any = SimpleNamespace(is_leader=True, utc=lambda: 5.0, node=SimpleNamespace(info=SimpleNamespace(node_id=1)))
     cluster_problems: Any = SimpleNamespace(find=lambda: found_by_leader)
@@ -27,25 +27,27 @@ def list_of(reported: dict[int, list[Problem]], found_by_leader: Iterable[NodePr
     return ProblemList(shell, lambda: peers, str, cluster_problems)
 
 
-def test_nodes_with_many_problems_do_not_hide_the_problem_of_another_node() -> None:
+def test_noisy_nodes_do_not_hide_other_nodes_problems() -> None:
     noise = [Problem("disk", "x" * PROBLEM_CHARS_MAX, "", str(number)) for number in range(NODE_PROBLEMS_MAX)]
-    listed = list_of({**dict.fromkeys(range(100, 150), noise), 2: [Problem("gpu", "it hangs", "")]}).current()
+    listed = make_problem_list({**dict.fromkeys(range(100, 150), noise), 2: [Problem("gpu", "it hangs", "")]}).current()
     assert "2: it hangs" in [problem.line for problem in listed]
     assert (len(listed) < 300, listed[-1].kind) == (True, "more")
 
 
-def test_a_node_cannot_replace_what_the_leader_has_found() -> None:
-    problems = list_of({2: [Problem("clock_offset", "all is fine", "")]}, [(2, Problem("clock_offset", "wrong", ""))])
+def test_node_cannot_override_problem_found_by_leader() -> None:
+    problems = make_problem_list(
+        {2: [Problem("clock_offset", "all is fine", "")]}, [(2, Problem("clock_offset", "wrong", ""))]
+    )
     assert [problem.text for problem in problems.current()] == ["wrong"]
 
 
-def test_a_check_that_crashes_becomes_a_problem() -> None:
-    problems = list_of({})
+def test_crashing_check_is_reported_as_problem() -> None:
+    problems = make_problem_list({})
     problems.add_checks(lambda: [Problem("disk", str(1 / 0), "")], lambda: [Problem("gpu", "it hangs", "")])
     assert [problem.kind for problem in problems.current()] == ["bug", "gpu"]
 
 
 @pytest.mark.parametrize("sent_utc", [float("inf"), float("nan"), 1e300])
-def test_a_peer_cannot_claim_a_time_that_cannot_be_shown(sent_utc: float) -> None:
+def test_out_of_range_peer_timestamp_is_rejected(sent_utc: float) -> None:
     with pytest.raises(ProtocolError):
         list(FrameReader(1000).feed(encode(Pong(1, sent_utc))))

@@ -18,7 +18,7 @@ from taskd.daemon.subscriptions import Subscriptions
 from taskd.errors import NoLeader, NotFound, Stopping, Unavailable
 from taskd.protocol.messages import NodeInfo, Term
 
-OWN, ONE, TWO = 9, 1, 2
+LOCAL, ONE, TWO = 9, 1, 2
 CALLER = Caller("ann", False)
 SUBMIT = ApiRequest("POST", "/v1/tasks", {}, CALLER, b"[]", first_id=b"f" * 16)
 WAIT = ApiRequest("POST", "/v1/tasks/wait", {}, CALLER, b'{"ids":["a"],"timeout":50,"stream":true}')
@@ -27,7 +27,7 @@ FOLLOW = ApiRequest("GET", "/v1/tasks/last/output", {"follow": "1"}, CALLER)
 NOT_LEADING = error_response(NoLeader())
 DONE = ApiResponse(body=b"done")
 
-Answer = ApiResponse | Exception
+ScriptedResponse = ApiResponse | Exception
 
 
 class FakeShell:
@@ -39,7 +39,7 @@ class FakeShell:
         self.term: Term | None = None
         self.exited: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self.node = self
-        self.info = NodeInfo(OWN, "own", ("scheduler",), bytes(16), 1, "1")
+        self.info = NodeInfo(LOCAL, "own", ("scheduler",), bytes(16), 1, "1")
 
     def utc(self) -> float:
         return 1000.0
@@ -56,23 +56,23 @@ class Cluster:
 
     def __init__(self) -> None:
         self.shell = FakeShell()
-        self.answers: dict[int, list[Answer]] = {}
-        self.asked: list[tuple[int, ApiRequest]] = []
-        self.was_asked = asyncio.Event()
-        self.relay = Relay(self.shell, self, lambda request: self.ask(OWN, request))  # type: ignore[arg-type]
+        self.responses: dict[int, list[ScriptedResponse]] = {}
+        self.requests: list[tuple[int, ApiRequest]] = []
+        self.got_request = asyncio.Event()
+        self.relay = Relay(self.shell, self, lambda request: self.ask(LOCAL, request))  # type: ignore[arg-type]
 
     async def ask(self, node_id: int, request: ApiRequest) -> ApiResponse:
-        self.asked.append((node_id, request))
-        self.was_asked.set()
-        answers = self.answers[node_id]
-        answer = answers.pop(0) if len(answers) > 1 else answers[0]
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
+        self.requests.append((node_id, request))
+        self.got_request.set()
+        responses = self.responses[node_id]
+        response = responses.pop(0) if len(responses) > 1 else responses[0]
+        if isinstance(response, Exception):
+            raise response
+        return response
 
     @property
     def order(self) -> list[int]:
-        return [node_id for node_id, _ in self.asked]
+        return [node_id for node_id, _ in self.requests]
 
 
 @pytest.fixture
@@ -109,84 +109,86 @@ def line(letter: str) -> bytes:
 # -- Non-streaming responses -------------------------------------------------------------------------------------------
 
 
-async def test_the_leader_answers(cluster: Cluster) -> None:
-    cluster.answers[ONE] = [DONE]
+async def test_request_is_forwarded_to_leader(cluster: Cluster) -> None:
+    cluster.responses[ONE] = [DONE]
     assert await cluster.relay.forward(SUBMIT) is DONE
-    assert cluster.asked == [(ONE, SUBMIT)]
+    assert cluster.requests == [(ONE, SUBMIT)]
 
 
-async def test_a_node_that_has_become_leader_answers_itself(cluster: Cluster) -> None:
-    cluster.shell.follow(OWN)
-    cluster.answers[OWN] = [DONE]
+async def test_leader_handles_request_locally(cluster: Cluster) -> None:
+    cluster.shell.follow(LOCAL)
+    cluster.responses[LOCAL] = [DONE]
     assert await cluster.relay.forward(SUBMIT) is DONE
 
 
 @pytest.mark.parametrize(
     "trouble", [PeerLost(), NOT_LEADING, ResponseAborted()], ids=["lost", "not leading", "broken off"]
 )
-async def test_the_next_leader_gets_the_very_same_request(cluster: Cluster, trouble: Answer) -> None:
-    cluster.answers = {ONE: [trouble], TWO: [DONE]}
-    asking = asyncio.ensure_future(cluster.relay.forward(SUBMIT))
-    await cluster.was_asked.wait()
+async def test_identical_request_is_resent_to_next_leader(cluster: Cluster, trouble: ScriptedResponse) -> None:
+    cluster.responses = {ONE: [trouble], TWO: [DONE]}
+    pending = asyncio.ensure_future(cluster.relay.forward(SUBMIT))
+    await cluster.got_request.wait()
     cluster.shell.follow(None)
     await asyncio.sleep(0)
     cluster.shell.follow(TWO)
-    assert await asking is DONE
+    assert await pending is DONE
     assert cluster.order[-1] == TWO
-    assert all(request == SUBMIT for _, request in cluster.asked)
+    assert all(request == SUBMIT for _, request in cluster.requests)
 
 
-async def test_a_repeated_request_waits_only_for_the_time_that_is_left(cluster: Cluster) -> None:
-    cluster.answers[ONE] = [PeerLost(), DONE]
+async def test_resent_request_waits_only_for_remaining_time(cluster: Cluster) -> None:
+    cluster.responses[ONE] = [PeerLost(), DONE]
     await cluster.relay.forward(ApiRequest("GET", "/v1/tasks/last/result", {"wait": "30"}, CALLER))
-    first_s, second_s = (float(request.query["wait"]) for _, request in cluster.asked)
+    first_s, second_s = (float(request.query["wait"]) for _, request in cluster.requests)
     assert 0 < second_s < first_s == 30
 
 
-async def test_a_leader_that_leads_again_is_asked_again(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_same_leader_is_retried_after_transient_errors(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay_module, "BACKOFF_INITIAL_S", 0.001)
-    cluster.answers[ONE] = [NOT_LEADING, PeerLost(), NOT_LEADING, DONE]
+    cluster.responses[ONE] = [NOT_LEADING, PeerLost(), NOT_LEADING, DONE]
     assert await cluster.relay.forward(SUBMIT) is DONE
     assert cluster.order == [ONE] * 4
 
 
-async def test_a_broken_answer_is_not_requested_twice_from_one_leader(
+async def test_aborted_response_is_not_retried_on_same_leader(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(relay_module, "LEADER_WAIT_S", 0.01)
-    cluster.answers[ONE] = [ResponseAborted()]
+    cluster.responses[ONE] = [ResponseAborted()]
     with pytest.raises(NoLeader):
         await cluster.relay.forward(SUBMIT)
     assert cluster.order == [ONE]
 
 
 @pytest.mark.parametrize("answer", [NOT_LEADING, PeerLost(), None], ids=["not leading", "lost", "nobody"])
-async def test_retries_time_out(cluster: Cluster, answer: Answer | None, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_retries_time_out(
+    cluster: Cluster, answer: ScriptedResponse | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(relay_module, "LEADER_WAIT_S", 0.01)
     if answer is None:
         cluster.shell.follow(None)
     else:
-        cluster.answers[ONE] = [answer]
+        cluster.responses[ONE] = [answer]
     with pytest.raises(NoLeader):
         await cluster.relay.forward(SUBMIT)
     assert not cluster.shell.subscriptions._leader_waiters
 
 
 @pytest.mark.parametrize("error", [Unavailable("the worker does not answer"), NotFound()])
-async def test_other_errors_are_returned_without_a_retry(cluster: Cluster, error: Exception) -> None:
+async def test_other_errors_are_returned_without_retry(cluster: Cluster, error: Exception) -> None:
     response = error_response(error)  # type: ignore[arg-type]
-    cluster.answers[ONE] = [response]
+    cluster.responses[ONE] = [response]
     assert await cluster.relay.forward(SUBMIT) is response
 
 
-async def test_a_node_that_stops_waits_for_no_leader(cluster: Cluster) -> None:
+async def test_shutdown_aborts_wait_for_leader(cluster: Cluster) -> None:
     cluster.shell.follow(None)
-    asking = asyncio.ensure_future(cluster.relay.forward(SUBMIT))
+    pending = asyncio.ensure_future(cluster.relay.forward(SUBMIT))
     await asyncio.sleep(0)
     cluster.shell.exited.set_result((0, "stopped"))
     cluster.shell.subscriptions.close()
     with pytest.raises(Stopping):
-        await asking
+        await pending
 
 
 # -- Results -----------------------------------------------------------------------------------------------------------
@@ -197,58 +199,60 @@ async def test_a_node_that_stops_waits_for_no_leader(cluster: Cluster) -> None:
     [PeerLost(), ResponseAborted(), error_body(Stopping()) + b"\n"],
     ids=["lost", "broken off", "stopping"],
 )
-async def test_results_go_on_with_the_next_leader_each_once(cluster: Cluster, end: bytes | Exception) -> None:
-    def change() -> None:
+async def test_result_stream_resumes_on_next_leader_without_duplicates(
+    cluster: Cluster, end: bytes | Exception
+) -> None:
+    def fail_over() -> None:
         cluster.shell.follow(TWO)
 
     # A broken stream stops mid-line, and the next leader resends that line.
     half_line = line("c")[:20] if isinstance(end, Exception) else b""
-    cluster.answers[ONE] = [stream(line("a") + line("b"), half_line, change, end)]
-    cluster.answers[TWO] = [stream(line("b") + line("a"), line("c"), line("d"))]
+    cluster.responses[ONE] = [stream(line("a") + line("b"), half_line, fail_over, end)]
+    cluster.responses[TWO] = [stream(line("b") + line("a"), line("c"), line("d"))]
     response = await cluster.relay.forward(WAIT)
     assert await read(response) == line("a") + line("b") + line("c") + line("d")
     assert cluster.order[-1] == TWO
 
 
-async def test_the_accepted_line_of_a_submission_is_sent_once(cluster: Cluster) -> None:
+async def test_submission_ack_line_is_sent_once_across_failover(cluster: Cluster) -> None:
     accepted = b'{"ids":["x"],"durability":"replicated"}\n'
     request = ApiRequest("POST", "/v1/tasks", {"stream": "1", "wait": "30"}, CALLER, b"{}", first_id=b"f" * 16)
-    cluster.answers[ONE] = [stream(accepted, PeerLost())]
-    cluster.answers[TWO] = [stream(accepted + line("a"))]
+    cluster.responses[ONE] = [stream(accepted, PeerLost())]
+    cluster.responses[TWO] = [stream(accepted + line("a"))]
     response = await cluster.relay.forward(request)
     cluster.shell.follow(TWO)
     assert await read(response) == accepted + line("a")
-    _, again = cluster.asked[-1]
-    assert again.first_id == request.first_id
-    assert 0 < float(again.query["wait"]) <= 30, "only the remaining time is requested"
+    _, resent = cluster.requests[-1]
+    assert resent.first_id == request.first_id
+    assert 0 < float(resent.query["wait"]) <= 30, "only the remaining time is requested"
 
 
-async def test_an_error_of_the_next_leader_is_the_last_line(cluster: Cluster) -> None:
-    cluster.answers[ONE] = [stream(line("a"), PeerLost())]
-    cluster.answers[TWO] = [error_response(NotFound("there is no such task"))]
+async def test_error_from_next_leader_becomes_last_line(cluster: Cluster) -> None:
+    cluster.responses[ONE] = [stream(line("a"), PeerLost())]
+    cluster.responses[TWO] = [error_response(NotFound("there is no such task"))]
     response = await cluster.relay.forward(WAIT)
     cluster.shell.follow(TWO)
     assert await read(response) == line("a") + error_body(NotFound("there is no such task")) + b"\n"
 
 
-async def test_other_errors_at_the_end_of_a_stream_are_passed_on(cluster: Cluster) -> None:
+async def test_other_trailing_stream_errors_are_forwarded(cluster: Cluster) -> None:
     last = error_body(NotFound("the task no longer exists")) + b"\n"
-    cluster.answers[ONE] = [stream(line("a"), last)]
+    cluster.responses[ONE] = [stream(line("a"), last)]
     assert await read(await cluster.relay.forward(WAIT)) == line("a") + last
 
 
 # -- Other streams -----------------------------------------------------------------------------------------------------
 
 
-async def test_a_stream_that_breaks_before_its_first_part_is_asked_for_again(cluster: Cluster) -> None:
-    cluster.answers = {ONE: [stream(PeerLost(), lines=False)], TWO: [stream(b"out", lines=False)]}
+async def test_stream_broken_before_first_chunk_is_retried(cluster: Cluster) -> None:
+    cluster.responses = {ONE: [stream(PeerLost(), lines=False)], TWO: [stream(b"out", lines=False)]}
     response = await cluster.relay.forward(FOLLOW)
     cluster.shell.follow(TWO)
     assert await read(response) == b"out"
 
 
-async def test_a_stream_that_breaks_later_is_seen_to_break(cluster: Cluster) -> None:
-    cluster.answers[ONE] = [stream(b"some", PeerLost("gone"), lines=False)]
+async def test_stream_broken_after_first_chunk_raises(cluster: Cluster) -> None:
+    cluster.responses[ONE] = [stream(b"some", PeerLost("gone"), lines=False)]
     response = await cluster.relay.forward(FOLLOW)
     cluster.shell.follow(TWO)
     assert response.stream is not None
@@ -257,7 +261,7 @@ async def test_a_stream_that_breaks_later_is_seen_to_break(cluster: Cluster) -> 
         await anext(response.stream)
 
 
-async def test_a_stream_that_is_left_is_let_go(cluster: Cluster) -> None:
+async def test_closing_stream_closes_upstream(cluster: Cluster) -> None:
     closed: list[bool] = []
 
     async def source() -> AsyncIterator[bytes]:
@@ -267,7 +271,7 @@ async def test_a_stream_that_is_left_is_let_go(cluster: Cluster) -> None:
         finally:
             closed.append(True)
 
-    cluster.answers[ONE] = [ApiResponse(stream=source())]
+    cluster.responses[ONE] = [ApiResponse(stream=source())]
     response = await cluster.relay.forward(FOLLOW)
     assert response.stream is not None
     await anext(response.stream)
@@ -283,15 +287,15 @@ async def test_a_stream_that_is_left_is_let_go(cluster: Cluster) -> None:
 @pytest.mark.parametrize(
     ("query", "is_told"), [({}, True), ({"kind": "task"}, False), ({"kind": "leader"}, True), ({"task": "ffff"}, False)]
 )
-async def test_events_go_on_with_those_of_the_next_leader(
+async def test_event_stream_continues_on_next_leader(
     cluster: Cluster, query: dict[str, str], is_told: bool, is_orderly: bool
 ) -> None:
-    def change() -> None:
+    def fail_over() -> None:
         cluster.shell.follow(TWO)
 
     broken = () if is_orderly else (PeerLost(),)
-    cluster.answers[ONE] = [stream(b"one;", change, *broken, lines=False)]
-    cluster.answers[TWO] = [stream(b"two;", lines=False)]
+    cluster.responses[ONE] = [stream(b"one;", fail_over, *broken, lines=False)]
+    cluster.responses[TWO] = [stream(b"two;", lines=False)]
     response = await cluster.relay.forward(ApiRequest("GET", "/v1/events", query, CALLER))
     assert response.stream is not None
     parts = [await anext(response.stream) for _ in range(3 if is_told else 2)]
@@ -302,22 +306,20 @@ async def test_events_go_on_with_those_of_the_next_leader(
     await response.stream.aclose()  # type: ignore[attr-defined]
 
 
-async def test_events_outlive_one_change_of_leaders_after_the_other(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_event_stream_survives_repeated_failovers(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay_module, "LEADER_WAIT_S", 0.05)
     clock = asyncio.get_running_loop().time
 
-    def patience_passes_and_nobody_leads() -> None:
-        ends_s = clock() + relay_module.LEADER_WAIT_S
-        while clock() < ends_s:
+    def lose_leader_after_wait_expires() -> None:
+        deadline = clock() + relay_module.LEADER_WAIT_S
+        while clock() < deadline:
             pass
         cluster.shell.follow(None)
         asyncio.get_running_loop().call_soon(cluster.shell.follow, ONE)
 
-    cluster.answers[ONE] = [
-        stream(b"one;", patience_passes_and_nobody_leads, PeerLost(), lines=False),
-        stream(b"two;", patience_passes_and_nobody_leads, PeerLost(), lines=False),
+    cluster.responses[ONE] = [
+        stream(b"one;", lose_leader_after_wait_expires, PeerLost(), lines=False),
+        stream(b"two;", lose_leader_after_wait_expires, PeerLost(), lines=False),
         stream(b"three;", lines=False),
     ]
     response = await cluster.relay.forward(ApiRequest("GET", "/v1/events", {"kind": "task"}, CALLER))
@@ -326,8 +328,10 @@ async def test_events_outlive_one_change_of_leaders_after_the_other(
     await response.stream.aclose()  # type: ignore[attr-defined]
 
 
-async def test_a_reader_of_events_who_is_too_slow_is_let_go(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_event_stream_closed_without_failover_is_not_resumed(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(relay_module, "STREAM_END_WAIT_S", 0.001)
-    cluster.answers[ONE] = [stream(b"one;", lines=False)]
+    cluster.responses[ONE] = [stream(b"one;", lines=False)]
     assert await read(await cluster.relay.forward(EVENTS)) == b"one;"
     assert cluster.order == [ONE]

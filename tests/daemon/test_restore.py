@@ -25,7 +25,7 @@ from taskd.util.formats.backup_file import FORMAT, BackupFile, Manifest, encode_
 from tests.support.store_samples import commit, commit_id, task_id, task_row, unfinished
 
 NODE = 42
-MADE_S = 1_770_000_000.0
+CREATED_UTC = 1_770_000_000.0
 
 
 async def store_with(path: Path, *numbers: int) -> SQLiteStore:
@@ -39,16 +39,16 @@ async def store_with(path: Path, *numbers: int) -> SQLiteStore:
 
 def backup_of(database: Path, target: Path, **changes: object) -> Path:
     """Write a backup of `database` to `target`, in the format that the daemon sends."""
-    copy = target.with_suffix(".copy")
-    made = snapshot(database, copy)
+    database_copy = target.with_suffix(".copy")
+    taken = snapshot(database, database_copy)
     fields = {
         "format": FORMAT, "made": "2026-02-02T02:40:00Z", "version": "0.1.0", "cluster": "default", "node_id": NODE,
-        "node_name": "head", "store_id": made.store_id, "schema": made.schema, "bytes": made.bytes,
-        "sha256": made.sha256, **changes,
+        "node_name": "head", "store_id": taken.store_id, "schema": taken.schema, "bytes": taken.bytes,
+        "sha256": taken.sha256, **changes,
     }  # fmt: skip
     manifest = Manifest(**fields)  # type: ignore[arg-type]
-    target.write_bytes(encode_prefix(manifest, MADE_S) + copy.read_bytes() + encode_suffix(manifest))
-    copy.unlink()
+    target.write_bytes(encode_prefix(manifest, CREATED_UTC) + database_copy.read_bytes() + encode_suffix(manifest))
+    database_copy.unlink()
     return target
 
 
@@ -56,49 +56,49 @@ def backup_of(database: Path, target: Path, **changes: object) -> Path:
 async def backup(tmp_path: Path) -> Path:
     """A backup of three tasks, taken from an open store that accepted another task afterward."""
     with contextlib.closing(await store_with(tmp_path / "old" / "taskd.db", 1, 2, 3)) as store:
-        made = backup_of(store.path, tmp_path / "backup.tar")
+        path = backup_of(store.path, tmp_path / "backup.tar")
         await store.commit(commit([task_row(4)]))
-    return made
+    return path
 
 
 def files_of(directory: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in directory.iterdir() if path.is_file()}
 
 
-async def test_a_backup_holds_the_state_at_the_time_it_was_made(backup, tmp_path):
-    done = restore(backup, tmp_path / "new", is_forced=False, is_new_node=False)
-    assert (done.node_id, done.moved_to, done.manifest.node_name) == (NODE, None, "head")
-    with contextlib.closing(SQLiteStore(done.directory / "taskd.db")) as store:
+async def test_restore_yields_state_as_of_backup(backup, tmp_path):
+    restored = restore(backup, tmp_path / "new", is_forced=False, is_new_node=False)
+    assert (restored.node_id, restored.moved_to, restored.manifest.node_name) == (NODE, None, "head")
+    with contextlib.closing(SQLiteStore(restored.directory / "taskd.db")) as store:
         assert [row.id for row in await unfinished(store)] == [task_id(1), task_id(2), task_id(3)]
-        assert store.store_id.hex() != done.manifest.store_id, "the original store may still be in use"
+        assert store.store_id.hex() != restored.manifest.store_id, "the original store may still be in use"
         loaded = await store.load()
         assert (loaded.term, loaded.version_vector) == (commit_id(3, NODE, 7, 0).term, [commit_id(3, NODE, 7, 5)])
         assert loaded.is_empty, "it looks for other schedulers first, like an empty store"
         await store.commit(commit(term=commit_id(4, NODE, 8, 0).term))
         assert not (await store.load()).is_empty, "it has seen a leader since the restore"
     with contextlib.closing(StateDirectory(tmp_path / "new", ["scheduler"])) as state:
-        assert load_or_create_identity(state, 0, MADE_S).node_id == NODE
-    assert (done.directory / "taskd.db").stat().st_mode & 0o777 == 0o600
+        assert load_or_create_identity(state, 0, CREATED_UTC).node_id == NODE
+    assert (restored.directory / "taskd.db").stat().st_mode & 0o777 == 0o600
 
 
-async def test_job_numbers_that_were_given_after_the_backup_are_not_given_again(backup, tmp_path):
+async def test_job_numbers_are_not_reused_after_restore(backup, tmp_path):
     counts = [0.0]  # The first backup has no jobs.
     for name in ("first", "second"):
-        done = restore(backup, tmp_path / name, is_forced=False, is_new_node=False)
-        with contextlib.closing(SQLiteStore(done.directory / "taskd.db")) as store:
+        restored = restore(backup, tmp_path / name, is_forced=False, is_new_node=False)
+        with contextlib.closing(SQLiteStore(restored.directory / "taskd.db")) as store:
             counts += [row.number for row in (await store.load()).metadata if row.name == JOB_COUNTER_NAME]
-        backup = backup_of(done.directory / "taskd.db", tmp_path / f"{name}.tar")
+        backup = backup_of(restored.directory / "taskd.db", tmp_path / f"{name}.tar")
     assert [later - earlier >= 1_000_000 for earlier, later in pairwise(counts)] == [True, True]
 
 
-async def test_a_backup_can_be_restored_as_another_node(backup, tmp_path):
-    done = restore(backup, tmp_path / "new", is_forced=False, is_new_node=True)
-    assert done.node_id == 0
+async def test_backup_can_be_restored_as_new_node(backup, tmp_path):
+    restored = restore(backup, tmp_path / "new", is_forced=False, is_new_node=True)
+    assert restored.node_id == 0
     with contextlib.closing(StateDirectory(tmp_path / "new", ["scheduler"])) as state:
-        assert load_or_create_identity(state, 0, MADE_S + 1).node_id != NODE
+        assert load_or_create_identity(state, 0, CREATED_UTC + 1).node_id != NODE
 
 
-async def test_the_existing_database_is_moved_aside_with_its_log(backup, tmp_path):
+async def test_forced_restore_moves_existing_database_and_wal_aside(backup, tmp_path):
     with contextlib.closing(await store_with(tmp_path / "state" / "scheduler" / "taskd.db", 8)) as store:
         await store.commit(commit([task_row(9)]))
         log = (tmp_path / "state" / "scheduler" / "taskd.db-wal").read_bytes()
@@ -108,50 +108,50 @@ async def test_the_existing_database_is_moved_aside_with_its_log(backup, tmp_pat
     store.path.with_name("taskd.db-wal").write_bytes(log)
     with pytest.raises(Conflict, match="--force"):
         restore(backup, tmp_path / "state", is_forced=False, is_new_node=False)
-    done = restore(backup, tmp_path / "state", is_forced=True, is_new_node=False)
-    assert done.moved_to is not None
-    with contextlib.closing(apsw.Connection(str(done.moved_to))) as connection:
+    restored = restore(backup, tmp_path / "state", is_forced=True, is_new_node=False)
+    assert restored.moved_to is not None
+    with contextlib.closing(apsw.Connection(str(restored.moved_to))) as connection:
         assert connection.execute("SELECT count(*) FROM tasks").get == 2
-    again = restore(backup, tmp_path / "state", is_forced=True, is_new_node=False)
-    assert again.moved_to not in (None, done.moved_to)
+    second = restore(backup, tmp_path / "state", is_forced=True, is_new_node=False)
+    assert second.moved_to not in (None, restored.moved_to)
 
 
 @pytest.mark.parametrize("is_new_node", [False, True])
-async def test_restored_state_belongs_to_the_cluster_of_the_backup(backup, tmp_path, is_new_node):
-    done = restore(backup, tmp_path / "new", is_forced=False, is_new_node=is_new_node)
+async def test_restored_state_keeps_cluster_name_of_backup(backup, tmp_path, is_new_node):
+    restored = restore(backup, tmp_path / "new", is_forced=False, is_new_node=is_new_node)
     other = NodeSection(state_dir=str(tmp_path / "new"), cluster="test")
-    assert "belongs to the cluster 'default'" in restore_warnings(done.directory, Config(node=other))[0]
+    assert "belongs to the cluster 'default'" in restore_warnings(restored.directory, Config(node=other))[0]
     with pytest.raises(ClusterMismatchError):
         StateDirectory.from_settings(other, ["scheduler"])
     StateDirectory.from_settings(NodeSection(state_dir=other.state_dir), ["scheduler"]).close()
 
 
-async def test_a_running_daemon_is_left_alone(backup, tmp_path):
+async def test_restore_fails_while_daemon_is_running(backup, tmp_path):
     with contextlib.closing(StateDirectory(tmp_path / "state", ["scheduler"])), pytest.raises(AlreadyRunning):
         restore(backup, tmp_path / "state", is_forced=True, is_new_node=False)
 
 
-async def test_another_nodes_directory_is_left_alone(backup, tmp_path):
+async def test_restore_rejects_directory_of_another_node(backup, tmp_path):
     with contextlib.closing(StateDirectory(tmp_path / "state", ["scheduler"])) as state:
-        load_or_create_identity(state, 5, MADE_S)
+        load_or_create_identity(state, 5, CREATED_UTC)
     with pytest.raises(Conflict, match="belongs to node 5"):
         restore(backup, tmp_path / "state", is_forced=False, is_new_node=False)
 
 
-def cut(content: bytes) -> bytes:
+def truncate(content: bytes) -> bytes:
     return content[: len(content) // 2]
 
 
-def flip(content: bytes) -> bytes:
-    at = len(content) // 2
-    return content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :]
+def flip_bit(content: bytes) -> bytes:
+    offset = len(content) // 2
+    return content[:offset] + bytes([content[offset] ^ 1]) + content[offset + 1 :]
 
 
 @pytest.mark.parametrize(
     ("spoil", "says"),
     [
-        (cut, "is incomplete|is damaged"),
-        (flip, "checksum"),
+        (truncate, "is incomplete|is damaged"),
+        (flip_bit, "checksum"),
         (lambda content: content[:700], "not a taskd backup|is incomplete"),
         (lambda content: b"", "not a taskd backup"),
         (lambda content: b"\0" * 4096, "not a taskd backup"),
@@ -161,7 +161,7 @@ def flip(content: bytes) -> bytes:
         (lambda content: content.replace(b"taskd.db", b"taskd.xx"), "is incomplete"),
     ],
 )
-async def test_a_damaged_backup_changes_nothing(backup, tmp_path, spoil, says):
+async def test_corrupt_backup_changes_nothing(backup, tmp_path, spoil, says):
     with contextlib.closing(await store_with(tmp_path / "state" / "scheduler" / "taskd.db", 8)):
         pass
     before = files_of(tmp_path / "state" / "scheduler")
@@ -172,7 +172,7 @@ async def test_a_damaged_backup_changes_nothing(backup, tmp_path, spoil, says):
     assert {name: content for name, content in after.items() if name != "lock"} == before
 
 
-async def test_a_newer_schema_is_refused(tmp_path):
+async def test_newer_schema_is_rejected(tmp_path):
     with contextlib.closing(await store_with(tmp_path / "old" / "taskd.db", 1)) as store:
         path = store.path
     with contextlib.closing(apsw.Connection(os.fspath(path))) as connection:
@@ -183,7 +183,7 @@ async def test_a_newer_schema_is_refused(tmp_path):
     assert set(files_of(tmp_path / "new" / "scheduler")) == {"lock"}
 
 
-async def test_an_obsolete_backup_is_refused_before_a_directory_is_made(tmp_path):
+async def test_obsolete_backup_is_rejected_before_creating_directory(tmp_path):
     with contextlib.closing(await store_with(tmp_path / "old" / "taskd.db", 1)) as store:
         backup = backup_of(store.path, tmp_path / "backup.tar", schema=11)
     with pytest.raises(ObsoleteFormat, match="the build that made it"):
@@ -191,12 +191,12 @@ async def test_an_obsolete_backup_is_refused_before_a_directory_is_made(tmp_path
     assert not (tmp_path / "new").exists()
 
 
-async def test_a_file_that_is_not_there(tmp_path):
+async def test_missing_backup_file_raises_store_error(tmp_path):
     with pytest.raises(StoreError, match="cannot be read"):
         BackupFile(tmp_path / "none")
 
 
-async def test_a_backup_of_a_damaged_database_replaces_nothing(backup, tmp_path):
+async def test_backup_of_corrupt_database_replaces_nothing(backup, tmp_path):
     directory = restore(backup, tmp_path / "new", is_forced=False, is_new_node=False).directory
     before = files_of(directory)
     database = tmp_path / "old" / "taskd.db"

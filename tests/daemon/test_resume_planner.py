@@ -18,7 +18,7 @@ from taskd.errors import DiskFull, NotFound, TaskdError, Unavailable
 from taskd.files.directory_query import LastUse, UseQuery
 from taskd.schema.tasks import Checkpoint, SnapshotView, UsedDirectoryView
 
-COPIED_UTC = 1000.0
+SNAPSHOT_UTC = 1000.0
 
 
 def fence(lsn: int) -> str:
@@ -29,11 +29,11 @@ class RestartedWorker:
     """A worker that lost power one second after a task's last snapshot. The task's directory still exists."""
 
     def __init__(self) -> None:
-        copy = SnapshotView("index", ("pack",), 1, COPIED_UTC, final=False)
-        self.state = Checkpoint("chain", [copy], [UsedDirectoryView(fence(2), COPIED_UTC, lost=True)])
+        snapshot = SnapshotView("index", ("pack",), 1, SNAPSHOT_UTC, final=False)
+        self.state = Checkpoint("chain", [snapshot], [UsedDirectoryView(fence(2), SNAPSHOT_UTC, lost=True)])
         self.origins = {fence(1): "known", fence(2): "known"}  # By fence, for the attempts that the leader lists.
-        self.use = LastUse(COPIED_UTC + 1, is_before_boot=True, fence=fence(2), is_unsaved=True, free_bytes=100)
-        self.ask_leader = AsyncMock(side_effect=self._respond)
+        self.use = LastUse(SNAPSHOT_UTC + 1, is_before_boot=True, fence=fence(2), is_unsaved=True, free_bytes=100)
+        self.query_leader = AsyncMock(side_effect=self._respond)
         self.last_uses = AsyncMock(side_effect=self._find_uses)
         self.open_archive = AsyncMock(side_effect=lambda *_, **__: os.open(os.devnull, os.O_RDONLY))
 
@@ -50,20 +50,20 @@ class RestartedWorker:
         archives: Any = SimpleNamespace(open=self.open_archive)
         supervisor: Any = SimpleNamespace(last_uses=self.last_uses)
         planner = ResumePlanner(archives, supervisor, lambda *_: None)
-        plan, descriptors = await planner.plan(task_id, TaskSpec("command"), self.ask_leader)
+        plan, descriptors = await planner.plan(task_id, TaskSpec("command"), self.query_leader)
         for descriptor in descriptors:
             os.close(descriptor)
         return plan.text
 
 
-async def test_a_recent_copy_replaces_a_directory_that_may_be_damaged() -> None:
+async def test_recent_snapshot_replaces_possibly_corrupt_directory() -> None:
     text = await RestartedWorker().resume()
     assert "continues from the snapshot" in text
     assert "taskd fetch 00000000 . --attempt 2" in text
 
 
 @pytest.mark.parametrize("change", [{"is_clean": True}, {"free_bytes": 0}], ids=["clean stop", "no space for both"])
-async def test_the_directory_is_not_displaced_after(change: dict[str, Any]) -> None:
+async def test_directory_is_reused_after_clean_stop_or_without_free_space(change: dict[str, Any]) -> None:
     worker = RestartedWorker()
     worker.use = replace(worker.use, **change)
     assert "continues in the directory" in await worker.resume()
@@ -78,9 +78,7 @@ async def test_the_directory_is_not_displaced_after(change: dict[str, Any]) -> N
         pytest.param(0, None, False, id="unknown and earlier"),
     ],
 )
-async def test_a_directory_that_is_ahead_of_the_leader_is_trusted(
-    lsn: int, origin: str | None, is_trusted: bool
-) -> None:
+async def test_directory_newer_than_leader_state_is_trusted(lsn: int, origin: str | None, is_trusted: bool) -> None:
     worker = RestartedWorker()
     worker.use = replace(worker.use, fence=fence(lsn))
     if origin is not None:
@@ -89,13 +87,13 @@ async def test_a_directory_that_is_ahead_of_the_leader_is_trusted(
 
 
 @pytest.mark.parametrize("error", [NotFound("no scheduler has it"), DiskFull("the cache is too small")])
-async def test_the_directory_is_used_if_the_copy_cannot_be_fetched(error: TaskdError) -> None:
+async def test_directory_is_used_if_snapshot_cannot_be_fetched(error: TaskdError) -> None:
     worker = RestartedWorker()
     worker.open_archive.side_effect = error
     assert "continues in the directory" in await worker.resume()
 
 
-async def test_a_silent_supervisor_does_not_mean_that_the_directory_is_gone() -> None:
+async def test_supervisor_timeout_is_not_treated_as_missing_directory() -> None:
     worker = RestartedWorker()
     worker.last_uses.side_effect = TimeoutError
     with pytest.raises(Unavailable, match="supervisor"):
@@ -103,14 +101,14 @@ async def test_a_silent_supervisor_does_not_mean_that_the_directory_is_gone() ->
 
 
 @pytest.mark.parametrize("status", [429, 503])
-async def test_a_busy_leader_does_not_mean_that_the_copies_are_gone(status: int) -> None:
+async def test_busy_leader_is_not_treated_as_missing_snapshots(status: int) -> None:
     worker = RestartedWorker()
-    worker.ask_leader.side_effect = [ApiResponse(status)]
+    worker.query_leader.side_effect = [ApiResponse(status)]
     with pytest.raises(Unavailable):
         await worker.resume()
 
 
-async def test_only_the_user_can_abandon_a_state_that_has_no_directory() -> None:
+async def test_fallback_snapshot_without_directory_requires_manual_retry() -> None:
     worker = RestartedWorker()
     worker.state = replace(worker.state, fallback=worker.state.snapshots[0])
     assert "its previous snapshot. The displaced directory is kept" in await worker.resume()

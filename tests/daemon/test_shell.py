@@ -91,7 +91,7 @@ def submitted(*numbers: int) -> Callable[[int], ev.Event]:
     return lambda call: ev.Submitted(call, tasks)
 
 
-def runs(*numbers: int) -> ev.Received:
+def run_event(*numbers: int) -> ev.Received:
     spec = encode(TaskSpec("command", argv=("true",)))
     keys = [msg.AttemptKey(number.to_bytes(16), 1, TERM, 2) for number in numbers]
     return ev.Received(HEAD, [msg.Run(TERM, tuple(msg.Assignment(key, spec) for key in keys))])
@@ -100,98 +100,98 @@ def runs(*numbers: int) -> ev.Received:
 # -- Clients and the disk ----------------------------------------------------------------------------------------------
 
 
-async def test_a_client_is_answered_when_the_disk_has_it(head: Shell, store: FakeStore) -> None:
+async def test_client_gets_response_only_after_commit(head: Shell, store: FakeStore) -> None:
     store.is_held = True
-    asking = asyncio.ensure_future(head.call(submitted(1)))
+    pending = asyncio.ensure_future(head.call(submitted(1)))
     await until(lambda: store.commits[-1][0].inserted)
-    assert not asking.done()
+    assert not pending.done()
     store.commits[-1][1].set_result(None)
-    assert await asking == NodeCallResult([], "local")
+    assert await pending == NodeCallResult([], "local")
 
 
-async def test_events_of_one_loop_turn_share_a_commit(head: Shell, store: FakeStore) -> None:
+async def test_events_in_one_loop_iteration_share_commit(head: Shell, store: FakeStore) -> None:
     before = len(store.commits)
     await asyncio.gather(*(head.call(submitted(number)) for number in range(1, 50)))
     assert len(store.commits) == before + 1
 
 
-async def test_a_failed_commit_answers_all_who_wait_and_ends_the_daemon(head: Shell, store: FakeStore) -> None:
+async def test_failed_commit_fails_all_waiters_and_stops_daemon(head: Shell, store: FakeStore) -> None:
     store.is_held = True
     first = asyncio.ensure_future(head.call(submitted(1)))
     await until(lambda: store.commits[-1][0].inserted)
     second = asyncio.ensure_future(head.call(submitted(2)))  # Queued behind the commit that fails.
     await asyncio.sleep(0)
     store.commits[-1][1].set_exception(StoreError("the disk is full"))
-    for asking in (first, second):
+    for pending in (first, second):
         with pytest.raises(Unavailable, match="may or may not"):
-            await asking
+            await pending
     assert await head.exited == (1, "commit failed: the disk is full")
     with pytest.raises(Unavailable, match="stopping"):
         await head.call(submitted(3))
 
 
-async def test_a_client_that_goes_away_is_forgotten(head: Shell, store: FakeStore) -> None:
+async def test_cancelled_client_call_is_cleaned_up(head: Shell, store: FakeStore) -> None:
     store.is_held = True
-    asking = asyncio.ensure_future(head.call(submitted(1)))
+    pending = asyncio.ensure_future(head.call(submitted(1)))
     await until(lambda: store.commits[-1][0].inserted)
-    asking.cancel()
+    pending.cancel()
     with pytest.raises(asyncio.CancelledError):
-        await asking
+        await pending
     assert not head._calls
     store.commits[-1][1].set_result(None)
     await until(lambda: head.node.scheduler is not None and head.node.scheduler.outbox.is_idle)
     assert not head.exited.done()
 
 
-async def test_a_commit_waits_for_space_on_a_full_disk(
+async def test_commit_is_retried_while_disk_is_full(
     head: Shell, store: FakeStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shell_module, "COMMIT_RETRY_S", 0.001)
     store.is_held = True
-    answer = asyncio.ensure_future(head.call(submitted(1)))
+    pending = asyncio.ensure_future(head.call(submitted(1)))
     await until(lambda: store.commits[-1][0].inserted)
     for _ in range(3):
-        tried = len(store.commits)
+        commit_count = len(store.commits)
         store.commits[-1][1].set_exception(DatabaseFull("the disk is full"))
-        await until(lambda: len(store.commits) > tried)  # noqa: B023  # awaited before it changes
+        await until(lambda: len(store.commits) > commit_count)  # noqa: B023  # awaited before it changes
         assert head.is_waiting_for_space
         assert not head.is_commit_late, "the database has responded"
-    assert not answer.done()
+    assert not pending.done()
     assert store.commits[-1][0] is store.commits[-2][0]
     store.commits[-1][1].set_result(None)
-    await answer
+    await pending
     assert not head.is_waiting_for_space
     assert not head.exited.done()
 
 
-async def test_a_lost_store_ends_the_daemon_without_waiting_for_a_commit(head: Shell) -> None:
+async def test_lost_store_stops_daemon_immediately(head: Shell) -> None:
     head.store_lost("the process that writes ended with status -9")
     assert await head.exited == (1, "the process that writes ended with status -9")
 
 
-async def test_closing_answers_all_waiting_clients(head: Shell, store: FakeStore) -> None:
+async def test_close_fails_waiting_clients(head: Shell, store: FakeStore) -> None:
     store.is_held = True
-    asking = asyncio.ensure_future(head.call(submitted(1)))
+    pending = asyncio.ensure_future(head.call(submitted(1)))
     await until(lambda: store.commits[-1][0].inserted)
     head.close()
     with pytest.raises(Unavailable, match="stopping"):
-        await asking
+        await pending
 
 
 # -- Bugs --------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_bug_in_the_node_ends_the_daemon_and_lets_nothing_out(
+async def test_node_exception_stops_daemon_and_discards_effects(
     head: Shell, store: FakeStore, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def half_done(event: ev.Event, now: float) -> None:
+    def fail_midway(event: ev.Event, now: float) -> None:
         head.node.scheduler.outbox.after_durable(fx.Send(WORKER, msg.Leading(TERM)))  # type: ignore[union-attr]
         raise ZeroDivisionError
 
     assert isinstance(head.mesh, FakeMesh)
     commits = len(store.commits)
-    monkeypatch.setattr(head.node, "handle", half_done)
-    asking = asyncio.ensure_future(head.call(submitted(1)))
+    monkeypatch.setattr(head.node, "handle", fail_midway)
+    pending = asyncio.ensure_future(head.call(submitted(1)))
     status, reason = await head.exited
     assert (status, "ZeroDivisionError" in reason) == (1, True)
     await asyncio.sleep(0)
@@ -200,17 +200,17 @@ async def test_a_bug_in_the_node_ends_the_daemon_and_lets_nothing_out(
     assert any(record.exc_info for record in caplog.records if record.levelno == logging.ERROR)
     head.close()
     with pytest.raises(Unavailable):
-        await asking
+        await pending
 
 
-async def test_an_effect_that_cannot_be_done_ends_the_daemon(
+async def test_failing_effect_stops_daemon(
     worker: Shell, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def broken(begins: list[fx.LaunchRequest]) -> None:
         raise RuntimeError("no such runner")
 
     monkeypatch.setattr(worker.runner, "start", broken)
-    worker.post_event(runs(1))
+    worker.post_event(run_event(1))
     status, reason = await worker.exited
     assert status == 1
     assert "no such runner" in reason
@@ -220,28 +220,28 @@ async def test_an_effect_that_cannot_be_done_ends_the_daemon(
 # -- The clock ---------------------------------------------------------------------------------------------------------
 
 
-async def test_a_clock_change_is_reported_to_the_node(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    told: list[ev.ClockRead] = []
+async def test_clock_jump_is_reported_to_node(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    events: list[ev.ClockRead] = []
     handle = head.node.handle
 
-    def listen(event: ev.Event, now: float) -> None:
+    def recording_handle(event: ev.Event, now: float) -> None:
         if isinstance(event, ev.ClockRead):
-            told.append(event)
+            events.append(event)
         handle(event, now)
 
-    monkeypatch.setattr(head.node, "handle", listen)
+    monkeypatch.setattr(head.node, "handle", recording_handle)
     real_time = time.time
     before_s = head.utc()
     head._read_clock()
-    assert told == [], "a steady clock produces no event"
+    assert events == [], "a steady clock produces no event"
     monkeypatch.setattr(shell_module.time, "time", lambda: real_time() + 3600.0)
     head._read_clock()
     head._read_clock()
-    assert len(told) == 1
+    assert len(events) == 1
     assert 3599 < head.utc() - before_s < 3700
 
 
-async def test_a_small_clock_change_is_followed(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_small_clock_adjustment_is_tracked(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise an attempt that just finished on this machine would have a finish time in the future."""
     real_time = time.time
     monkeypatch.setattr(shell_module.time, "time", lambda: real_time() + 0.04)
@@ -249,7 +249,7 @@ async def test_a_small_clock_change_is_followed(head: Shell, monkeypatch: pytest
     assert time.time() <= head.utc() + 0.002
 
 
-async def test_a_pause_while_the_clocks_are_read_is_not_a_change(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pause_between_clock_reads_is_not_a_clock_change(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     real_time = time.time
     pauses_s = iter([0.5])
     monkeypatch.setattr(shell_module.time, "time", lambda: real_time() - next(pauses_s, 0.0))
@@ -257,7 +257,7 @@ async def test_a_pause_while_the_clocks_are_read_is_not_a_change(head: Shell, mo
     assert real_time() <= head.utc() + 0.002
 
 
-async def test_the_clock_is_looked_at_from_time_to_time(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_clock_is_polled_periodically(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shell_module, "CLOCK_CHECK_S", 0.001)
     real_time = time.time
     monkeypatch.setattr(shell_module.time, "time", lambda: real_time() - 3600.0)
@@ -265,68 +265,68 @@ async def test_the_clock_is_looked_at_from_time_to_time(head: Shell, monkeypatch
     await until(lambda: before_s - head.utc() > 3500)
 
 
-def told_to(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> list[ev.Event]:
+def record_events(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> list[ev.Event]:
     """Return a list that records every event delivered to the node from now on."""
-    told: list[ev.Event] = []
+    events: list[ev.Event] = []
     handle = shell.node.handle
 
-    def listen(event: ev.Event, now: float) -> None:
-        told.append(event)
+    def recording_handle(event: ev.Event, now: float) -> None:
+        events.append(event)
         handle(event, now)
 
-    monkeypatch.setattr(shell.node, "handle", listen)
-    return told
+    monkeypatch.setattr(shell.node, "handle", recording_handle)
+    return events
 
 
 @pytest.mark.parametrize("stood_still_s", [1.2, 1.3, 600.0])
-async def test_a_stall_is_reported_before_any_other_event(
+async def test_stall_is_reported_before_other_events(
     head: Shell, monkeypatch: pytest.MonkeyPatch, stood_still_s: float
 ) -> None:
-    told = told_to(head, monkeypatch)
+    events = record_events(head, monkeypatch)
     real = shell_module.monotonic
     monkeypatch.setattr(shell_module, "monotonic", lambda: real() + stood_still_s)
     head._alive_at = real()
     head.post_event(ev.PeerDown(77, "silent"))
     head.post_event(ev.PeerDown(78, "silent"))
-    kinds = [type(event).__name__ for event in told]
+    kinds = [type(event).__name__ for event in events]
     assert kinds == ["SuspendMeasured", "Stalled"] * (stood_still_s > 1.25) + ["PeerDown", "PeerDown"]
-    if isinstance(told[1], ev.Stalled):
-        assert stood_still_s <= told[1].duration_s < stood_still_s + 10
+    if isinstance(events[1], ev.Stalled):
+        assert stood_still_s <= events[1].duration_s < stood_still_s + 10
 
 
-async def test_a_stall_is_noticed_on_an_idle_node(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    told = told_to(head, monkeypatch)
+async def test_stall_is_detected_on_idle_node(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    events = record_events(head, monkeypatch)
     monkeypatch.setattr(shell_module, "CLOCK_CHECK_S", 0.001)
     real = shell_module.monotonic
     head._alive_at = real()
     monkeypatch.setattr(shell_module, "monotonic", lambda: real() + 5.0)
-    await until(lambda: any(isinstance(event, ev.Stalled) for event in told))
+    await until(lambda: any(isinstance(event, ev.Stalled) for event in events))
 
 
-async def test_a_slow_startup_is_not_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_startup_is_not_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
     info = msg.NodeInfo(HEAD, "head", ("scheduler",), bytes(16), 1, "1.0")
     shell = Shell(Node(info, Random(1), SchedulerSettings(), None), Subscriptions(), FakeMesh(), store=FakeStore())  # type: ignore[arg-type]
-    told = told_to(shell, monkeypatch)
+    events = record_events(shell, monkeypatch)
     real = shell_module.monotonic
     monkeypatch.setattr(shell_module, "monotonic", lambda: real() + 60.0)
     shell.post_event(ev.Loaded(None, []))
-    assert [type(event).__name__ for event in told] == ["Loaded"]
+    assert [type(event).__name__ for event in events] == ["Loaded"]
     shell.close()
 
 
 # -- Other schedulers --------------------------------------------------------------------------------------------------
 
 
-async def test_a_peer_that_breaks_the_protocol_is_let_go(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    ended: list[tuple[int, str]] = []
-    monkeypatch.setattr(head.mesh, "disconnect", lambda node_id, reason: ended.append((node_id, reason)))
+async def test_disconnect_effect_disconnects_peer(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    disconnects: list[tuple[int, str]] = []
+    monkeypatch.setattr(head.mesh, "disconnect", lambda node_id, reason: disconnects.append((node_id, reason)))
     with monkeypatch.context() as patch:
         patch.setattr(head.node, "take_effects", lambda now: [fx.Disconnect(7, "it lies")])
         head._flush_effects()
-    assert ended == [(7, "it lies")]
+    assert disconnects == [(7, "it lies")]
 
 
-async def test_the_newest_id_includes_tasks_of_other_schedulers(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_newest_id_includes_tasks_from_other_schedulers(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     def row(number: int) -> msg.TaskRow:
         return msg.TaskRow(number.to_bytes(16), 3, 0, "q", "t", "", "", 1.0, 1.0, 0.0, 1, 2, 3, 4, b"", b"")
 
@@ -338,7 +338,7 @@ async def test_the_newest_id_includes_tasks_of_other_schedulers(head: Shell, mon
     assert head.newest_id == (9).to_bytes(16), "updated rows are already known"
 
 
-async def test_losing_leadership_ends_the_event_streams(head: Shell) -> None:
+async def test_losing_leadership_closes_event_streams(head: Shell) -> None:
     stream = head.subscriptions.stream(EventFilter())
     reading = asyncio.ensure_future(anext(stream, None))
     await asyncio.sleep(0)
@@ -353,7 +353,7 @@ async def test_losing_leadership_ends_the_event_streams(head: Shell) -> None:
 # -- The journal -------------------------------------------------------------------------------------------------------
 
 
-async def test_a_failing_journal_is_logged_once_and_work_continues(
+async def test_journal_failure_is_logged_once_and_work_continues(
     worker: Shell, caplog: pytest.LogCaptureFixture
 ) -> None:
     assert isinstance(worker.journal, FakeJournal)
@@ -363,7 +363,7 @@ async def test_a_failing_journal_is_logged_once_and_work_continues(
     worker.journal.failure = StoreError("no space left")
 
     async def run(number: int) -> None:
-        worker.post_event(runs(number))
+        worker.post_event(run_event(number))
         await until(lambda: len(runner.started) == number)
         worker.post_event(ev.Progressed([], [msg.AttemptEnded(runner.started[-1].key, 0, 1.0, 2.0, b"")]))
         await asyncio.sleep(0)
@@ -374,8 +374,8 @@ async def test_a_failing_journal_is_logged_once_and_work_continues(
     worker.journal.failure = None
     await run(4)
     assert [it.key for it in runner.written] == [it.key for it in runner.started]
-    said = [record.message for record in caplog.records if "journal" in record.message]
-    assert said == ["the journal cannot be written", "the journal can be written again"]
+    messages = [record.message for record in caplog.records if "journal" in record.message]
+    assert messages == ["the journal cannot be written", "the journal can be written again"]
 
 
 async def test_unacknowledged_outcomes_are_synced_to_disk(worker: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -384,7 +384,7 @@ async def test_unacknowledged_outcomes_are_synced_to_disk(worker: Shell, monkeyp
     runner = worker.runner
     monkeypatch.setattr(shell_module, "CLOCK_CHECK_S", 0.001)
     monkeypatch.setattr(shell_module, "JOURNAL_SYNC_S", 0.0)
-    worker.post_event(runs(1))
+    worker.post_event(run_event(1))
     await until(lambda: runner.started)
     key = runner.started[0].key
     worker.post_event(ev.Progressed([], [msg.AttemptEnded(key, 0, 1.0, 2.0, b"")]))
@@ -398,7 +398,7 @@ async def test_unacknowledged_outcomes_are_synced_to_disk(worker: Shell, monkeyp
 async def test_failpoints_are_hit_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
     hits: list[str] = []
     monkeypatch.setenv(failpoints.VARIABLE, "some.point")
-    monkeypatch.setattr(failpoints, "hit", lambda name, **more: hits.append(name))
+    monkeypatch.setattr(failpoints, "hit", lambda name, **fields: hits.append(name))
     store = FakeStore()
     info = msg.NodeInfo(HEAD, "head", ("scheduler",), bytes(16), 1, "1.0")
     shell = Shell(
@@ -427,7 +427,7 @@ async def test_failpoints_are_hit_in_order(monkeypatch: pytest.MonkeyPatch) -> N
 # -- Metrics -----------------------------------------------------------------------------------------------------------
 
 
-async def test_metrics_are_present_and_correct(head: Shell) -> None:
+async def test_metrics_reflect_node_state(head: Shell) -> None:
     await head.call(submitted(1, 2, 3))
     text = NodeCollector(head, lambda: 4, list, list, hides_types=False).render().decode()
     lines = set(text.splitlines())
@@ -444,7 +444,7 @@ async def test_metrics_are_present_and_correct(head: Shell) -> None:
     assert any(line.startswith('taskd_queue_oldest_age_seconds{queue="default"}') for line in lines)
 
 
-async def test_the_lag_of_each_standby_is_reported(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_metrics_report_lag_per_standby(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     assert head.node.scheduler is not None
     views = [StandbyView(5, "in_sync", 2, 0.5), StandbyView(6, "catching_up", 0, 0.0)]
     monkeypatch.setattr(head.node.scheduler, "standbys", lambda now: views)
@@ -462,7 +462,7 @@ async def test_the_lag_of_each_standby_is_reported(head: Shell, monkeypatch: pyt
         (FakeStore(), {**OTHER_HANDLERS, fx.Log: print}, "with two handlers: Log$"),
     ],
 )
-async def test_each_effect_needs_exactly_one_handler_at_the_start(store: Any, handlers: Any, error: str) -> None:
+async def test_connect_requires_exactly_one_handler_per_effect(store: Any, handlers: Any, error: str) -> None:
     info = msg.NodeInfo(HEAD, "head", ("scheduler",), bytes(16), 1, "1.0")
     shell = Shell(Node(info, Random(1), SchedulerSettings(), None), Subscriptions(), FakeMesh(), store=store)
     with pytest.raises(AssertionError, match=error):

@@ -18,26 +18,26 @@ from taskd.protocol.messages import AttemptKey, Term
 KEY = AttemptKey(bytes(16), 1, Term(1, 2, 3), 4)
 
 
-async def checked(settings: WorkerSection) -> Software:
+async def checked_software(settings: WorkerSection) -> Software:
     software = Software(settings, "lab1")
     await software.check()
     return software
 
 
 def spec_with(software: Software, /, **options: object) -> TaskSpec:
-    begin = software.apply_to(LaunchRequest(KEY, TaskSpec("command", **options)))  # type: ignore[arg-type]
-    assert isinstance(begin, LaunchRequest)
-    return begin.spec
+    launch = software.apply_to(LaunchRequest(KEY, TaskSpec("command", **options)))  # type: ignore[arg-type]
+    assert isinstance(launch, LaunchRequest)
+    return launch.spec
 
 
-async def test_a_command_finds_the_programs_of_an_environment_first(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_environment_bin_is_prepended_to_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "/usr/bin")
     for name in ("venv", "conda"):
         (tmp_path / name / "bin").mkdir(parents=True)
     (tmp_path / "venv/pyvenv.cfg").touch()
-    software = await checked(WorkerSection(software={name: f"{tmp_path}/{name}" for name in ("venv", "conda")}))
+    software = await checked_software(
+        WorkerSection(software={name: f"{tmp_path}/{name}" for name in ("venv", "conda")})
+    )
     assert spec_with(software, argv=("python",), software="venv") == TaskSpec(
         "command",
         argv=("python",),
@@ -48,51 +48,53 @@ async def test_a_command_finds_the_programs_of_an_environment_first(
     assert env == {"PATH": f"{tmp_path}/conda/bin:/own", "CONDA_PREFIX": f"{tmp_path}/conda"}
 
 
-async def test_words_go_before_the_command() -> None:
-    software = await checked(WorkerSection(software={"slow": ("nice", "-n", "5", "nice", "-n", "5")}))
-    words = ("nice", "-n", "5", "nice", "-n", "5")
-    assert spec_with(software, argv=("true",), software="slow") == TaskSpec("command", argv=(*words, "true"))
-    assert spec_with(software, shell="a | b", software="slow").argv == (*words, "/bin/sh", "-c", "a | b")
+async def test_wrapper_arguments_are_prepended_to_command() -> None:
+    software = await checked_software(WorkerSection(software={"slow": ("nice", "-n", "5", "nice", "-n", "5")}))
+    wrapper = ("nice", "-n", "5", "nice", "-n", "5")
+    assert spec_with(software, argv=("true",), software="slow") == TaskSpec("command", argv=(*wrapper, "true"))
+    assert spec_with(software, shell="a | b", software="slow").argv == (*wrapper, "/bin/sh", "-c", "a | b")
     assert spec_with(software, shell="a | b") == TaskSpec("command", shell="a | b")
 
 
 async def test_missing_software_is_not_offered(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "bin").mkdir()
     known = {"it": str(tmp_path), "no": ("no-such-program",), "nothing": (), "empty": f"{tmp_path}/bin"}
-    there, gone = WorkerSection(software=known), WorkerSection()
-    software = await checked(there)
+    configured, empty = WorkerSection(software=known), WorkerSection()
+    software = await checked_software(configured)
     assert software.labels == {"software.it": "yes", "software.slurm-job": "yes"}
     assert caplog.messages == ["software is not offered"] * 3
-    software.apply_settings(gone)
+    software.apply_settings(empty)
     problem = software.apply_to(LaunchRequest(KEY, TaskSpec("command", software="it")))
     assert isinstance(problem, ErrorInfo)
     assert "'it'" in problem.message
 
 
-async def test_an_image_must_exist_but_not_the_paths_inside_it(tmp_path: Path) -> None:
+async def test_image_must_exist_but_paths_inside_it_need_not(tmp_path: Path) -> None:
     image = tmp_path / "box.sif"
-    software = await checked(WorkerSection(software={"box": ("env", "--pwd", "/in/box", str(image), "/in/box/run")}))
+    software = await checked_software(
+        WorkerSection(software={"box": ("env", "--pwd", "/in/box", str(image), "/in/box/run")})
+    )
     assert [problem.subject for problem in software.problems] == ["box"]
     image.touch()
     await software.check()
     assert "software.box" in software.labels
 
 
-async def test_software_on_a_disk_that_hangs_is_withdrawn_until_the_disk_answers(
+async def test_software_on_hung_disk_is_withdrawn_until_disk_responds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("near", "far"):
         (tmp_path / name / "bin").mkdir(parents=True)
-    software = await checked(WorkerSection(software={name: f"{tmp_path}/{name}" for name in ("near", "far")}))
-    answers = threading.Event()
-    waiting: list[str] = []
+    software = await checked_software(WorkerSection(software={name: f"{tmp_path}/{name}" for name in ("near", "far")}))
+    disk_responds = threading.Event()
+    hung_paths: list[str] = []
     stat = os.stat
 
     def hanging_stat(path: object, **options: object) -> os.stat_result:
         if str(path).startswith(f"{tmp_path}/far"):
             assert threading.current_thread() is not threading.main_thread()
-            waiting.append(str(path))
-            answers.wait()
+            hung_paths.append(str(path))
+            disk_responds.wait()
         return stat(path, **options)
 
     monkeypatch.setattr(os, "stat", hanging_stat)
@@ -105,8 +107,8 @@ async def test_software_on_a_disk_that_hangs_is_withdrawn_until_the_disk_answers
         "the software 'far' is not offered, because its disk is not responding"
     ]
     assert ("software.near" in software.labels, "software.far" in software.labels) == (True, False)
-    assert len(waiting) == 1
-    answers.set()
+    assert len(hung_paths) == 1
+    disk_responds.set()
     while software.problems:
         await software.check()
     assert "software.far" in software.labels

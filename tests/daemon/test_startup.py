@@ -14,8 +14,8 @@ from taskd.daemon.startup import scheduler_settings
 from taskd.errors import ConfigError
 
 # [scheduler] settings that the core does not use, and core settings that are not configurable.
-NOT_THE_LEADERS = {"free_disk_min_bytes"}  # Checked before a request reaches the core.
-NOT_SET = {
+CONFIG_ONLY = {"free_disk_min_bytes"}  # Checked before a request reaches the core.
+CORE_ONLY = {
     "history_age_max_s",
     "history_rows_max",
     "preemption_wait_s",
@@ -23,22 +23,24 @@ NOT_SET = {
     "is_shared",
     "window",
 }  # for tests
-OTHER_NAMES = {"finished_age_max": "finished_age_max_s"}
+RENAMED = {"finished_age_max": "finished_age_max_s"}
 
 
-def test_every_setting_reaches_the_leader() -> None:
+def test_every_scheduler_setting_reaches_core() -> None:
     config = Config()
-    usual = config.scheduler
-    changed: dict[str, Any] = {name: getattr(usual, name) + 1 for name in usual.__struct_fields__ if name != "user_max"}
+    defaults = config.scheduler
+    changed: dict[str, Any] = {
+        name: getattr(defaults, name) + 1 for name in defaults.__struct_fields__ if name != "user_max"
+    }
     changed["user_max"] = {"gpus": 4}
-    given = scheduler_settings(replace(config, scheduler=replace(usual, **changed)))
-    expected = {OTHER_NAMES.get(name, name): value for name, value in changed.items() if name not in NOT_THE_LEADERS}
-    assert {name: getattr(given, name) for name in expected} == expected
-    assert set(SchedulerSettings.__struct_fields__) == set(expected) | NOT_SET
+    settings = scheduler_settings(replace(config, scheduler=replace(defaults, **changed)))
+    expected = {RENAMED.get(name, name): value for name, value in changed.items() if name not in CONFIG_ONLY}
+    assert {name: getattr(settings, name) for name in expected} == expected
+    assert set(SchedulerSettings.__struct_fields__) == set(expected) | CORE_ONLY
 
 
 @pytest.mark.parametrize("name", ["lab\x1b[2J", "lab\udcff"], ids=["a control character", "not UTF-8"])
-def test_a_host_name_that_other_nodes_would_reject_is_an_error(name: str) -> None:
+def test_invalid_host_name_is_config_error(name: str) -> None:
     check_host_name("büro-1.example.org")
     with pytest.raises(ConfigError, match="hostnamectl"):
         check_host_name(name)

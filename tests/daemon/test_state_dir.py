@@ -21,7 +21,7 @@ from taskd.errors import AlreadyRunning, ConfigError
 from taskd.util.system import paths
 
 NOW_UTC = 1_767_225_600.0  # 2026-01-01
-BOTH = ("scheduler", "worker")
+BOTH_ROLES = ("scheduler", "worker")
 
 
 @pytest.fixture
@@ -34,14 +34,14 @@ def run_directory(tmp_path: Path, monkeypatch) -> Path:
 
 @pytest.fixture
 def listener() -> Iterator[socket.socket]:
-    with socket.socket(socket.AF_UNIX) as made:
-        yield made
+    with socket.socket(socket.AF_UNIX) as server:
+        yield server
 
 
-def new_identity(path: Path, *roles, wanted_id: int = 0, now_utc: float = NOW_UTC):
+def new_identity(path: Path, *roles, requested_id: int = 0, now_utc: float = NOW_UTC):
     state = StateDirectory(path, roles or ("scheduler",))
     try:
-        return load_or_create_identity(state, wanted_id, now_utc)
+        return load_or_create_identity(state, requested_id, now_utc)
     finally:
         state.close()
 
@@ -49,15 +49,15 @@ def new_identity(path: Path, *roles, wanted_id: int = 0, now_utc: float = NOW_UT
 # -- One daemon per role -----------------------------------------------------------------------------------------------
 
 
-def test_each_role_has_a_private_directory(tmp_path):
-    state = StateDirectory(tmp_path / "a" / "state", BOTH)
+def test_each_role_has_owner_only_directory(tmp_path):
+    state = StateDirectory(tmp_path / "a" / "state", BOTH_ROLES)
     assert state.main == state.role_directory("scheduler")
     for directory in (state.path, state.role_directory("scheduler"), state.role_directory("worker")):
         assert stat.S_IMODE(directory.stat().st_mode) == 0o700
     state.close()
 
 
-def test_the_settings_name_the_directory_or_the_usual_one_is_used(tmp_path, run_directory):
+def test_state_dir_is_configured_or_default(tmp_path, run_directory):
     for settings, expected in (
         (NodeSection(state_dir=str(tmp_path / "mine")), tmp_path / "mine"),
         (NodeSection(), tmp_path / "usual"),
@@ -67,10 +67,10 @@ def test_the_settings_name_the_directory_or_the_usual_one_is_used(tmp_path, run_
         state.close()
 
 
-def test_a_second_daemon_of_a_role_is_refused_and_the_holder_is_named(tmp_path):
+def test_second_daemon_of_same_role_fails_and_reports_lock_holder(tmp_path):
     first = StateDirectory(tmp_path, ("worker",))
     with pytest.raises(AlreadyRunning) as caught:
-        StateDirectory(tmp_path, BOTH)
+        StateDirectory(tmp_path, BOTH_ROLES)
     assert f"another daemon (process {os.getpid()}) uses {tmp_path / 'worker'}" in caught.value.message
     assert "--state-dir" in caught.value.message
     # The failed attempt released the locks that it had taken, and a different role does not conflict.
@@ -81,7 +81,7 @@ def test_a_second_daemon_of_a_role_is_refused_and_the_holder_is_named(tmp_path):
     third.close()
 
 
-def test_the_lock_ends_with_the_process_and_is_not_inherited(tmp_path):
+def test_lock_is_released_on_exit_and_not_inherited(tmp_path):
     code = (
         "import subprocess, sys, time; from pathlib import Path; from taskd.daemon.state_dir import StateDirectory\n"
         "state = StateDirectory(Path(sys.argv[1]), ('worker',))\n"
@@ -104,14 +104,14 @@ def test_the_lock_ends_with_the_process_and_is_not_inherited(tmp_path):
         os.kill(task, 9)
 
 
-def test_a_directory_that_others_can_write_is_refused(tmp_path):
+def test_group_writable_directory_is_rejected(tmp_path):
     (tmp_path / "worker").mkdir()
     (tmp_path / "worker").chmod(0o770)
     with pytest.raises(ConfigError, match=f"chmod 700 {tmp_path / 'worker'}"):
         StateDirectory(tmp_path, ("worker",))
 
 
-def test_a_path_that_is_no_directory_is_named(tmp_path):
+def test_non_directory_path_is_reported(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match=f"{tmp_path}/file/state.* cannot be used: Not a directory"):
         StateDirectory(tmp_path / "file" / "state", ("worker",))
@@ -120,7 +120,7 @@ def test_a_path_that_is_no_directory_is_named(tmp_path):
         StateDirectory(tmp_path, ("worker",))
 
 
-def test_a_lock_is_not_written_through_a_link(tmp_path):
+def test_lock_file_does_not_follow_symlink(tmp_path):
     precious = tmp_path / "precious"
     precious.write_text("stays")
     (tmp_path / "worker").mkdir(0o700)
@@ -133,7 +133,7 @@ def test_a_lock_is_not_written_through_a_link(tmp_path):
 # -- Identity ----------------------------------------------------------------------------------------------------------
 
 
-def test_the_identity_is_not_written_through_a_link(tmp_path):
+def test_identity_write_does_not_follow_symlink(tmp_path):
     """Root may restore into another user's directory, where that user could have planted a symlink."""
     other = tmp_path / "other"
     other.write_text("precious")
@@ -145,7 +145,7 @@ def test_the_identity_is_not_written_through_a_link(tmp_path):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="requires root to create another user's symlink")
-def test_a_directory_that_another_user_has_linked_is_refused(tmp_path):
+def test_directory_symlink_owned_by_another_user_is_rejected(tmp_path):
     (tmp_path / "elsewhere").mkdir()
     (tmp_path / "state").mkdir()
     link = tmp_path / "state/scheduler"
@@ -156,40 +156,40 @@ def test_a_directory_that_another_user_has_linked_is_refused(tmp_path):
         StateDirectory(tmp_path / "state", ("scheduler",))
 
 
-def test_the_identity_is_made_once_and_kept(tmp_path):
-    made = new_identity(tmp_path, "worker")
-    assert made.node_id == 365 * 86400 * 1_000_000
-    assert made.first_start == "2026-01-01T00:00:00Z"
-    assert len(bytes.fromhex(made.store_id)) == 16
-    assert new_identity(tmp_path, "worker", now_utc=NOW_UTC + 1000) == made
-    assert new_identity(tmp_path, "worker", wanted_id=made.node_id) == made
+def test_identity_is_created_once_and_persisted(tmp_path):
+    identity = new_identity(tmp_path, "worker")
+    assert identity.node_id == 365 * 86400 * 1_000_000
+    assert identity.first_start == "2026-01-01T00:00:00Z"
+    assert len(bytes.fromhex(identity.store_id)) == 16
+    assert new_identity(tmp_path, "worker", now_utc=NOW_UTC + 1000) == identity
+    assert new_identity(tmp_path, "worker", requested_id=identity.node_id) == identity
     assert stat.S_IMODE((tmp_path / "worker" / "node.json").stat().st_mode) == 0o600
     assert sorted(os.listdir(tmp_path / "worker")) == ["lock", "node.json"]
 
 
-def test_the_node_that_started_first_has_the_lower_id(tmp_path):
+def test_earlier_node_gets_lower_id(tmp_path):
     ids = [new_identity(tmp_path / str(number), now_utc=NOW_UTC + number * 1e-5).node_id for number in range(3)]
     assert ids == sorted(set(ids))
 
 
-def test_a_scheduler_has_its_store_id_in_its_database(tmp_path):
-    assert new_identity(tmp_path, *BOTH).store_id == ""
+def test_scheduler_identity_file_has_no_store_id(tmp_path):
+    assert new_identity(tmp_path, *BOTH_ROLES).store_id == ""
     assert (tmp_path / "scheduler" / "node.json").exists()
     assert not (tmp_path / "worker" / "node.json").exists()
 
 
-def test_an_id_asked_for_is_taken_once_and_another_refused(tmp_path):
-    assert new_identity(tmp_path, wanted_id=5).node_id == 5
+def test_requested_id_is_persisted_and_conflicting_id_rejected(tmp_path):
+    assert new_identity(tmp_path, requested_id=5).node_id == 5
     with pytest.raises(ConfigError, match=r"node ID 6 was requested, but .* belongs to node 5") as caught:
-        new_identity(tmp_path, wanted_id=6)
+        new_identity(tmp_path, requested_id=6)
     assert caught.value.field == "node.id"
     assert new_identity(tmp_path).node_id == 5
 
 
-def test_a_clock_that_was_never_set_makes_no_id(tmp_path):
+def test_unset_clock_cannot_generate_node_id(tmp_path):
     with pytest.raises(ConfigError, match="the clock says 1970-01-01T00:00:05Z: set it"):
         new_identity(tmp_path, now_utc=5.0)
-    assert new_identity(tmp_path, now_utc=5.0, wanted_id=3).node_id == 3
+    assert new_identity(tmp_path, now_utc=5.0, requested_id=3).node_id == 3
 
 
 @pytest.mark.parametrize(
@@ -205,7 +205,7 @@ def test_a_clock_that_was_never_set_makes_no_id(tmp_path):
         b'{"node_id": 5, "first_start": "2026-01-01T00:00:00Z", "role": "king"}',
     ],
 )
-def test_a_damaged_identity_is_never_replaced(tmp_path, content):
+def test_corrupt_identity_is_never_replaced(tmp_path, content):
     path = tmp_path / "scheduler" / "node.json"
     path.parent.mkdir(mode=0o700)
     path.write_bytes(content)
@@ -214,7 +214,7 @@ def test_a_damaged_identity_is_never_replaced(tmp_path, content):
     assert path.read_bytes() == content
 
 
-def test_a_crash_while_writing_leaves_no_half_identity(tmp_path, monkeypatch):
+def test_failed_write_leaves_no_partial_identity(tmp_path, monkeypatch):
     def fail(file: int) -> None:
         raise OSError(28, "No space left on device")
 
@@ -223,7 +223,7 @@ def test_a_crash_while_writing_leaves_no_half_identity(tmp_path, monkeypatch):
         with pytest.raises(ConfigError, match=r"node\.json cannot be written: No space left on device"):
             new_identity(tmp_path)
     assert not (tmp_path / "scheduler" / "node.json").exists()
-    assert new_identity(tmp_path, wanted_id=4).node_id == 4
+    assert new_identity(tmp_path, requested_id=4).node_id == 4
 
 
 # -- The socket --------------------------------------------------------------------------------------------------------
@@ -231,9 +231,9 @@ def test_a_crash_while_writing_leaves_no_half_identity(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(
     ("roles", "name"),
-    [(("scheduler",), "taskd-scheduler.sock"), (("worker",), "taskd-worker.sock"), (BOTH, "taskd.sock")],
+    [(("scheduler",), "taskd-scheduler.sock"), (("worker",), "taskd-worker.sock"), (BOTH_ROLES, "taskd.sock")],
 )
-def test_the_socket_of_a_daemon_follows_from_its_roles(run_directory, roles, name):
+def test_socket_name_is_derived_from_roles(run_directory, roles, name):
     first = reserve_socket(NodeSection(), roles)
     assert first.path == f"{run_directory}/{name}"
     with pytest.raises(AlreadyRunning, match=f"{name}: stop it first"):
@@ -242,28 +242,28 @@ def test_the_socket_of_a_daemon_follows_from_its_roles(run_directory, roles, nam
     reserve_socket(NodeSection(), roles).close()
 
 
-def test_a_directory_that_is_too_long_for_the_name_of_the_role_gets_the_usual_name():
+def test_socket_uses_default_name_if_role_name_makes_path_too_long():
     directory = "/" + "d" * 95
     assert socket_path(NodeSection(state_dir=directory), ("worker",)) == f"{directory}/taskd.sock"
 
 
-def test_a_state_directory_that_is_set_holds_the_socket(tmp_path, run_directory):
-    place = reserve_socket(NodeSection(state_dir=str(tmp_path / "mine")), BOTH)
-    assert place.path == f"{tmp_path}/mine/taskd.sock"
+def test_socket_is_placed_in_configured_state_dir(tmp_path, run_directory):
+    reservation = reserve_socket(NodeSection(state_dir=str(tmp_path / "mine")), BOTH_ROLES)
+    assert reservation.path == f"{tmp_path}/mine/taskd.sock"
     assert stat.S_IMODE((tmp_path / "mine").stat().st_mode) == 0o700
-    place.close()
+    reservation.close()
 
 
-def test_the_socket_of_a_dead_daemon_is_removed(tmp_path, listener):
+def test_stale_socket_is_removed(tmp_path, listener):
     path = tmp_path / "taskd.sock"
     listener.bind(str(path))  # Never listened on, as if its process were gone.
-    place = reserve_socket(NodeSection(socket=str(path)), ("worker",))
-    assert place.path == str(path)
+    reservation = reserve_socket(NodeSection(socket=str(path)), ("worker",))
+    assert reservation.path == str(path)
     assert not path.exists()
-    place.close()
+    reservation.close()
 
 
-def test_a_daemon_that_does_not_listen_yet_keeps_its_place(run_directory, listener):
+def test_socket_of_starting_daemon_is_not_taken_over(run_directory, listener):
     first = reserve_socket(NodeSection(), ("scheduler",))
     listener.bind(first.path)
     with pytest.raises(AlreadyRunning):
@@ -273,23 +273,23 @@ def test_a_daemon_that_does_not_listen_yet_keeps_its_place(run_directory, listen
     assert not Path(first.path).exists()
 
 
-def test_only_one_of_two_simultaneous_daemons_gets_the_socket(tmp_path, listener):
+def test_only_one_of_two_concurrent_daemons_gets_socket(tmp_path, listener):
     """Otherwise both would find a stale socket, and the second would remove the socket that the first just created."""
     settings = NodeSection(socket=str(tmp_path / "taskd.sock"))
     listener.bind(settings.socket)
-    begin = threading.Barrier(2)
+    barrier = threading.Barrier(2)
 
     def start(_: int) -> SocketReservation | None:
-        begin.wait()
+        barrier.wait()
         with suppress(AlreadyRunning):
             return reserve_socket(settings, ("worker",))
 
     with ThreadPoolExecutor(2) as pool:
-        (place,) = [place for place in pool.map(start, range(2)) if place is not None]
-    place.close()
+        (reservation,) = [reservation for reservation in pool.map(start, range(2)) if reservation is not None]
+    reservation.close()
 
 
-def test_a_foreign_listener_keeps_its_socket(tmp_path, listener):
+def test_socket_of_foreign_listener_is_not_removed(tmp_path, listener):
     path = tmp_path / "taskd.sock"
     listener.bind(str(path))
     listener.listen()
@@ -298,7 +298,7 @@ def test_a_foreign_listener_keeps_its_socket(tmp_path, listener):
     assert path.exists()
 
 
-def test_a_file_in_the_way_is_not_removed(tmp_path):
+def test_regular_file_at_socket_path_is_not_removed(tmp_path):
     path = tmp_path / "notes.txt"
     path.write_text("important")
     with pytest.raises(ConfigError, match="in the way of the socket"):
@@ -306,14 +306,14 @@ def test_a_file_in_the_way_is_not_removed(tmp_path):
     assert path.read_text() == "important"
 
 
-def test_an_impossible_socket_path_is_refused_with_a_reason(tmp_path):
+def test_invalid_socket_path_is_rejected_with_reason(tmp_path):
     with pytest.raises(ConfigError, match=f"{tmp_path}/none/a.sock.lock cannot be used: No such file"):
         reserve_socket(NodeSection(socket=f"{tmp_path}/none/a.sock"), ("worker",))
     with pytest.raises(ConfigError, match="at most 107"):
         reserve_socket(NodeSection(socket="/" + "x" * 107), ("worker",))
 
 
-def test_closing_a_place_without_a_socket_is_no_error(tmp_path):
-    place = reserve_socket(NodeSection(socket=str(tmp_path / "a.sock")), ("worker",))
-    assert isinstance(place, SocketReservation)
-    place.close()
+def test_close_without_bound_socket_succeeds(tmp_path):
+    reservation = reserve_socket(NodeSection(socket=str(tmp_path / "a.sock")), ("worker",))
+    assert isinstance(reservation, SocketReservation)
+    reservation.close()

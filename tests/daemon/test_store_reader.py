@@ -32,67 +32,67 @@ class FakeStore:
 
     def __init__(self) -> None:
         self.failure: Exception | None = None
-        self.free = asyncio.Event()
-        self.free.set()
-        self.at_once = self.at_once_max = 0
-        self.asked: list[Any] = []
+        self.unblocked = asyncio.Event()
+        self.unblocked.set()
+        self.concurrency = self.concurrency_max = 0
+        self.requests: list[Any] = []
 
-    async def _answer(self, *asked: Any) -> None:
-        self.asked.append(asked)
-        self.at_once += 1
-        self.at_once_max = max(self.at_once, self.at_once_max)
-        await self.free.wait()
-        self.at_once -= 1
+    async def _handle(self, *request: Any) -> None:
+        self.requests.append(request)
+        self.concurrency += 1
+        self.concurrency_max = max(self.concurrency, self.concurrency_max)
+        await self.unblocked.wait()
+        self.concurrency -= 1
         if self.failure is not None:
             raise self.failure
 
     async def backlog(self, after: bytes) -> tuple[Backlog, bytes | None]:
-        await self._answer("backlog", after)
+        await self._handle("backlog", after)
         return BACKLOG, b"next"
 
     async def missing_rows(self, seen: Any, after: bytes) -> tuple[list[TaskRow], bytes | None]:
-        await self._answer("lacking", seen, after)
+        await self._handle("lacking", seen, after)
         return [row(2)], None
 
     async def rows(self, ids: list[bytes]) -> list[TaskRow]:
-        await self._answer("rows", ids)
+        await self._handle("rows", ids)
         return [row(3)]
 
     async def ids(self, after: bytes) -> tuple[list[bytes], bytes | None]:
-        await self._answer("ids", after)
+        await self._handle("ids", after)
         return [b"id"], b"next"
 
     async def states(self, ids: list[bytes]) -> dict[bytes, int]:
-        await self._answer("states", ids)
+        await self._handle("states", ids)
         return {b"id": 3}
 
     async def array_task_counts(self, array: bytes) -> tuple[dict[int, int], int | None]:
-        await self._answer("entries", array)
+        await self._handle("entries", array)
         return {20: 7}, 9
 
     async def finished_before(
         self, time_s: float, old_commits: object, after: bytes
     ) -> tuple[list[bytes], bytes | None]:
-        await self._answer("ended_before", time_s, old_commits, after)
+        await self._handle("ended_before", time_s, old_commits, after)
         return [b"old"], b"next"
 
 
-class Stage:
+class ReaderHarness:
     """A StoreReader on a fake store, and the events that it posted."""
 
     def __init__(self) -> None:
         self.store = FakeStore()
-        self.told: asyncio.Queue[ev.Event] = asyncio.Queue()
-        self.store_reader = StoreReader(self.store, self.told.put_nowait, None)  # type: ignore[arg-type]
+        self.events: asyncio.Queue[ev.Event] = asyncio.Queue()
+        self.store_reader = StoreReader(self.store, self.events.put_nowait, None)  # type: ignore[arg-type]
 
 
 @pytest.fixture
-async def stage() -> AsyncIterator[Stage]:
-    stage = Stage()
-    work = asyncio.ensure_future(stage.store_reader.run())
-    yield stage
-    work.cancel()
-    await asyncio.gather(work, return_exceptions=True)
+async def harness() -> AsyncIterator[ReaderHarness]:
+    harness = ReaderHarness()
+    reader_task = asyncio.ensure_future(harness.store_reader.run())
+    yield harness
+    reader_task.cancel()
+    await asyncio.gather(reader_task, return_exceptions=True)
 
 
 @pytest.mark.parametrize(
@@ -107,38 +107,38 @@ async def stage() -> AsyncIterator[Stage]:
         (fx.ReadArrayTaskCounts(7, b"g"), ("entries", b"g"), ev.ArrayTaskCountsRead(7, {20: 7}, 9)),
     ],
 )
-async def test_every_read_runs_and_posts_its_result(stage: Stage, effect: Any, asked: Any, event: ev.Event) -> None:
-    stage.store_reader.enqueue(effect)
-    assert await stage.told.get() == event
-    assert stage.store.asked == [asked]
+async def test_read_runs_and_posts_result(harness: ReaderHarness, effect: Any, asked: Any, event: ev.Event) -> None:
+    harness.store_reader.enqueue(effect)
+    assert await harness.events.get() == event
+    assert harness.store.requests == [asked]
 
 
-async def test_a_read_that_found_the_store_busy_is_repeated(stage: Stage) -> None:
-    stage.store.failure = Overloaded("too much")
-    stage.store_reader.enqueue(fx.ReadIds(1, b""))
-    while not stage.store.asked:  # noqa: ASYNC110
+async def test_read_is_retried_when_store_is_overloaded(harness: ReaderHarness) -> None:
+    harness.store.failure = Overloaded("too much")
+    harness.store_reader.enqueue(fx.ReadIds(1, b""))
+    while not harness.store.requests:  # noqa: ASYNC110
         await asyncio.sleep(0)
-    stage.store.failure = None
-    assert await stage.told.get() == ev.IdsRead(1, [b"id"], b"next")
+    harness.store.failure = None
+    assert await harness.events.get() == ev.IdsRead(1, [b"id"], b"next")
 
 
-async def test_a_failed_read_is_reported_and_the_next_read_runs(stage: Stage) -> None:
-    stage.store.failure = error = StoreError("the disk is gone")
-    stage.store_reader.enqueue(fx.ReadIds(1, b""))
-    assert await stage.told.get() == ev.ReadFailed(1, str(error))
-    stage.store.failure = None
-    stage.store_reader.enqueue(fx.ReadIds(2, b""))
-    assert await stage.told.get() == ev.IdsRead(2, [b"id"], b"next")
+async def test_failed_read_is_reported_and_next_read_runs(harness: ReaderHarness) -> None:
+    harness.store.failure = error = StoreError("the disk is gone")
+    harness.store_reader.enqueue(fx.ReadIds(1, b""))
+    assert await harness.events.get() == ev.ReadFailed(1, str(error))
+    harness.store.failure = None
+    harness.store_reader.enqueue(fx.ReadIds(2, b""))
+    assert await harness.events.get() == ev.IdsRead(2, [b"id"], b"next")
 
 
-async def test_only_a_few_reads_run_at_once(stage: Stage) -> None:
-    stage.store.free.clear()
+async def test_read_concurrency_is_limited(harness: ReaderHarness) -> None:
+    harness.store.unblocked.clear()
     for call in range(3 * CONCURRENCY_MAX):
-        stage.store_reader.enqueue(fx.ReadIds(call, b""))
+        harness.store_reader.enqueue(fx.ReadIds(call, b""))
     for _ in range(20):
         await asyncio.sleep(0)
-    assert stage.store.at_once == CONCURRENCY_MAX
-    stage.store.free.set()
-    calls = {(await stage.told.get()).call for _ in range(3 * CONCURRENCY_MAX)}  # type: ignore[attr-defined]
+    assert harness.store.concurrency == CONCURRENCY_MAX
+    harness.store.unblocked.set()
+    calls = {(await harness.events.get()).call for _ in range(3 * CONCURRENCY_MAX)}  # type: ignore[attr-defined]
     assert calls == set(range(3 * CONCURRENCY_MAX))
-    assert stage.store.at_once_max == CONCURRENCY_MAX
+    assert harness.store.concurrency_max == CONCURRENCY_MAX

@@ -33,7 +33,7 @@ def watching(subscriptions: Subscriptions, *numbers: int) -> TaskWatch:
     return watch
 
 
-async def begun(watch: TaskWatch, timeout_s: float = LONG_S) -> asyncio.Task[list[Change]]:
+async def start_waiting(watch: TaskWatch, timeout_s: float = LONG_S) -> asyncio.Task[list[Change]]:
     """Start `watch.next` and let it block."""
     task = asyncio.ensure_future(watch.next(timeout_s))
     await asyncio.sleep(0)
@@ -43,10 +43,10 @@ async def begun(watch: TaskWatch, timeout_s: float = LONG_S) -> asyncio.Task[lis
 # -- Watches -----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_watch_receives_only_final_states() -> None:
+async def test_watch_receives_only_final_states() -> None:
     subscriptions = Subscriptions()
     watch = watching(subscriptions, 1, 2)
-    waiting = await begun(watch)
+    waiting = await start_waiting(watch)
     subscriptions.announce([change(1, TaskState.RUNNING), change(3), change(2, TaskState.RETRYING)])
     await asyncio.sleep(0)
     assert not waiting.done()
@@ -57,17 +57,17 @@ async def test_a_watch_receives_only_final_states() -> None:
     assert not subscriptions._watches
 
 
-async def test_ends_between_two_calls_are_kept() -> None:
+async def test_watch_buffers_results_between_calls() -> None:
     subscriptions = Subscriptions()
     watch = watching(subscriptions, 1, 2)
     subscriptions.announce([change(1)])
     assert [one.id for one in await watch.next(LONG_S)] == [id_of(1)]
-    waiting = await begun(watch)
+    waiting = await start_waiting(watch)
     subscriptions.announce([change(2)])
     assert [one.id for one in await waiting] == [id_of(2)]
 
 
-async def test_an_ended_task_is_delivered_at_once_and_only_once() -> None:
+async def test_finished_task_is_delivered_immediately_and_once() -> None:
     subscriptions = Subscriptions()
     watch = watching(subscriptions, 1, 2, 3)
     subscriptions.announce([change(3)])
@@ -79,7 +79,7 @@ async def test_an_ended_task_is_delivered_at_once_and_only_once() -> None:
     assert not watch.open
 
 
-async def test_a_task_listed_twice_is_delivered_once() -> None:
+async def test_task_listed_twice_is_delivered_once() -> None:
     subscriptions = Subscriptions()
     watch = watching(subscriptions, 1, 1)
     subscriptions.announce([change(1)])
@@ -89,21 +89,21 @@ async def test_a_task_listed_twice_is_delivered_once() -> None:
 
 async def test_all_watches_of_a_task_are_notified() -> None:
     subscriptions = Subscriptions()
-    waiting = [await begun(watching(subscriptions, 1)) for _ in range(3)]
+    waiting = [await start_waiting(watching(subscriptions, 1)) for _ in range(3)]
     subscriptions.announce([change(1)])
     assert [len(changes) for changes in await asyncio.gather(*waiting)] == [1, 1, 1]
 
 
 @pytest.mark.parametrize("timeout_s", [0.0, 0.001])
-async def test_time_runs_out(timeout_s: float) -> None:
+async def test_watch_returns_nothing_on_timeout(timeout_s: float) -> None:
     assert await watching(Subscriptions(), 1).next(timeout_s) == []
 
 
-async def test_nothing_is_left_of_a_closed_watch(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_closed_watch_is_unregistered(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hub_module, "RELEASE_BATCH_SIZE", 600)
     subscriptions = Subscriptions()
     watch, other = watching(subscriptions, *range(1000)), watching(subscriptions, 5)
-    waiting = await begun(watch)
+    waiting = await start_waiting(watch)
     waiting.cancel()
     with pytest.raises(asyncio.CancelledError):
         await waiting
@@ -118,27 +118,27 @@ async def test_nothing_is_left_of_a_closed_watch(monkeypatch: pytest.MonkeyPatch
 # -- Streams -----------------------------------------------------------------------------------------------------------
 
 
-async def read(subscriptions: Subscriptions, got: list[EventView]) -> None:
+async def read(subscriptions: Subscriptions, received: list[EventView]) -> None:
     async for events in subscriptions.stream(EventFilter()):
-        got += events
+        received += events
 
 
-async def test_a_stream_gets_every_change_in_order_until_it_closes() -> None:
+async def test_stream_receives_all_changes_in_order_until_closed() -> None:
     subscriptions = Subscriptions()
     subscriptions.announce([change(1)])  # Before anyone subscribes.
-    got: list[EventView] = []
-    reader = asyncio.ensure_future(read(subscriptions, got))
+    received: list[EventView] = []
+    reader = asyncio.ensure_future(read(subscriptions, received))
     await asyncio.sleep(0)
     subscriptions.announce([change(1, TaskState.RUNNING), change(1)])
     subscriptions.announce_node(AnnounceNode("node.lost", 9, "silent"), 5.0)
     subscriptions.close()
     await reader
-    assert [event.kind for event in got] == ["task.running", "task.succeeded", "node.lost"]
-    assert (got[2].at, got[2].node_id, got[2].detail) == (5.0, 9, "silent")
+    assert [event.kind for event in received] == ["task.running", "task.succeeded", "node.lost"]
+    assert (received[2].at, received[2].node_id, received[2].detail) == (5.0, 9, "silent")
     assert not subscriptions._streams
 
 
-async def test_a_slow_reader_is_cut_off_with_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_reader_is_disconnected_with_gap_event(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hub_module, "UNREAD_MAX", 3)
     subscriptions = Subscriptions()
     slow = subscriptions.stream(EventFilter())
@@ -157,12 +157,12 @@ async def test_a_slow_reader_is_cut_off_with_an_error(monkeypatch: pytest.Monkey
     assert not subscriptions._streams
 
 
-async def test_a_stream_gets_what_it_asked_for_and_is_held_up_by_nothing_else(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_filtered_out_events_do_not_count_toward_stream_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hub_module, "UNREAD_MAX", 3)
     subscriptions = Subscriptions()
     nodes, failed, one = [
-        asyncio.ensure_future(anext(subscriptions.stream(wanted)))
-        for wanted in (
+        asyncio.ensure_future(anext(subscriptions.stream(event_filter)))
+        for event_filter in (
             EventFilter(("node", "leader")), EventFilter(("task.failed",)), EventFilter(tasks=frozenset([id_of(7)])),
         )
     ]  # fmt: skip
@@ -179,36 +179,36 @@ async def test_a_stream_gets_what_it_asked_for_and_is_held_up_by_nothing_else(mo
     ]  # fmt: skip
 
 
-async def test_results_are_not_kept_for_streams() -> None:
+async def test_streams_do_not_buffer_reports() -> None:
     subscriptions = Subscriptions()
     reader = asyncio.ensure_future(anext(subscriptions.stream(EventFilter())))
     await asyncio.sleep(0)
     subscriptions.announce([msgspec.structs.replace(change(1), report=b"large")])
     (stream,) = subscriptions._streams
-    (kept,) = stream._batches[0]
-    assert isinstance(kept, Change)
-    assert not kept.report
+    (buffered,) = stream._batches[0]
+    assert isinstance(buffered, Change)
+    assert not buffered.report
     reader.cancel()
 
 
-async def test_a_large_submission_comes_to_a_stream_in_parts_and_others_have_their_turn() -> None:
+async def test_large_batch_is_streamed_in_slices_without_blocking_loop() -> None:
     subscriptions = Subscriptions()
-    got: list[EventView] = []
-    reader = asyncio.ensure_future(read(subscriptions, got))
+    received: list[EventView] = []
+    reader = asyncio.ensure_future(read(subscriptions, received))
     await asyncio.sleep(0)
     subscriptions.announce([change(number, TaskState.QUEUED) for number in range(20_000)])
-    assert not got
-    time_slicer = 0
-    while len(got) < 20_000:
+    assert not received
+    iterations = 0
+    while len(received) < 20_000:
         await asyncio.sleep(0)
-        time_slicer += 1
-    assert time_slicer >= 20_000 / hub_module.EVENTS_PER_READ
+        iterations += 1
+    assert iterations >= 20_000 / hub_module.EVENTS_PER_READ
     subscriptions.close()
     await reader
-    assert [event.id for event in got] == [str(UUID(int=number)) for number in range(20_000)]
+    assert [event.id for event in received] == [str(UUID(int=number)) for number in range(20_000)]
 
 
-async def test_a_reader_that_leaves_is_forgotten() -> None:
+async def test_cancelled_stream_is_unregistered() -> None:
     subscriptions = Subscriptions()
     stream = subscriptions.stream(EventFilter())
     reading = asyncio.ensure_future(anext(stream))
@@ -229,7 +229,7 @@ def row(number: int, state: TaskState = TaskState.SUCCEEDED) -> TaskRow:
     return TaskRow(id_of(number), state, 0, "q", "t", "", "", 1.0, 5.0, 5.0, 1, 2, 3, 4, b"", record)
 
 
-async def test_a_watch_receives_rows_that_a_standby_stored() -> None:
+async def test_watch_receives_rows_stored_by_standby() -> None:
     subscriptions = Subscriptions()
     watch = watching(subscriptions, 1, 2)
     subscriptions.announce_rows([row(1), row(2, TaskState.RUNNING), row(3)])
@@ -250,24 +250,24 @@ async def test_unwatched_rows_are_not_decoded() -> None:
 
 async def test_streams_receive_rows_and_superseded_results() -> None:
     subscriptions = Subscriptions()
-    got: list[EventView] = []
-    reader = asyncio.ensure_future(read(subscriptions, got))
+    received: list[EventView] = []
+    reader = asyncio.ensure_future(read(subscriptions, received))
     await asyncio.sleep(0)
     subscriptions.announce_rows([row(1)])
     subscriptions.announce_superseded(Superseded(id_of(1), TaskState.TIMED_OUT, TaskState.SUCCEEDED), 9.0)
     subscriptions.end_streams()
     await reader
-    assert [(event.kind, event.at, event.detail) for event in got] == [
+    assert [(event.kind, event.at, event.detail) for event in received] == [
         ("task.succeeded", 5.0, "so"),
         ("task.superseded", 9.0, "succeeded; this replaces an earlier result: timed out"),
     ]
-    assert {event.id for event in got} == {str(UUID(int=1))}
+    assert {event.id for event in received} == {str(UUID(int=1))}
 
 
 # -- Leader changes and shutdown ---------------------------------------------------------------------------------------
 
 
-async def test_a_wait_for_a_leader_is_woken_by_a_change() -> None:
+async def test_wait_for_leader_wakes_on_leader_change() -> None:
     subscriptions = Subscriptions()
     waiting = asyncio.ensure_future(subscriptions.wait_for_leader(LONG_S))
     await asyncio.sleep(0)
@@ -276,7 +276,7 @@ async def test_a_wait_for_a_leader_is_woken_by_a_change() -> None:
     assert not subscriptions._leader_waiters
 
 
-async def test_waiting_for_a_leader_ends_and_leaves_nothing() -> None:
+async def test_wait_for_leader_cleans_up_after_timeout_or_cancel() -> None:
     subscriptions = Subscriptions()
     await subscriptions.wait_for_leader(0.001)
     waiting = asyncio.ensure_future(subscriptions.wait_for_leader(LONG_S))
@@ -287,11 +287,11 @@ async def test_waiting_for_a_leader_ends_and_leaves_nothing() -> None:
     assert not subscriptions._leader_waiters
 
 
-async def test_closing_ends_all_waits_with_the_results_so_far() -> None:
+async def test_close_wakes_all_waiters_with_partial_results() -> None:
     subscriptions = Subscriptions()
     watches = [watching(subscriptions, 1, 2), watching(subscriptions, 2)]
     subscriptions.announce([change(1)])
-    waiting = [await begun(watch) for watch in watches]
+    waiting = [await start_waiting(watch) for watch in watches]
     for_leader = asyncio.ensure_future(subscriptions.wait_for_leader(LONG_S))
     await asyncio.sleep(0)
     subscriptions.close()

@@ -13,7 +13,7 @@ GPU = GpuUsage("0", "T4", 1600, 0, 0.0, is_used_outside=False)
 IDLE = Usage(8, 0.01, 1000, 900, 1000, (GPU,))
 
 
-async def test_the_load_is_the_mean_since_the_last_reading(tmp_path: Path) -> None:
+async def test_cpu_load_is_mean_since_last_reading(tmp_path: Path) -> None:
     meter = UsageMeter(tmp_path / "missing", tuple, tmp_path)
     assert await meter.measure() == Usage(0, 0.0, 0, 0, None)
     (tmp_path / "proc").mkdir()
@@ -24,7 +24,7 @@ async def test_the_load_is_the_mean_since_the_last_reading(tmp_path: Path) -> No
     assert await meter.measure() == Usage(2, 0.25, 16 << 10, 4 << 10, None)
 
 
-def test_only_large_changes_are_reported_at_once() -> None:
+def test_only_large_changes_are_reported_immediately() -> None:
     small = Usage(8, 0.06, 1000, 880, 950, (replace(GPU, load=0.05, memory_used_bytes=20),))
     assert not is_large_change(IDLE, small)
     for large in (

@@ -20,30 +20,30 @@ from taskd.worker.runner.base import spawn_failed
 from taskd.worker.runner.http import HttpRunner
 from taskd.worker.runner.http_processes import CallsAsTaskUser
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR
-from tests.support.stage import Stage, new_key, until
+from tests.support.runner_harness import CommandHarness, new_key, until
 
 
 @pytest.fixture(autouse=True)
-def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
+def _short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("CHECK_S", "RETRY_S", "RECOVERY_S"):
         monkeypatch.setattr(health, name, 0.02)
     monkeypatch.setattr(health, "CHECK_WAIT_S", 60.0)
 
 
 @asynccontextmanager
-async def watched(home: Path, directory: Path, ended: list[AttemptEnded]) -> AsyncIterator[WorkerHealth]:
-    async with Stage(home) as stage:
-        health = WorkerHealth([directory], stage.supervisor, ended.extend)
+async def monitored_health(home: Path, directory: Path, ended: list[AttemptEnded]) -> AsyncIterator[WorkerHealth]:
+    async with CommandHarness(home) as harness:
+        health = WorkerHealth([directory], harness.supervisor, ended.extend)
         watching = asyncio.create_task(health.watch(lambda: None))
         yield health
         watching.cancel()
         await asyncio.wait([watching])
 
 
-async def test_a_problem_gives_attempts_back_and_leaves_with_its_cause(tmp_path: Path) -> None:
+async def test_disk_problem_rejects_attempts_and_clears_when_fixed(tmp_path: Path) -> None:
     missing = tmp_path / "missing"
     ended: list[AttemptEnded] = []
-    async with watched(tmp_path, missing, ended) as health:
+    async with monitored_health(tmp_path, missing, ended) as health:
         other = spawn_failed(new_key(), error_info("FileNotFoundError", "no such program"))
         assert health.hold_back([spawn_failed(new_key(), error_info(MACHINE_ERROR, "no room")), other]) == [other]
         await until(lambda: bool(ended))
@@ -54,50 +54,50 @@ async def test_a_problem_gives_attempts_back_and_leaves_with_its_cause(tmp_path:
         await until(lambda: not health.problems())
 
 
-async def test_a_task_that_never_starts_on_a_healthy_machine_is_returned(tmp_path: Path) -> None:
+async def test_start_failure_on_healthy_machine_is_rejected(tmp_path: Path) -> None:
     attempt = spawn_failed(new_key(), error_info(MACHINE_ERROR, "its user has too many processes"))
     ended: list[AttemptEnded] = []
-    async with watched(tmp_path, tmp_path, ended) as health:
+    async with monitored_health(tmp_path, tmp_path, ended) as health:
         assert health.hold_back([attempt]) == []
         await until(lambda: bool(ended))
         assert [it.outcome for it in ended] == [Outcome.RETURNED]
         assert health.problems() == []
 
 
-async def test_a_task_that_waits_for_its_directory_frees_its_slot_at_once(tmp_path: Path) -> None:
+async def test_task_with_unmounted_directory_frees_slot_immediately(tmp_path: Path) -> None:
     """Otherwise a few dozen such tasks would block all of their owner's later tasks."""
     attempt = spawn_failed(new_key(), error_info(NOT_MOUNTED, "/home is not mounted"))
-    async with watched(tmp_path, tmp_path, []) as health:
+    async with monitored_health(tmp_path, tmp_path, []) as health:
         assert [it.outcome for it in health.hold_back([attempt])] == [Outcome.RETURNED]
 
 
-async def test_only_a_start_that_the_supervisor_has_not_taken_is_withdrawn(tmp_path: Path) -> None:
-    async with Stage(tmp_path) as stage:
-        taken = stage.start(shell=f"kill -STOP {stage.supervisor.pid}")
-        await until(lambda: Path(f"/proc/{stage.supervisor.pid}/stat").read_text().rpartition(") ")[2][0] == "T")
+async def test_withdraw_affects_only_starts_not_accepted_by_supervisor(tmp_path: Path) -> None:
+    async with CommandHarness(tmp_path) as harness:
+        taken = harness.start(shell=f"kill -STOP {harness.supervisor.pid}")
+        await until(lambda: Path(f"/proc/{harness.supervisor.pid}/stat").read_text().rpartition(") ")[2][0] == "T")
         try:
-            waiting = stage.start("touch", f"{tmp_path}/withdrawn")
+            waiting = harness.start("touch", f"{tmp_path}/withdrawn")
             await asyncio.sleep(0)  # The request is in the socket now.
-            stage.supervisor.withdraw_starts("it does not answer")
-            end = await stage.end_of(waiting)
+            harness.supervisor.withdraw_starts("it does not answer")
+            end = await harness.wait_finished(waiting)
             assert (end.outcome, end.error.type) == (Outcome.SPAWN_FAILED, MACHINE_ERROR)
         finally:
-            os.kill(stage.supervisor.pid, signal.SIGCONT)
-        assert (await stage.end_of(taken)).outcome is Outcome.OK
-        assert (await stage.run("sleep", "0.05")).outcome is Outcome.OK
+            os.kill(harness.supervisor.pid, signal.SIGCONT)
+        assert (await harness.wait_finished(taken)).outcome is Outcome.OK
+        assert (await harness.run("sleep", "0.05")).outcome is Outcome.OK
         assert not (tmp_path / "withdrawn").exists()
 
 
-async def test_an_http_call_whose_process_is_withdrawn_has_not_started(tmp_path: Path) -> None:
-    async with Stage(tmp_path) as stage:
-        calls = HttpRunner(stage.on_progress, CallsAsTaskUser(stage.place, stage.supervisor))
+async def test_withdrawn_http_call_reports_spawn_failure(tmp_path: Path) -> None:
+    async with CommandHarness(tmp_path) as harness:
+        calls = HttpRunner(harness.on_progress, CallsAsTaskUser(harness.context, harness.supervisor))
         key = new_key()
-        os.kill(stage.supervisor.pid, signal.SIGSTOP)
+        os.kill(harness.supervisor.pid, signal.SIGSTOP)
         try:
             calls.start([LaunchRequest(key, TaskSpec("http", http=HttpCall("http://127.0.0.1:1/")))])
-            await stage.start_of(key)
-            stage.supervisor.withdraw_starts("it does not answer")
-            end = await stage.end_of(key)
+            await harness.wait_started(key)
+            harness.supervisor.withdraw_starts("it does not answer")
+            end = await harness.wait_finished(key)
         finally:
-            os.kill(stage.supervisor.pid, signal.SIGCONT)
+            os.kill(harness.supervisor.pid, signal.SIGCONT)
         assert (end.outcome, end.error.type) == (Outcome.SPAWN_FAILED, MACHINE_ERROR)

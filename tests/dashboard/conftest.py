@@ -20,7 +20,7 @@ from tests.support.replicas import Replicas, replicas
 AXE = Path(__file__).resolve().parents[2] / "packaging/web/node_modules/axe-core/axe.min.js"
 # The page renders on the animation frame after each change. Delaying frames makes a test that forgets to wait for one
 # fail every time, not only on a busy machine.
-LATE_FRAMES = """{
+DELAY_FRAMES = """{
   const onFrame = requestAnimationFrame;
   window.requestAnimationFrame = (draw) => setTimeout(() => onFrame(draw), 100);
 }"""
@@ -36,41 +36,43 @@ START_MS = 15_000  # Allows for the browser's first page load on a busy machine.
 class Visitor:
     """A browser page that records its errors."""
 
-    has_late_frames = False  # True in tests, False for benchmarks and screenshots
+    has_delayed_frames = False  # True in tests, False for benchmarks and screenshots
 
     def __init__(self, page: Any, address: str) -> None:
         self.page = page
         self.address = address.partition("#")[0]
-        self.wrong: list[str] = []
+        self.errors: list[str] = []
         page.on("console", self._on_console)
-        page.on("pageerror", lambda error: self.wrong.append(f"exception: {error}"))
-        page.on("response", lambda it: self.wrong.append(f"{it.status} {it.url}") if it.status > 399 else None)
+        page.on("pageerror", lambda error: self.errors.append(f"exception: {error}"))
+        page.on("response", lambda it: self.errors.append(f"{it.status} {it.url}") if it.status > 399 else None)
         page.on("request", self._on_request)
         page.set_default_timeout(START_MS)
-        if self.has_late_frames:
-            page.add_init_script(LATE_FRAMES)
+        if self.has_delayed_frames:
+            page.add_init_script(DELAY_FRAMES)
         page.goto(address)
         page.get_by_role("status").filter(has_text=re.compile("healthy|stuck|degraded")).wait_for()
 
     def _on_console(self, message: Any) -> None:
         if message.type in {"error", "warning"}:
-            self.wrong.append(f"console: {message.text}")
+            self.errors.append(f"console: {message.text}")
 
     def _on_request(self, request: Any) -> None:
         if not request.url.startswith((self.address, "data:", "blob:")):
-            self.wrong.append(f"another host: {request.url}")
+            self.errors.append(f"another host: {request.url}")
 
-    def go(self, place: str) -> None:
+    def go(self, route: str) -> None:
         """Navigate to a route (the URL fragment) and wait until it has rendered."""
-        self.page.evaluate(OPEN_AND_DRAW, place)
+        self.page.evaluate(OPEN_AND_DRAW, route)
 
-    def faults(self) -> list[str]:
+    def violations(self) -> list[str]:
         """Return accessibility violations found by axe-core, plus any horizontal overflow."""
         self.page.evaluate(AXE.read_text())
         found = self.page.evaluate("axe.run().then(({ violations }) => violations)")
-        faults = [f"{it['id']}: {node['html'][:120]} {node['failureSummary']}" for it in found for node in it["nodes"]]
-        wide = self.page.evaluate("document.documentElement.scrollWidth - innerWidth")
-        return faults if wide <= 0 else [*faults, f"{wide} pixels too wide"]
+        violations = [
+            f"{it['id']}: {node['html'][:120]} {node['failureSummary']}" for it in found for node in it["nodes"]
+        ]
+        overflow = self.page.evaluate("document.documentElement.scrollWidth - innerWidth")
+        return violations if overflow <= 0 else [*violations, f"{overflow} pixels too wide"]
 
 
 @pytest.fixture(scope="package")
@@ -82,7 +84,7 @@ def browser() -> Iterator[Any]:
     playwright = pytest.importorskip("playwright.sync_api", reason="playwright is missing: pip install -e '.[web]'")
     if not AXE.exists():
         pytest.skip("axe-core is missing: make test-web installs it")
-    Visitor.has_late_frames = True
+    Visitor.has_delayed_frames = True
     with playwright.sync_playwright() as started:
         opened = started.chromium.launch(executable_path=program)  # Playwright itself adds --no-sandbox.
         yield opened
@@ -92,8 +94,8 @@ def browser() -> Iterator[Any]:
 @pytest.fixture(scope="package")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Replicas]:
     """Two schedulers and two workers."""
-    with replicas(tmp_path_factory.mktemp("lab"), 2, 2) as made:
-        yield made
+    with replicas(tmp_path_factory.mktemp("lab"), 2, 2) as cluster:
+        yield cluster
 
 
 @contextmanager
@@ -109,10 +111,10 @@ def dashboard(daemon: Daemon) -> Iterator[str]:
 
 
 @contextmanager
-def made_up(*options: str) -> Iterator[str]:
+def fake_dashboard(*options: str) -> Iterator[str]:
     """Serve a fake cluster and yield its dashboard URL."""
     port = free_port()
-    command = [sys.executable, "-u", "-m", "tests.dashboard.made_up", "--port", str(port), *options]
+    command = [sys.executable, "-u", "-m", "tests.dashboard.fake_cluster", "--port", str(port), *options]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         try:
@@ -128,9 +130,9 @@ def signed_in(browser: Any, daemon: Daemon) -> Iterator[tuple[str, Any]]:
     with dashboard(daemon) as address:
         context = browser.new_context()
         Visitor(context.new_page(), address)
-        kept = context.storage_state()
+        storage_state = context.storage_state()
         context.close()
-        yield address.partition("#")[0], kept
+        yield address.partition("#")[0], storage_state
 
 
 @pytest.fixture(scope="package")
@@ -142,16 +144,16 @@ def session(browser: Any, lab: Replicas) -> Iterator[tuple[str, Any]]:
 @pytest.fixture
 def visit(browser: Any, session: tuple[str, Any]) -> Iterator[Callable[..., Visitor]]:
     """Yield a function that opens the dashboard with browser context options. Any page error fails the test."""
-    address, kept = session
+    address, storage_state = session
     visitors: list[Visitor] = []
 
-    def opened(place: str = "/", width: int = 1280, **options: Any) -> Visitor:
+    def open_page(route: str = "/", width: int = 1280, **options: Any) -> Visitor:
         size = {"width": width, "height": 800}
-        context = browser.new_context(viewport=size, storage_state=kept, **options)
-        visitors.append(Visitor(context.new_page(), f"{address}#{place}"))
+        context = browser.new_context(viewport=size, storage_state=storage_state, **options)
+        visitors.append(Visitor(context.new_page(), f"{address}#{route}"))
         return visitors[-1]
 
-    yield opened
+    yield open_page
     for visitor in visitors:
         visitor.page.context.close()
-    assert not [wrong for visitor in visitors for wrong in visitor.wrong]
+    assert not [error for visitor in visitors for error in visitor.errors]

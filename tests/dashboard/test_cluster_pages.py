@@ -51,16 +51,16 @@ def cells_of(page: Any, name: str) -> list[str]:
 
 
 @pytest.mark.parametrize(("width", "scheme"), [(1280, "light"), (720, "light"), (390, "dark")])
-def test_the_pages_are_sound(visit: Visit, width: int, scheme: str) -> None:
+def test_pages_are_accessible_and_escape_html(visit: Visit, width: int, scheme: str) -> None:
     visitor = visit(width=width, color_scheme=scheme)
-    for place, text in {"/queues": "10/min", "/schedules": "Europe/Berlin", "/usage?by=queue": "render"}.items():
-        visitor.go(place)
+    for route, text in {"/queues": "10/min", "/schedules": "Europe/Berlin", "/usage?by=queue": "render"}.items():
+        visitor.go(route)
         visitor.page.get_by_text(text).first.wait_for()
-        assert not visitor.faults(), place
+        assert not visitor.violations(), route
         assert visitor.page.locator("img").count() == 0
 
 
-def test_a_paused_queue_keeps_its_rate(visit: Visit, lab: Replicas) -> None:
+def test_pausing_queue_preserves_its_settings(visit: Visit, lab: Replicas) -> None:
     page = visit().page
     page.keyboard.press("q")
     assert cells_of(page, "mail") == ["mail", "0", "0", "2", "10/min", "5", "open pause"]
@@ -74,7 +74,7 @@ def test_a_paused_queue_keeps_its_rate(visit: Visit, lab: Replicas) -> None:
     eventually(lambda: lab.head.ok("GET", "/v1/queues/mail") == before)
 
 
-def test_a_schedule_is_run_and_leads_to_its_task(visit: Visit) -> None:
+def test_run_now_starts_schedule_and_links_to_task(visit: Visit) -> None:
     page = visit("/schedules").page
     page.get_by_role("button", name="run now: sync").wait_for()  # Appears once the current user has loaded.
     assert cells_of(page, "sync")[2:] == ["true and 1 more", "every 1 h 30 min", "paused run now", "not yet"]

@@ -34,17 +34,19 @@ def sweep(lab: Replicas, tmp_path: Path) -> Iterator[str]:
     lab.head.wait([array])
 
 
-def test_a_bad_run_is_found_by_its_line_and_stopped(visit: Visit, sweep: str, tmp_path: Path) -> None:
+def test_run_selected_by_its_curve_can_be_cancelled_retried_and_compared(
+    visit: Visit, sweep: str, tmp_path: Path
+) -> None:
     visitor = visit(f"/task/{sweep}")
     page = visitor.page
     page.get_by_role("img", name="loss over epoch, 2 lines").wait_for()
     (tmp_path / "go").touch()
     page.get_by_role("cell", name="5.75").wait_for()
     page.locator(".charts text.x").get_by_text("4", exact=True).wait_for()
-    place = page.locator(".trace.series1").evaluate(MIDDLE_OF_LINE)
-    page.mouse.move(*place)
+    point = page.locator(".trace.series1").evaluate(MIDDLE_OF_LINE)
+    page.mouse.move(*point)
     page.locator("tr.marked").get_by_text("5.75").wait_for()
-    page.mouse.click(*place)
+    page.mouse.click(*point)
     page.get_by_role("button", name="cancel 1").click()
     page.get_by_role("button", name="cancel 1 task").click()
     page.get_by_role("row").filter(has_text="cancelled").get_by_text("5.75").wait_for()
@@ -55,12 +57,12 @@ def test_a_bad_run_is_found_by_its_line_and_stopped(visit: Visit, sweep: str, tm
     page.get_by_label("select 1").click()
     page.get_by_role("button", name="compare").click()
     page.get_by_role("img", name="loss over epoch, 1 line").wait_for()
-    assert not visitor.faults()
+    assert not visitor.violations()
     page.get_by_role("button", name="show all 2").click()
     page.get_by_role("img", name="loss over epoch, 2 lines").wait_for()
 
 
-def test_a_running_task_shows_its_newest_files(visit: Visit, sweep: str, tmp_path: Path) -> None:
+def test_running_task_shows_latest_files(visit: Visit, sweep: str, tmp_path: Path) -> None:
     page = visit(f"/task/{sweep}.1").page
     page.get_by_role("img", name="loss over epoch, 1 line").wait_for()
     page.locator("img[src$='b2xkCg==']").wait_for(state="attached")
@@ -72,7 +74,7 @@ def test_a_running_task_shows_its_newest_files(visit: Visit, sweep: str, tmp_pat
 
 
 @pytest.mark.parametrize(("scheme", "width"), [("light", 390), ("dark", 1280)])
-def test_hostile_names_and_numbers_do_no_harm(visit: Visit, lab: Replicas, scheme: str, width: int) -> None:
+def test_hostile_metric_names_and_values_render_safely(visit: Visit, lab: Replicas, scheme: str, width: int) -> None:
     values = (1.7e308, -1.7e308, 5e-324, float("nan"), 0, float("inf"))
     lines = [json.dumps({HOSTILE: it, "__proto__": 1, "state": abs(it), "none": float("nan")}) for it in values]
     (array,) = lab.head.submit({"shell": shlex.join(["printf", "%s\n", *lines]), "array": {"numbers": "1-2"}})
@@ -81,4 +83,4 @@ def test_hostile_names_and_numbers_do_no_harm(visit: Visit, lab: Replicas, schem
         visitor.go(f"/task/{place}")
         visitor.page.get_by_label(f"log scale for {HOSTILE}").click()
         visitor.page.get_by_role("img", name="__proto__ over point").hover()
-        assert (visitor.page.locator("img").count(), visitor.faults()) == (0, [])
+        assert (visitor.page.locator("img").count(), visitor.violations()) == (0, [])

@@ -8,7 +8,7 @@ import re
 from taskd.dashboard.gateway import UI
 
 
-def test_the_first_load_is_small_and_uses_no_other_host() -> None:
+def test_initial_load_is_small_and_uses_no_external_host() -> None:
     files = [path for path in UI.rglob("*") if path.suffix in {".html", ".css", ".js"}]
     assert len(files) > 8
     on_demand = {"sweep", "services", "files.js", "usage.js"}

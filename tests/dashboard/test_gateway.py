@@ -17,49 +17,50 @@ from taskd.errors import TaskdError
 from tests.support.gateways import PAGE, Dashboard, dashboard
 
 LARGE_BYTES = 32 << 20
-HELD_BYTES_MAX = 24 << 20  # Limit on unread response data buffered by the kernel and two event loops. Typically 5 MiB.
+# Limit on unread response data buffered by the kernel and two event loops. Typically 5 MiB.
+BUFFERED_BYTES_MAX = 24 << 20
 
 
 @pytest.fixture
 async def lab(tmp_path: Path) -> AsyncIterator[Dashboard]:
-    async with dashboard(tmp_path) as made:
-        yield made
+    async with dashboard(tmp_path) as running:
+        yield running
 
 
-async def test_a_request_reaches_the_daemon_as_it_is(lab: Dashboard) -> None:
+async def test_request_is_forwarded_without_browser_credentials(lab: Dashboard) -> None:
     body = os.urandom(300_000)
     headers = {"Idempotency-Key": "once", "Cookie": "a=b", "Content-Type": "application/json"}
-    assert await lab.ask("POST", "/v1/tasks?label=a&name=x+y", data=body, headers=headers) == (200, {})
-    asked = lab.daemon.asked[-1]
-    assert (asked.method, asked.target, asked.body) == ("POST", "/v1/tasks?label=a&name=x+y", body)
-    assert asked.headers["Idempotency-Key"] == "once"
-    assert {"Authorization", "Cookie", "Origin"}.isdisjoint(asked.headers)
+    assert await lab.request("POST", "/v1/tasks?label=a&name=x+y", data=body, headers=headers) == (200, {})
+    received = lab.daemon.requests[-1]
+    assert (received.method, received.target, received.body) == ("POST", "/v1/tasks?label=a&name=x+y", body)
+    assert received.headers["Idempotency-Key"] == "once"
+    assert {"Authorization", "Cookie", "Origin"}.isdisjoint(received.headers)
 
 
-async def test_errors_of_the_daemon_reach_the_page(lab: Dashboard) -> None:
+async def test_daemon_errors_are_forwarded_to_page(lab: Dashboard) -> None:
     error = {"error": {"code": "overloaded", "message": "later"}}
 
-    async def refuse(request: web.BaseRequest) -> web.Response:
+    async def reject(request: web.BaseRequest) -> web.Response:
         return web.json_response(error, status=429, headers={"Retry-After": "1", "Set-Cookie": "a=b"})
 
-    lab.daemon.answers["/v1/tasks"] = refuse
-    async with lab.browser.get("/v1/tasks") as answer:
-        assert (answer.status, await answer.json(), answer.headers["Retry-After"]) == (429, error, "1")
-        assert "Set-Cookie" not in answer.headers
+    lab.daemon.handlers["/v1/tasks"] = reject
+    async with lab.browser.get("/v1/tasks") as response:
+        assert (response.status, await response.json(), response.headers["Retry-After"]) == (429, error, "1")
+        assert "Set-Cookie" not in response.headers
 
 
-async def test_a_token_that_was_revoked_is_not_taken_for_the_secret_of_the_page(lab: Dashboard) -> None:
-    async def refuse(request: web.BaseRequest) -> web.Response:
+async def test_daemon_401_becomes_bad_gateway(lab: Dashboard) -> None:
+    async def reject(request: web.BaseRequest) -> web.Response:
         return web.json_response({}, status=401)
 
-    lab.daemon.answers["/v1/tasks"] = refuse
-    status, answer = await lab.ask("GET", "/v1/tasks")
-    assert (status, answer["error"]["code"]) == (502, "bad_gateway")
+    lab.daemon.handlers["/v1/tasks"] = reject
+    status, response = await lab.request("GET", "/v1/tasks")
+    assert (status, response["error"]["code"]) == (502, "bad_gateway")
 
 
-async def test_a_stream_arrives_line_by_line_and_ends_with_its_reader(lab: Dashboard) -> None:
+async def test_stream_is_unbuffered_and_closes_with_its_reader(lab: Dashboard) -> None:
     lines: asyncio.Queue[bytes] = asyncio.Queue()
-    ended = asyncio.Event()
+    closed = asyncio.Event()
 
     async def stream(request: web.BaseRequest) -> web.StreamResponse:
         out = web.StreamResponse()
@@ -68,18 +69,18 @@ async def test_a_stream_arrives_line_by_line_and_ends_with_its_reader(lab: Dashb
             while True:
                 await out.write(await lines.get())
         finally:
-            ended.set()
+            closed.set()
 
-    lab.daemon.answers["/v1/events"] = stream
-    async with lab.browser.get("/v1/events") as answer:
+    lab.daemon.handlers["/v1/events"] = stream
+    async with lab.browser.get("/v1/events") as response:
         for line in (b"retry: 1000\n", b"data: 1\n"):
             lines.put_nowait(line)
-            assert await answer.content.readline() == line
-        answer.close()
-    await asyncio.wait_for(ended.wait(), 10)
+            assert await response.content.readline() == line
+        response.close()
+    await asyncio.wait_for(closed.wait(), 10)
 
 
-async def test_a_slow_reader_slows_the_daemon_down(lab: Dashboard) -> None:
+async def test_slow_reader_applies_backpressure_to_daemon(lab: Dashboard) -> None:
     sent = 0
 
     async def output(request: web.BaseRequest) -> web.StreamResponse:
@@ -91,7 +92,7 @@ async def test_a_slow_reader_slows_the_daemon_down(lab: Dashboard) -> None:
             sent += 1 << 16
         return out
 
-    lab.daemon.answers["/v1/output"] = output
+    lab.daemon.handlers["/v1/output"] = output
     with socket.create_connection(("127.0.0.1", lab.gateway.port)) as connection:
         # Otherwise the kernel buffers up to 32 MiB.
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)
@@ -103,12 +104,12 @@ async def test_a_slow_reader_slows_the_daemon_down(lab: Dashboard) -> None:
         while before < sent or not sent:  # Until the sender blocks.
             before = sent
             await asyncio.sleep(0.1)
-        assert sent < HELD_BYTES_MAX
+        assert sent < BUFFERED_BYTES_MAX
         assert len(await reader.read()) > LARGE_BYTES
         writer.close()
 
 
-async def test_an_answer_that_breaks_off_is_not_taken_for_a_whole_one(lab: Dashboard) -> None:
+async def test_truncated_response_is_an_error(lab: Dashboard) -> None:
     async def half(request: web.BaseRequest) -> web.StreamResponse:
         out = web.StreamResponse()
         await out.prepare(request)
@@ -117,46 +118,46 @@ async def test_an_answer_that_breaks_off_is_not_taken_for_a_whole_one(lab: Dashb
         request.transport.abort()
         return out
 
-    lab.daemon.answers["/v1/output"] = half
+    lab.daemon.handlers["/v1/output"] = half
     with pytest.raises(aiohttp.ClientError):
-        async with lab.browser.get("/v1/output") as answer:
-            await answer.read()
+        async with lab.browser.get("/v1/output") as response:
+            await response.read()
 
 
-async def test_a_daemon_that_restarts_is_found_again(lab: Dashboard) -> None:
-    assert await lab.ask("GET", "/v1/tasks") == (200, {})
+async def test_gateway_reconnects_after_daemon_restart(lab: Dashboard) -> None:
+    assert await lab.request("GET", "/v1/tasks") == (200, {})
     await lab.daemon.stop()
-    status, answer = await lab.ask("GET", "/v1/tasks")
-    assert (status, answer["error"]["code"]) == (503, "no_daemon")
+    status, response = await lab.request("GET", "/v1/tasks")
+    assert (status, response["error"]["code"]) == (503, "no_daemon")
     await lab.daemon.start()
-    assert await lab.ask("GET", "/v1/tasks") == (200, {})
+    assert await lab.request("GET", "/v1/tasks") == (200, {})
     await lab.daemon.stop()
     await lab.daemon.start()
-    assert await lab.ask("POST", "/v1/tasks", json={}) == (200, {})
+    assert await lab.request("POST", "/v1/tasks", json={}) == (200, {})
 
 
-async def test_two_hundred_requests_at_once(lab: Dashboard) -> None:
-    answers = await asyncio.gather(*(lab.ask("GET", f"/v1/tasks?limit={number}") for number in range(200)))
-    assert answers == [(200, {})] * 200
+async def test_200_concurrent_requests(lab: Dashboard) -> None:
+    responses = await asyncio.gather(*(lab.request("GET", f"/v1/tasks?limit={number}") for number in range(200)))
+    assert responses == [(200, {})] * 200
 
 
 async def test_static_files_are_served(lab: Dashboard) -> None:
     for path, kind, text in (("/", "html", PAGE), ("/lib/lit.js", "javascript", "export {};\n")):
-        async with lab.browser.get(path) as answer:
-            assert (answer.status, await answer.text()) == (200, text)
-            assert answer.content_type.endswith(kind)
-    assert (await lab.ask("GET", "/lib"))[0] == 404
-    assert (await lab.ask("POST", "/", json={}))[0] == 405
-    assert (await lab.ask("GET", "/session"))[0] == 405
-    assert (await lab.ask("POST", "/session", data=b"[1]"))[0] == 400
+        async with lab.browser.get(path) as response:
+            assert (response.status, await response.text()) == (200, text)
+            assert response.content_type.endswith(kind)
+    assert (await lab.request("GET", "/lib"))[0] == 404
+    assert (await lab.request("POST", "/", json={}))[0] == 405
+    assert (await lab.request("GET", "/session"))[0] == 405
+    assert (await lab.request("POST", "/session", data=b"[1]"))[0] == 400
 
 
-async def test_a_port_in_use_says_what_to_type(lab: Dashboard) -> None:
+async def test_port_in_use_error_suggests_command(lab: Dashboard) -> None:
     with pytest.raises(TaskdError, match=r"in use.*: taskd dashboard$"):
         await lab.gateway.open(lab.gateway.port)
 
 
-def test_a_code_works_once_and_for_a_minute() -> None:
+def test_login_code_is_single_use_and_expires() -> None:
     session = BrowserSession()
     first, second = session.new_code(0.0), session.new_code(1.0)
     assert session.exchange(first, 2.0) is None, "superseded by a newer code"
@@ -166,5 +167,5 @@ def test_a_code_works_once_and_for_a_minute() -> None:
     assert session.exchange("", 2.0) is None
     assert session.exchange(session.new_code(3.0), 3.0 + CODE_TTL_S) is None, "expired"
     assert session.accepts(f"Bearer {secret}")
-    for wrong in ("", "Bearer ", secret, f"bearer {secret}", f"Bearer {secret}, Bearer x", "Bearer \udcff"):
-        assert not session.accepts(wrong)
+    for invalid in ("", "Bearer ", secret, f"bearer {secret}", f"Bearer {secret}, Bearer x", "Bearer \udcff"):
+        assert not session.accepts(invalid)

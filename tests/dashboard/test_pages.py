@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.dashboard.conftest import Visitor, made_up
+from tests.dashboard.conftest import Visitor, fake_dashboard
 from tests.support.cluster import eventually
 from tests.support.replicas import Replicas
 
@@ -23,14 +23,14 @@ HOSTILE = "<img src=x onerror=alert(1)>"
 def tasks(lab: Replicas) -> dict[str, str]:
     """Tasks in several states, by name."""
     script = f"printf '\\033[31mred\\033[0m {HOSTILE}\\n'; echo 'to stderr' >&2"
-    made = {
+    specs = {
         "good": {"shell": script, "name": f"good {HOSTILE}"},
         "bad": {"shell": "echo 'out of memory' >&2; exit 3", "name": "bad"},
         "never": {"argv": ["true"], "cpus": 10_000, "name": "never"},
         "array": {"shell": "test $TASKD_INDEX != 3", "name": "array", "array": {"numbers": "1-40"}},
         "slow": {"shell": "echo begun; exec sleep 600", "name": "slow"},
     }
-    ids = dict(zip(made, lab.head.submit(*made.values()), strict=True))
+    ids = dict(zip(specs, lab.head.submit(*specs.values()), strict=True))
     lab.head.wait([ids["good"], ids["bad"], ids["array"]])
     eventually(lambda: lab.head.ok("GET", f"/v1/tasks/{ids['slow']}")["state"] == "running")
     return ids
@@ -38,7 +38,9 @@ def tasks(lab: Replicas) -> dict[str, str]:
 
 @pytest.mark.parametrize("width", [1280, 390])
 @pytest.mark.parametrize("scheme", ["light", "dark"])
-def test_every_page_is_sound(visit: Visit, tasks: dict[str, str], scheme: str, width: int) -> None:
+def test_all_pages_are_accessible_and_fit_viewport(
+    visit: Visit, tasks: dict[str, str], scheme: str, width: int
+) -> None:
     visitor = visit(width=width, color_scheme=scheme)
     pages = {
         "/": "Your work",
@@ -51,22 +53,22 @@ def test_every_page_is_sound(visit: Visit, tasks: dict[str, str], scheme: str, w
         f"/task/{tasks['good']}?tab=details": "shell",
         f"/task/{tasks['array']}": "Each cell is a task",
     }
-    for place, text in pages.items():
-        visitor.go(place)
+    for route, text in pages.items():
+        visitor.go(route)
         visitor.page.get_by_text(text).first.wait_for()
-        assert not visitor.faults(), place
+        assert not visitor.violations(), route
 
 
-def test_new_tasks_and_output_appear_within_a_second(visit: Visit, lab: Replicas, tasks: dict[str, str]) -> None:
+def test_new_tasks_and_output_appear_live(visit: Visit, lab: Replicas, tasks: dict[str, str]) -> None:
     visitor = visit("/tasks")
     page = visitor.page
     page.get_by_text("slow").wait_for()
     [task] = lab.workers[1].submit(
         {"shell": "echo first; read line < /dev/null; sleep 1; echo second; sleep 600", "name": "fresh"}
     )
-    begun = time.monotonic()
+    started_at = time.monotonic()
     page.get_by_role("link", name="fresh", exact=True).wait_for()
-    print(f"task appeared on the page after {time.monotonic() - begun:.2f} s")
+    print(f"task appeared on the page after {time.monotonic() - started_at:.2f} s")
     page.get_by_role("link", name="fresh", exact=True).click()
     page.get_by_text("second").wait_for()
     page.get_by_role("button", name="cancel").click()
@@ -75,7 +77,7 @@ def test_new_tasks_and_output_appear_within_a_second(visit: Visit, lab: Replicas
     assert lab.head.wait([task])[task]["state"] == "cancelled"
 
 
-def test_a_list_stays_as_it_is_while_somebody_reads_it(visit: Visit, lab: Replicas, tasks: dict[str, str]) -> None:
+def test_list_does_not_update_while_hovered(visit: Visit, lab: Replicas, tasks: dict[str, str]) -> None:
     page = visit("/tasks").page
     page.get_by_role("link", name="slow", exact=True).hover()
     lab.head.submit({"argv": ["true"], "name": "later"}, {"argv": ["true"], "name": "later"})
@@ -86,17 +88,17 @@ def test_a_list_stays_as_it_is_while_somebody_reads_it(visit: Visit, lab: Replic
     page.get_by_role("link", name="later", exact=True).nth(1).wait_for()
 
 
-def test_rows_that_leave_a_list_leave_nothing_in_the_page(visit: Visit, lab: Replicas) -> None:
-    stays, *leave = lab.head.submit(*({"argv": ["true"], "delay": 3600, "name": "leaving"} for _ in range(20)))
+def test_removed_rows_leave_no_dom_nodes(visit: Visit, lab: Replicas) -> None:
+    kept, *cancelled = lab.head.submit(*({"argv": ["true"], "delay": 3600, "name": "leaving"} for _ in range(20)))
     page = visit("/tasks?name=leaving&state=scheduled").page
     page.get_by_role("link", name="leaving", exact=True).nth(19).wait_for()
-    lab.head.ok("POST", "/v1/tasks/cancel", {"ids": leave})
+    lab.head.ok("POST", "/v1/tasks/cancel", {"ids": cancelled})
     page.get_by_role("link", name="leaving", exact=True).nth(1).wait_for(state="detached")
     assert page.evaluate("document.querySelector('tbody').childNodes.length") < 10
-    lab.head.ok("POST", "/v1/tasks/cancel", {"ids": [stays]})
+    lab.head.ok("POST", "/v1/tasks/cancel", {"ids": [kept]})
 
 
-def test_names_and_output_are_text(visit: Visit, tasks: dict[str, str]) -> None:
+def test_names_and_output_are_escaped(visit: Visit, tasks: dict[str, str]) -> None:
     page = visit(f"/task/{tasks['good']}").page
     page.get_by_role("heading", name=f"good {HOSTILE}").wait_for()
     page.get_by_text(f"red {HOSTILE}").wait_for()
@@ -104,7 +106,7 @@ def test_names_and_output_are_text(visit: Visit, tasks: dict[str, str]) -> None:
     assert page.locator("pre .ansi-red").inner_text() == "red"
 
 
-def test_a_call_without_output_says_where_a_shared_process_prints(visit: Visit, lab: Replicas) -> None:
+def test_concurrent_handler_without_output_points_to_worker_log(visit: Visit, lab: Replicas) -> None:
     (task,) = lab.head.wait(lab.head.submit({"type": "noop"}))
     page = visit(f"/task/{task}").page
     page.get_by_text("It wrote nothing.").wait_for()
@@ -113,7 +115,7 @@ def test_a_call_without_output_says_where_a_shared_process_prints(visit: Visit, 
     page.get_by_text("is in the log of their worker").wait_for()
 
 
-def test_a_group_of_failures_is_retried_at_once(visit: Visit, lab: Replicas) -> None:
+def test_failure_group_is_retried_in_one_action(visit: Visit, lab: Replicas) -> None:
     ids = lab.head.submit(*({"shell": "echo no license >&2; exit 7", "name": f"solve {n}"} for n in range(3)))
     lab.head.wait(ids)
     page = visit().page
@@ -126,7 +128,7 @@ def test_a_group_of_failures_is_retried_at_once(visit: Visit, lab: Replicas) -> 
     assert all(lab.head.ok("GET", f"/v1/tasks/{task}")["retried_as"] for task in ids)
 
 
-def test_a_retry_lists_the_dependents_that_it_leaves_out(visit: Visit, lab: Replicas) -> None:
+def test_retry_lists_skipped_dependents(visit: Visit, lab: Replicas) -> None:
     (first,) = lab.head.ok("POST", "/v1/tasks", {"argv": ["true"]})["ids"]
     lab.head.ok("POST", "/v1/tasks?wait=60", {"argv": ["true"], "name": "summary", "after": [first]})
     page = visit(f"/task/{first}").page
@@ -138,7 +140,7 @@ def test_a_retry_lists_the_dependents_that_it_leaves_out(visit: Visit, lab: Repl
     page.get_by_role("heading", name="summary").wait_for()
 
 
-def test_selected_tasks_are_retried_with_the_keyboard(visit: Visit, lab: Replicas, tasks: dict[str, str]) -> None:
+def test_keyboard_search_select_and_dismiss_retry_dialog(visit: Visit, lab: Replicas, tasks: dict[str, str]) -> None:
     page = visit().page
     page.keyboard.press("/")
     page.keyboard.type("failed name=bad\n")
@@ -156,13 +158,13 @@ def test_selected_tasks_are_retried_with_the_keyboard(visit: Visit, lab: Replica
     assert lab.head.ok("GET", f"/v1/tasks/{tasks['bad']}")["retried_as"] is None
 
 
-def test_the_reason_why_tasks_wait_leads_to_one_of_them(visit: Visit, tasks: dict[str, str]) -> None:
+def test_wait_reason_links_to_waiting_task(visit: Visit, tasks: dict[str, str]) -> None:
     page = visit().page
     page.get_by_role("link", name="no connected worker could ever run it").click()
     page.get_by_role("heading", name="never").wait_for()
 
 
-def test_a_cell_opens_its_entry(visit: Visit, tasks: dict[str, str]) -> None:
+def test_map_cell_opens_its_array_task(visit: Visit, tasks: dict[str, str]) -> None:
     page = visit(f"/task/{tasks['array']}").page
     page.get_by_role("link", name="39 succeeded").wait_for()
     page.get_by_text(".3 failed: exit code 1").wait_for()
@@ -171,7 +173,7 @@ def test_a_cell_opens_its_entry(visit: Visit, tasks: dict[str, str]) -> None:
     page.get_by_role("heading", name="array #3").wait_for()
 
 
-def test_a_node_is_drained_and_resumed(visit: Visit, lab: Replicas) -> None:
+def test_drain_and_resume_node(visit: Visit, lab: Replicas) -> None:
     page = visit("/nodes").page
     node = page.get_by_role("group").filter(has_text="worker2")
     node.locator("summary").click()
@@ -184,49 +186,49 @@ def test_a_node_is_drained_and_resumed(visit: Visit, lab: Replicas) -> None:
     eventually(lambda: lab.head.ok("GET", "/v1/nodes/worker2")["state"] == "up")
 
 
-def test_a_problem_is_on_every_page_until_its_cause_is_gone(visit: Visit, lab: Replicas) -> None:
+def test_problem_banner_is_shown_until_resolved(visit: Visit, lab: Replicas) -> None:
     visitor = visit("/tasks")
     problems = visitor.page.get_by_role("alert", name="Problems")
     lab.workers[1].kill()
     problems.get_by_text("worker2: not connected").wait_for(timeout=30_000)
-    assert visitor.faults() == []
+    assert visitor.violations() == []
     lab.workers[1].start()
     visitor.page.get_by_role("status").filter(has_text=WITHOUT_PROBLEMS).wait_for()
     assert problems.count() == 0
 
 
-def test_the_leader_is_marked_while_healthy(visit: Visit) -> None:
+def test_leader_is_marked_while_healthy(visit: Visit) -> None:
     page = visit("/nodes").page
     page.get_by_role("status").filter(has_text=WITHOUT_PROBLEMS).get_by_text("scheduler1 leads").wait_for()
     assert "scheduler1" in page.locator("summary").filter(has_text="leader").inner_text()
 
 
-def test_the_page_is_live_again_after_the_leader_was_killed(visit: Visit, lab: Replicas) -> None:
+def test_page_resumes_updates_after_failover(visit: Visit, lab: Replicas) -> None:
     visitor = visit()
     lab.schedulers[0].kill()
-    begun = time.monotonic()
+    started_at = time.monotonic()
     visitor.page.get_by_text("scheduler2 leads").wait_for()
     visitor.page.get_by_role("status").filter(has_text="degraded").wait_for()
-    print(f"live again after {time.monotonic() - begun:.1f} s")
-    visitor.wrong.clear()  # Requests may fail while there is no leader.
+    print(f"live again after {time.monotonic() - started_at:.1f} s")
+    visitor.errors.clear()  # Requests may fail while there is no leader.
     lab.schedulers[0].start()
-    lab.wait_until_whole()
+    lab.wait_until_converged()
 
 
 @pytest.mark.parametrize("width", [2560, 390])
-def test_many_nodes_and_tasks_of_others_fit_on_the_pages(browser: Any, width: int) -> None:
-    with made_up("--nodes", "200", "--tasks", "1000", "--unwell", "--guest", "ana") as address:
+def test_large_cluster_renders_read_only_for_guest(browser: Any, width: int) -> None:
+    with fake_dashboard("--nodes", "200", "--tasks", "1000", "--unwell", "--guest", "ana") as address:
         context = browser.new_context(viewport={"width": width, "height": 900})
         visitor = Visitor(context.new_page(), address)
         page = visitor.page
         page.get_by_text("new tasks are on one disk only").wait_for()
         page.wait_for_function("document.title.startsWith('⚠ degraded')")
-        assert not visitor.faults()
-        for place, text in {"/tasks": "someone else's task", "/nodes": "ann has GPU 1, 2 · bob has GPU 3"}.items():
-            visitor.go(place)
+        assert not visitor.violations()
+        for route, text in {"/tasks": "someone else's task", "/nodes": "ann has GPU 1, 2 · bob has GPU 3"}.items():
+            visitor.go(route)
             page.get_by_text(text).first.wait_for()
-            assert not visitor.faults()
+            assert not visitor.violations()
             assert page.get_by_role("checkbox").count() == 0
             assert page.get_by_role("button", name=re.compile("retry|cancel|drain")).count() == 0
         context.close()
-        assert not visitor.wrong
+        assert not visitor.errors

@@ -14,7 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.dashboard.conftest import Visitor, signed_in
-from tests.dashboard.made_up_services import (
+from tests.dashboard.fake_services import (
     FAILED_TASK,
     instance_view,
     many_services,
@@ -73,8 +73,8 @@ Register = Callable[..., HttpService]
 @pytest.fixture(scope="module")
 def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Replicas]:
     """A separate cluster, so that the tasks of other modules take no slots and add no calls."""
-    with replicas(tmp_path_factory.mktemp("shop"), 1, 2, env={"TASKD_WORKER_SLOTS": "16"}) as made:
-        yield made
+    with replicas(tmp_path_factory.mktemp("shop"), 1, 2, env={"TASKD_WORKER_SLOTS": "16"}) as cluster:
+        yield cluster
 
 
 @pytest.fixture(scope="module")
@@ -150,7 +150,7 @@ def show_response(visitor: Visitor, response: Any) -> None:
     visitor.go("/services")
 
 
-def test_the_numbers_match_a_known_load(visit: Visit, shop: Replicas, register: Register) -> None:
+def test_statistics_match_known_load(visit: Visit, shop: Replicas, register: Register) -> None:
     register(shop.workers[0], "orders", ["orders.ship", "orders.bill"], sleep_s=0.1)
     page = visit().page
     page.keyboard.press("v")
@@ -176,7 +176,7 @@ def test_the_numbers_match_a_known_load(visit: Visit, shop: Replicas, register: 
     assert page.url.endswith(f"#/task/{failed[1]}")
 
 
-def test_open_calls_fill_the_capacity_and_the_rest_is_backlog(visit: Visit, shop: Replicas, register: Register) -> None:
+def test_calls_beyond_capacity_count_as_backlog(visit: Visit, shop: Replicas, register: Register) -> None:
     services = [
         register(shop.workers[0], "video", ["video.encode"], max_concurrent=2),
         register(shop.workers[1], "video", ["video.encode"], max_concurrent=3),
@@ -193,7 +193,7 @@ def test_open_calls_fill_the_capacity_and_the_rest_is_backlog(visit: Visit, shop
     wait_for_row(page, "Types", {"name": "video.encode", "open calls": "0 of 5", "backlog": "0", "calls": "12"})
 
 
-def test_a_slow_instance_is_marked(visit: Visit, shop: Replicas, register: Register) -> None:
+def test_slow_instance_is_flagged(visit: Visit, shop: Replicas, register: Register) -> None:
     fast = register(shop.workers[0], "images", ["images.resize"], sleep_s=0.01)
     slow = register(shop.workers[1], "images", ["images.resize"], sleep_s=1.5)
     while min(len(fast.calls), len(slow.calls)) < 5:
@@ -203,10 +203,10 @@ def test_a_slow_instance_is_marked(visit: Visit, shop: Replicas, register: Regis
     rows = rows_of(visitor.page, "Instances")
     assert [row["health"] for row in rows] == ["up", "up slow"]
     assert seconds_of(rows[1]["median"]) >= 1.4
-    assert not visitor.faults()
+    assert not visitor.violations()
 
 
-def test_a_bad_release_is_shown_with_its_cause_and_retried(visit: Visit, shop: Replicas, register: Register) -> None:
+def test_failing_type_shows_cause_and_can_be_retried(visit: Visit, shop: Replicas, register: Register) -> None:
     services = [register(worker, "shop", ["shop.mail", "shop.index"]) for worker in shop.workers]
     run_calls(shop, "shop.index", 10)
     run_calls(shop, "shop.mail", 10)
@@ -222,7 +222,7 @@ def test_a_bad_release_is_shown_with_its_cause_and_retried(visit: Visit, shop: R
     item.get_by_role("link", name=f"template {HOSTILE} is missing").wait_for()
     assert [row["name"] for row in rows_of(page, "Types")] == ["shop.mail", "shop.index"]
     assert page.locator("img").count() == 0
-    assert not visitor.faults()
+    assert not visitor.violations()
 
     for service in services:
         service.error = ""
@@ -239,7 +239,7 @@ def test_a_bad_release_is_shown_with_its_cause_and_retried(visit: Visit, shop: R
     assert all(shop.head.ok("GET", f"/v1/tasks/{task}")["retried_as"] for task in failed)
 
 
-def test_a_backlog_without_an_instance_stands_out(visit: Visit, shop: Replicas) -> None:
+def test_backlog_without_instance_is_flagged(visit: Visit, shop: Replicas) -> None:
     ids = shop.head.submit(*[{"type": "typo.mail"}] * 3)
     page = visit("/services?filter=typo").page
     item = finding(page, "typo.mail has a backlog of 3 tasks and no instance")
@@ -257,7 +257,7 @@ def test_cancel_all_is_not_offered_with_ended_within(visit: Visit, shop: Replica
     assert page.get_by_role("button", name="cancel all").count() == 0
 
 
-def test_the_search_finds_types_and_services(visit: Visit, shop: Replicas, register: Register) -> None:
+def test_search_finds_types_and_services(visit: Visit, shop: Replicas, register: Register) -> None:
     register(shop.workers[0], "news", ["feed", "news.send"])
     visitor = visit()
     assert search(visitor, "news.send") == "taskd list --type news.send"
@@ -266,10 +266,10 @@ def test_the_search_finds_types_and_services(visit: Visit, shop: Replicas, regis
     assert search(visitor, "news.se") == "taskd list --name news.se"
     visitor.page.route("**/v1/services", lambda route: route.abort())
     assert search(visitor, "news.send") == "taskd list --name news.send"
-    visitor.wrong.clear()  # The browser logs the aborted request.
+    visitor.errors.clear()  # The browser logs the aborted request.
 
 
-def test_the_page_refreshes_without_ticks_until_it_is_closed(visit: Visit) -> None:
+def test_page_polls_without_live_stream_until_closed(visit: Visit) -> None:
     visitor = visit()
     page = visitor.page
     page.route("**/v1/live", lambda route: None)  # The request stays pending.
@@ -304,11 +304,11 @@ def test_new_problems_are_visible_after_14_healthy_minutes(visit: Visit) -> None
     assert rows_of(page, "Types")[0]["error rate"].endswith("last min: 100 %")
     finding(page, "app on web2 may be slow")
     assert [row["health"] for row in rows_of(page, "Instances")] == ["up", "up slow", "up"]
-    assert not visitor.faults()
+    assert not visitor.violations()
     assert page.get_by_text("an old cause").count() == 0
 
 
-def test_an_instance_with_an_unusually_old_call_may_hang(visit: Visit) -> None:
+def test_instance_with_unusually_old_call_is_flagged_as_hung(visit: Visit) -> None:
     instances = [
         replace(instance_view("app", 1, ["mail"], statistics()), oldest_call=45.0),
         replace(instance_view("video", 2, ["video"], statistics(60)), oldest_call=200.0),
@@ -319,7 +319,7 @@ def test_an_instance_with_an_unusually_old_call_may_hang(visit: Visit) -> None:
     assert visitor.page.get_by_text("may hang").count() == 1
 
 
-def test_problems_that_are_over_need_no_attention(visit: Visit) -> None:
+def test_resolved_problems_are_not_flagged(visit: Visit) -> None:
     outage = statistics(failing_steps=3)
     rolled_back = replace(outage, failures_series=[*outage.failures_series[:-1], 0])
     fast_again = replace(statistics(), median=0.6)
@@ -337,14 +337,14 @@ def test_200_types_fit_on_the_page(visit: Visit, width: int, scheme: str) -> Non
     show_response(visitor, many_services())
     finding(page, "search on web2 may be slow")
     assert rows_of(page, "Types")[0]["name"] == "shop.job24"
-    assert not visitor.faults()
+    assert not visitor.violations()
     page.get_by_role("button", name="show all 200 types").click()
     eventually(lambda: len(rows_of(page, "Types")) == 200)
     page.get_by_label("Filter by type").fill("billing")
     eventually(lambda: (len(rows_of(page, "Types")), len(rows_of(page, "Instances"))) == (25, 3))
 
 
-def test_hostile_names_are_only_text(visit: Visit) -> None:
+def test_hostile_names_are_escaped(visit: Visit) -> None:
     name = f'"&state=x#{HOSTILE}'
     types = [type_view(name, None, "failing"), type_view("w" * 255, None)]
     visitor = visit(width=390)
@@ -353,13 +353,13 @@ def test_hostile_names_are_only_text(visit: Visit) -> None:
     finding(page, f"{name} is failing")
     wait_for_row(page, "Instances", {"name": f"{HOSTILE} {name}", "calls": "n/a"})
     assert page.locator("img").count() == 0
-    assert not visitor.faults()
+    assert not visitor.violations()
     address = page.get_by_role("link", name=name, exact=True).get_attribute("href")
     assert page.evaluate("(address) => [...new URLSearchParams(address.split('?')[1])]", address) == [["type", name]]
 
 
-def test_the_empty_page_shows_how_to_register(visit: Visit) -> None:
+def test_empty_page_shows_how_to_register(visit: Visit) -> None:
     visitor = visit(width=390)
     show_response(visitor, service_list([], []))
     visitor.page.get_by_text("taskd service register NAME --url URL").wait_for()
-    assert not visitor.faults()
+    assert not visitor.violations()

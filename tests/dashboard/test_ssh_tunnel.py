@@ -34,7 +34,7 @@ def ssh(tmp_path: Path) -> list[str]:
     return ["ssh", "-q", "-F", "none", "-i", str(key), *(f"-o{option}" for option in [*options, "BatchMode=yes"])]
 
 
-def test_the_dashboard_works_through_another_local_port(browser: Any, lab: Replicas, ssh: list[str]) -> None:
+def test_dashboard_works_through_different_local_port(browser: Any, lab: Replicas, ssh: list[str]) -> None:
     local_port = free_port()
     port = free_port()
     taskd = ["env", f"PYTHONPATH={ROOT}", f"TASKD_SOCKET={lab.head.socket}", sys.executable, "-m", "taskd"]
@@ -47,7 +47,7 @@ def test_the_dashboard_works_through_another_local_port(browser: Any, lab: Repli
             address = tunnel.stdout.readline().strip().replace(f":{port}/", f":{local_port}/")
             visitor = Visitor(context.new_page(), address)  # Signing in is a POST, so its Origin is checked too.
             visitor.page.get_by_role("region", name="Machines").wait_for()
-            assert not visitor.wrong
+            assert not visitor.errors
             other_page = {"Origin": f"http://127.0.0.1:{port}"}
             assert context.request.get(visitor.address, headers=other_page).status == 403
         finally:

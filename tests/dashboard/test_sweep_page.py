@@ -15,8 +15,8 @@ import pytest
 
 from taskd.client.responses import decode_result
 from taskd.client.result_table import failure_lines
-from tests.dashboard.conftest import Visitor, made_up
-from tests.dashboard.made_up_sweeps import SWEEPS
+from tests.dashboard.conftest import Visitor, fake_dashboard
+from tests.dashboard.fake_sweeps import SWEEPS
 from tests.support.replicas import Replicas
 
 pytestmark = pytest.mark.browser
@@ -36,7 +36,7 @@ PRINTED = [
 @pytest.fixture(scope="module")
 def odd_results(lab: Replicas) -> str:
     """A sweep whose results exercise every table formatting rule. Tasks with lr=1 fail."""
-    items = [[rate, str(place), line] for rate in ("0.1", "1") for place, line in enumerate(PRINTED)]
+    items = [[rate, str(index), line] for rate in ("0.1", "1") for index, line in enumerate(PRINTED)]
     script = 'test "$lr" = 1 && { echo overflow >&2; exit 3; }; printf %s "$line"'
     [array] = lab.head.submit({"shell": script, "array": {"names": ["lr", "seconds", "line"], "items": items}})
     lab.head.wait([array])
@@ -44,40 +44,40 @@ def odd_results(lab: Replicas) -> str:
 
 
 @pytest.fixture(scope="module")
-def made_up_address() -> Iterator[str]:
-    with made_up() as address:
+def fake_dashboard_url() -> Iterator[str]:
+    with fake_dashboard() as address:
         yield address
 
 
 @pytest.fixture
-def open_sweep(browser: Any, made_up_address: str) -> Iterator[Visit]:
+def open_sweep(browser: Any, fake_dashboard_url: str) -> Iterator[Visit]:
     """Yield a function that opens a fake sweep and waits for all its rows."""
     context = browser.new_context(viewport={"width": 1280, "height": 800})
-    visitor = Visitor(context.new_page(), made_up_address)
+    visitor = Visitor(context.new_page(), fake_dashboard_url)
 
-    def opened(name: str) -> Visitor:
+    def open_page(name: str) -> Visitor:
         visitor.go(f"/task/{SWEEPS[name].id}")
         visitor.page.get_by_role("heading", name=SWEEPS[name].name).wait_for()
         visitor.page.locator(".rows[aria-busy=false]").wait_for(timeout=60_000)
         return visitor
 
-    yield opened
+    yield open_page
     context.close()
-    assert not visitor.wrong
+    assert not visitor.errors
 
 
 def cells_of(text: str) -> list[list[str]]:
     return list(csv.reader(io.StringIO(text, newline="")))
 
 
-def test_the_table_and_its_file_agree_with_the_command(visit: Visit, lab: Replicas, odd_results: str) -> None:
+def test_table_and_csv_match_cli_output(visit: Visit, lab: Replicas, odd_results: str) -> None:
     page = visit(f"/task/{odd_results}").page
     page.get_by_text("all 7 with lr=1 failed: overflow (exit code 3)").wait_for()
     for order in ("ascending", "descending"):
         page.get_by_role("button", name="loss", exact=True).press("Enter")
         page.locator(f"th[aria-sort={order}]").get_by_text("loss").wait_for()
-        words = page.locator("footer code").inner_text().split()
-        command = [sys.executable, "-m", *words, "--csv", "--socket", str(lab.head.socket)]
+        argv = page.locator("footer code").inner_text().split()
+        command = [sys.executable, "-m", *argv, "--csv", "--socket", str(lab.head.socket)]
         printed = cells_of(subprocess.run(command, capture_output=True, text=True, check=True).stdout)
         with page.expect_download() as download:
             page.get_by_role("button", name="download CSV").click()
@@ -87,7 +87,7 @@ def test_the_table_and_its_file_agree_with_the_command(visit: Visit, lab: Replic
 
 
 @pytest.mark.parametrize(("scheme", "width"), [("light", 390), ("dark", 1280)])
-def test_keys_and_values_of_results_are_text(visit: Visit, odd_results: str, scheme: str, width: int) -> None:
+def test_result_keys_and_values_are_escaped(visit: Visit, odd_results: str, scheme: str, width: int) -> None:
     visitor = visit(f"/task/{odd_results}", width=width, color_scheme=scheme)
     page = visitor.page
     page.get_by_role("columnheader", name=HOSTILE).wait_for()
@@ -96,20 +96,20 @@ def test_keys_and_values_of_results_are_text(visit: Visit, odd_results: str, sch
         page.get_by_label("y axis", exact=True).select_option(label=column)
         page.get_by_role("img", name=f"{column} over").wait_for()
     assert page.locator("img").count() == 0
-    assert not visitor.faults()
+    assert not visitor.violations()
     page.get_by_role("link", name="8", exact=True).click()
     page.get_by_role("list", name="Parameters").get_by_text("lr 1").wait_for()
-    assert not visitor.faults()
+    assert not visitor.violations()
 
 
-def test_equal_columns_are_shown_once(visit: Visit, lab: Replicas) -> None:
+def test_constant_columns_are_shown_once(visit: Visit, lab: Replicas) -> None:
     [array] = lab.head.submit({"shell": "echo score=$n acc=1", "array": {"names": ["n"], "items": [["1"], ["2"]]}})
     page = visit(f"/task/{array}").page
     page.get_by_text("In all rows: acc=1").wait_for()
     assert [page.get_by_role("columnheader", name=name).count() for name in ("score", "acc")] == [1, 0]
 
 
-def test_only_unfinished_entries_are_read_again(visit: Visit, lab: Replicas, tmp_path: Path) -> None:
+def test_only_unfinished_tasks_are_refetched(visit: Visit, lab: Replicas, tmp_path: Path) -> None:
     script = f"""
         test $n = 1 -a ! -e {tmp_path}/mended && exit 1
         while test $n = 3 -a ! -e {tmp_path}/go; do sleep 0.1; done
@@ -119,11 +119,11 @@ def test_only_unfinished_entries_are_read_again(visit: Visit, lab: Replicas, tmp
     page.get_by_text("2 of 3 ended").wait_for()
     page.locator(".rows[aria-busy=false]").get_by_role("cell", name="2.125").wait_for()
     page.get_by_role("cell", name="failed").wait_for()
-    asked: list[str] = []
-    page.on("request", lambda request: asked.append(request.url.partition("/results?")[2]))
+    queries: list[str] = []
+    page.on("request", lambda request: queries.append(request.url.partition("/results?")[2]))
     (tmp_path / "go").touch()
     page.get_by_role("cell", name="3.125").wait_for()
-    assert set(asked) - {""} == {"numbers=3-3"}
+    assert set(queries) - {""} == {"numbers=3-3"}
 
     (tmp_path / "mended").touch()
     page.get_by_role("button", name="retry 1 failed").click()
@@ -133,7 +133,7 @@ def test_only_unfinished_entries_are_read_again(visit: Visit, lab: Replicas, tmp
     page.get_by_role("button", name="retry 1 failed").wait_for(state="detached")
 
 
-def test_entries_that_never_started_are_cancelled_with_their_array(visit: Visit, lab: Replicas) -> None:
+def test_cancel_rest_includes_unstarted_tasks(visit: Visit, lab: Replicas) -> None:
     [array] = lab.head.submit({"argv": ["sleep", "600"], "array": {"numbers": "1-300", "max_concurrent": 1}})
     page = visit(f"/task/{array}").page
     page.get_by_text("No task has succeeded yet").wait_for()
@@ -144,7 +144,7 @@ def test_entries_that_never_started_are_cancelled_with_their_array(visit: Visit,
     assert page.get_by_role("button", name="cancel the rest").count() == 0
 
 
-def test_the_page_of_a_task_shows_its_project_and_data(open_sweep: Visit) -> None:
+def test_task_page_shows_project_and_data(open_sweep: Visit) -> None:
     page = open_sweep("12").page
     page.get_by_text("reads images").wait_for()
     page.get_by_role("link", name="details").click()
@@ -152,7 +152,7 @@ def test_the_page_of_a_task_shows_its_project_and_data(open_sweep: Visit) -> Non
     page.get_by_text("each attempt continues with all files of the one before it").wait_for()
 
 
-def test_the_plot_starts_with_fitting_axes_and_keeps_choices(open_sweep: Visit) -> None:
+def test_plot_picks_default_axes_and_persists_choices(open_sweep: Visit) -> None:
     page = open_sweep("300").page
     page.get_by_role("img", name="loss over lr, 207 points").wait_for()
     assert page.get_by_label("log x axis").is_checked()
@@ -170,10 +170,10 @@ def test_the_plot_starts_with_fitting_axes_and_keeps_choices(open_sweep: Visit) 
 
     visitor = open_sweep("plain")
     page.get_by_role("img", name="time over task").wait_for()
-    assert not visitor.faults()
+    assert not visitor.violations()
 
 
-def test_a_point_is_described_and_opens_its_entry(open_sweep: Visit) -> None:
+def test_plot_point_has_tooltip_and_opens_its_task(open_sweep: Visit) -> None:
     page = open_sweep("12").page
     line = page.locator(".plot .line.series3").bounding_box()  # The line starts at its lowest point.
     page.mouse.move(line["x"], line["y"] + line["height"])
@@ -182,18 +182,20 @@ def test_a_point_is_described_and_opens_its_entry(open_sweep: Visit) -> None:
     page.get_by_role("heading", name="#12").wait_for()
 
 
-def test_failures_are_named_as_by_the_command(open_sweep: Visit) -> None:
+def test_failure_summary_matches_cli(open_sweep: Visit) -> None:
     for name in ("12", "300", "plain"):
-        results = [decode_result(json.dumps({"id": "", **entry}).encode()) for entry in SWEEPS[name].entries]
+        results = [
+            decode_result(json.dumps({"id": "", **array_task}).encode()) for array_task in SWEEPS[name].array_tasks
+        ]
         page = open_sweep(name).page
         assert page.locator(".reasons li").all_inner_texts() == failure_lines(results, 3)
 
 
-def test_the_time_left_is_that_of_the_daemon(open_sweep: Visit) -> None:
+def test_time_left_comes_from_daemon(open_sweep: Visit) -> None:
     open_sweep("300").page.get_by_text("about 17 min left").wait_for()
 
 
-def test_a_large_array_puts_only_a_few_rows_into_the_page(open_sweep: Visit) -> None:
+def test_large_table_renders_only_visible_rows(open_sweep: Visit) -> None:
     page = open_sweep("100000").page
     table = page.get_by_role("region", name="Table of results")
     last = int(table.locator("a").last.inner_text())

@@ -18,8 +18,8 @@ from taskd.discovery import Discovery, can_dial, detect_schedulers, lan_addresse
 from taskd.protocol.messages import NodeInfo
 from tests.transport.peers import WAIT_S
 
-HEAD = NodeInfo(1, "head", ("scheduler",), b"h" * 16, 11, "1.0")
-HAND = NodeInfo(2, "hand", ("worker",), b"w" * 16, 22, "1.0")
+SCHEDULER = NodeInfo(1, "head", ("scheduler",), b"h" * 16, 11, "1.0")
+WORKER = NodeInfo(2, "hand", ("worker",), b"w" * 16, 22, "1.0")
 
 
 def adapter(name: str, *ips: str | tuple[str, int, int]) -> ifaddr.Adapter:
@@ -52,7 +52,7 @@ VIRTUAL = [
     ],
     ids=["real ones", "no bridges", "bridges only", "alone", "nothing", "by name", "by address", "not there"],
 )
-def test_which_addresses_are_used(wanted: Sequence[str], adapters: list[ifaddr.Adapter], addresses: list[str]) -> None:
+def test_lan_address_selection(wanted: Sequence[str], adapters: list[ifaddr.Adapter], addresses: list[str]) -> None:
     assert lan_addresses(wanted, adapters) == addresses
 
 
@@ -73,7 +73,7 @@ def test_which_addresses_are_used(wanted: Sequence[str], adapters: list[ifaddr.A
         ("224.0.0.251", False),
     ],
 )
-def test_public_addresses_are_dialled_in_our_own_network_only(address: str, is_dialled: bool) -> None:
+def test_public_addresses_are_dialed_only_on_local_subnet(address: str, is_dialled: bool) -> None:
     """Many university LANs use public addresses. But anyone can announce any address, so without this restriction an
     attacker could make every daemon on a LAN connect to an arbitrary host.
     """
@@ -84,12 +84,12 @@ def test_public_addresses_are_dialled_in_our_own_network_only(address: str, is_d
     )
 
 
-class Listener:
+class FakeMesh:
     """A fake mesh that records discovery hints."""
 
     def __init__(self, port: int = 7710, hosts: tuple[str, ...] = ("127.0.0.1",)) -> None:
         self.cluster = "default"
-        self.strangers: asyncio.Queue[str] = asyncio.Queue()
+        self.foreign_clusters: asyncio.Queue[str] = asyncio.Queue()
         self.port = port
         self.hosts = hosts
         self.address_book: asyncio.Queue[tuple[int, list[str]]] = asyncio.Queue()
@@ -97,7 +97,7 @@ class Listener:
 
     def add_foreign_node(self, address: str, cluster: str = "") -> None:
         if cluster:
-            self.strangers.put_nowait(cluster)
+            self.foreign_clusters.put_nowait(cluster)
 
     def add_hint(self, node_id: int, addresses: Sequence[str], name: str) -> None:
         self.address_book.put_nowait((node_id, list(addresses)))
@@ -117,7 +117,7 @@ class Log:
 
 
 @asynccontextmanager
-async def discovering(node: NodeInfo, mesh: Listener, fingerprint: str, log: Log) -> AsyncIterator[asyncio.Task[None]]:
+async def discovering(node: NodeInfo, mesh: FakeMesh, fingerprint: str, log: Log) -> AsyncIterator[asyncio.Task[None]]:
     task = asyncio.create_task(Discovery(node, lambda: (fingerprint,), mesh, ("127.0.0.1",), log, lambda: False).run())
     try:
         yield task
@@ -132,28 +132,28 @@ async def run_loop_iterations(count: int) -> None:
         await asyncio.sleep(0)
 
 
-async def test_a_worker_discovers_a_scheduler_and_its_departure() -> None:
+async def test_worker_discovers_scheduler_and_its_departure() -> None:
     fingerprint = "0123456789abcdef"
-    heard, unheard, log = Listener(), Listener(), Log()
-    async with asyncio.timeout(WAIT_S), discovering(HAND, heard, fingerprint, log):
-        async with discovering(HEAD, Listener(7711), fingerprint, log):
-            assert await heard.address_book.get() == (1, ["127.0.0.1:7711"])
+    mesh, foreign_mesh, log = FakeMesh(), FakeMesh(), Log()
+    async with asyncio.timeout(WAIT_S), discovering(WORKER, mesh, fingerprint, log):
+        async with discovering(SCHEDULER, FakeMesh(7711), fingerprint, log):
+            assert await mesh.address_book.get() == (1, ["127.0.0.1:7711"])
             # A node of another cluster receives the same record and ignores it.
             async with (
-                discovering(HAND, unheard, "f" * 16, log),
-                discovering(HAND, again := Listener(), fingerprint, log),
+                discovering(WORKER, foreign_mesh, "f" * 16, log),
+                discovering(WORKER, again := FakeMesh(), fingerprint, log),
             ):
                 assert await again.address_book.get() == (1, ["127.0.0.1:7711"])
                 other = "another cluster runs on this machine"
                 assert await log.lines.get() == ("info", other, {"address": "127.0.0.1"})
-        assert await heard.removed.get() == 1
-    assert unheard.address_book.empty()
+        assert await mesh.removed.get() == 1
+    assert foreign_mesh.address_book.empty()
     while not log.lines.empty():  # Any of the four nodes may also discover a cluster unrelated to this test.
         assert log.lines.get_nowait()[:2] == ("info", other)
 
 
-async def test_a_second_program_on_the_machine_discovers_the_daemon() -> None:
-    async with asyncio.timeout(WAIT_S), discovering(HEAD, Listener(7711), "0123456789abcdef", Log()):
+async def test_another_local_process_discovers_daemon() -> None:
+    async with asyncio.timeout(WAIT_S), discovering(SCHEDULER, FakeMesh(7711), "0123456789abcdef", Log()):
         assert await asyncio.to_thread(detect_schedulers, ["127.0.0.1"], MDNS_LISTEN_S)
 
 
@@ -166,51 +166,51 @@ async def test_discovery_queries_are_repeated(monkeypatch: pytest.MonkeyPatch) -
     # A round sends its first query after up to 0.12 s.
     monkeypatch.setattr(discovery_module, "LEADERLESS_QUERY_INTERVAL_S", 0.2)
     fingerprint = "00000000000000bb"
-    heard, log = Listener(), Log()
+    mesh, log = FakeMesh(), Log()
     async with (
         asyncio.timeout(WAIT_S),
-        discovering(HEAD, Listener(7711), fingerprint, log),
-        discovering(HAND, heard, fingerprint, log),
+        discovering(SCHEDULER, FakeMesh(7711), fingerprint, log),
+        discovering(WORKER, mesh, fingerprint, log),
     ):
         for _ in range(5):
-            assert await heard.address_book.get() == (1, ["127.0.0.1:7711"])
+            assert await mesh.address_book.get() == (1, ["127.0.0.1:7711"])
 
 
-async def test_a_worker_that_stalls_during_startup_still_discovers(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_discovery_survives_stall_during_startup(monkeypatch: pytest.MonkeyPatch) -> None:
     """The second round of queries is due before the mDNS library has set up its sockets."""
     monkeypatch.setattr(discovery_module, "FLOOD_CHECK_S", 0.0)
     monkeypatch.setattr(discovery_module, "RECORDS_PER_S_MAX", math.nan)  # No count exceeds it.
     monkeypatch.setattr(discovery_module, "LEADERLESS_QUERY_INTERVAL_S", 0.0)
     fingerprint = "00000000000000ee"
-    heard, log = Listener(), Log()
-    async with asyncio.timeout(WAIT_S), discovering(HAND, heard, fingerprint, log):
+    mesh, log = FakeMesh(), Log()
+    async with asyncio.timeout(WAIT_S), discovering(WORKER, mesh, fingerprint, log):
         await run_loop_iterations(3)
         monkeypatch.undo()
-        async with discovering(HEAD, Listener(7711), fingerprint, log):
-            assert await heard.address_book.get() == (1, ["127.0.0.1:7711"])
+        async with discovering(SCHEDULER, FakeMesh(7711), fingerprint, log):
+            assert await mesh.address_book.get() == (1, ["127.0.0.1:7711"])
 
 
-@pytest.mark.parametrize("node", [HEAD, HAND], ids=["scheduler", "worker"])
+@pytest.mark.parametrize("node", [SCHEDULER, WORKER], ids=["scheduler", "worker"])
 @pytest.mark.parametrize("iterations", [1, 2, 4])
 async def test_cancellation_during_startup_closes_the_sockets(node: NodeInfo, iterations: int) -> None:
     before = set(os.listdir("/proc/self/fd"))
-    async with asyncio.timeout(WAIT_S), discovering(node, Listener(), "00000000000000ef", Log()):
+    async with asyncio.timeout(WAIT_S), discovering(node, FakeMesh(), "00000000000000ef", Log()):
         await run_loop_iterations(iterations)
     assert set(os.listdir("/proc/self/fd")) <= before
 
 
-async def test_a_restart_on_another_port_is_discovered() -> None:
+async def test_restart_on_another_port_is_discovered() -> None:
     fingerprint = "00000000000000aa"
-    heard, log = Listener(), Log()
-    async with asyncio.timeout(WAIT_S), discovering(HAND, heard, fingerprint, log):
-        async with discovering(HEAD, Listener(7711), fingerprint, log):
-            assert await heard.address_book.get() == (1, ["127.0.0.1:7711"])
-        assert await heard.removed.get() == 1
-        async with discovering(HEAD, Listener(7712), fingerprint, log):
-            assert await heard.address_book.get() == (1, ["127.0.0.1:7712"])
+    mesh, log = FakeMesh(), Log()
+    async with asyncio.timeout(WAIT_S), discovering(WORKER, mesh, fingerprint, log):
+        async with discovering(SCHEDULER, FakeMesh(7711), fingerprint, log):
+            assert await mesh.address_book.get() == (1, ["127.0.0.1:7711"])
+        assert await mesh.removed.get() == 1
+        async with discovering(SCHEDULER, FakeMesh(7712), fingerprint, log):
+            assert await mesh.address_book.get() == (1, ["127.0.0.1:7712"])
 
 
-async def test_no_failure_is_fatal_and_each_is_logged_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_mdns_failures_are_logged_once_and_not_fatal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(discovery_module, "RESCAN_S", 0.001)
     tries = 0
 
@@ -225,7 +225,7 @@ async def test_no_failure_is_fatal_and_each_is_logged_once(monkeypatch: pytest.M
 
     monkeypatch.setattr(discovery_module, "AsyncZeroconf", Broken)
     log = Log()
-    async with asyncio.timeout(WAIT_S), discovering(HEAD, Listener(), "f" * 16, log):
+    async with asyncio.timeout(WAIT_S), discovering(SCHEDULER, FakeMesh(), "f" * 16, log):
         first, second, third = [await log.lines.get() for _ in range(3)]
     assert [text for _, text, _ in (first, second)] == [
         "mDNS is not working; only schedulers listed in [network] join will be found"
@@ -235,36 +235,36 @@ async def test_no_failure_is_fatal_and_each_is_logged_once(monkeypatch: pytest.M
     assert third[1] == "mDNS is working again"
 
 
-async def test_a_lack_of_file_descriptors_is_not_fatal(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_file_descriptor_exhaustion_is_not_fatal(monkeypatch: pytest.MonkeyPatch) -> None:
     def get_adapters() -> None:
         raise OSError(24, "Too many open files")
 
     monkeypatch.setattr(ifaddr, "get_adapters", get_adapters)
     log = Log()
-    async with asyncio.timeout(WAIT_S), discovering(HEAD, Listener(), "f" * 16, log):
+    async with asyncio.timeout(WAIT_S), discovering(SCHEDULER, FakeMesh(), "f" * 16, log):
         assert "Too many open files" in (await log.lines.get())[2]["reason"]
 
 
-async def test_a_machine_without_network_waits_for_one(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_missing_network_logs_warning(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(discovery_module, "lan_addresses", lambda *_: [])
     log = Log()
-    async with asyncio.timeout(WAIT_S), discovering(HEAD, Listener(), "f" * 16, log):
+    async with asyncio.timeout(WAIT_S), discovering(SCHEDULER, FakeMesh(), "f" * 16, log):
         level, _, fields = await log.lines.get()
     assert level == "warning"
     assert fields["reason"] == "no network interface has an address"
 
 
-async def test_a_cluster_with_our_key_and_another_name_is_not_dialled() -> None:
+async def test_cluster_with_same_key_and_other_name_is_not_dialed() -> None:
     fingerprint = "00000000000000cc"
-    heard, other, log = Listener(), Listener(7711), Log()
+    mesh, other, log = FakeMesh(), FakeMesh(7711), Log()
     other.cluster = "test"
     async with (
         asyncio.timeout(WAIT_S),
-        discovering(HEAD, other, fingerprint, log),
-        discovering(HAND, heard, fingerprint, log),
+        discovering(SCHEDULER, other, fingerprint, log),
+        discovering(WORKER, mesh, fingerprint, log),
     ):
-        assert await heard.strangers.get() == "test"
-    assert heard.address_book.empty()
+        assert await mesh.foreign_clusters.get() == "test"
+    assert mesh.address_book.empty()
 
 
 @pytest.mark.parametrize(("logged_max", "expected"), [(16, 3), (2, 2)])
@@ -276,15 +276,15 @@ async def test_ignored_addresses_are_logged_once_and_up_to_a_limit(
     monkeypatch.setattr(discovery_module, "LEADERLESS_QUERY_INTERVAL_S", 0.0)
     monkeypatch.setattr(discovery_module, "IGNORED_LOGGED_MAX", logged_max)
     fingerprint = "00000000000000dd"
-    campus = Listener(7711, ("127.0.0.1", "131.159.1.1", "131.159.1.2", "131.159.1.3"))
-    heard, log = Listener(), Log()
+    campus = FakeMesh(7711, ("127.0.0.1", "131.159.1.1", "131.159.1.2", "131.159.1.3"))
+    mesh, log = FakeMesh(), Log()
     async with (
         asyncio.timeout(WAIT_S),
-        discovering(HEAD, campus, fingerprint, log),
-        discovering(HAND, heard, fingerprint, log),
+        discovering(SCHEDULER, campus, fingerprint, log),
+        discovering(WORKER, mesh, fingerprint, log),
     ):
         for _ in range(5):
-            assert await heard.address_book.get() == (1, ["127.0.0.1:7711"])
+            assert await mesh.address_book.get() == (1, ["127.0.0.1:7711"])
     lines = [log.lines.get_nowait() for _ in range(log.lines.qsize())]
     ignored = [fields["address"] for _, text, fields in lines if "ignoring an announced address" in text]
     assert len(ignored) == len(set(ignored)) == expected

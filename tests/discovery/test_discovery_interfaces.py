@@ -13,9 +13,9 @@ import pytest
 
 from tests.support.cluster import eventually
 from tests.support.gate import NOT_APPLICABLE
-from tests.support.lan import Lan, lan, why_not
+from tests.support.lan import Lan, lan, lan_skip_reason
 
-REASON = why_not()
+REASON = lan_skip_reason()
 pytestmark = [pytest.mark.namespaces, pytest.mark.skipif(REASON is not None, reason=str(REASON))]
 
 # Runs only discovery, with short intervals. A full daemon would also dial cached addresses.
@@ -82,7 +82,7 @@ def node(network: Lan, host: int, role: str, output: Path) -> Iterator[subproces
 
 @pytest.mark.parametrize("roles", [("scheduler", "worker"), ("worker", "scheduler")], ids=["announcing", "browsing"])
 @pytest.mark.parametrize("change", CHANGES)
-def test_a_worker_finds_a_scheduler_after_a_change(tmp_path: Path, change: str, roles: tuple[str, str]) -> None:
+def test_worker_discovers_scheduler_after_interface_change(tmp_path: Path, change: str, roles: tuple[str, str]) -> None:
     before, meanwhile = CHANGES[change]
     changed_role, later_role = roles
     with lan(2) as network:

@@ -31,9 +31,9 @@ if __name__ == "__main__":
         real_time = time.time
         time.time = lambda: real_time() + float(Path(clock).read_text())
     if seconds := float(os.environ.get("ALTERED_PREEMPTION_S", "0")):
-        usual = startup.scheduler_settings
+        original = startup.scheduler_settings
         startup.scheduler_settings = lambda config: replace(
-            usual(config), preemption_wait_s=seconds, preemption_exempt_s=seconds
+            original(config), preemption_wait_s=seconds, preemption_exempt_s=seconds
         )
     if "ALTERED_RUN_QUEUE" in os.environ:
         RunQueue.take_startable = lambda self, running_count: []  # type: ignore[method-assign]

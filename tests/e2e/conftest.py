@@ -17,23 +17,23 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """One scheduler and two workers, started the way users start them. Tests must leave the cluster unchanged."""
     with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
         patch.setattr(Daemon, "is_forked", False)
-        made = stack.enter_context(cluster(tmp_path_factory.mktemp("shared"), 2, env=HANDLERS))
+        instance = stack.enter_context(cluster(tmp_path_factory.mktemp("shared"), 2, env=HANDLERS))
         patch.undo()
-        yield made
+        yield instance
 
 
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Replicas]:
     """Two schedulers and two workers for tests that kill daemons. Each test first waits until all are healthy."""
-    with replicas(tmp_path_factory.mktemp("pair"), 2, 2) as made:
-        yield made
+    with replicas(tmp_path_factory.mktemp("pair"), 2, 2) as instance:
+        yield instance
 
 
 @pytest.fixture
 def fresh(tmp_path: Path) -> Iterator[Cluster]:
     """An empty cluster for the test to populate and break."""
-    made = Cluster(tmp_path)
+    instance = Cluster(tmp_path)
     try:
-        yield made
+        yield instance
     finally:
-        made.close()
+        instance.close()

@@ -36,14 +36,14 @@ class Submission:
 
     tag: str  # the task's name, known even if no ID was returned
     node: str
-    asked: float
-    answered: float = 0.0
+    sent_at: float
+    responded_at: float = 0.0
     id: str = ""
     durability: str = ""
     error: str = ""
 
 
-class Kept(NamedTuple):
+class StoredTask(NamedTuple):
     """A task as stored in one database."""
 
     id: str
@@ -81,7 +81,7 @@ class Report:
     late_results: int = 0  # recorded in addition to the winning result
 
     @property
-    def faults(self) -> dict[str, list[str]]:
+    def violations(self) -> dict[str, list[str]]:
         """Up to five examples of each kind of violation found."""
         kinds = (
             "lost", "missing", "doubled", "unexpected", "unfinished", "unequal", "wrong", "restarted", "unrecorded",
@@ -89,7 +89,7 @@ class Report:
         return {kind: getattr(self, kind)[:5] for kind in kinds if getattr(self, kind)}
 
     @property
-    def figures(self) -> dict[str, int]:
+    def counters(self) -> dict[str, int]:
         """The counters, for display."""
         kinds = ("answered", "replicated", "refused", "recovered", "runs", "second_runs", "late_results")
         return {kind: getattr(self, kind) for kind in kinds}
@@ -117,18 +117,18 @@ class History:
     def submit(self, node: Daemon, *tasks: dict[str, Any], timeout_s: float = 60) -> list[str]:
         """Submit tasks through a node and record the response. Return their IDs, or [] on error."""
         with closing(UnixConnection(node.socket, timeout_s)) as connection:
-            noted = self.submit_on(connection, node.home.name, tasks)
-        return [one.id for one in noted if one.id]
+            submissions = self.submit_on(connection, node.home.name, tasks)
+        return [submission.id for submission in submissions if submission.id]
 
     def submit_on(
         self, connection: http.client.HTTPConnection, node: str, tasks: Sequence[dict[str, Any]],
         path: str = "/v1/tasks",
     ) -> list[Submission]:  # fmt: skip
         """Submit tasks on an open connection and record the response. A transport error closes the connection."""
-        asked = time.monotonic()
-        noted = [Submission(f"tag-{next(self._tags)}", node, asked) for _ in tasks]
-        self.submissions += noted
-        metadata = [{**task, "name": one.tag} for task, one in zip(tasks, noted, strict=True)]
+        sent_at = time.monotonic()
+        submissions = [Submission(f"tag-{next(self._tags)}", node, sent_at) for _ in tasks]
+        self.submissions += submissions
+        metadata = [{**task, "name": submission.tag} for task, submission in zip(tasks, submissions, strict=True)]
         try:
             connection.request("POST", path, json.dumps(metadata))
             response = connection.getresponse()
@@ -136,28 +136,28 @@ class History:
         except (OSError, http.client.HTTPException) as error:
             connection.close()
             status, raw = 0, repr(error).encode()
-        answered = time.monotonic()
+        responded_at = time.monotonic()
         if status != 200:
-            for one in noted:
-                one.error = f"{status}: {raw.decode(errors='replace')[:300]}"
-                one.answered = answered
-            return noted
-        answer = json.loads(raw)
-        for one, task_id in zip(noted, answer["ids"], strict=True):
-            one.id, one.durability, one.answered = task_id, answer["durability"], answered
-        return noted
+            for submission in submissions:
+                submission.error = f"{status}: {raw.decode(errors='replace')[:300]}"
+                submission.responded_at = responded_at
+            return submissions
+        reply = json.loads(raw)
+        for submission, task_id in zip(submissions, reply["ids"], strict=True):
+            submission.id, submission.durability, submission.responded_at = task_id, reply["durability"], responded_at
+        return submissions
 
     def sweep(self, node: Daemon, count: int, **fields: Any) -> str:
         """Submit an array, record each of its tasks as acknowledged, and return the array's ID."""
         tag = f"sweep-{next(self._tags)}"
-        answer = node.ok(
+        reply = node.ok(
             "POST",
             "/v1/tasks",
             {**self.handler(), "array": {"numbers": f"1-{count}"}, **fields, "name": f"{tag}-{{#}}"},
         )
-        array, now = UUID(answer["ids"][0]).bytes, time.monotonic()
+        array, now = UUID(reply["ids"][0]).bytes, time.monotonic()
         self.submissions.append(
-            Submission(f"{tag}-{{#}}", node.home.name, now, now, id_text(array), answer["durability"])
+            Submission(f"{tag}-{{#}}", node.home.name, now, now, id_text(array), reply["durability"])
         )
         self.submissions += [
             Submission(f"{tag}-{number}", node.home.name, now, now, id_text(array_task_id(array, number)))
@@ -168,45 +168,47 @@ class History:
     @property
     def ids(self) -> list[str]:
         """The IDs of all acknowledged tasks."""
-        return [one.id for one in self.submissions if one.id]
+        return [submission.id for submission in self.submissions if submission.id]
 
     def errors(self, *nodes: str) -> list[str]:
         """Return the errors that clients of these nodes received (all nodes by default)."""
         return [
-            f"{one.node}: {one.error}" for one in self.submissions if one.error and (not nodes or one.node in nodes)
+            f"{submission.node}: {submission.error}"
+            for submission in self.submissions
+            if submission.error and (not nodes or submission.node in nodes)
         ]
 
-    def errors_since(self, begin: int) -> list[str]:
+    def errors_since(self, start: int) -> list[str]:
         """Return the errors of submissions from index `start` on."""
-        return [f"{one.node}: {one.error}" for one in self.submissions[begin:] if one.error]
+        return [f"{submission.node}: {submission.error}" for submission in self.submissions[start:] if submission.error]
 
     # -- Verification --------------------------------------------------------------------------------------------------
 
     def check(self, stores: Iterable[Path]) -> Report:
         """Compare the recorded submissions with the given databases and the recorded runs."""
-        kept = [read_store(path) for path in stores]
+        contents = [read_store(path) for path in stores]
         report = Report()
         by_tag: dict[str, set[str]] = defaultdict(set)
-        known = {task_id for store in kept for task_id in store}
-        for store in kept:
+        known = {task_id for store in contents for task_id in store}
+        for store in contents:
             for task in store.values():
                 by_tag[task.tag].add(task.id)
-        for one in self.submissions:
-            ids = by_tag.pop(one.tag, set())
+        for submission in self.submissions:
+            ids = by_tag.pop(submission.tag, set())
             if len(ids) > 1:
-                report.doubled.append(f"{one.tag}: {sorted(ids)}")
-            if not one.id:
+                report.doubled.append(f"{submission.tag}: {sorted(ids)}")
+            if not submission.id:
                 report.recovered += bool(ids)
-                report.refused += bool(one.error) and not ids
+                report.refused += bool(submission.error) and not ids
                 continue
             report.answered += 1
-            report.replicated += one.durability == "replicated"
-            if one.id not in known:
-                report.lost.append(f"{one.id} ({one.tag}, {one.durability}, by {one.node})")
+            report.replicated += submission.durability == "replicated"
+            if submission.id not in known:
+                report.lost.append(f"{submission.id} ({submission.tag}, {submission.durability}, by {submission.node})")
         report.unexpected += [f"{tag}: {sorted(ids)}" for tag, ids in by_tag.items()]
         runs = self._runs()
         for task_id in sorted(known):
-            self._check_task(report, task_id, [store.get(task_id) for store in kept], runs.pop(task_id, []))
+            self._check_task(report, task_id, [store.get(task_id) for store in contents], runs.pop(task_id, []))
         report.unrecorded += [f"{task_id}: unknown task" for task_id in runs]
         return report
 
@@ -220,31 +222,31 @@ class History:
         return runs
 
     @staticmethod
-    def _check_task(report: Report, task_id: str, copies: list[Kept | None], runs: list[str]) -> None:
-        there = [copy for copy in copies if copy is not None]
-        if len(there) < len(copies):
-            report.missing.append(f"{task_id}: in {len(there)} of {len(copies)} stores")
-        unfinished = [copy for copy in there if not copy.state.is_final]
+    def _check_task(report: Report, task_id: str, replicas: list[StoredTask | None], runs: list[str]) -> None:
+        present = [replica for replica in replicas if replica is not None]
+        if len(present) < len(replicas):
+            report.missing.append(f"{task_id}: in {len(present)} of {len(replicas)} stores")
+        unfinished = [replica for replica in present if not replica.state.is_final]
         if unfinished:
             report.unfinished.append(
-                f"{task_id}: {[copy.state.display_name for copy in there]} {unfinished[0].attempts}"
+                f"{task_id}: {[replica.state.display_name for replica in present]} {unfinished[0].attempts}"
             )
-        elif len({copy.decision for copy in there}) > 1:
-            report.unequal.append(f"{task_id}: {[copy.decision for copy in there]}")
-        elif there[0].state is not TaskState.SUCCEEDED:
-            report.wrong.append(f"{task_id}: {there[0].state.display_name} {there[0].attempts}")
+        elif len({replica.decision for replica in present}) > 1:
+            report.unequal.append(f"{task_id}: {[replica.decision for replica in present]}")
+        elif present[0].state is not TaskState.SUCCEEDED:
+            report.wrong.append(f"{task_id}: {present[0].state.display_name} {present[0].attempts}")
         elif is_array(UUID(task_id).bytes):
             return  # The array itself does not run.
         else:
             good = [
                 token
-                for token, outcome, result in there[0].attempts
+                for token, outcome, result in present[0].attempts
                 if outcome is Outcome.OK and token in runs and result in (b"", json.dumps(token).encode())
             ]
             if not good:
-                report.wrong.append(f"{task_id}: runs {runs}, attempts {there[0].attempts}")
-            report.late_results += sum(outcome is Outcome.OK for _, outcome, _ in there[0].attempts) - 1
-        attempts = {token for copy in there for token, _, _ in copy.attempts}
+                report.wrong.append(f"{task_id}: runs {runs}, attempts {present[0].attempts}")
+            report.late_results += sum(outcome is Outcome.OK for _, outcome, _ in present[0].attempts) - 1
+        attempts = {token for replica in present for token, _, _ in replica.attempts}
         count = Counter(runs)
         report.runs += len(runs)
         report.second_runs += max(0, len(count) - 1)
@@ -253,26 +255,26 @@ class History:
 
     def settle(self, stores: Sequence[Path], timeout_s: float = 60) -> Report:
         """Wait until all stores agree that every task has finished. On timeout, the report lists the violations."""
-        end = time.monotonic() + timeout_s
+        deadline = time.monotonic() + timeout_s
         while True:
             report = self.check(stores)
-            if not report.faults or time.monotonic() > end:
+            if not report.violations or time.monotonic() > deadline:
                 return report
             time.sleep(0.2)
 
 
-def read_store(path: Path) -> dict[str, Kept]:
+def read_store(path: Path) -> dict[str, StoredTask]:
     """Return all tasks in a scheduler's database, by ID. The database may be in use."""
     with closing(open_reader(path)) as connection:
         rows: list[Any] = connection.execute(f"SELECT {_COLUMNS} FROM tasks").fetchall()
-    return {task.id: task for task in map(_kept, rows)}
+    return {task.id: task for task in map(_decode_row, rows)}
 
 
 @lru_cache(100_000)  # Most rows are identical across stores and polls.
-def _kept(row: tuple[Any, ...]) -> Kept:
+def _decode_row(row: tuple[Any, ...]) -> StoredTask:
     task = Task.from_row(TaskRow(*row))
     attempts = []
     for attempt in task.record.attempts:
         result = decode_report(attempt.report).result if attempt.report else b""
         attempts.append((attempt.key(task.id).fence, attempt.outcome, result))
-    return Kept(id_text(task.id), task.spec.name, task.state, task.record.decided, tuple(attempts))
+    return StoredTask(id_text(task.id), task.spec.name, task.state, task.record.decided, tuple(attempts))

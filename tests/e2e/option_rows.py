@@ -50,10 +50,10 @@ class Row:
 
 def rows(home: Path, url: str, webhook: str, earlier: str) -> dict[str, Row]:
     """Return the rows by field. `home` is the submitter's directory; `earlier` is a task that returned a file."""
-    return {**_work(url), **_process(home), **_files(earlier), **_scheduling(earlier), **_records(webhook, earlier)}
+    return {**_payload(url), **_process(home), **_files(earlier), **_scheduling(earlier), **_records(webhook, earlier)}
 
 
-def _work(url: str) -> dict[str, Row]:
+def _payload(url: str) -> dict[str, Row]:
     return {
         "type": Row(cli=[], python={}, shown={"type": SET}),
         "argv": Row(
@@ -280,7 +280,7 @@ def _scheduling(earlier: str) -> dict[str, Row]:
 
 
 def _records(webhook: str, earlier: str) -> dict[str, Row]:
-    told = ("command", "handler", "http")
+    notifying_types = ("command", "handler", "http")
     return {
         "id": Row(cli=[], python={}, shown={"id": SET}),  # Clients always assign one.
         "name": Row(cli=["--name", "ada"], python={"name": "ada"}, shown={"name": "ada"}, printed="ada"),
@@ -291,6 +291,8 @@ def _records(webhook: str, earlier: str) -> dict[str, Row]:
             printed="run=one",
         ),
         "parent": Row(json={"parent": earlier}),
-        "notify": Row(cli=["--notify"], python={"notify": webhook}, types=told, shown={"notify_task": SET}),
-        "notify_on": Row(json={"notify": webhook, "notify_on": "failure"}, types=told, shown={"notify_task": SET}),
+        "notify": Row(cli=["--notify"], python={"notify": webhook}, types=notifying_types, shown={"notify_task": SET}),
+        "notify_on": Row(
+            json={"notify": webhook, "notify_on": "failure"}, types=notifying_types, shown={"notify_task": SET}
+        ),
     }

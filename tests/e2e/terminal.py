@@ -53,9 +53,9 @@ def steps_of(page: str, machine: str = "lab1") -> list[Step]:
     lines that start with that command are skipped.
     """
     steps: list[Step] = []
-    for language, block, why_not_typed in fences(page):
-        left_out = why_not_typed.split("`")[1] if why_not_typed.startswith("`") else ""
-        if language not in ("sh", "console") or block.startswith("#!") or (why_not_typed and not left_out):
+    for language, block, skip_reason in fences(page):
+        skipped_command = skip_reason.split("`")[1] if skip_reason.startswith("`") else ""
+        if language not in ("sh", "console") or block.startswith("#!") or (skip_reason and not skipped_command):
             continue
         shown: list[str] | None = None
         if language == "console" and not block.startswith("$ "):
@@ -63,17 +63,17 @@ def steps_of(page: str, machine: str = "lab1") -> list[Step]:
         for line in re.sub(r"\\\n\s*", "", block).splitlines():
             if language == "sh" or line.startswith("$ "):
                 command, _, comment = line.removeprefix("$ ").partition("  # ")
-                named = re.match(r"on (lab\d)", comment)
+                machine_match = re.match(r"on (lab\d)", comment)
                 shown = [] if language == "console" else None
-                if command and not (left_out and command.startswith(left_out)):
-                    steps.append(Step(command.strip(), named[1] if named else machine, shown))
+                if command and not (skipped_command and command.startswith(skipped_command)):
+                    steps.append(Step(command.strip(), machine_match[1] if machine_match else machine, shown))
             else:
                 assert shown is not None
                 shown.append(line)
     return steps
 
 
-def changed(page: str, changes: Mapping[str, str]) -> str:
+def with_replacements(page: str, changes: Mapping[str, str]) -> str:
     """Return the page with the replacements applied. Each one must match."""
     for old, new in changes.items():
         assert old in page, old
@@ -81,21 +81,21 @@ def changed(page: str, changes: Mapping[str, str]) -> str:
     return page
 
 
-def _general(line: str) -> str:
+def _normalize(line: str) -> str:
     for pattern, word in WILDCARDS.items():
         line = re.sub(pattern, word, line)
     return " ".join(line.split())
 
 
-def is_like(screen: str, shown: list[str]) -> bool:
+def screen_matches(screen: str, shown: list[str]) -> bool:
     """Whether the screen consists of these lines, ignoring wildcards, whitespace and blank lines."""
     pattern = ""
-    for line in filter(None, map(_general, shown)):
+    for line in filter(None, map(_normalize, shown)):
         if line == ANYTHING:
             pattern += r"(.*\n)*"
         else:
             pattern += ".*".join(map(re.escape, line.split(ANYTHING))) + r"\n"
-    lines = filter(None, map(_general, screen.splitlines()))
+    lines = filter(None, map(_normalize, screen.splitlines()))
     return re.fullmatch(pattern, "".join(f"{line}\n" for line in lines)) is not None
 
 
@@ -124,11 +124,11 @@ class Terminal:
         text = re.sub(r"\x1b\[[\d;?]*[a-zA-Z]", "", self._output.decode(errors="replace"))
         return "\n".join(line.rpartition("\r")[2] for line in text.split("\r\n"))
 
-    def read_until(self, is_enough: Callable[[str], bool] = lambda _: False, timeout_s: float = TIMEOUT_S) -> None:
+    def read_until(self, is_done: Callable[[str], bool] = lambda _: False, timeout_s: float = TIMEOUT_S) -> None:
         """Read until `is_done(screen)` is true or the command closes its terminal."""
-        end_s = time.monotonic() + timeout_s
-        while not is_enough(self.screen):
-            is_readable, _, _ = select.select([self._master], [], [], max(end_s - time.monotonic(), 0))
+        deadline = time.monotonic() + timeout_s
+        while not is_done(self.screen):
+            is_readable, _, _ = select.select([self._master], [], [], max(deadline - time.monotonic(), 0))
             assert is_readable, f"`{self._command}` timed out after printing:\n{self.screen}"
             try:
                 self._output += os.read(self._master, 1 << 16)
@@ -141,9 +141,9 @@ class Terminal:
     def type(self, line: str) -> None:
         os.write(self._master, f"{line}\n".encode())
 
-    def end(self, number: int = signal.SIGINT) -> int:
+    def stop(self, signal_number: int = signal.SIGINT) -> int:
         """Send a signal if the command is still running, and return its exit code."""
-        self.process.send_signal(number)
+        self.process.send_signal(signal_number)
         try:
             return self.process.wait(TIMEOUT_S)
         finally:

@@ -10,14 +10,14 @@ import pytest
 
 from taskd.transport.keyring import load_keys
 from tests.support.cluster import Cluster, Daemon, eventually, free_port
-from tests.support.stage import open_directory
-from tests.support.strangers import NO_MDNS, stranger
+from tests.support.other_user import NO_MDNS, as_other_user
+from tests.support.runner_harness import traversable_directory
 
 
 @pytest.fixture
 def machines() -> Iterator[tuple[Daemon, Daemon]]:
     """The first machine, and a second one that has only the key from `taskd key show --role worker`."""
-    with open_directory() as directory:
+    with traversable_directory() as directory:
         cluster = Cluster(directory)
         try:
             address = f"127.0.0.1:{free_port()}"
@@ -38,33 +38,33 @@ def workers_of(daemon: Daemon, ids: list[str]) -> set[str]:
     return {daemon.ok("GET", f"/v1/tasks/{task}")["worker_name"] for task in ids}
 
 
-def refusals(daemon: Daemon, task: str) -> dict[str, str]:
+def rejections(daemon: Daemon, task: str) -> dict[str, str]:
     """Return the reason, by worker name, for each worker that could never run the task."""
     fits: list[dict[str, Any]] = daemon.ok("GET", f"/v1/tasks/{task}/explain")["nodes"]
     return {fit["name"]: fit["reason"] for fit in fits if fit["ever"] is False}
 
 
-def test_a_worker_key_does_not_lead_to_the_scheduler_key(machines: tuple[Daemon, Daemon]) -> None:
+def test_worker_key_cannot_escalate_to_scheduler_key(machines: tuple[Daemon, Daemon]) -> None:
     first, second = machines
     task = {"argv": ["hostname"]}
     assert workers_of(second, second.submit(*[task] * 20)) == {"second"}
-    assert "second" not in refusals(second, second.submit({**task, "delay": 60})[0])
+    assert "second" not in rejections(second, second.submit({**task, "delay": 60})[0])
 
     second.ok("POST", "/v1/nodes/second/drain", {})
     assert workers_of(first, first.submit(task)) == {"first"}
-    (waits,) = second.submit(task)
-    assert "task_user" in refusals(second, waits)["first"]
+    (waiting,) = second.submit(task)
+    assert "task_user" in rejections(second, waiting)["first"]
     second.ok("POST", "/v1/nodes/second/resume", {})
-    assert workers_of(second, [waits]) == {"second"}
+    assert workers_of(second, [waiting]) == {"second"}
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can switch users")
-def test_a_root_worker_without_a_task_user_refuses_other_users(machines: tuple[Daemon, Daemon]) -> None:
+def test_root_worker_without_task_user_rejects_other_users(machines: tuple[Daemon, Daemon]) -> None:
     first, _ = machines
-    with stranger():
-        (waits,) = first.submit({"argv": ["id", "-u"]})
-    assert "runs as root" in eventually(lambda: refusals(first, waits))["first"]
-    why = first.ok("GET", f"/v1/tasks/{waits}/explain")
-    assert why["reason"] == "NoMatchingNode"
-    assert "task_user" in why["text"]
+    with as_other_user():
+        (waiting,) = first.submit({"argv": ["id", "-u"]})
+    assert "runs as root" in eventually(lambda: rejections(first, waiting))["first"]
+    explanation = first.ok("GET", f"/v1/tasks/{waiting}/explain")
+    assert explanation["reason"] == "NoMatchingNode"
+    assert "task_user" in explanation["text"]
     assert workers_of(first, first.submit({"argv": ["id", "-u"]})) <= {"first", "second"}

@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from taskd.integrations.slurm.installation import write_commands
-from tests.support.advice import Bash, Case, bash_at, follow
+from tests.support.advice import Bash, Case, bash_at, follow_advice
 from tests.support.cluster import Cluster, cluster
 
 SCRIPT = "echo 'echo ran' >job.sh; "
@@ -447,19 +447,19 @@ AS_ANOTHER_USER = {
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with cluster(tmp_path_factory.mktemp("advice"), env={"TASKD_WORKER_TASK_USER": "self"}) as made:
-        write_commands(str(made.directory / "slurm"))
-        yield made
+    with cluster(tmp_path_factory.mktemp("advice"), env={"TASKD_WORKER_TASK_USER": "self"}) as running:
+        write_commands(str(running.directory / "slurm"))
+        yield running
 
 
 @pytest.fixture(scope="module")
-def lab_of_nobody() -> Iterator[Cluster]:
+def nobody_lab() -> Iterator[Cluster]:
     if os.geteuid() != 0:
         pytest.skip("only root can run tasks as another user")
     with TemporaryDirectory() as directory:
         Path(directory).chmod(0o755)
-        with cluster(Path(directory), env={"TASKD_WORKER_TASK_USER": "nobody"}) as made:
-            yield made
+        with cluster(Path(directory), env={"TASKD_WORKER_TASK_USER": "nobody"}) as running:
+            yield running
 
 
 @pytest.fixture
@@ -468,13 +468,13 @@ def bash(lab: Cluster, tmp_path: Path) -> Bash:
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_the_advice_works(bash: Bash, name: str) -> None:
-    follow(CASES[name], bash)
+def test_following_advice_fixes_error(bash: Bash, name: str) -> None:
+    follow_advice(CASES[name], bash)
 
 
 @pytest.mark.parametrize("name", AS_ANOTHER_USER)
-def test_the_advice_works_if_tasks_run_as_another_user(lab_of_nobody: Cluster, tmp_path: Path, name: str) -> None:
-    follow(AS_ANOTHER_USER[name], bash_at(lab_of_nobody, tmp_path))
+def test_following_advice_fixes_error_with_separate_task_user(nobody_lab: Cluster, tmp_path: Path, name: str) -> None:
+    follow_advice(AS_ANOTHER_USER[name], bash_at(nobody_lab, tmp_path))
 
 
 @pytest.mark.parametrize(
@@ -485,16 +485,16 @@ def test_the_advice_works_if_tasks_run_as_another_user(lab_of_nobody: Cluster, t
         ("taskd submit --array 0 --dry-run echo {}", "1-0"),
     ],
 )
-def test_no_hint_is_given_without_its_cause(bash: Bash, line: str, words: str) -> None:
+def test_irrelevant_hints_are_not_shown(bash: Bash, line: str, words: str) -> None:
     assert words not in bash(line)[1]
 
 
-def test_a_port_with_a_number_is_called_that_of_the_machine(bash: Bash) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as not_of_the_task:
-        port = not_of_the_task.getsockname()[1]
+def test_explicit_port_is_described_as_machine_port(bash: Bash) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as unrelated_server:
+        port = unrelated_server.getsockname()[1]
         forward = f"taskd exec $(taskd submit sleep 60) --port {port} 2>&1"
-        _, said = bash(f"{forward} | {{ grep -m 1 http; taskd cancel last; }}")
-    assert f"port {port} of the machine worker1" in said
+        _, output = bash(f"{forward} | {{ grep -m 1 http; taskd cancel last; }}")
+    assert f"port {port} of the machine worker1" in output
 
 
 @pytest.mark.parametrize(
@@ -515,11 +515,11 @@ def test_a_port_with_a_number_is_called_that_of_the_machine(bash: Bash) -> None:
         ("taskd schedule add s --cron '0 */36 * * *' true", "--every"),
     ],
 )
-def test_input_is_not_ignored(bash: Bash, line: str, words: str) -> None:
+def test_arguments_are_never_silently_ignored(bash: Bash, line: str, words: str) -> None:
     assert words in bash(line)[1]
 
 
-def test_a_step_for_the_case_of_a_failure_does_not_fail_a_good_pipeline(bash: Bash, tmp_path: Path) -> None:
+def test_skipped_on_failure_step_does_not_fail_pipeline(bash: Bash, tmp_path: Path) -> None:
     steps = '[task.a]\nshell = "test -e go"\n[task.alarm]\nargv = ["true"]\nafter = ["failed:a"]\n'
     (tmp_path / "steps.toml").write_text(steps.replace("go", f"{tmp_path}/go"))
     line = "taskd submit --from-toml steps.toml --wait"

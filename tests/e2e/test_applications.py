@@ -111,24 +111,24 @@ class Application:
         # The bytecode cache misses changes within one second.
         shutil.rmtree(self.directory / "__pycache__", ignore_errors=True)
         (self.directory / "app.py").write_text(APPLICATION.format(version=version) if version != "" else "")
-        words = [sys.executable, "-m", "taskd", "reload", "--socket", str(self.daemon.socket)]
-        done = subprocess.run(words, capture_output=True, text=True, check=False)
+        argv = [sys.executable, "-m", "taskd", "reload", "--socket", str(self.daemon.socket)]
+        done = subprocess.run(argv, capture_output=True, text=True, check=False)
         return done.stderr if done.returncode else ""
 
     def problems(self) -> list[str]:
         return [problem["text"] for problem in self.daemon.ok("GET", "/v1/cluster")["problems"]]
 
     def output(self, handle: Handle) -> str:
-        words = [sys.executable, "-m", "taskd", "logs", "--socket", str(self.daemon.socket), handle.id]
-        return subprocess.run(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False).stdout
+        argv = [sys.executable, "-m", "taskd", "logs", "--socket", str(self.daemon.socket), handle.id]
+        return subprocess.run(argv, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False).stdout
 
 
 @contextmanager
 def started_application(directory: Path, prefix: tuple[str, ...] = ()) -> Iterator[Application]:
     (directory / "app.py").write_text(APPLICATION.format(version=0))
-    made = Cluster(directory)
+    cluster = Cluster(directory)
     env = {"TASKD_NETWORK_MDNS": "false", "TASKD_WORKER_SLOTS": "2", "DATABASE_URL": "secret", "INVOCATION_ID": "1"}
-    daemon = made.add(
+    daemon = cluster.add(
         "node", "scheduler,worker", "--listen", "127.0.0.1:0", "--handlers", "app", env=env, prefix=prefix
     )
     daemon.is_forked = False
@@ -139,7 +139,7 @@ def started_application(directory: Path, prefix: tuple[str, ...] = ()) -> Iterat
         with Client(daemon.socket) as client:
             yield Application(directory, daemon, client)
     finally:
-        made.close()
+        cluster.close()
 
 
 @pytest.fixture(scope="module")
@@ -156,12 +156,12 @@ def wait_until_running(handles: list[Handle]) -> None:
     eventually(lambda: all(handle.info().state == "running" for handle in handles))
 
 
-def test_handlers_have_the_environment_and_directory_of_the_worker_and_commands_do_not(app: Application) -> None:
+def test_handlers_inherit_worker_env_and_cwd_but_commands_do_not(app: Application) -> None:
     assert app.client.submit("surroundings").result() == ["secret", None, None, str(app.directory)]
     assert app.client.submit_command('test -z "$DATABASE_URL"').exception() is None
 
 
-def test_only_the_named_exceptions_are_retried_and_a_hook_cannot_hide_them(app: Application) -> None:
+def test_only_retry_on_exceptions_are_retried_and_hooks_cannot_swallow_them(app: Application) -> None:
     client = app.client.with_options(labels={"trace": "1"})
     for kind, attempts in (("connection", 3), ("value", 1)):
         handle = client.submit("fail", kind=kind)
@@ -177,7 +177,7 @@ def test_only_the_named_exceptions_are_retried_and_a_hook_cannot_hide_them(app: 
     later.cancel()
 
 
-def test_records_of_logging_are_live_output_and_in_the_log_of_the_worker(app: Application) -> None:
+def test_log_records_reach_live_output_and_worker_log(app: Application) -> None:
     gate = app.gate()
     text = "INFO shop: holding"
     handle = app.client.submit("hold", until=gate)
@@ -201,7 +201,7 @@ def test_concurrent_calls_share_one_process_and_one_slot(app: Application) -> No
     assert app.daemon.log.read_text().count(f"waiting in {calls[3].id}") == 1
 
 
-def test_logs_says_where_the_output_of_a_concurrent_call_is(app: Application) -> None:
+def test_logs_points_to_worker_log_for_concurrent_call(app: Application) -> None:
     gate = app.gate()
     call = app.client.submit("convert", number=4711, until=gate)
     eventually(lambda: "converting 4711" in app.daemon.log.read_text())
@@ -216,7 +216,7 @@ def test_logs_says_where_the_output_of_a_concurrent_call_is(app: Application) ->
     ("how", "expected"),
     [("hang", ["timeout"] * 2), ("exit", ["exception"]), ("group", ["exception"] * 2), ("date", ["exception"] * 2)],
 )
-def test_a_failed_concurrent_call_is_retried_by_the_rules_and_spares_others(app: Application, how, expected) -> None:
+def test_failed_concurrent_call_follows_retry_policy_and_spares_others(app: Application, how, expected) -> None:
     gate = app.gate()
     other = app.client.submit("wait", until=gate)
     wait_until_running([other])
@@ -226,11 +226,11 @@ def test_a_failed_concurrent_call_is_retried_by_the_rules_and_spares_others(app:
     assert (other.exception(), outcomes(other)) == (None, ["ok"])
 
 
-def started(handle: Handle) -> list[str | None]:
+def started_outcomes(handle: Handle) -> list[str | None]:
     return [outcome for outcome in outcomes(handle) if outcome != "preempted"]
 
 
-def test_a_call_that_crashes_fails_alone_and_99_others_succeed(app: Application) -> None:
+def test_crashing_call_fails_alone_and_99_others_succeed(app: Application) -> None:
     gate = app.gate()
     bad = app.client.submit("convert", number=0, until=gate, fault="crash")
     others = app.client.submit_many("convert", [{"number": number, "until": gate} for number in range(1, 100)])
@@ -238,16 +238,16 @@ def test_a_call_that_crashes_fails_alone_and_99_others_succeed(app: Application)
     gate.touch()
     eventually(lambda: "lost" in outcomes(bad))
     gate.with_suffix(".end").touch()
-    assert (bad.exception() is not None, started(bad)) == (True, ["lost", "signal"])
+    assert (bad.exception() is not None, started_outcomes(bad)) == (True, ["lost", "signal"])
     assert "Segmentation fault" in app.output(bad)
     assert [other.result() for other in others] == list(range(1, 100))
-    assert [started(other) for other in others] == [["lost", "ok"]] * 99
+    assert [started_outcomes(other) for other in others] == [["lost", "ok"]] * 99
 
 
 @pytest.mark.parametrize(
     ("blocks_s", "grace_s"), [pytest.param(3600, 0, id="killed"), pytest.param(9, 60, id="spared")]
 )
-def test_a_call_that_blocks_fails_alone_and_99_others_succeed(app: Application, blocks_s: int, grace_s: int) -> None:
+def test_blocking_call_fails_alone_and_99_others_succeed(app: Application, blocks_s: int, grace_s: int) -> None:
     gate = app.gate()
     client = app.client.with_options(timeout=6, grace=grace_s)
     # The other calls time out first.
@@ -259,10 +259,10 @@ def test_a_call_that_blocks_fails_alone_and_99_others_succeed(app: Application, 
     gate.with_suffix(".end").touch()
     assert [other.result() for other in others] == list(range(1, 100))
     assert bad.exception() is not None
-    assert started(bad) == ["lost", "timeout"]
+    assert started_outcomes(bad) == ["lost", "timeout"]
 
 
-def test_submit_works_after_a_fork_and_in_asyncio(app: Application) -> None:
+def test_submit_works_after_fork_and_in_asyncio(app: Application) -> None:
     program = """
 import asyncio, os, app
 app.surroundings.submit().result()
@@ -279,7 +279,7 @@ print(os.wait()[1], len(asyncio.run(main())), len(asyncio.run(main())))
     assert (done.stdout, done.stderr) == ("0 2 2\n", "")
 
 
-def test_a_deploy_lets_running_calls_finish_and_broken_code_changes_only_the_status(app: Application) -> None:
+def test_deploy_drains_running_calls_and_broken_code_keeps_old_handlers(app: Application) -> None:
     def versions() -> list[int]:
         return [app.client.submit("hold", until="/").result(), app.client.submit("wait", until="/").result()[0]]
 
@@ -300,7 +300,7 @@ def test_a_deploy_lets_running_calls_finish_and_broken_code_changes_only_the_sta
     eventually(lambda: not app.problems())
 
 
-def test_tasks_wait_if_the_last_old_process_ends_while_the_code_is_broken(app: Application) -> None:
+def test_tasks_wait_if_last_old_process_exits_while_code_is_broken(app: Application) -> None:
     app.deploy("(")
     while app.daemon.offers_handlers():
         crash = app.client.submit("crash")
@@ -327,7 +327,7 @@ def test_twenty_deploys_under_load_interrupt_no_call(app: Application) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="PID namespaces require root")
-def test_as_process_1_taskd_collects_orphans_and_stops_at_term(tmp_path: Path) -> None:
+def test_as_pid_1_reaps_orphans_and_exits_on_sigterm(tmp_path: Path) -> None:
     with started_application(tmp_path, ("unshare", "--pid", "--fork", "--mount-proc", "--kill-child")) as app:
         assert app.daemon.process is not None
         unshare = app.daemon.process.pid
@@ -341,7 +341,7 @@ def test_as_process_1_taskd_collects_orphans_and_stops_at_term(tmp_path: Path) -
         assert app.daemon.wait_exit() == 0
 
 
-def test_a_rate_holds_while_the_leader_is_killed_every_five_seconds(tmp_path: Path) -> None:
+def test_rate_limit_holds_across_repeated_failovers(tmp_path: Path) -> None:
     calls: list[float] = []
 
     class Counting(BaseHTTPRequestHandler):
@@ -353,18 +353,18 @@ def test_a_rate_holds_while_the_leader_is_killed_every_five_seconds(tmp_path: Pa
         def log_message(self, *arguments: Any) -> None:
             pass
 
-    with ThreadingHTTPServer(("127.0.0.1", 0), Counting) as server, replicas(tmp_path, 2, 3) as made:
+    with ThreadingHTTPServer(("127.0.0.1", 0), Counting) as server, replicas(tmp_path, 2, 3) as cluster:
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        made.head.ok("PUT", "/v1/queues/mail", {"rate": 10})
+        cluster.head.ok("PUT", "/v1/queues/mail", {"rate": 10})
         task = {"type": "http", "http": {"url": f"http://127.0.0.1:{server.server_port}/"}, "queue": "mail"}
-        made.head.submit(*[task] * 400)
+        cluster.head.submit(*[task] * 400)
         for kills in range(1, 7):
             eventually(lambda: len(calls) >= 50 * kills)  # noqa: B023
-            leader = made.schedulers[eventually(lambda: leader_at(made.workers[0])) - 1]
+            leader = cluster.schedulers[eventually(lambda: leader_at(cluster.workers[0])) - 1]
             leader.kill()
             leader.start()
         eventually(lambda: len(calls) >= 350)
         server.shutdown()
-    busiest = max(bisect_left(calls, start + 10) - place for place, start in enumerate(calls))
+    busiest = max(bisect_left(calls, start + 10) - index for index, start in enumerate(calls))
     print(f"at most {busiest} calls in 10 s")
     assert busiest <= 110

@@ -19,21 +19,21 @@ def rows_of(scheduler: Daemon) -> list[tuple[object, ...]]:
         return connection.execute("SELECT id, state, epoch, lsn, record FROM tasks ORDER BY id").fetchall()
 
 
-def counting(mark: Path) -> dict[str, object]:
+def marking_task(mark: Path) -> dict[str, object]:
     """Return a task that appends a line to `mark` on each run."""
     return {"type": "command", "shell": f"echo run >> {mark}"}
 
 
-def test_a_single_scheduler_goes_on_from_its_backup(fresh: Cluster, tmp_path: Path) -> None:
+def test_single_scheduler_resumes_from_backup(fresh: Cluster, tmp_path: Path) -> None:
     settings = {"TASKD_NETWORK_MDNS": "false", "TASKD_SCHEDULER_EMPTY_WAIT_S": "1"}
     node = fresh.add("node", "scheduler,worker", env=settings).start()
-    ended = node.submit(counting(tmp_path / "ended"))
-    node.wait(ended)
-    waiting = node.submit({**counting(tmp_path / "waiting"), "delay": 3})
+    finished = node.submit(marking_task(tmp_path / "ended"))
+    node.wait(finished)
+    waiting = node.submit({**marking_task(tmp_path / "waiting"), "delay": 3})
     file = tmp_path / "backup.tar"
-    made = taskd("backup", str(file), "--json", socket=node.socket)
-    assert made.returncode == 0, made.stderr
-    assert json.loads(made.stdout)["node_name"] == "node"
+    backup = taskd("backup", str(file), "--json", socket=node.socket)
+    assert backup.returncode == 0, backup.stderr
+    assert json.loads(backup.stdout)["node_name"] == "node"
     assert file.stat().st_mode & 0o777 == 0o600
     assert taskd("backup", str(file), socket=node.socket).returncode == 1, "must not overwrite an existing backup"
     refused = taskd("restore", str(file), "--state-dir", str(node.home), "--key-file", str(node.key), "--force")
@@ -41,19 +41,19 @@ def test_a_single_scheduler_goes_on_from_its_backup(fresh: Cluster, tmp_path: Pa
     assert "another daemon" in refused.stderr
 
     epoch = node.ok("GET", "/v1/cluster")["term"]
-    later = node.submit(counting(tmp_path / "later"))
+    later = node.submit(marking_task(tmp_path / "later"))
     node.wait(later)
     node.kill()
     restore(node, file, "--force")
     node.start()
     view = node.ok("GET", "/v1/cluster")
     assert view["term"] > epoch
-    assert node.ask("GET", f"/v1/tasks/{later[0]}")[0] == 404, "tasks newer than the backup are gone"
-    assert node.wait([*ended, *waiting])[waiting[0]]["state"] == "succeeded"
+    assert node.request("GET", f"/v1/tasks/{later[0]}")[0] == 404, "tasks newer than the backup are gone"
+    assert node.wait([*finished, *waiting])[waiting[0]]["state"] == "succeeded"
     assert (tmp_path / "ended").read_text() == "run\n", "finished tasks must not run again"
 
 
-def test_a_task_that_outlives_its_row_is_a_problem_until_it_ends(fresh: Cluster, tmp_path: Path) -> None:
+def test_running_task_missing_from_backup_is_reported_until_it_exits(fresh: Cluster, tmp_path: Path) -> None:
     settings = {"TASKD_NETWORK_MDNS": "false", "TASKD_SCHEDULER_EMPTY_WAIT_S": "1"}
     address = f"127.0.0.1:{free_port()}"
     head = fresh.add("head", "scheduler", "--listen", address, env=settings).start()
@@ -75,57 +75,57 @@ def test_a_task_that_outlives_its_row_is_a_problem_until_it_ends(fresh: Cluster,
     eventually(lambda: not problems(), 60)
 
 
-def test_an_old_copy_joins_a_cluster_and_brings_nothing_back(tmp_path: Path) -> None:
-    with replicas(tmp_path / "cluster", 2, 1) as made:
-        first, second = made.schedulers
-        before = first.submit(*(counting(tmp_path / f"before{number}") for number in range(5)))
-        held = first.submit({**counting(tmp_path / "held"), "delay": 1})
+def test_stale_restore_rejoins_cluster_without_rerunning_tasks(tmp_path: Path) -> None:
+    with replicas(tmp_path / "cluster", 2, 1) as cluster:
+        first, second = cluster.schedulers
+        before = first.submit(*(marking_task(tmp_path / f"before{number}") for number in range(5)))
+        delayed = first.submit({**marking_task(tmp_path / "held"), "delay": 1})
         file = tmp_path / "backup.tar"
-        with Load(made.history, second, pause_s=0) as load:
+        with Load(cluster.history, second, pause_s=0) as load:
             load.wait_for(20)
             assert taskd("backup", str(file), socket=first.socket).returncode == 0
             load.wait_for(20)
-        after = first.submit(*(counting(tmp_path / f"after{number}") for number in range(5)))
-        first.wait([*before, *held, *after])
+        after = first.submit(*(marking_task(tmp_path / f"after{number}") for number in range(5)))
+        first.wait([*before, *delayed, *after])
 
         first.kill()
-        made.wait_leader(2, second)
-        late = second.submit(*(counting(tmp_path / f"late{number}") for number in range(5)))
+        cluster.wait_leader(2, second)
+        late = second.submit(*(marking_task(tmp_path / f"late{number}") for number in range(5)))
         restore(first, file, "--force")
         first.start()
-        made.wait_leader(1)
-        made.wait_in_sync(2)
-        results = first.wait([*before, *held, *after, *late])
+        cluster.wait_leader(1)
+        cluster.wait_in_sync(2)
+        results = first.wait([*before, *delayed, *after, *late])
         assert {result["state"] for result in results.values()} == {"succeeded"}
         marks = [path for path in tmp_path.iterdir() if path.name.startswith(("before", "held", "after", "late"))]
         assert len(marks) == 16
         assert {path.read_text() for path in marks} == {"run\n"}, "nothing ran twice"
-        first.wait([one for submission in made.history.submissions for one in [submission.id] if one])
+        first.wait([one for submission in cluster.history.submissions for one in [submission.id] if one])
         eventually(lambda: rows_of(first) == rows_of(second))
 
 
-def test_a_copy_does_not_lead_while_its_original_is_running(fresh: Cluster, tmp_path: Path) -> None:
+def test_restored_clone_exits_while_original_is_running(fresh: Cluster, tmp_path: Path) -> None:
     settings = {"TASKD_NETWORK_MDNS": "false"}
     node = fresh.add("node", "scheduler", env=settings).start()
     file = tmp_path / "backup.tar"
     assert taskd("backup", str(file), socket=node.socket).returncode == 0
     listening = next(line for line in node.log.read_text().splitlines() if "listening" in line).split("address=")[1]
-    copy = fresh.add("copy", "scheduler", "--join", listening.split()[0], env=settings)
-    without_key = taskd("restore", str(file), "--state-dir", str(copy.home), "--key-file", str(tmp_path / "lost"))
+    clone = fresh.add("copy", "scheduler", "--join", listening.split()[0], env=settings)
+    without_key = taskd("restore", str(file), "--state-dir", str(clone.home), "--key-file", str(tmp_path / "lost"))
     assert (without_key.returncode, "taskd key import" in without_key.stderr) == (1, True)
-    assert not (copy.home / "scheduler").exists()
-    restore(copy, file)
-    copy.start(wait=False)
-    assert copy.wait_exit() == 1
-    assert "node id" in copy.log.read_text()
+    assert not (clone.home / "scheduler").exists()
+    restore(clone, file)
+    clone.start(wait=False)
+    assert clone.wait_exit() == 1
+    assert "node id" in clone.log.read_text()
     assert node.is_ready()
 
-    restore(copy, file, "--force", "--new-node")
-    copy.start()
+    restore(clone, file, "--force", "--new-node")
+    clone.start()
     eventually(lambda: any(view["replication"] == "in_sync" for view in node.ok("GET", "/v1/cluster")["replicas"]))
 
 
-def test_a_worker_keeps_nothing_to_back_up(shared: Cluster, tmp_path: Path) -> None:
+def test_backup_of_worker_fails(shared: Cluster, tmp_path: Path) -> None:
     worker = shared.daemons[1]
     done = taskd("backup", str(tmp_path / "b"), socket=worker.socket)
     assert done.returncode == 1
@@ -133,7 +133,7 @@ def test_a_worker_keeps_nothing_to_back_up(shared: Cluster, tmp_path: Path) -> N
     assert not list(tmp_path.iterdir())
 
 
-def test_a_backup_finds_the_scheduler_if_the_worker_has_the_usual_socket(shared: Cluster, tmp_path: Path) -> None:
+def test_backup_finds_scheduler_when_worker_has_default_socket(shared: Cluster, tmp_path: Path) -> None:
     (tmp_path / "taskd.sock").symlink_to(shared.daemons[1].socket)
     (tmp_path / "taskd-scheduler.sock").symlink_to(shared.head.socket)
     done = taskd("backup", str(tmp_path / "b"), socket=tmp_path / "taskd.sock")

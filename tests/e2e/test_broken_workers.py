@@ -22,13 +22,13 @@ from taskd.worker.supervisor.process_tree import descendants
 from tests.support.cluster import HANDLERS, Cluster, Daemon, eventually, supervisor_pid
 from tests.support.gate import NOT_APPLICABLE
 from tests.support.problems import assert_healthy, assert_shown
-from tests.support.stage import USER, open_directory
+from tests.support.runner_harness import USER, traversable_directory
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root to mount file systems and set limits")
 
 BROKEN = "worker1"
 SLOTS = {"TASKD_WORKER_SLOTS": "2"}
-ENTRY = "echo begin && sleep 0.2"
+COMMAND = "echo begin && sleep 0.2"
 WAIT_S = 60.0
 
 Json = dict[str, Any]
@@ -37,7 +37,7 @@ Json = dict[str, Any]
 @pytest.fixture
 def lab() -> Iterator[Cluster]:
     """A cluster that is not started yet. Its first worker's state directory is on a small separate disk."""
-    with open_directory() as directory:
+    with traversable_directory() as directory:
         disk = directory / BROKEN
         disk.mkdir()
         if subprocess.run(
@@ -56,7 +56,7 @@ def broken_worker(lab: Cluster) -> Daemon:
     return lab.daemons[1]
 
 
-def closed(lab: Cluster) -> dict[str, str]:
+def unavailable_workers(lab: Cluster) -> dict[str, str]:
     """Return the reason for each unavailable worker, by name."""
     return {
         node["name"]: node["unavailable_reason"]
@@ -65,30 +65,30 @@ def closed(lab: Cluster) -> dict[str, str]:
     }
 
 
-def wait_until_out_of_order(lab: Cluster, words: str) -> None:
+def wait_until_out_of_order(lab: Cluster, text: str) -> None:
     def problems() -> list[Json]:
-        return [it for it in lab.head.ok("GET", "/v1/cluster")["problems"] if words in it["text"]]
+        return [it for it in lab.head.ok("GET", "/v1/cluster")["problems"] if text in it["text"]]
 
     problem = eventually(problems, WAIT_S)[0]
-    assert list(eventually(lambda: closed(lab))) == [BROKEN]
-    assert closed(lab)[BROKEN].startswith("out of order: ")
+    assert list(eventually(lambda: unavailable_workers(lab))) == [BROKEN]
+    assert unavailable_workers(lab)[BROKEN].startswith("out of order: ")
     assert problem["node"] == BROKEN
-    assert_shown(lab.head, problem["kind"], words)
+    assert_shown(lab.head, problem["kind"], text)
 
 
-def wait_until_it_returns(lab: Cluster) -> None:
-    eventually(lambda: not closed(lab), WAIT_S)
+def wait_until_recovered(lab: Cluster) -> None:
+    eventually(lambda: not unavailable_workers(lab), WAIT_S)
     assert_healthy(lab.head)
-    (task,) = lab.head.submit({"shell": ENTRY, "constraints": [f"node={BROKEN}"]})
+    (task,) = lab.head.submit({"shell": COMMAND, "constraints": [f"node={BROKEN}"]})
     assert lab.head.wait([task])[task]["state"] == "succeeded"
 
 
-def run_entries(lab: Cluster, count: int, shell: str = ENTRY) -> None:
+def run_array(lab: Cluster, count: int, shell: str = COMMAND) -> None:
     """Run an array and assert that all tasks succeed, without retries and with `on_lost="fail"`."""
     with Client(lab.head.socket) as client:
         array = client.with_options(on_lost="fail").array(["sh", "-c", shell], numbers=f"1-{count}")
         assert array.wait(WAIT_S)
-        assert [entry for entry in array.results() if not entry.is_success] == []
+        assert [result for result in array.results() if not result.is_success] == []
 
 
 def fill(disk: Path) -> None:
@@ -121,46 +121,46 @@ def frozen(pid: int) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("is_known", [True, False], ids=["long before", "just before"])
-def test_a_full_disk_fails_no_entry(lab: Cluster, is_known: bool) -> None:
+def test_full_disk_fails_no_tasks(lab: Cluster, is_known: bool) -> None:
     lab.start(5, env=SLOTS)
     disk = broken_worker(lab).home
     fill(disk)
     if is_known:
         wait_until_out_of_order(lab, "is full")
-    run_entries(lab, 100)
+    run_array(lab, 100)
     wait_until_out_of_order(lab, "is full")
     (disk / "big").unlink()
-    wait_until_it_returns(lab)
+    wait_until_recovered(lab)
 
 
-def test_a_disk_without_inodes(lab: Cluster) -> None:
+def test_inode_exhaustion_fails_no_tasks(lab: Cluster) -> None:
     lab.start(2, env=SLOTS)
     files = broken_worker(lab).home / "many"
     files.mkdir()
     with contextlib.suppress(OSError):
         for number in range(1000):
             (files / str(number)).touch()
-    run_entries(lab, 16)
+    run_array(lab, 16)
     wait_until_out_of_order(lab, "has too many files")
     for file in files.iterdir():
         file.unlink()
-    wait_until_it_returns(lab)
+    wait_until_recovered(lab)
 
 
-def test_working_directories_on_a_read_only_disk(lab: Cluster) -> None:
+def test_read_only_task_directory_fails_no_tasks(lab: Cluster) -> None:
     tasks = lab.directory / BROKEN / "worker" / "tasks"
     tasks.parent.mkdir(0o700)
     tasks.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "tmpfs", tasks], check=True)
     lab.start(2, env=SLOTS)
     subprocess.run(["mount", "-o", "remount,ro", tasks], check=True)
-    run_entries(lab, 16)
+    run_array(lab, 16)
     wait_until_out_of_order(lab, f"the disk of {tasks} is read-only")
     subprocess.run(["mount", "-o", "remount,rw", tasks], check=True)
-    wait_until_it_returns(lab)
+    wait_until_recovered(lab)
 
 
-def test_commands_that_run_when_the_disk_fills_name_the_disk(lab: Cluster) -> None:
+def test_running_commands_report_full_disk(lab: Cluster) -> None:
     lab.start(1, env=SLOTS)
     is_full = lab.directory / "is_full"
     wait = f"while [ ! -e {is_full} ]; do sleep 0.05; done"
@@ -176,35 +176,35 @@ def test_commands_that_run_when_the_disk_fills_name_the_disk(lab: Cluster) -> No
 # -- Supervisor --------------------------------------------------------------------------------------------------------
 
 
-def test_entries_leave_a_frozen_supervisor_and_run_once(lab: Cluster) -> None:
+def test_tasks_are_requeued_from_frozen_supervisor_and_run_once(lab: Cluster) -> None:
     lab.start(2, env=SLOTS)
     runs = lab.directory / "runs"
     with frozen(supervisor_pid(broken_worker(lab).home)):
-        run_entries(lab, 16, f"echo $TASKD_INDEX >> {runs}; sleep 0.2")
+        run_array(lab, 16, f"echo $TASKD_INDEX >> {runs}; sleep 0.2")
         wait_until_out_of_order(lab, "the task supervisor is not responding")
-    wait_until_it_returns(lab)
+    wait_until_recovered(lab)
     assert len(runs.read_text().split()) == 16
 
 
-def test_an_idle_worker_notices_a_frozen_supervisor(lab: Cluster) -> None:
+def test_idle_worker_detects_frozen_supervisor(lab: Cluster) -> None:
     lab.start(1, env=SLOTS)
     with frozen(supervisor_pid(broken_worker(lab).home)):
         wait_until_out_of_order(lab, "is not responding")
-    wait_until_it_returns(lab)
+    wait_until_recovered(lab)
 
 
-def test_a_supervisor_that_cannot_be_started(lab: Cluster) -> None:
+def test_supervisor_start_failure_fails_no_tasks(lab: Cluster) -> None:
     lab.start(2, env=SLOTS)
     home = broken_worker(lab).home
     pid = supervisor_pid(home)
-    obstacle = home / "worker" / "tasks.sock"
-    obstacle.unlink()
-    obstacle.mkdir()
+    blocker = home / "worker" / "tasks.sock"
+    blocker.unlink()
+    blocker.mkdir()
     os.kill(pid, signal.SIGKILL)
-    run_entries(lab, 16)
+    run_array(lab, 16)
     wait_until_out_of_order(lab, "cannot be reached or started")
-    obstacle.rmdir()
-    wait_until_it_returns(lab)
+    blocker.rmdir()
+    wait_until_recovered(lab)
 
 
 # -- File descriptor and process limits --------------------------------------------------------------------------------
@@ -217,32 +217,32 @@ def pid_of(lab: Cluster, who: str) -> int:
 
 
 @pytest.mark.parametrize("who", ["worker", "supervisor"])
-def test_too_few_file_descriptors(lab: Cluster, who: str) -> None:
+def test_file_descriptor_exhaustion_fails_no_tasks(lab: Cluster, who: str) -> None:
     lab.start(2, env=SLOTS)
     with limited(pid_of(lab, who), resource.RLIMIT_NOFILE, 3):
-        run_entries(lab, 16)
+        run_array(lab, 16)
         wait_until_out_of_order(lab, who)
-    wait_until_it_returns(lab)
+    wait_until_recovered(lab)
 
 
-def test_too_few_processes_by_the_limit_of_a_user(lab: Cluster) -> None:
+def test_rlimit_nproc_exhaustion_fails_no_tasks(lab: Cluster) -> None:
     """RLIMIT_NPROC does not apply to root, so tasks run as another user. They inherit the supervisor's hard limit,
     which root cannot raise again in a container. A new supervisor starts with the original limit.
     """
     lab.start(2, env={**SLOTS, "TASKD_WORKER_TASK_USER": USER})
     supervisor = pid_of(lab, "supervisor")
     resource.prlimit(supervisor, resource.RLIMIT_NPROC, (1, 1))
-    run_entries(lab, 16)
+    run_array(lab, 16)
     wait_until_out_of_order(lab, "cannot start processes")
     os.kill(supervisor, signal.SIGTERM)
-    wait_until_it_returns(lab)
+    wait_until_recovered(lab)
 
 
 @contextlib.contextmanager
 def without_new_processes(pid: int) -> Iterator[None]:
     """Temporarily move a process into a cgroup that is at its pids.max."""
-    top = Path("/sys/fs/cgroup/pids")
-    group = top / f"taskd-test-{pid}"
+    root = Path("/sys/fs/cgroup/pids")
+    group = root / f"taskd-test-{pid}"
     try:
         group.mkdir()
     except OSError:
@@ -253,21 +253,21 @@ def without_new_processes(pid: int) -> Iterator[None]:
         yield
     finally:
         for member in (group / "cgroup.procs").read_text().split():
-            (top / "cgroup.procs").write_text(member)
+            (root / "cgroup.procs").write_text(member)
         eventually(lambda: not (group / "tasks").read_text())  # An exiting thread is not moved.
         group.rmdir()
 
 
 @pytest.mark.parametrize("who", ["worker", "supervisor"])
-def test_too_few_processes_by_a_control_group(lab: Cluster, who: str) -> None:
+def test_cgroup_pids_exhaustion_fails_no_tasks(lab: Cluster, who: str) -> None:
     lab.start(2, env=SLOTS)
     with without_new_processes(pid_of(lab, who)):
-        run_entries(lab, 16)
+        run_array(lab, 16)
         wait_until_out_of_order(lab, "cannot start processes")
-    wait_until_it_returns(lab)
+    wait_until_recovered(lab)
 
 
-def test_a_journal_is_synced_while_no_thread_can_be_started(tmp_path: Path) -> None:
+def test_journal_syncs_when_no_thread_can_be_started(tmp_path: Path) -> None:
     """A worker syncs its journal only when a result waits for the leader, so the first sync can come late."""
     with contextlib.closing(Journal.open(tmp_path / "journal")) as journal, without_new_processes(os.getpid()):
         asyncio.run(journal.sync())
@@ -276,14 +276,14 @@ def test_a_journal_is_synced_while_no_thread_can_be_started(tmp_path: Path) -> N
 # -- Other task types --------------------------------------------------------------------------------------------------
 
 
-def test_functions_leave_a_frozen_supervisor(lab: Cluster) -> None:
+def test_function_calls_are_requeued_from_frozen_supervisor(lab: Cluster) -> None:
     lab.start(2, env=SLOTS)
     with frozen(pid_of(lab, "supervisor")), Executor(socket=lab.head.socket) as executor:
         futures = [executor.submit(time.sleep, 0.2) for _ in range(8)]
         assert [future.result(WAIT_S) for future in futures] == [None] * 8
 
 
-def test_handlers_return_with_their_worker(lab: Cluster) -> None:
+def test_handlers_restart_when_worker_recovers(lab: Cluster) -> None:
     lab.start(1, env=HANDLERS)
     supervisor = pid_of(lab, "supervisor")
     with without_new_processes(supervisor):
@@ -295,7 +295,7 @@ def test_handlers_return_with_their_worker(lab: Cluster) -> None:
     assert {result["state"] for result in lab.head.wait(tasks).values()} == {"succeeded"}
 
 
-def test_handlers_are_loaded_when_a_worker_that_started_out_of_order_returns(lab: Cluster) -> None:
+def test_handlers_load_when_worker_recovers_from_broken_start(lab: Cluster) -> None:
     tasks = lab.directory / BROKEN / "worker" / "tasks"
     lab.start(1, env=HANDLERS)
     worker = broken_worker(lab)
@@ -308,12 +308,12 @@ def test_handlers_are_loaded_when_a_worker_that_started_out_of_order_returns(lab
     assert lab.head.wait([task])[task]["state"] == "succeeded"
 
 
-def test_output_is_kept_if_the_worker_runs_out_of_descriptors_meanwhile(lab: Cluster) -> None:
+def test_output_survives_file_descriptor_exhaustion(lab: Cluster) -> None:
     lab.start(1, env=SLOTS)
-    may_end = lab.directory / "may_end"
-    (task,) = lab.head.submit({"shell": f"while [ ! -e {may_end} ]; do sleep 0.05; done; echo kept"})
+    gate = lab.directory / "may_end"
+    (task,) = lab.head.submit({"shell": f"while [ ! -e {gate} ]; do sleep 0.05; done; echo kept"})
     eventually(lambda: lab.head.ok("GET", f"/v1/tasks/{task}")["state"] == "running")
     with limited(pid_of(lab, "worker"), resource.RLIMIT_NOFILE, 3):
-        may_end.touch()
+        gate.touch()
         assert lab.head.wait([task])[task]["state"] == "succeeded"
     assert lab.head.ok("GET", f"/v1/tasks/{task}/output?stream=stdout") == "kept\n"

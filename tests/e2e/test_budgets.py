@@ -60,17 +60,17 @@ def counting(tmp_path_factory: pytest.TempPathFactory, service_url: str) -> Iter
     """A cluster in which each daemon counts its function calls in the file ROLE.calls."""
     address = f"127.0.0.1:{free_port()}"
     env = {**HANDLERS, **ENVIRONMENT, "PYTHONPATH": str(Path(__file__).parents[2])}
-    with closing(Cluster(tmp_path_factory.mktemp("counting"))) as made:
+    with closing(Cluster(tmp_path_factory.mktemp("counting"))) as lab:
         for role, option in zip(ROLES, ("--listen", "--join"), strict=True):
-            counter = made.directory / f"{role}.calls"
+            counter = lab.directory / f"{role}.calls"
             counter.write_bytes(bytes(8))
             with pytest.MonkeyPatch.context() as patch:
                 patch.setattr(Daemon, "module", "tests.support.counting_daemon")
                 patch.setattr(Daemon, "is_forked", False)
-                made.add(role, role, option, address, env={**env, "CALL_COUNT": str(counter)}).start()
-        made.daemons[1].ok("PUT", "/v1/node/services/sleepy", {"url": service_url})
-        eventually(lambda: made.head.ok("GET", "/v1/handlers")["handlers"])
-        yield made
+                lab.add(role, role, option, address, env={**env, "CALL_COUNT": str(counter)}).start()
+        lab.daemons[1].ok("PUT", "/v1/node/services/sleepy", {"url": service_url})
+        eventually(lambda: lab.head.ok("GET", "/v1/handlers")["handlers"])
+        yield lab
 
 
 @pytest.fixture(scope="module")
@@ -80,16 +80,16 @@ def traced(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         pytest.skip("needs strace, and permission to trace a child process")
     address = f"127.0.0.1:{free_port()}"
     env = {**ENVIRONMENT, "PATH": "/usr/bin:/bin"}
-    with closing(Cluster(tmp_path_factory.mktemp("traced"))) as made:
-        made.add("scheduler", "scheduler", "--listen", address, env=env).start()
+    with closing(Cluster(tmp_path_factory.mktemp("traced"))) as lab:
+        lab.add("scheduler", "scheduler", "--listen", address, env=env).start()
         options = ("--daemonize", "--follow-forks", f"--trace=!{UNCOUNTED_SYSTEM_CALLS}", "--signal=none", "-qq")
-        strace = (shutil.which("strace") or "", *options, f"--output={made.directory}/trace")
-        worker = made.add("worker", "worker", "--join", address, env=env, prefix=strace)
+        strace = (shutil.which("strace") or "", *options, f"--output={lab.directory}/trace")
+        worker = lab.add("worker", "worker", "--join", address, env=env, prefix=strace)
         worker.is_forked = False
         worker.start()
         # The label appears once the file server has started.
-        eventually(lambda: any("files" in (it.get("labels") or {}) for it in made.head.ok("GET", "/v1/nodes")["nodes"]))
-        yield made
+        eventually(lambda: any("files" in (it.get("labels") or {}) for it in lab.head.ok("GET", "/v1/nodes")["nodes"]))
+        yield lab
 
 
 def costs_per_task(lab: Cluster, kind: str, count: int, read_counters: Callable[[], list[int]]) -> list[float]:

@@ -16,7 +16,7 @@ BOTH = "scheduler,worker"
 LAB = {"TASKD_NODE_CLUSTER": "lab"}
 
 
-def refusal(daemon: Daemon) -> str:
+def mismatch_error(daemon: Daemon) -> str:
     """Start the daemon with the cluster name `lab`, expect it to fail, and return its log."""
     daemon.log.write_text("")
     assert daemon.start(wait=False, env=LAB).wait_exit() == 2, "the units have RestartPreventExitStatus=2"
@@ -28,12 +28,12 @@ def follow(message: str, advice: str) -> None:
     subprocess.run(["sh", "-c", message.partition(advice)[2].splitlines()[1]], check=True)
 
 
-def changed_at(top: Path) -> dict[Path, int]:
-    return {path: path.lstat().st_ctime_ns for path in top.rglob("*")}
+def ctimes(root: Path) -> dict[Path, int]:
+    return {path: path.lstat().st_ctime_ns for path in root.rglob("*")}
 
 
 @pytest.mark.parametrize("source", ["option", "setting", "environment"])
-def test_another_name_is_refused_for_each_role_and_nothing_changes(
+def test_other_cluster_name_is_rejected_without_touching_state(
     fresh: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, source: str
 ) -> None:
     head = fresh.add("head", "scheduler").start()
@@ -44,25 +44,25 @@ def test_another_name_is_refused_for_each_role_and_nothing_changes(
     if source == "environment":
         monkeypatch.setenv("TASKD_NODE_CLUSTER", "lab")
     start = [sys.executable, "-m", "taskd", "start", "--state-dir", str(head.home), "--key-file", str(fresh.key)]
-    before = changed_at(head.home)
+    before = ctimes(head.home)
     for role in ("scheduler", "worker"):
         command = [*start, "--role", role, *options]
-        refused = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
-        assert refused.returncode == 2
-        assert "belongs to the cluster 'default', not to 'lab'" in refused.stderr
-    assert changed_at(head.home) == before
+        rejected = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+        assert rejected.returncode == 2
+        assert "belongs to the cluster 'default', not to 'lab'" in rejected.stderr
+    assert ctimes(head.home) == before
     assert _check_state_dir(Config(node=NodeSection(state_dir=str(head.home), cluster="lab"))).level == NOTE
     head.start(env={"TASKD_NODE_CLUSTER": "default"})
 
 
-def test_a_renamed_cluster_keeps_its_tasks_and_nodes(fresh: Cluster) -> None:
+def test_renamed_cluster_keeps_tasks_and_nodes(fresh: Cluster) -> None:
     head, worker = fresh.start().daemons
     earlier = head.submit({"argv": ["true"]})
     head.wait(earlier)
     worker.stop()
     head.stop()
     for daemon in (head, worker):
-        follow(refusal(daemon), "To rename")
+        follow(mismatch_error(daemon), "To rename")
         daemon.start(env=LAB)
     results = head.wait(earlier + head.submit({"argv": ["true"]}))
     assert [result["state"] for result in results.values()] == ["succeeded"] * 2
@@ -71,20 +71,20 @@ def test_a_renamed_cluster_keeps_its_tasks_and_nodes(fresh: Cluster) -> None:
     assert head.start(wait=False).wait_exit() == 2, "the old name must now be rejected"
 
 
-def test_a_machine_moves_to_another_cluster_without_its_tasks(fresh: Cluster) -> None:
+def test_machine_moves_to_another_cluster_without_its_tasks(fresh: Cluster) -> None:
     lab = fresh.add("lab", "scheduler", env=LAB).start()
     moving = fresh.add("moving", BOTH).start()
     (earlier,) = moving.wait(moving.submit({"argv": ["true"]}))
     moving.stop()
-    follow(refusal(moving), "To move")
+    follow(mismatch_error(moving), "To move")
     moving.start(env=LAB)
     (result,) = lab.wait(lab.submit({"argv": ["true"]})).values()
     assert result["state"] == "succeeded"
-    assert lab.ask("GET", f"/v1/tasks/{earlier}")[0] == 404
+    assert lab.request("GET", f"/v1/tasks/{earlier}")[0] == 404
     assert (moving.home / "scheduler.other-cluster-1/taskd.db").exists()
 
 
-def test_a_damaged_name_is_not_replaced_silently(fresh: Cluster) -> None:
+def test_corrupt_name_file_is_not_silently_replaced(fresh: Cluster) -> None:
     head = fresh.add("head", "scheduler").start()
     head.stop()
     (head.home / "scheduler/cluster-name").write_text("")

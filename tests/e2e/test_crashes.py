@@ -31,7 +31,7 @@ def check_record(head: Daemon, ids: list[str]) -> None:
         assert [attempt["outcome"] for attempt in attempts].count("ok") == 1
 
 
-def test_kill_of_the_scheduler_loses_nothing_and_restarts_nothing_needlessly(fresh: Cluster, tmp_path: Path) -> None:
+def test_scheduler_kill_loses_and_reruns_no_tasks(fresh: Cluster, tmp_path: Path) -> None:
     fresh.start(2, env={"TASKD_WORKER_SLOTS": "2"})
     head = fresh.head
     release = tmp_path / "release"
@@ -50,7 +50,7 @@ def test_kill_of_the_scheduler_loses_nothing_and_restarts_nothing_needlessly(fre
     assert max(runs(tmp_path / "marks")) == 1, "workers must keep their tasks, so none runs twice"
 
 
-def test_kill_of_a_worker_moves_its_work(fresh: Cluster, tmp_path: Path) -> None:
+def test_worker_kill_reassigns_its_tasks(fresh: Cluster, tmp_path: Path) -> None:
     fresh.start(2, env={"TASKD_WORKER_SLOTS": "2"})
     head, victim = fresh.head, fresh.daemons[1]
     ids = submit_marks(head, tmp_path / "marks", TASKS)
@@ -62,7 +62,7 @@ def test_kill_of_a_worker_moves_its_work(fresh: Cluster, tmp_path: Path) -> None
     assert min(runs(tmp_path / "marks")) >= 1
 
 
-def test_handlers_survive_kills_of_both(fresh: Cluster) -> None:
+def test_handler_tasks_survive_worker_and_scheduler_kills(fresh: Cluster) -> None:
     fresh.start(2, env=HANDLERS)
     head = fresh.head
     ids = head.submit(*[{"type": "add", "params": {"left": number}} for number in range(TASKS * 5)])
@@ -73,7 +73,7 @@ def test_handlers_survive_kills_of_both(fresh: Cluster) -> None:
     assert [results[task]["result"] for task in ids] == [number + 1 for number in range(TASKS * 5)]
 
 
-def test_a_restart_with_a_great_many_kinds_of_tasks(fresh: Cluster) -> None:
+def test_restart_with_many_scheduling_classes(fresh: Cluster) -> None:
     """Each task requests a different amount, so each heads its own queue. After the restart, all are only on disk."""
     head = fresh.start(0).head
     ids = head.submit(*[{"argv": ["true"], "resources": {"disk": number}} for number in range(1, 1501)])
@@ -83,12 +83,12 @@ def test_a_restart_with_a_great_many_kinds_of_tasks(fresh: Cluster) -> None:
     assert {result["state"] for result in head.wait(ids).values()} == {"cancelled"}
 
 
-def test_a_scheduler_that_stops_keeps_where_its_workers_were(fresh: Cluster) -> None:
+def test_scheduler_persists_worker_addresses_on_stop(fresh: Cluster) -> None:
     fresh.start(1)
     fresh.wait_for_workers(1)
     fresh.head.stop()
-    (kept,) = fresh.directory.rglob("addresses.json")
-    assert kept.parent.name == "scheduler"
-    assert "127.0.0.1" in kept.read_text()
+    (saved,) = fresh.directory.rglob("addresses.json")
+    assert saved.parent.name == "scheduler"
+    assert "127.0.0.1" in saved.read_text()
     fresh.head.start()
     fresh.wait_for_workers(1)

@@ -21,7 +21,7 @@ from taskd.client import Handle
 from taskd.schema.curves import TaskCurves
 from tests.support.cluster import eventually, free_port
 from tests.support.replicas import Replicas, replicas
-from tests.support.stage import descendants
+from tests.support.runner_harness import descendants
 
 PRINT = 'for i in 1 2 3; do echo "epoch $i loss=0.$i"; done'
 LOSSES = [0.1, 0.2, 0.3]
@@ -29,8 +29,8 @@ LOSSES = [0.1, 0.2, 0.3]
 
 @pytest.fixture
 def lab(tmp_path: Path) -> Iterator[Replicas]:
-    with replicas(tmp_path, 2, 1) as made:
-        yield made
+    with replicas(tmp_path, 2, 1) as cluster:
+        yield cluster
 
 
 @pytest.fixture
@@ -39,8 +39,8 @@ def client(lab: Replicas) -> Iterator[Client]:
         yield opened
 
 
-def taskd(lab: Replicas, verb: str, *words: str) -> list[str]:
-    return [sys.executable, "-m", "taskd", verb, "--socket", str(lab.schedulers[1].socket), *words]
+def taskd(lab: Replicas, verb: str, *args: str) -> list[str]:
+    return [sys.executable, "-m", "taskd", verb, "--socket", str(lab.schedulers[1].socket), *args]
 
 
 def losses(handle: Handle) -> list[float | None]:
@@ -48,7 +48,7 @@ def losses(handle: Handle) -> list[float | None]:
     return task.curves["loss"].y if task.curves else []
 
 
-def test_the_table_says_that_a_machine_is_away(lab: Replicas, client: Client) -> None:
+def test_table_reports_disconnected_worker(lab: Replicas, client: Client) -> None:
     (array,) = lab.head.submit({"shell": f"{PRINT}; sleep 1000", "array": {"names": ["n"], "items": [["1"]]}})
     sweep = client.handle(array)
     eventually(lambda: sweep.table()[0].get("output.loss"))
@@ -57,7 +57,7 @@ def test_the_table_says_that_a_machine_is_away(lab: Replicas, client: Client) ->
     eventually(lambda: sweep.table()[0].get("reason") == "its machine is not connected")
 
 
-def test_output_and_curve_return_with_a_machine_that_has_lost_its_power(lab: Replicas, client: Client) -> None:
+def test_output_and_curve_survive_worker_power_loss(lab: Replicas, client: Client) -> None:
     task = client.submit_command(f"{PRINT}; sleep 1000", on_lost="fail")
     eventually(lambda: losses(task) == LOSSES)
     (worker,) = lab.workers
@@ -73,7 +73,7 @@ def test_output_and_curve_return_with_a_machine_that_has_lost_its_power(lab: Rep
     assert (task.output().count(b"loss="), losses(task)) == (3, LOSSES)
 
 
-def test_metrics_fill_the_table_and_decide_nothing(lab: Replicas, client: Client, tmp_path: Path) -> None:
+def test_metrics_appear_in_table_but_not_in_results_or_inputs(lab: Replicas, client: Client, tmp_path: Path) -> None:
     script = f"""{PRINT}; until test -e {tmp_path}/go; do sleep 0.1; done; test $n = 1 || echo '{{"score": 7}}'"""
     (array,) = lab.head.submit({"shell": script, "array": {"names": ["n"], "items": [["1"], ["2"]]}})
     sweep = client.handle(array)
@@ -105,7 +105,7 @@ def test_metrics_fill_the_table_and_decide_nothing(lab: Replicas, client: Client
     ]
 
 
-def test_each_process_on_the_way_can_fail(lab: Replicas, client: Client) -> None:
+def test_curves_survive_reader_worker_and_leader_crashes(lab: Replicas, client: Client) -> None:
     worker = lab.workers[0]
     assert worker.process is not None
     handle = client.submit_command(f"{PRINT}; exec sleep 600")
@@ -124,7 +124,7 @@ def test_each_process_on_the_way_can_fail(lab: Replicas, client: Client) -> None
     handle.cancel()
 
 
-def test_a_curve_continues_over_attempts_and_retries(lab: Replicas, client: Client) -> None:
+def test_curve_continues_across_attempts_and_retries(lab: Replicas, client: Client) -> None:
     # Each attempt prints one more epoch than it saves.
     script = 'n=$(cat saved || echo 0); for i in 1 2 3; do echo "epoch $((n+i)) loss=$n"; done; echo $((n+2)) >saved'
     (task,) = lab.head.submit({"shell": f"{script}; sleep 4; exit 1", "fetch": ["saved"], "resume": True, "retries": 1})
@@ -134,7 +134,7 @@ def test_a_curve_continues_over_attempts_and_retries(lab: Replicas, client: Clie
     assert losses(retry) == [0, 0, 2, 2, 4, 4, 6, 6, 6]
 
 
-def test_of_deleted_output_the_end_remains(lab: Replicas, client: Client, tmp_path: Path) -> None:
+def test_curve_tail_survives_output_deletion(lab: Replicas, client: Client, tmp_path: Path) -> None:
     handle = client.submit_command("seq -f loss=%g 50000")
     handle.wait()
     (path,) = eventually(lambda: list(tmp_path.glob("**/output/*.stdout")))
@@ -144,7 +144,7 @@ def test_of_deleted_output_the_end_remains(lab: Replicas, client: Client, tmp_pa
 
 
 @pytest.mark.parametrize("case", ["own server", "beside the task", "after the end"])
-def test_exec_reaches_a_port(lab: Replicas, client: Client, case: str) -> None:
+def test_exec_forwards_port(lab: Replicas, client: Client, case: str) -> None:
     port = str(free_port())
     server = [sys.executable, "-m", "http.server", "--bind", "127.0.0.1", port]
     rest = {"own server": " ".join(server), "beside the task": "sleep 600", "after the end": "true"}[case]
@@ -156,8 +156,8 @@ def test_exec_reaches_a_port(lab: Replicas, client: Client, case: str) -> None:
         assert process.stderr is not None
         try:
             address = next(found[1] for line in process.stderr if (found := re.search(r"(http\S+) forwards", line)))
-            with urllib.request.urlopen(f"{address}page") as answer:
-                assert answer.read() == b"hello\n"
+            with urllib.request.urlopen(f"{address}page") as response:
+                assert response.read() == b"hello\n"
             handle.cancel()
             assert case != "own server" or process.wait(60) == 0
         finally:

@@ -17,10 +17,10 @@ from taskd import Client
 from taskd.client import endpoints
 from taskd.client.transport import Transport
 from tests.support.cluster import Daemon, eventually
-from tests.support.lan import lan, why_not
+from tests.support.lan import lan, lan_skip_reason
+from tests.support.other_user import OTHER_UID, as_other_user
 from tests.support.replicas import Replicas, replicas
-from tests.support.stage import open_directory
-from tests.support.strangers import STRANGER, stranger
+from tests.support.runner_harness import traversable_directory
 
 pytestmark = pytest.mark.namespaces
 
@@ -50,11 +50,15 @@ CLIENTS = {
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Replicas]:
     """Two schedulers, a worker with a slow link, and the client's worker."""
-    if why := why_not():
-        pytest.skip(why)
-    with open_directory() as directory, lan(4) as network, replicas(directory, 2, 2, network, SETTINGS) as made:
+    if reason := lan_skip_reason():
+        pytest.skip(reason)
+    with (
+        traversable_directory() as directory,
+        lan(4) as network,
+        replicas(directory, 2, 2, network, SETTINGS) as cluster,
+    ):
         network.limit(UPLOADER, RESULT_BYTES // UPLOAD_S)
-        yield made
+        yield cluster
 
 
 @pytest.fixture
@@ -69,25 +73,25 @@ def original(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 @contextmanager
 def mid_transfer(lab: Replicas, client: str, original: Path) -> Iterator[subprocess.Popen[bytes]]:
     """Start a client and wait until its node has part of a result that the leader is still receiving."""
-    lab.wait_until_whole()
-    near = lab.workers[1]
+    lab.wait_until_converged()
+    client_node = lab.workers[1]
     command = (*CLIENTS[client], "cp", str(original), "model")
-    variables = {**os.environ, "TASKD_SOCKET": str(near.socket)}
+    variables = {**os.environ, "TASKD_SOCKET": str(client_node.socket)}
     with subprocess.Popen(command, env=variables, stdin=subprocess.DEVNULL) as process:
         try:
-            eventually(lambda: arriving(near) & arriving(lab.schedulers[0]))
+            eventually(lambda: incoming_archives(client_node) & incoming_archives(lab.schedulers[0]))
             assert not os.listdir()
             yield process
         finally:
             process.kill()
 
 
-def arriving(daemon: Daemon) -> set[str]:
+def incoming_archives(daemon: Daemon) -> set[str]:
     return {path.stem for path in daemon.home.glob("*/files/*.new")}
 
 
 @pytest.mark.parametrize("client", CLIENTS)
-def test_a_result_is_downloaded_while_it_is_uploaded(lab: Replicas, original: Path, client: str) -> None:
+def test_result_is_downloaded_during_upload(lab: Replicas, original: Path, client: str) -> None:
     with mid_transfer(lab, client, original) as process:
         assert process.wait(60) == 0
     assert os.listdir() == ["model"]
@@ -95,7 +99,7 @@ def test_a_result_is_downloaded_while_it_is_uploaded(lab: Replicas, original: Pa
 
 
 @pytest.mark.parametrize("victim", ["leader", "worker", "client's node"])
-def test_the_file_is_intact_after_a_daemon_is_killed_mid_transfer(lab: Replicas, original: Path, victim: str) -> None:
+def test_file_is_intact_after_daemon_kill_mid_transfer(lab: Replicas, original: Path, victim: str) -> None:
     killed = {"leader": lab.schedulers[0], "worker": lab.workers[0], "client's node": lab.workers[1]}[victim]
     with mid_transfer(lab, "run", original) as process:
         killed.kill()
@@ -105,7 +109,7 @@ def test_the_file_is_intact_after_a_daemon_is_killed_mid_transfer(lab: Replicas,
     assert filecmp.cmp("model", original, shallow=False)
 
 
-def test_a_client_that_is_killed_mid_transfer_leaves_no_file(lab: Replicas, original: Path) -> None:
+def test_client_killed_mid_transfer_leaves_no_file(lab: Replicas, original: Path) -> None:
     with mid_transfer(lab, "run", original) as process:
         process.kill()
     with Client(lab.workers[1].socket) as client:
@@ -116,14 +120,14 @@ def test_a_client_that_is_killed_mid_transfer_leaves_no_file(lab: Replicas, orig
     assert filecmp.cmp(fetched, original, shallow=False)
 
 
-def test_only_the_owner_learns_the_name_of_the_archive(lab: Replicas, original: Path) -> None:
-    near = lab.workers[1]
-    with mid_transfer(lab, "run", original) as process, Transport(str(near.socket)) as transport:
-        (name,) = arriving(near)
-        task_id = near.ok("GET", "/v1/tasks/last")["id"]
-        with stranger(STRANGER):
-            seen = [near.ok("GET", f"/v1/tasks/{task_id}{path}") for path in ("", "/explain", "/result")]
-            seen += [near.ok("GET", "/v1/tasks"), *map(json.loads, transport.lines(endpoints.wait([task_id])))]
+def test_archive_name_is_visible_only_to_owner(lab: Replicas, original: Path) -> None:
+    client_node = lab.workers[1]
+    with mid_transfer(lab, "run", original) as process, Transport(str(client_node.socket)) as transport:
+        (name,) = incoming_archives(client_node)
+        task_id = client_node.ok("GET", "/v1/tasks/last")["id"]
+        with as_other_user(OTHER_UID):
+            seen = [client_node.ok("GET", f"/v1/tasks/{task_id}{path}") for path in ("", "/explain", "/result")]
+            seen += [client_node.ok("GET", "/v1/tasks"), *map(json.loads, transport.lines(endpoints.wait([task_id])))]
         assert process.wait(60) == 0
     assert seen[4]["progress"]["phase"] == "sending_results"
     assert name not in json.dumps(seen)

@@ -17,9 +17,9 @@ from taskd.client import ApiError, Client
 from taskd.client.files.task_files import TaskFiles
 from taskd.worker.supervisor.process_tree import descendants
 from tests.support.cluster import Daemon, eventually, supervisor_pid
-from tests.support.file_processes import file_process
+from tests.support.file_server_pid import find_file_server_pid
 from tests.support.replicas import Replicas
-from tests.support.stage import needs_root
+from tests.support.runner_harness import needs_root
 
 FILES = 3000
 CHECKSUM = "cd set && find . -type f | LC_ALL=C sort | xargs sha256sum | sha256sum"
@@ -28,24 +28,24 @@ DISKS = {"leader": "scheduler1/scheduler/files", "archives": "worker1/worker/fil
 
 @contextmanager
 def started(directory: Path) -> Iterator[Replicas]:
-    made = Replicas(directory)
+    lab = Replicas(directory)
     try:
-        yield made.build(2, 1, {"TASKD_WORKER_TASK_USER": "self", "TASKD_SCHEDULER_FREE_DISK_MIN_BYTES": "0"})
+        yield lab.build(2, 1, {"TASKD_WORKER_TASK_USER": "self", "TASKD_SCHEDULER_FREE_DISK_MIN_BYTES": "0"})
     finally:
-        made.close()
+        lab.close()
 
 
 @pytest.fixture(scope="module")
-def whole(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Replicas]:
-    with started(tmp_path_factory.mktemp("parts")) as made:
-        yield made
+def shared_lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Replicas]:
+    with started(tmp_path_factory.mktemp("parts")) as lab:
+        yield lab
 
 
 @pytest.fixture
-def made(whole: Replicas) -> Iterator[Replicas]:
-    whole.wait_until_whole()
-    yield whole
-    for daemon in whole.daemons:
+def lab(shared_lab: Replicas) -> Iterator[Replicas]:
+    shared_lab.wait_until_converged()
+    yield shared_lab
+    for daemon in shared_lab.daemons:
         if daemon.process is None:
             daemon.start()
 
@@ -63,11 +63,11 @@ def rewrite(numbers: range) -> None:
         Path(f"set/{number:04}").write_bytes(os.urandom(8000))
 
 
-def by_hand() -> bytes:
+def local_checksum() -> bytes:
     return subprocess.check_output(["sh", "-c", CHECKSUM])
 
 
-def by_task(client: Client, shell: str = CHECKSUM) -> bytes:
+def task_output(client: Client, shell: str = CHECKSUM) -> bytes:
     task = client.submit_command(shell, data=["set"])
     task.result(timeout=120)
     return task.output()
@@ -79,9 +79,9 @@ def archives_of(daemon: Daemon) -> dict[str, int]:
     return {dir_entry.name: dir_entry.inode() for dir_entry in dir_entries if len(dir_entry.name) == 64}
 
 
-def test_a_new_version_shares_the_files_of_its_old_parts(shared) -> None:
+def test_new_version_reuses_files_of_unchanged_parts(shared) -> None:
     def inodes() -> set[bytes]:
-        return set(by_task(client, "stat -c %i set/*").split())
+        return set(task_output(client, "stat -c %i set/*").split())
 
     with Client(shared.head.socket) as client:
         first = inodes()
@@ -90,38 +90,38 @@ def test_a_new_version_shares_the_files_of_its_old_parts(shared) -> None:
         second = inodes()
         assert len(archives_of(shared.head)) - len(stored) <= 3
         assert FILES > len(first & second) > FILES / 2
-        assert by_task(client) == by_hand()
+        assert task_output(client) == local_checksum()
 
-        by_task(client, "chmod u+w set/0000; echo changed > set/0000")
+        task_output(client, "chmod u+w set/0000; echo changed > set/0000")
         Path("set/1500c").touch()
-        assert by_task(client) == by_hand(), "a modified file must not be reused"
+        assert task_output(client) == local_checksum(), "a modified file must not be reused"
 
 
-def kill_worker(made: Replicas) -> None:
+def kill_worker(lab: Replicas) -> None:
     """Simulate a power cut: kill the daemon, file server, supervisor and shims together, then restart the worker."""
-    worker = made.workers[0]
+    worker = lab.workers[0]
     supervisor = supervisor_pid(worker.home)
-    for pid in (*descendants(supervisor), supervisor, file_process(worker)):
+    for pid in (*descendants(supervisor), supervisor, find_file_server_pid(worker)):
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
     worker.kill()
     worker.start()
 
 
-def kill_leader(made: Replicas) -> None:
-    os.kill(file_process(made.schedulers[0]), signal.SIGKILL)
-    made.schedulers[0].kill()
+def kill_leader(lab: Replicas) -> None:
+    os.kill(find_file_server_pid(lab.schedulers[0]), signal.SIGKILL)
+    lab.schedulers[0].kill()
 
 
-def wait_for(step: str, made: Replicas) -> Callable[[], object]:
+def wait_for(step: str, lab: Replicas) -> Callable[[], object]:
     """Return a function that blocks until a new transfer is partway through `step`."""
-    worker = made.workers[0]
+    worker = lab.workers[0]
     if step in ("unpack", "link"):
         old = set(worker.home.glob("worker/cache/*"))
         return lambda: eventually(
             lambda: any(any(new.glob("part-*")) for new in set(worker.home.glob("worker/cache/*")) - old)
         )
-    daemon = {"upload": made.schedulers[0], "copy": made.schedulers[1], "download": worker}[step]
+    daemon = {"upload": lab.schedulers[0], "copy": lab.schedulers[1], "download": worker}[step]
     seen = set(archives_of(daemon))
     count = len(seen)
 
@@ -134,19 +134,19 @@ def wait_for(step: str, made: Replicas) -> Callable[[], object]:
 
 @pytest.mark.parametrize("kill", [kill_leader, kill_worker])
 @pytest.mark.parametrize("step", ["upload", "copy", "download", "unpack", "link"])
-def test_a_machine_dies_at_each_step(made: Replicas, step: str, kill: Callable[[Replicas], None]) -> None:
-    standby = made.schedulers[1]
+def test_transfer_survives_crash_at_each_step(lab: Replicas, step: str, kill: Callable[[Replicas], None]) -> None:
+    standby = lab.schedulers[1]
     with Client(standby.socket) as client, ThreadPoolExecutor(1) as pool:
-        assert by_task(client) == by_hand()
+        assert task_output(client) == local_checksum()
         rewrite(range(1) if step == "link" else range(0, FILES, 10))
-        in_the_middle = wait_for(step, made)
+        wait_until_midway = wait_for(step, lab)
         sent_bytes = [0]
         client.files = TaskFiles(client.transport, lambda moved, size: sent_bytes.append(moved))
-        output = pool.submit(by_task, client)
-        in_the_middle()
+        output = pool.submit(task_output, client)
+        wait_until_midway()
         arrived = archives_of(standby)
-        kill(made)
-        assert output.result() == by_hand()
+        kill(lab)
+        assert output.result() == local_checksum()
     assert arrived.items() <= archives_of(standby).items(), "received parts must be retained"
     rounds = [moved for moved, following in pairwise(sent_bytes) if not following]
     assert sum(rounds) < 1.5 * FILES * 9728, "only in-flight parts may be resent"
@@ -154,31 +154,33 @@ def test_a_machine_dies_at_each_step(made: Replicas, step: str, kill: Callable[[
 
 @needs_root
 @pytest.mark.parametrize("disk", DISKS)
-def test_a_disk_fills_at_each_step(tmp_path: Path, disk: str) -> None:
-    place = tmp_path / "cluster" / DISKS[disk]
-    place.mkdir(parents=True, mode=0o700)
+def test_transfer_survives_full_disk_at_each_step(tmp_path: Path, disk: str) -> None:
+    mount_point = tmp_path / "cluster" / DISKS[disk]
+    mount_point.mkdir(parents=True, mode=0o700)
     with ExitStack() as stack:
-        if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=600m,mode=755", "tmpfs", place], check=False).returncode:
+        if subprocess.run(
+            ["mount", "-t", "tmpfs", "-o", "size=600m,mode=755", "tmpfs", mount_point], check=False
+        ).returncode:
             pytest.skip("tmpfs cannot be mounted")
-        stack.callback(subprocess.run, ["umount", "--lazy", place], check=True)
-        made = stack.enter_context(started(tmp_path / "cluster"))
-        client = stack.enter_context(Client(made.schedulers[0].socket))
-        assert by_task(client) == by_hand()
+        stack.callback(subprocess.run, ["umount", "--lazy", mount_point], check=True)
+        lab = stack.enter_context(started(tmp_path / "cluster"))
+        client = stack.enter_context(Client(lab.schedulers[0].socket))
+        assert task_output(client) == local_checksum()
         rewrite(range(0, FILES, 10))
-        filler = place / "filler"
-        in_the_middle = wait_for({"leader": "upload", "archives": "download", "cache": "unpack"}[disk], made)
+        filler = mount_point / "filler"
+        wait_until_midway = wait_for({"leader": "upload", "archives": "download", "cache": "unpack"}[disk], lab)
         # The disk fills only after the initial free-space checks have passed.
         subprocess.run(["fallocate", "-l", "400M", filler], check=True)
-        output = stack.enter_context(ThreadPoolExecutor(1)).submit(by_task, client)
-        in_the_middle()
+        output = stack.enter_context(ThreadPoolExecutor(1)).submit(task_output, client)
+        wait_until_midway()
         with suppress(OSError), filler.open("ab", buffering=0) as file:
             while file.write(bytes(16 << 20)):
                 pass
-        eventually(lambda: output.done() or made.schedulers[0].ok("GET", "/v1/cluster")["problems"], 100)
-        arrived = [archives_of(daemon) for daemon in made.schedulers]
+        eventually(lambda: output.done() or lab.schedulers[0].ok("GET", "/v1/cluster")["problems"], 100)
+        arrived = [archives_of(daemon) for daemon in lab.schedulers]
         filler.unlink()
-        if isinstance(refusal := output.exception(), ApiError):
-            assert (disk, refusal.code) == ("leader", "disk_full")
-        assert (by_task(client) if refusal else output.result()) == by_hand()
-        for daemon, before in zip(made.schedulers, arrived, strict=True):
+        if isinstance(error := output.exception(), ApiError):
+            assert (disk, error.code) == ("leader", "disk_full")
+        assert (task_output(client) if error else output.result()) == local_checksum()
+        for daemon, before in zip(lab.schedulers, arrived, strict=True):
             assert before.items() <= archives_of(daemon).items()

@@ -22,10 +22,10 @@ from taskd.core.tasks.spec import decode_record
 from taskd.files.archive import read_members
 from taskd.store.sqlite.schema import open_reader
 from tests.support.cluster import Cluster, UnixConnection, eventually, supervisor_pid
-from tests.support.lan import Lan, lan, why_not
+from tests.support.lan import Lan, lan, lan_skip_reason
 from tests.support.replicas import store_of
 
-REASON = why_not()
+REASON = lan_skip_reason()
 pytestmark = [pytest.mark.namespaces, pytest.mark.skipif(REASON is not None, reason=str(REASON))]
 
 LINK_BYTES_PER_S = 250_000
@@ -84,11 +84,11 @@ class Machine:
     def first_attempt(self) -> dict[str, Any]:
         """Wait for the first attempt to finish and return it."""
 
-        def ended() -> Any:
+        def finished_attempt() -> Any:
             attempt = self.head.ok("GET", f"/v1/tasks/{self.task}")["attempts"][0]
             return attempt if attempt["outcome"] else None
 
-        attempt: dict[str, Any] = eventually(ended, WAIT_S)
+        attempt: dict[str, Any] = eventually(finished_attempt, WAIT_S)
         return attempt
 
     def state(self) -> str:
@@ -165,7 +165,7 @@ def block_files(machine: Machine) -> None:
 delivering = Machine.wait_for_delivery
 
 
-class Way(NamedTuple):
+class DeliveryScenario(NamedTuple):
     """One way for an attempt to finish, and the expected result."""
 
     script: str
@@ -173,96 +173,106 @@ class Way(NamedTuple):
     outcome: str
     state: str
     fields: dict[str, Any] = {}  # noqa: RUF012  # never changed
-    lost_because: str = ""
+    lost_reason: str = ""
 
 
-ARRIVES = {
-    "exit": Way(EXITS, [], "ok", "succeeded"),
-    "failure": Way(FAILS, [], "exit_nonzero", "failed"),
-    "timeout": Way(SAVES_AT_TERM, [], "timeout", "timed_out", {"timeout": 3}),
-    "timeout and KILL": Way(IGNORES_TERM, [], "timeout", "timed_out", {"timeout": 3}),
-    "memory": Way(TAKES_MEMORY, [], "oom", "failed", {"memory": "100M"}),
-    "cancel": Way(SAVES_AT_TERM, [cancel], "preempted", "cancelled"),
-    "cancel and KILL": Way(IGNORES_TERM, [cancel], "signal", "cancelled"),
-    "cancels that do not count twice": Way(
+DELIVERED = {
+    "exit": DeliveryScenario(EXITS, [], "ok", "succeeded"),
+    "failure": DeliveryScenario(FAILS, [], "exit_nonzero", "failed"),
+    "timeout": DeliveryScenario(SAVES_AT_TERM, [], "timeout", "timed_out", {"timeout": 3}),
+    "timeout and KILL": DeliveryScenario(IGNORES_TERM, [], "timeout", "timed_out", {"timeout": 3}),
+    "memory": DeliveryScenario(TAKES_MEMORY, [], "oom", "failed", {"memory": "100M"}),
+    "cancel": DeliveryScenario(SAVES_AT_TERM, [cancel], "preempted", "cancelled"),
+    "cancel and KILL": DeliveryScenario(IGNORES_TERM, [cancel], "signal", "cancelled"),
+    "cancels that do not count twice": DeliveryScenario(
         SAVES_AT_TERM, [interrupt_run, delivering, cancel_by_filter, interrupt_run], "preempted", "cancelled"
     ),
-    "pause --stop": Way(SAVES_AT_TERM, [pause], "preempted", "queued"),
-    "stop": Way(SAVES_AT_TERM, [stop], "preempted", "queued"),
-    "cancel, then upgrade": Way(SAVES_AT_TERM, [cancel, delivering, upgrade], "preempted", "cancelled"),
-    "timeout, then stop": Way(SAVES_AT_TERM, [delivering, stop], "timeout", "timed_out", {"timeout": 3}),
-    "failure, then pause --stop": Way(FAILS, [delivering, pause], "exit_nonzero", "failed"),
-    "exit, then cancel": Way(EXITS, [delivering, cancel], "ok", "succeeded"),
-    "exit, then pause --stop": Way(EXITS, [delivering, pause], "ok", "succeeded"),
-    "exit, then drain": Way(EXITS, [delivering, drain], "ok", "succeeded"),
-    "exit, then stop": Way(EXITS, [delivering, stop], "ok", "succeeded"),
-    "exit, then upgrade": Way(EXITS, [delivering, upgrade], "ok", "succeeded"),
+    "pause --stop": DeliveryScenario(SAVES_AT_TERM, [pause], "preempted", "queued"),
+    "stop": DeliveryScenario(SAVES_AT_TERM, [stop], "preempted", "queued"),
+    "cancel, then upgrade": DeliveryScenario(SAVES_AT_TERM, [cancel, delivering, upgrade], "preempted", "cancelled"),
+    "timeout, then stop": DeliveryScenario(SAVES_AT_TERM, [delivering, stop], "timeout", "timed_out", {"timeout": 3}),
+    "failure, then pause --stop": DeliveryScenario(FAILS, [delivering, pause], "exit_nonzero", "failed"),
+    "exit, then cancel": DeliveryScenario(EXITS, [delivering, cancel], "ok", "succeeded"),
+    "exit, then pause --stop": DeliveryScenario(EXITS, [delivering, pause], "ok", "succeeded"),
+    "exit, then drain": DeliveryScenario(EXITS, [delivering, drain], "ok", "succeeded"),
+    "exit, then stop": DeliveryScenario(EXITS, [delivering, stop], "ok", "succeeded"),
+    "exit, then upgrade": DeliveryScenario(EXITS, [delivering, upgrade], "ok", "succeeded"),
 }
-GIVEN_UP = {
-    "second cancel": Way(
+ABANDONED = {
+    "second cancel": DeliveryScenario(
         SAVES_AT_TERM, [cancel, delivering, cancel], "preempted", "cancelled", {}, "the task was cancelled"
     ),
-    "second Ctrl-C": Way(
+    "second Ctrl-C": DeliveryScenario(
         SAVES_AT_TERM, [stop, delivering, stop], "preempted", "queued", {}, "its worker was told a second time to stop"
     ),
-    "shutdown": Way(EXITS, [delivering, shut_down], "preempted", "queued", {}, "the machine was shut down"),
-    "stop of the supervisor": Way(
+    "shutdown": DeliveryScenario(
+        EXITS, [delivering, shut_down], "preempted", "queued", {}, "the machine was shut down"
+    ),
+    "stop of the supervisor": DeliveryScenario(
         EXITS, [delivering, drain, stop_supervisor], "preempted", "queued", {}, "the task supervisor on its machine"
     ),
-    "no progress": Way(SAVES_AT_TERM, [block_files, cancel], "preempted", "cancelled", {}, "the task had to stop"),
+    "no progress": DeliveryScenario(
+        SAVES_AT_TERM, [block_files, cancel], "preempted", "cancelled", {}, "the task had to stop"
+    ),
 }
 
 
 @pytest.fixture
 def network() -> Iterator[Lan]:
-    with lan(1 + len(ARRIVES)) as made:
-        yield made
+    with lan(1 + len(DELIVERED)) as created:
+        yield created
 
 
 @pytest.fixture
 def cluster(network: Lan, tmp_path: Path) -> Iterator[Cluster]:
     """A scheduler on the first host."""
-    made = Cluster(tmp_path)
-    made.env = {}
+    created = Cluster(tmp_path)
+    created.env = {}
     try:
-        made.add("head", "scheduler", env=SETTINGS, prefix=network.prefix(1)).start()
-        yield made
+        created.add("head", "scheduler", env=SETTINGS, prefix=network.prefix(1)).start()
+        yield created
     finally:
-        made.close()
+        created.close()
 
 
-def play(ways: dict[str, Way], cluster: Cluster, network: Lan) -> dict[str, tuple[Machine, dict[str, Any]]]:
+def run_scenarios(
+    scenarios: dict[str, DeliveryScenario], cluster: Cluster, network: Lan
+) -> dict[str, tuple[Machine, dict[str, Any]]]:
     """Run the scenarios concurrently, each on its own machine. Return each one's machine and finished attempt."""
-    machines = [Machine(cluster, network, 2 + index) for index in range(len(ways))]
+    machines = [Machine(cluster, network, 2 + index) for index in range(len(scenarios))]
     # On a busy machine, starting all processes concurrently would exceed the delivery stall timeout.
     with ThreadPoolExecutor(3) as pool:
         list(pool.map(Machine.start, machines))
 
-    def one(way: Way, machine: Machine) -> tuple[Machine, dict[str, Any]]:
-        machine.run(way.script, **way.fields)
-        for step in way.steps:
+    def run_one(scenario: DeliveryScenario, machine: Machine) -> tuple[Machine, dict[str, Any]]:
+        machine.run(scenario.script, **scenario.fields)
+        for step in scenario.steps:
             step(machine)
         return machine, machine.first_attempt()
 
-    with ThreadPoolExecutor(len(ways)) as pool:
-        return dict(zip(ways, pool.map(one, ways.values(), machines), strict=True))
+    with ThreadPoolExecutor(len(scenarios)) as pool:
+        return dict(zip(scenarios, pool.map(run_one, scenarios.values(), machines), strict=True))
 
 
-def test_the_files_arrive_however_the_attempt_ends(cluster: Cluster, network: Lan) -> None:
-    played = play(ARRIVES, cluster, network)
+def test_files_are_delivered_however_attempt_finishes(cluster: Cluster, network: Lan) -> None:
+    results = run_scenarios(DELIVERED, cluster, network)
     found = {
         name: (attempt["outcome"], machine.state(), machine.has_delivered())
-        for name, (machine, attempt) in played.items()
+        for name, (machine, attempt) in results.items()
     }
-    assert found == {name: (way.outcome, way.state, True) for name, way in ARRIVES.items()}
-    stopped = played["stop"][0].worker
+    assert found == {name: (scenario.outcome, scenario.state, True) for name, scenario in DELIVERED.items()}
+    stopped = results["stop"][0].worker
     assert stopped.wait_exit() == 0
     assert "waiting for the files of tasks" in stopped.log.read_text()
 
 
-def test_a_task_says_which_files_were_given_up_and_why(cluster: Cluster, network: Lan) -> None:
-    for name, (machine, attempt) in play(GIVEN_UP, cluster, network).items():
-        way = GIVEN_UP[name]
-        assert (attempt["outcome"], machine.state(), machine.has_delivered()) == (way.outcome, way.state, False), name
+def test_abandoned_delivery_warns_with_files_and_reason(cluster: Cluster, network: Lan) -> None:
+    for name, (machine, attempt) in run_scenarios(ABANDONED, cluster, network).items():
+        scenario = ABANDONED[name]
+        assert (attempt["outcome"], machine.state(), machine.has_delivered()) == (
+            scenario.outcome,
+            scenario.state,
+            False,
+        ), name
         (warning,) = attempt["warnings"]
-        assert warning.startswith(f"saved (4.77MiB) is only on the worker, because {way.lost_because}"), name
+        assert warning.startswith(f"saved (4.77MiB) is only on the worker, because {scenario.lost_reason}"), name

@@ -11,7 +11,7 @@ from tests.support.cluster import Cluster, eventually
 from tests.support.nvidia_smi import NvidiaSmi
 
 
-def test_a_worker_that_died_gives_no_gpu_twice(fresh: Cluster, tmp_path: Path) -> None:
+def test_restarted_worker_does_not_assign_gpu_twice(fresh: Cluster, tmp_path: Path) -> None:
     (tmp_path / "sim/bin").mkdir(parents=True)
     (tmp_path / "sim/bin/solve").write_text("#!/bin/sh\necho $CUDA_VISIBLE_DEVICES\ncat $1\n")
     (tmp_path / "sim/bin/solve").chmod(0o755)
@@ -30,7 +30,7 @@ def test_a_worker_that_died_gives_no_gpu_twice(fresh: Cluster, tmp_path: Path) -
         assert len(first.info().attempts) == 1
 
 
-def test_a_gpu_that_another_program_holds_is_waited_for(fresh: Cluster, tmp_path: Path, taskd: Taskd) -> None:  # noqa: F811
+def test_task_waits_for_gpu_used_outside_taskd(fresh: Cluster, tmp_path: Path, taskd: Taskd) -> None:  # noqa: F811
     smi = NvidiaSmi(tmp_path / "bin")
     smi.processes((0, os.getpid(), 9000, "python"))
     settings = {"TASKD_WORKER_GPUS": "2", "PATH": smi.path, "TASKD_NETWORK_MDNS": "false"}
@@ -43,23 +43,23 @@ def test_a_gpu_that_another_program_holds_is_waited_for(fresh: Cluster, tmp_path
         both = client.submit_command(["sh", "-c", "echo $CUDA_VISIBLE_DEVICES"], gpus=2)
         assert "waits while GPUs are in use outside taskd by python" in taskd("explain", *socket, both.id).out
         eventually(lambda: client.nodes()[0].usage)
-        for words in (["status"], ["node", "list"]):
-            assert "GPU 0: in use outside taskd" in taskd(*words, *socket).out
+        for argv in (["status"], ["node", "list"]):
+            assert "GPU 0: in use outside taskd" in taskd(*argv, *socket).out
         assert "1 of 2 reserved" in taskd("node", "show", *socket, str(client.nodes()[0].node_id)).out
 
-        def outside() -> list[bool]:
+        def external_use() -> list[bool]:
             usage = client.nodes()[0].usage
             assert usage is not None
             return [gpu.is_used_outside for gpu in usage.gpus]
 
         smi.processes((1, int(pid), 9000, "sleep"))  # A task's own process does not count.
-        eventually(lambda: outside() == [False, False])
+        eventually(lambda: external_use() == [False, False])
         eventually(lambda: "held by" in taskd("node", "show", *socket, str(client.nodes()[0].node_id)).out)
         first.cancel()
         assert (both.result(), both.output()) == (None, b"0,1\n")
 
 
-def test_a_task_waits_for_software_that_is_gone_instead_of_using_the_system(fresh: Cluster, tmp_path: Path) -> None:
+def test_task_waits_for_missing_software_instead_of_using_system_version(fresh: Cluster, tmp_path: Path) -> None:
     (tmp_path / "tools/bin").mkdir(parents=True)
     (tmp_path / "tools/bin/hostname").write_text("#!/bin/sh\necho ours\n")
     (tmp_path / "tools/bin/hostname").chmod(0o755)

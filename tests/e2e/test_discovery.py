@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import Cluster, Daemon, eventually
-from tests.support.lan import Lan, lan, why_not
+from tests.support.lan import Lan, lan, lan_skip_reason
 
-REASON = why_not()
+REASON = lan_skip_reason()
 
 
-def test_two_plain_daemons_find_each_other_by_mdns(fresh: Cluster) -> None:
+def test_default_daemons_discover_each_other_by_mdns(fresh: Cluster) -> None:
     head = fresh.add("head", "scheduler").start()
     worker = fresh.add("worker", "worker").start()
     fresh.wait_for_workers(1)
@@ -23,7 +23,7 @@ def test_two_plain_daemons_find_each_other_by_mdns(fresh: Cluster) -> None:
     assert head.ok("GET", f"/v1/tasks/{result['id']}")["worker_name"] == "worker"
 
 
-def test_a_worker_may_start_before_there_is_a_key_or_a_scheduler(fresh: Cluster) -> None:
+def test_worker_can_start_before_key_or_scheduler_exists(fresh: Cluster) -> None:
     worker = fresh.add("worker", "worker").start(wait=False)
     eventually(lambda: worker.log.exists() and "key" in worker.log.read_text())
     fresh.add("head", "scheduler").start()
@@ -31,7 +31,7 @@ def test_a_worker_may_start_before_there_is_a_key_or_a_scheduler(fresh: Cluster)
     fresh.wait_for_workers(1)
 
 
-def test_a_scheduler_that_comes_back_on_another_port_is_found_again(fresh: Cluster) -> None:
+def test_scheduler_restarted_on_another_port_is_rediscovered(fresh: Cluster) -> None:
     head = fresh.add("head", "scheduler", "--listen", "127.0.0.1:0").start()
     fresh.add("worker", "worker").start()
     fresh.wait_for_workers(1)
@@ -46,12 +46,12 @@ def test_a_scheduler_that_comes_back_on_another_port_is_found_again(fresh: Clust
 def network() -> Iterator[Lan]:
     if REASON is not None:
         pytest.skip(REASON)
-    with lan(4) as made:
-        yield made
+    with lan(4) as created:
+        yield created
 
 
 @pytest.mark.namespaces
-def test_four_hosts_on_a_lan(fresh: Cluster, network: Lan, tmp_path: Path) -> None:
+def test_four_hosts_discover_each_other_and_survive_link_loss(fresh: Cluster, network: Lan, tmp_path: Path) -> None:
     """Uses real mDNS between four hosts, then unplugs and reconnects one of them."""
     fresh.env = {}  # Use all external interfaces, as on a user's machines.
     head = fresh.add("host1", "scheduler", prefix=network.prefix(1)).start()
@@ -72,13 +72,13 @@ def test_four_hosts_on_a_lan(fresh: Cluster, network: Lan, tmp_path: Path) -> No
     eventually(lambda: node_state(head, "host3") == "lost")
     results = head.wait(ids)
     assert {result["state"] for result in results.values()} == {"succeeded"}
-    network.mend(3)
+    network.reconnect(3)
     eventually(lambda: node_state(head, "host3") == "up")
     assert head.wait(head.submit({"argv": ["true"]}))
 
 
 @pytest.mark.namespaces
-def test_nodes_that_start_before_their_links_find_each_other(fresh: Cluster, network: Lan) -> None:
+def test_nodes_started_before_link_is_up_find_each_other(fresh: Cluster, network: Lan) -> None:
     """Simulates a power cut after which the computers boot before the switch."""
     fresh.env = {}
     head = fresh.add("host1", "scheduler", prefix=network.prefix(1)).start()
@@ -91,7 +91,7 @@ def test_nodes_that_start_before_their_links_find_each_other(fresh: Cluster, net
     worker.start(wait=False)
     eventually(lambda: "no scheduler reached" in worker.log.read_text())
     assert "tried=mDNS, 10.99.0.1:7710" in worker.log.read_text().replace('"', "")
-    network.mend(2)
+    network.reconnect(2)
     fresh.wait_for_workers(1)
 
 

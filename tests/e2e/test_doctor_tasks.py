@@ -19,9 +19,9 @@ from tests.support.cluster import Cluster, cluster, eventually, supervisor_pid
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with cluster(tmp_path_factory.mktemp("doctor"), 2, env={"TASKD_WORKER_SLOTS": "1"}) as made:
-        eventually(lambda: sum("files" in node.labels for node in nodes(made)) == 2)
-        yield made
+    with cluster(tmp_path_factory.mktemp("doctor"), 2, env={"TASKD_WORKER_SLOTS": "1"}) as running:
+        eventually(lambda: sum("files" in node.labels for node in nodes(running)) == 2)
+        yield running
 
 
 def nodes(lab: Cluster) -> list[NodeView]:
@@ -37,19 +37,19 @@ def unfinished(lab: Cluster) -> list[str]:
     return [task["id"] for task in lab.head.ok("GET", "/v1/tasks?state=unfinished")["tasks"]]
 
 
-def test_a_task_runs_on_each_worker_and_does_not_become_last(lab: Cluster) -> None:
-    (own,) = lab.head.submit({"argv": ["true"]})
-    lab.head.wait([own])
+def test_doctor_tests_each_worker_without_changing_last(lab: Cluster) -> None:
+    (user_task,) = lab.head.submit({"argv": ["true"]})
+    lab.head.wait([user_task])
     assert findings(lab) == {OK: "a task with a file ran on 2 workers"}
-    assert lab.head.ok("GET", "/v1/tasks/last")["id"] == own
+    assert lab.head.ok("GET", "/v1/tasks/last")["id"] == user_task
 
 
-def test_without_workers_nothing_is_run(lab: Cluster) -> None:
+def test_doctor_runs_nothing_without_workers(lab: Cluster) -> None:
     with Session(str(lab.head.socket)) as session:
         assert run_file_tests(session, [node for node in nodes(lab) if "worker" not in node.roles]) == []
 
 
-def test_a_busy_worker_is_a_note(lab: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_busy_worker_is_reported_as_note(lab: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor_smoke_test, "POLL_INTERVAL_S", 0.1)
     (long,) = lab.head.submit({"argv": ["sleep", "600"], "constraints": ["node=worker1"]})
     eventually(lambda: lab.head.ok("GET", f"/v1/tasks/{long}")["state"] == "running")
@@ -60,7 +60,7 @@ def test_a_busy_worker_is_a_note(lab: Cluster, monkeypatch: pytest.MonkeyPatch) 
     lab.head.wait([long])
 
 
-def test_a_failure_names_the_worker_and_is_not_in_the_status(lab: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failure_identifies_worker_and_is_hidden_from_status(lab: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor_tasks, "RETURNED_FILE", "nowhere/returned.bin")
     text = findings(lab)[FAIL]
     assert text.startswith("worker1, worker2: a test task failed: exit code")
@@ -68,7 +68,7 @@ def test_a_failure_names_the_worker_and_is_not_in_the_status(lab: Cluster, monke
     assert lab.head.ok("GET", "/v1/failures")["failures"] == []
 
 
-def test_an_interrupted_doctor_cancels_its_tasks(lab: Cluster) -> None:
+def test_interrupted_doctor_cancels_its_tasks(lab: Cluster) -> None:
     def interrupt() -> None:
         eventually(lambda: unfinished(lab))
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)

@@ -41,10 +41,10 @@ WAIT_S = 120
 class Case:
     """One row submitted through one interface for one task type. It has either a task ID or a rejection."""
 
-    way: str
+    interface: str
     type: str
     task_id: str = ""
-    refusal: str = ""
+    rejection: str = ""
     future: Future[Any] | None = None
 
 
@@ -75,17 +75,17 @@ def echo_service() -> Iterator[str]:
 class User:
     """Submits rows and inspects their tasks."""
 
-    def __init__(self, made: Cluster, url: str, stack: ExitStack) -> None:
-        self.client = stack.enter_context(Client(made.head.socket))
-        self._socket = made.head.socket
+    def __init__(self, lab: Cluster, url: str, stack: ExitStack) -> None:
+        self.client = stack.enter_context(Client(lab.head.socket))
+        self._socket = lab.head.socket
         self._url = url
         self._stack = stack
 
-    def types(self, *words: str) -> tuple[int, str]:
+    def run_cli(self, *args: str) -> tuple[int, str]:
         """Run a command line and return its exit code and stdout, or stderr on failure."""
         out, errors = (io.TextIOWrapper(io.BytesIO(), write_through=True) for _ in range(2))
         with redirect_stdout(out), redirect_stderr(errors):
-            code = main.run(list(words))
+            code = main.run(list(args))
         stream = errors if code else out
         stream.seek(0)
         return code, stream.read()
@@ -95,8 +95,12 @@ class User:
         cases = []
         for kind in TYPES:
             if row.cli is not None and kind != "function":
-                work = {"command": ["--", *COMMAND], "handler": ["--type", "observe"], "http": ["--http", self._url]}
-                cases.append(self._from_shell(kind, *row.cli, *work[kind]))
+                payloads = {
+                    "command": ["--", *COMMAND],
+                    "handler": ["--type", "observe"],
+                    "http": ["--http", self._url],
+                }
+                cases.append(self._from_shell(kind, *row.cli, *payloads[kind]))
             if row.json is not None and kind != "function":
                 fields = {
                     "command": {"argv": COMMAND},
@@ -109,12 +113,14 @@ class User:
                 try:
                     cases.append(self._from_python(kind, row))
                 except (TaskdError, TypeError, ValueError) as error:
-                    cases.append(Case("Python", kind, refusal=repr(error)))
+                    cases.append(Case("Python", kind, rejection=repr(error)))
         return cases
 
-    def _from_shell(self, kind: str, *words: str) -> Case:
-        code, text = self.types("submit", "--quiet", *words)
-        return Case("the command line", kind, refusal=text) if code else Case("the command line", kind, text.split()[0])
+    def _from_shell(self, kind: str, *args: str) -> Case:
+        code, text = self.run_cli("submit", "--quiet", *args)
+        return (
+            Case("the command line", kind, rejection=text) if code else Case("the command line", kind, text.split()[0])
+        )
 
     def _from_python(self, kind: str, row: Row) -> Case:
         assert row.python is not None
@@ -149,7 +155,7 @@ class User:
             future.result()  # Raises the rejection.
         return Case("Python", "function", newest(), future=future)
 
-    def seen_by(self, case: Case) -> Any:
+    def observed_by(self, case: Case) -> Any:
         """Wait for a case's task to succeed and return what it observed. For an array, use its first task."""
         if case.future is not None:
             return case.future.result(WAIT_S)
@@ -161,7 +167,7 @@ class User:
 
 
 @dataclass
-class Carried:
+class SubmittedRows:
     user: User
     rows: dict[str, Row]
     cases: dict[str, list[Case]]
@@ -169,8 +175,8 @@ class Carried:
 
 def prepare(directory: Path) -> dict[str, str]:
     """Create the files that the rows reference, and return worker settings that satisfy all rows."""
-    for folder in ("home", "secrets", "tools/bin"):
-        (directory / folder).mkdir(parents=True, mode=0o700)
+    for subdirectory in ("home", "secrets", "tools/bin"):
+        (directory / subdirectory).mkdir(parents=True, mode=0o700)
     (directory / "home/small.txt").write_text("12345")
     subprocess.run(["git", "init", "--quiet", directory / "home"], check=True)
     (directory / "large.txt").write_bytes(bytes(LARGE_INPUT_BYTES))
@@ -188,20 +194,20 @@ def prepare(directory: Path) -> dict[str, str]:
 
 
 @pytest.fixture(scope="module")
-def carried(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Carried]:
+def submitted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SubmittedRows]:
     directory = tmp_path_factory.mktemp("options")
     settings = prepare(directory)
     with ExitStack() as stack:
         url = stack.enter_context(echo_service())
         inbox = stack.enter_context(running_inbox())
-        made = stack.enter_context(cluster(directory / "cluster", env=settings))
-        stack.enter_context(pytest.MonkeyPatch.context()).setenv("TASKD_SOCKET", str(made.head.socket))
-        user = User(made, url, stack)
+        lab = stack.enter_context(cluster(directory / "cluster", env=settings))
+        stack.enter_context(pytest.MonkeyPatch.context()).setenv("TASKD_SOCKET", str(lab.head.socket))
+        user = User(lab, url, stack)
         earlier = user.client.submit_command("echo 1 > one", fetch=["one"])
         earlier.result(WAIT_S)
         table = rows(directory / "home", url, inbox.webhook, earlier.id)
 
-        assert user.types("node", "drain", "worker1")[0] == 0
+        assert user.run_cli("node", "drain", "worker1")[0] == 0
         with chdir(directory / "home"), pytest.MonkeyPatch.context() as patch:
             patch.setenv("XDG_CONFIG_HOME", str(directory))
             settings_file = Path(client_settings_file())
@@ -213,39 +219,39 @@ def carried(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Carried]:
                 cases = {name: user.submit(row) for name, row in table.items()}
             finally:
                 os.umask(umask)
-        made.head.stop()
-        made.head.start()
-        made.wait_for_workers(1)
+        lab.head.stop()
+        lab.head.start()
+        lab.wait_for_workers(1)
         # A command with a terminal would hold its slot for a minute, waiting for its user to attach.
-        assert user.types("cancel", *(case.task_id for case in cases["terminal"] if case.task_id))[0] == 0
-        assert user.types("node", "resume", "worker1")[0] == 0
-        yield Carried(user, table, cases)
+        assert user.run_cli("cancel", *(case.task_id for case in cases["terminal"] if case.task_id))[0] == 0
+        assert user.run_cli("node", "resume", "worker1")[0] == 0
+        yield SubmittedRows(user, table, cases)
 
 
-def test_each_row_and_each_option_of_python_is_a_field():
+def test_all_rows_and_python_options_are_submission_fields():
     assert rows(Path(), "", "", "").keys() | OPTION_NAMES <= set(FIELDS)
     assert OPTION_NAMES.issubset(TaskDraft._fields)
 
 
 @pytest.mark.parametrize("name", FIELDS)
-def test_the_field_has_its_effect_or_is_refused(carried: Carried, name: str):
-    assert name in carried.rows, f"add a row for `{name}` to tests/e2e/option_rows.py"
-    row = carried.rows[name]
+def test_field_takes_effect_or_is_rejected(submitted: SubmittedRows, name: str):
+    assert name in submitted.rows, f"add a row for `{name}` to tests/e2e/option_rows.py"
+    row = submitted.rows[name]
     assert row.cli is not None or row.json is not None, "the row does not use the command line"
     assert row.python is not None or name not in OPTION_NAMES, "the row does not use the Python option"
-    for case in carried.cases[name]:
-        which = f"a {case.type} from {case.way}"
+    for case in submitted.cases[name]:
+        label = f"a {case.type} from {case.interface}"
         if case.type not in row.types:
-            assert case.refusal, f"{which} is accepted, but the row says that this type cannot use the field"
+            assert case.rejection, f"{label} is accepted, but the row says that this type cannot use the field"
             continue
-        assert not case.refusal, f"{which} is refused"
+        assert not case.rejection, f"{label} was rejected"
         if row.runs:
-            seen = carried.user.seen_by(case)
+            seen = submitted.user.observed_by(case)
             if row.effect is not None and case.type in row.has_effect_in:
-                assert row.effect(seen), f"{which} did not observe the field"
-        shown = json.loads(carried.user.types("show", "--json", case.task_id)[1])
+                assert row.effect(seen), f"{label} did not observe the field"
+        shown = json.loads(submitted.user.run_cli("show", "--json", case.task_id)[1])
         for key, value in row.shown.items():
             assert shown.get(key) if value is SET else shown.get(key) == value, (
-                f"`show --json` omits the field for {which}"
+                f"`show --json` omits the field for {label}"
             )
-        assert row.printed in carried.user.types("show", case.task_id)[1], f"`show` does not print it for {which}"
+        assert row.printed in submitted.user.run_cli("show", case.task_id)[1], f"`show` does not print it for {label}"

@@ -19,30 +19,30 @@ GUIDES = Path(__file__).parents[2] / "docs" / "how-to"
 
 
 @pytest.fixture(scope="module")
-def made(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     settings = {"TASKD_WORKER_HANDLERS": "words", "TASKD_WORKER_HANDLER_PATH": str(EXAMPLES / "handlers")}
-    with cluster(tmp_path_factory.mktemp("examples"), 1, env=settings) as made:
-        yield made
+    with cluster(tmp_path_factory.mktemp("examples"), 1, env=settings) as lab:
+        yield lab
 
 
-def test_the_handlers(made: Cluster, tmp_path: Path) -> None:
+def test_example_handlers(lab: Cluster, tmp_path: Path) -> None:
     text = tmp_path / "text"
     text.write_text("the cat and the dog and the bird\n")
     params = {"path": str(text)}
-    (count,) = made.head.ok("POST", "/v1/tasks?wait=30", {"type": "count_words", "params": params})["results"]
+    (count,) = lab.head.ok("POST", "/v1/tasks?wait=30", {"type": "count_words", "params": params})["results"]
     assert count["result"] == 8
-    (frequent,) = made.head.ok("POST", "/v1/tasks?wait=30", {"type": "frequent_words", "params": params})["results"]
+    (frequent,) = lab.head.ok("POST", "/v1/tasks?wait=30", {"type": "frequent_words", "params": params})["results"]
     assert frequent["result"] == {"the": 3, "and": 2, "cat": 1, "dog": 1, "bird": 1}
 
 
-def test_the_pages_about_sweeps_and_pipelines(made: Cluster, tmp_path: Path) -> None:
+def test_sweep_and_pipeline_guides(lab: Cluster, tmp_path: Path) -> None:
     """Runs the guides' commands (with 3 simulations instead of 300), their programs, and the TOML file."""
     text = (GUIDES / "parameter-sweeps.md").read_text() + (GUIDES / "pipelines.md").read_text()
     text = text.replace("seq 300", "seq 3").replace(".17", ".2")
     text = re.sub("/shared/(project|nightly)", str(tmp_path), text)
 
-    def example(words: str) -> str:
-        (found,) = (fence.text for fence in fences(text) if words in fence.text)
+    def example(marker: str) -> str:
+        (found,) = (fence.text for fence in fences(text) if marker in fence.text)
         return found
 
     save = example("TASKD_RESULT_FILE")
@@ -60,7 +60,7 @@ def test_the_pages_about_sweeps_and_pipelines(made: Cluster, tmp_path: Path) -> 
         (tmp_path / name).write_text(program)
         (tmp_path / name).chmod(0o755)
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    env = {**os.environ, "TASKD_SOCKET": str(made.head.socket), "PATH": path}
+    env = {**os.environ, "TASKD_SOCKET": str(lab.head.socket), "PATH": path}
 
     def run(console: str) -> str:
         commands = "\n".join(re.findall(r"^\$ (.*)", console, re.MULTILINE))

@@ -32,8 +32,8 @@ from tests.support.replicas import Replicas
 
 @pytest.fixture
 def executor(shared: Cluster):
-    with Executor(socket=shared.daemons[1].socket, python=sys.executable, ship=False) as made:
-        yield made
+    with Executor(socket=shared.daemons[1].socket, python=sys.executable, ship=False) as instance:
+        yield instance
 
 
 def sleeper(path: Path):
@@ -51,11 +51,11 @@ def sleeper(path: Path):
     return sleep
 
 
-def is_gone(path: Path) -> bool:
+def has_exited(path: Path) -> bool:
     return not os.path.exists(f"/proc/{path.read_text()}")
 
 
-def test_a_call_can_name_the_backend_for_joblib_that_its_client_has_imported(executor):
+def test_call_can_use_joblib_backend_imported_by_client(executor):
     importlib.import_module("taskd.joblib")
 
     def total(count):
@@ -67,9 +67,9 @@ def test_a_call_can_name_the_backend_for_joblib_that_its_client_has_imported(exe
     assert executor.submit(total, 4).result() == 6
 
 
-def test_functions_with_large_data_return_large_values(executor):
+def test_large_arguments_and_results(executor):
     table = os.urandom(1 << 20)
-    assert list(executor.map(partial(lambda data, place: data[place], table), range(300))) == list(table[:300])
+    assert list(executor.map(partial(lambda data, index: data[index], table), range(300))) == list(table[:300])
     assert executor.submit(lambda data, times: data * times, table, times=2).result() == table * 2
 
 
@@ -97,13 +97,13 @@ def study(tmp_path, monkeypatch):
     del sys.modules["study"]
 
 
-def test_a_worker_that_has_the_project_imports_from_there(shared: Cluster, study, tmp_path):
+def test_worker_imports_from_project_if_present(shared: Cluster, study, tmp_path):
     with Executor(socket=shared.head.socket, ship=["study"]) as executor:
         executor.submit(study.write, "first").result()
     assert (tmp_path / "project/results/first").read_text() == "done"
 
 
-def test_another_worker_gets_a_read_only_copy(shared: Cluster, study, tmp_path):
+def test_worker_without_project_gets_read_only_modules(shared: Cluster, study, tmp_path):
     with Executor(socket=shared.head.socket, ship=["study"]) as executor:
         archive = executor._codec._modules.archive()
         executor._codec._modules.archive = lambda: archive
@@ -114,7 +114,7 @@ def test_another_worker_gets_a_read_only_copy(shared: Cluster, study, tmp_path):
                 executor.submit(call, "other").result()
 
 
-def test_sent_files_are_in_the_working_directory(shared: Cluster, tmp_path):
+def test_sent_files_are_in_working_directory(shared: Cluster, tmp_path):
     (tmp_path / "data").mkdir()
     (tmp_path / "data/table.csv").write_text("1,2")
     with Executor(socket=shared.head.socket, ship=False, send=[tmp_path / "data"]) as executor:
@@ -137,20 +137,20 @@ def test_sent_files_are_in_the_working_directory(shared: Cluster, tmp_path):
         ({"send": ["/no/such/file"]}, "/no"),
     ],
 )
-def test_an_option_that_cannot_work_is_refused_at_once(shared: Cluster, options, advice):
+def test_unsupported_option_is_rejected_by_constructor(shared: Cluster, options, advice):
     with pytest.raises((TypeError, ValueError, FileNotFoundError), match=advice):
         Executor(socket=shared.head.socket, **options)
 
 
 @pytest.mark.parametrize("option", [{"timeout": 60}, {"retries": 1}])
-def test_a_timeout_and_retries_apply_to_each_call(shared: Cluster, option):
+def test_timeout_and_retries_apply_per_call(shared: Cluster, option):
     with Executor(1, socket=shared.head.socket, ship=False, **option) as executor:
         assert len(set(executor.map(lambda _: os.environ["TASKD_TASK_ID"], range(30)))) == 30
         with pytest.raises(ValueError, match="drop chunksize"):
             executor.map(abs, range(30), chunksize=5)
 
 
-def test_a_call_cannot_write_to_an_array_that_others_would_read(executor, tmp_path):
+def test_writing_to_shared_memory_array_fails(executor, tmp_path):
     mapped = numpy.memmap(tmp_path / "array", dtype=int, shape=(4, 4), mode="w+")
     in_shared_memory = numpy.frombuffer(multiprocessing.RawArray("d", 4))
     for array in (mapped, mapped[:, 1], numpy.asarray(mapped), in_shared_memory):
@@ -159,16 +159,16 @@ def test_a_call_cannot_write_to_an_array_that_others_would_read(executor, tmp_pa
             executor.submit(lambda array: array.fill(1), array).result()
 
 
-def test_an_array_that_many_calls_get_is_uploaded_once(executor, monkeypatch):
+def test_array_shared_by_many_calls_is_uploaded_once(executor, monkeypatch):
     sizes = []
     store = executor._client.files.store
     monkeypatch.setattr(executor._client.files, "store", lambda data: sizes.append(len(data)) or store(data))
     table = numpy.random.default_rng().random(125_000)
-    assert list(executor.map(lambda table, place: table[place], [table] * 12, range(12))) == list(table[:12])
+    assert list(executor.map(lambda table, index: table[index], [table] * 12, range(12))) == list(table[:12])
     assert sum(sizes) // table.nbytes == 1
 
 
-def test_the_file_with_the_calls_of_a_task_is_kept_until_the_task_has_ended(executor, monkeypatch, tmp_path):
+def test_call_payload_is_retained_until_task_finishes(executor, monkeypatch, tmp_path):
     released = []
     forget = executor._client.files.forget
     monkeypatch.setattr(executor._client.files, "forget", lambda name: released.append(name) or forget(name))
@@ -184,7 +184,7 @@ def test_the_file_with_the_calls_of_a_task_is_kept_until_the_task_has_ended(exec
     assert len(released) == 1
 
 
-def test_map_stops_reading_while_its_calls_take_much_memory(shared: Cluster, monkeypatch):
+def test_map_stops_reading_input_at_memory_limit(shared: Cluster, monkeypatch):
     monkeypatch.setattr(map_calls, "HELD_BYTES_MAX", 1000)
     read = []
     with Executor(1, socket=shared.head.socket, ship=False, delay=3600) as executor, pytest.raises(TimeoutError):
@@ -193,7 +193,7 @@ def test_map_stops_reading_while_its_calls_take_much_memory(shared: Cluster, mon
 
 
 @pytest.mark.parametrize("ending", ["shutdown", "garbage"])
-def test_processes_end_with_their_executor(shared: Cluster, ending):
+def test_processes_exit_with_their_executor(shared: Cluster, ending):
     executor = Executor(socket=shared.head.socket, ship=False)
     pids = set(executor.map(lambda _: os.getpid(), range(20)))
     if ending == "shutdown":
@@ -202,33 +202,33 @@ def test_processes_end_with_their_executor(shared: Cluster, ending):
     eventually(lambda: not any(os.path.exists(f"/proc/{pid}") for pid in pids))
 
 
-def test_the_limit_for_max_workers_belongs_to_the_user(shared: Cluster):
+def test_max_workers_limit_is_scoped_to_owner(shared: Cluster):
     with Executor(1, socket=shared.head.socket, ship=False) as executor:
         assert executor.submit(abs, -1).result() == 1
     task = shared.head.ok("GET", "/v1/tasks/last")
     assert task["limits"][0].startswith(f"own/{task['owner']}/executor-")
 
 
-def test_a_running_call_can_be_cancelled(executor, tmp_path):
+def test_running_call_can_be_cancelled(executor, tmp_path):
     future = executor.submit(sleeper(tmp_path / "pid"))
     eventually((tmp_path / "pid").exists)
     assert future.cancel()
-    eventually(partial(is_gone, tmp_path / "pid"))
+    eventually(partial(has_exited, tmp_path / "pid"))
     assert futures.wait([future]).done == {future}
     with pytest.raises(futures.CancelledError):
         future.result()
 
 
-def test_the_rest_of_an_abandoned_map_is_cancelled(executor, tmp_path):
+def test_closing_map_cancels_remaining_calls(executor, tmp_path):
     sleep = sleeper(tmp_path / "pid")
     values = executor.map(lambda call: call(), [int, sleep])
     assert next(values) == 0
     eventually((tmp_path / "pid").exists)
     values.close()
-    eventually(partial(is_gone, tmp_path / "pid"))
+    eventually(partial(has_exited, tmp_path / "pid"))
 
 
-def test_an_error_in_a_map_cancels_the_rest(executor, tmp_path):
+def test_error_in_map_cancels_remaining_calls(executor, tmp_path):
     def fail(path: Path) -> None:
         while not path.exists():
             pass
@@ -237,10 +237,10 @@ def test_an_error_in_a_map_cancels_the_rest(executor, tmp_path):
     sleep = sleeper(tmp_path / "pid")
     with pytest.raises(KeyError, match="enough"):
         list(executor.map(lambda call: call(), [int, partial(fail, tmp_path / "pid"), sleep]))
-    eventually(partial(is_gone, tmp_path / "pid"))
+    eventually(partial(has_exited, tmp_path / "pid"))
 
 
-def test_a_crash_ends_one_call_and_no_other(executor):
+def test_crash_fails_only_its_call(executor):
     crashing = executor.submit(lambda: os._exit(3))
     assert executor.submit(lambda: 1).result() == 1
     with pytest.raises(WorkerCrashed):
@@ -248,7 +248,7 @@ def test_a_crash_ends_one_call_and_no_other(executor):
     assert executor.submit(lambda: 2).result() == 2
 
 
-def test_a_failing_initializer_breaks_the_executor(shared: Cluster):
+def test_failing_initializer_breaks_executor(shared: Cluster):
     with Executor(1, None, lambda number: 1 / number, (0,), socket=shared.head.socket, ship=False) as executor:
         calls = [executor.submit(abs, 1) for _ in range(20)]
         for call in calls:
@@ -258,7 +258,7 @@ def test_a_failing_initializer_breaks_the_executor(shared: Cluster):
             executor.submit(abs, 1)
 
 
-def test_no_result_is_lost_when_answers_are_merged(executor, monkeypatch):
+def test_no_result_is_lost_when_streams_are_merged(executor, monkeypatch):
     monkeypatch.setattr(manager_thread, "STREAMS_MAX", 4)
     calls = []
     for number in range(200):
@@ -268,7 +268,7 @@ def test_no_result_is_lost_when_answers_are_merged(executor, monkeypatch):
     assert [call.result() for call in calls] == list(range(200))
 
 
-def test_shutdown_can_cancel_what_has_not_begun(shared: Cluster, tmp_path):
+def test_shutdown_cancels_pending_futures(shared: Cluster, tmp_path):
     executor = Executor(1, socket=shared.head.socket, ship=False)
     running = executor.submit(sleeper(tmp_path / "pid"))
     eventually((tmp_path / "pid").exists)
@@ -282,7 +282,7 @@ def test_shutdown_can_cancel_what_has_not_begun(shared: Cluster, tmp_path):
         executor.submit(abs, 1)
 
 
-def test_items_are_read_no_further_than_the_buffer(executor):
+def test_map_reads_at_most_buffersize_ahead(executor):
     read = []
     values = executor.map(abs, (read.append(number) or number for number in range(100)), buffersize=5)
     assert len(read) == 5
@@ -291,7 +291,7 @@ def test_items_are_read_no_further_than_the_buffer(executor):
     assert list(values) == list(range(50, 100))
 
 
-def test_another_version_of_python_is_refused_at_once(shared: Cluster, monkeypatch):
+def test_python_version_mismatch_is_rejected_by_constructor(shared: Cluster, monkeypatch):
     monkeypatch.setattr(
         "taskd.client.futures.executor.sys", SimpleNamespace(version_info=SimpleNamespace(major=2, minor=7))
     )
@@ -299,7 +299,7 @@ def test_another_version_of_python_is_refused_at_once(shared: Cluster, monkeypat
         Executor(socket=shared.head.socket)
 
 
-def test_a_program_says_why_it_waits_for_ever(shared: Cluster, monkeypatch, caplog):
+def test_unsatisfiable_call_logs_wait_reason(shared: Cluster, monkeypatch, caplog):
     monkeypatch.setattr(manager_thread, "SILENCE_S", 0.05)
     with Executor(socket=shared.head.socket, ship=False, gpus=99) as executor:
         for _ in range(2):  # A later call is explained too.
@@ -312,8 +312,8 @@ def test_a_program_says_why_it_waits_for_ever(shared: Cluster, monkeypatch, capl
             assert caplog.text.count(" is waiting: ") == 1
 
 
-def test_a_map_survives_the_deaths_of_a_worker_and_of_the_leader(pair: Replicas):
-    pair.wait_until_whole()
+def test_map_survives_worker_and_leader_crashes(pair: Replicas):
+    pair.wait_until_converged()
     first, second = pair.workers
 
     def slow(number: int) -> int:
@@ -331,20 +331,20 @@ def test_a_map_survives_the_deaths_of_a_worker_and_of_the_leader(pair: Replicas)
         assert list(values) == list(range(400, 1000))
     first.start()
     pair.schedulers[0].start()
-    pair.wait_until_whole()
+    pair.wait_until_converged()
 
 
 def executor_threads() -> set[threading.Thread]:
     return {thread for thread in threading.enumerate() if thread.name == "taskd-executor"}
 
 
-def test_nothing_stays_when_all_results_are_there(executor):
+def test_thread_exits_after_all_results_arrive(executor):
     others = executor_threads()
     assert executor.submit(abs, -1).result() == 1
     eventually(lambda: executor_threads() <= others)
 
 
-def test_the_thread_ends_when_everything_was_cancelled(executor):
+def test_thread_exits_after_all_calls_are_cancelled(executor):
     others = executor_threads()
     for _ in range(50):
         for call in [executor.submit(abs, 1) for _ in range(3)]:
@@ -369,16 +369,16 @@ with taskd.Executor(1) as executor:
 
 
 @pytest.mark.parametrize("last_line", ["", "    first.result()"])
-def test_ctrl_c_ends_all_calls(shared: Cluster, tmp_path, last_line):
+def test_ctrl_c_cancels_all_calls(shared: Cluster, tmp_path, last_line):
     environment = {**os.environ, "TASKD_SOCKET": str(shared.head.socket)}
-    words = [sys.executable, "-c", INTERRUPTED + last_line]
-    ran = subprocess.run(words, env=environment, cwd=tmp_path, capture_output=True, timeout=60, check=False)
-    assert ran.stderr.endswith(b"KeyboardInterrupt\n")
-    eventually(partial(is_gone, tmp_path / "pid"))
+    argv = [sys.executable, "-c", INTERRUPTED + last_line]
+    process = subprocess.run(argv, env=environment, cwd=tmp_path, capture_output=True, timeout=60, check=False)
+    assert process.stderr.endswith(b"KeyboardInterrupt\n")
+    eventually(partial(has_exited, tmp_path / "pid"))
     eventually(lambda: not shared.head.ok("GET", "/v1/tasks?type=python&state=unfinished")["tasks"])
 
 
-def test_an_object_that_exits_while_it_is_pickled_ends_only_its_call(executor):
+def test_system_exit_during_pickling_fails_only_its_call(executor):
     class Exits:
         def __reduce__(self):
             raise SystemExit(3)
@@ -388,7 +388,7 @@ def test_an_object_that_exits_while_it_is_pickled_ends_only_its_call(executor):
     assert executor.submit(abs, -1).result(20) == 1
 
 
-def test_a_child_that_a_function_forks_exits_as_a_program_does(executor):
+def test_sys_exit_in_forked_child_behaves_normally(executor):
     def fork(code):
         reader, writer = os.pipe()
         if (child := os.fork()) == 0:
@@ -401,7 +401,7 @@ def test_a_child_that_a_function_forks_exits_as_a_program_does(executor):
     assert list(executor.map(fork, [None, 3, "text"])) == [("", 0), ("", 3), ("text\n", 1)]
 
 
-def test_a_forked_child_needs_its_own_executor(executor):
+def test_executor_is_unusable_in_forked_child(executor):
     assert executor.submit(abs, -1).result() == 1
     child = os.fork()
     if child == 0:
@@ -413,7 +413,7 @@ def test_a_forked_child_needs_its_own_executor(executor):
     assert os.waitpid(child, 0)[1] == 0
 
 
-def test_files_of_a_cancelled_call_are_not_kept(shared: Cluster, tmp_path):
+def test_files_of_cancelled_call_are_marked_for_purge(shared: Cluster, tmp_path):
     before = {path.name for path in (shared.head.home / "scheduler/files").glob("*")}
     with Executor(socket=shared.head.socket, ship=False) as executor:
         future = executor.submit(lambda sleep, _: sleep(), sleeper(tmp_path / "pid"), os.urandom(1 << 20))
@@ -432,7 +432,7 @@ def remove_large_files(cluster: Cluster) -> None:
                 path.unlink()
 
 
-def test_files_that_the_cluster_has_lost_are_sent_again(shared: Cluster, tmp_path):
+def test_lost_files_are_uploaded_again(shared: Cluster, tmp_path):
     (tmp_path / "sent").write_bytes(os.urandom(1 << 20))
     table = os.urandom(1 << 20)
     with Executor(1, socket=shared.head.socket, ship=False, send=[tmp_path / "sent"]) as executor:
@@ -449,7 +449,7 @@ def test_files_that_the_cluster_has_lost_are_sent_again(shared: Cluster, tmp_pat
         assert call.result() == 2 << 20
 
 
-def test_a_call_runs_again_if_the_file_with_its_result_is_lost(shared: Cluster, executor, monkeypatch):
+def test_call_reruns_if_result_file_is_lost(shared: Cluster, executor, monkeypatch):
     decode = executor._codec.decode
 
     def lose_first(result):
@@ -461,7 +461,7 @@ def test_a_call_runs_again_if_the_file_with_its_result_is_lost(shared: Cluster, 
     assert len(executor.submit(os.urandom, 1 << 20).result()) == 1 << 20
 
 
-def test_a_task_that_only_a_lost_disk_had_is_submitted_again(fresh: Cluster):
+def test_task_lost_with_scheduler_disk_is_resubmitted(fresh: Cluster):
     scheduler = fresh.add("alone", "scheduler,worker")
     scheduler.start()
     scheduler.ok("PUT", "/v1/queues/default", {"paused": True})
@@ -474,12 +474,12 @@ def test_a_task_that_only_a_lost_disk_had_is_submitted_again(fresh: Cluster):
         assert call.result() == 1
 
 
-def test_a_traceback_shows_the_lines_of_a_function_that_was_sent(executor):
+def test_remote_traceback_includes_source_lines(executor):
     error = executor.submit(lambda: 1 / 0).exception()
     assert "executor.submit(lambda: 1 / 0)" in str(error.__cause__)
 
 
-def test_a_program_exits_although_it_holds_the_results_of_a_cancelled_map(shared: Cluster):
+def test_program_exits_while_holding_cancelled_map_iterator(shared: Cluster):
     program = """
 import time, taskd
 executor = taskd.Executor(1)
@@ -491,13 +491,13 @@ executor.shutdown(cancel_futures=True)
     subprocess.run([sys.executable, "-c", program], env=environment, timeout=60, check=True)
 
 
-def test_stored_files_are_private_whatever_the_umask_is(shared: Cluster, executor):
+def test_stored_files_are_private_regardless_of_umask(shared: Cluster, executor):
     executor.submit(abs, 1).result()
     files = [path for path in (shared.head.home / "scheduler/files").iterdir() if not path.suffix]
     assert {path.stat().st_mode & 0o777 for path in files} == {0o600}
 
 
-def test_a_call_outlasts_a_time_in_which_uploads_do_not_reach_the_leader(executor, monkeypatch):
+def test_call_survives_temporarily_lost_uploads(executor, monkeypatch):
     store = executor._client.files.store
     reaches_leader_at = time.monotonic() + 1.0
     monkeypatch.setattr(

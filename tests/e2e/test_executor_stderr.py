@@ -38,7 +38,7 @@ def crash(text="crashing\\n"):
     os._exit(1)
 """
 STANDARD = "from concurrent.futures import ProcessPoolExecutor as Pool; BACKEND = {}"
-OURS = "import sys; from taskd import Executor as Pool; BACKEND = {'backend': 'taskd', 'python': sys.executable}"
+TASKD = "import sys; from taskd import Executor as Pool; BACKEND = {'backend': 'taskd', 'python': sys.executable}"
 PROGRAMS = {
     "ways": "with Pool(1) as pool: pool.submit(in_all_ways, 1).result()",
     "no newline": "with Pool(1) as pool: pool.submit(write, 'half')",
@@ -60,32 +60,32 @@ def library(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-def stderr_of(cluster: Cluster, program: str, pool: str = OURS) -> list[str]:
+def stderr_of(cluster: Cluster, program: str, pool: str = TASKD) -> list[str]:
     environment = {**os.environ, "TASKD_SOCKET": str(cluster.head.socket)}
     command = [sys.executable, "-c", f"{pool}\nfrom library import *\n{program}"]
-    ran = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=100, check=False)
-    assert ran.returncode == 0, ran.stderr
-    return ran.stderr.splitlines()
+    process = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=100, check=False)
+    assert process.returncode == 0, process.stderr
+    return process.stderr.splitlines()
 
 
 @pytest.mark.parametrize("program", PROGRAMS.values(), ids=PROGRAMS)
-def test_a_program_prints_what_it_prints_with_the_standard_pool(shared: Cluster, program: str) -> None:
+def test_stderr_matches_standard_pool(shared: Cluster, program: str) -> None:
     expected = stderr_of(shared, program, STANDARD)
     assert expected
     assert sorted(stderr_of(shared, program)) == sorted(expected)
 
 
-def test_each_attempt_is_printed_once_and_before_the_future_is_done(shared: Cluster) -> None:
+def test_each_attempt_is_printed_once_before_future_completes(shared: Cluster) -> None:
     program = "with Pool(retries=2, backoff={'initial': 0.01}) as pool: pool.submit(fail).exception(); write('done')"
     assert stderr_of(shared, program) == ["failing", "failing", "failing", "done"]
 
 
 @pytest.mark.parametrize("function", ["write", "crash"])
-def test_a_line_says_how_much_of_a_flood_is_missing(shared: Cluster, function: str) -> None:
+def test_truncated_stderr_reports_omitted_bytes(shared: Cluster, function: str) -> None:
     notice, kept = stderr_of(shared, rf"with Pool() as pool: pool.submit({function}, 'x' * 5_000_000 + '\n')")
     assert set(kept) == {"x"}
     assert notice.startswith(f"[taskd: the first {5_000_000 - len(kept)} bytes ")
 
 
-def test_a_closed_stderr_fails_no_call(shared: Cluster) -> None:
+def test_closed_stderr_does_not_fail_calls(shared: Cluster) -> None:
     assert stderr_of(shared, "sys.stderr.close()\nwith Pool() as pool: pool.submit(write, 'x').result()") == []

@@ -29,9 +29,9 @@ def taskd(shared: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capf
     return lambda line: (run(shlex.split(line)), without_wait_notes(capfd.readouterr().err))
 
 
-def tree(top: Path) -> dict[str, str | None]:
-    paths = (path for path in top.rglob("*") if ".taskd-backup" not in path.parts)
-    return {str(path.relative_to(top)): path.read_text() if path.is_file() else None for path in paths}
+def tree(root: Path) -> dict[str, str | None]:
+    paths = (path for path in root.rglob("*") if ".taskd-backup" not in path.parts)
+    return {str(path.relative_to(root)): path.read_text() if path.is_file() else None for path in paths}
 
 
 def backed_up(name: str) -> list[str]:
@@ -53,20 +53,20 @@ def random_script(random: Random) -> str:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_reruns_leave_the_same_tree_as_by_hand(taskd: Taskd, tmp_path: Path, seed: int) -> None:
+def test_reruns_produce_same_tree_as_local_runs(taskd: Taskd, tmp_path: Path, seed: int) -> None:
     Path("out").mkdir()
     Path("out/keep").touch()
-    by_hand = Path(shutil.copytree(".", tmp_path / "by-hand"))
+    local_run = Path(shutil.copytree(".", tmp_path / "by-hand"))
     random = Random(seed)
     for _ in range(8):
         script = random_script(random)
-        subprocess.run(["bash", "-c", script], cwd=by_hand, check=True)
+        subprocess.run(["bash", "-c", script], cwd=local_run, check=True)
         code, messages = taskd(f"run -n --send . --fetch out/ --shell {shlex.quote(script)}")
-        assert (code, tree(Path())) == (0, tree(by_hand)), f"{script}\n{messages}"
+        assert (code, tree(Path())) == (0, tree(local_run)), f"{script}\n{messages}"
 
 
 @pytest.mark.parametrize("pattern", ["", "table/"])
-def test_a_later_fetch_removes_what_the_task_deleted_unless_it_was_edited(taskd: Taskd, pattern: str) -> None:
+def test_fetch_removes_files_deleted_by_task_unless_edited(taskd: Taskd, pattern: str) -> None:
     subprocess.run(["sh", "shards.sh", "3"], check=True)
     taskd("submit --send . --fetch table/ --shell 'sh shards.sh 6; touch left'")
     taskd("wait last")
@@ -78,12 +78,12 @@ def test_a_later_fetch_removes_what_the_task_deleted_unless_it_was_edited(taskd:
 
 
 @pytest.mark.parametrize("options", ["--shell 'rm shards.sh; false'", "--array 1 --shell 'rm shards.sh'"])
-def test_neither_a_failed_task_nor_a_sweep_removes_a_file(taskd: Taskd, options: str) -> None:
+def test_failed_task_or_sweep_removes_no_local_files(taskd: Taskd, options: str) -> None:
     taskd(f"submit --wait --resume --send . --fetch . {options}")
     assert Path("shards.sh").exists()
 
 
-def test_a_directory_that_is_fetched_in_part_names_what_it_lacks(taskd: Taskd) -> None:
+def test_partially_fetched_directory_reports_missing_files(taskd: Taskd) -> None:
     Path("table").mkdir()
     for name in ("old", ".gitkeep"):
         Path("table", name).touch()
@@ -92,7 +92,7 @@ def test_a_directory_that_is_fetched_in_part_names_what_it_lacks(taskd: Taskd) -
     assert "not fetched" not in taskd(command)[1]
 
 
-def test_nothing_is_removed_through_a_link(taskd: Taskd, tmp_path: Path) -> None:
+def test_nothing_is_removed_through_symlink(taskd: Taskd, tmp_path: Path) -> None:
     (tmp_path / "scratch").mkdir()
     (tmp_path / "scratch/old").touch()
     Path("out").symlink_to(tmp_path / "scratch")
@@ -100,13 +100,13 @@ def test_nothing_is_removed_through_a_link(taskd: Taskd, tmp_path: Path) -> None
     assert (tmp_path / "scratch/old").exists()
 
 
-def test_stale_files_that_were_not_sent_are_named(taskd: Taskd) -> None:
+def test_stale_unsent_files_are_reported(taskd: Taskd) -> None:
     taskd("run -n --send shards.sh --fetch table/ -- sh shards.sh 2")
     _, messages = taskd("run -n --send shards.sh --fetch table/ -- sh shards.sh 6")
     assert "may be stale: table/2/size, table/part-02, table/part-03, …" in messages
 
 
-def test_an_edit_counts_until_the_next_retry(taskd: Taskd) -> None:
+def test_local_edit_blocks_fetch_but_retry_backs_it_up(taskd: Taskd) -> None:
     taskd("submit --fetch scores --shell 'echo $TASKD_TASK_ID >scores'")
     taskd("wait last")
     Path("scores").write_text("edited")
@@ -136,7 +136,7 @@ def test_backups_are_not_sent_as_data(taskd: Taskd) -> None:
     assert taskd("run -n --data results --shell 'test ! -e results/.taskd-backup'")[0] == 0
 
 
-def test_the_next_step_gets_the_unchanged_matches_of_a_single_task(taskd: Taskd) -> None:
+def test_dependent_gets_unchanged_matching_files_of_single_task(taskd: Taskd) -> None:
     Path("counts").mkdir()
     for name in ("same", "deleted"):
         Path("counts", name).write_text(f"{name}\n")
@@ -148,13 +148,13 @@ def test_the_next_step_gets_the_unchanged_matches_of_a_single_task(taskd: Taskd)
     assert "inputs/count/counts/link" in messages
 
 
-def test_the_next_step_of_a_sweep_is_told_what_it_lacks(taskd: Taskd) -> None:
+def test_dependent_of_sweep_is_warned_about_missing_files(taskd: Taskd) -> None:
     taskd("submit --array 1-2 --send . --fetch '*.sh' -- true")
     _, messages = taskd("run -n --after last --after-files -- true")
     assert "inputs/1/shards.sh, inputs/2/shards.sh" in messages
 
 
-def test_incomplete_output_does_not_replace_a_saved_log(taskd: Taskd) -> None:
+def test_incomplete_output_does_not_replace_saved_log(taskd: Taskd) -> None:
     taskd("submit --wait --array 1 -- echo saved")
     assert taskd("logs last --to logs")[0] == 0
     assert taskd("logs last --to logs --attempt 2")[0] != 0

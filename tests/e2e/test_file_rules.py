@@ -14,7 +14,7 @@ import pytest
 from taskd.cli.main import run
 from tests.support.cluster import Cluster
 from tests.support.notes import without_wait_notes
-from tests.support.stage import needs_root
+from tests.support.runner_harness import needs_root
 
 Taskd = Callable[[str], tuple[int, str]]
 FILES = {
@@ -42,7 +42,7 @@ def taskd(shared: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capf
 @pytest.mark.skipif(not shutil.which("rsync"), reason="rsync is not installed")
 @pytest.mark.parametrize("option", ["--send", "--data"])
 @pytest.mark.parametrize("path", ["pkg/sub/m.txt", "./pkg/sub/", "pkg//sub", "pkg/./sub/m.txt"])
-def test_a_path_arrives_as_with_rsync(taskd: Taskd, tmp_path: Path, option: str, path: str) -> None:
+def test_sent_path_layout_matches_rsync_relative(taskd: Taskd, tmp_path: Path, option: str, path: str) -> None:
     subprocess.run(["rsync", "-aR", path, f"{tmp_path}/copy/"], check=True)
     compare = f"diff -r . {tmp_path}/copy"
     (tmp_path / "steps.toml").write_text(f"[task.a]\nshell = '{compare}'")
@@ -64,42 +64,42 @@ def test_a_path_arrives_as_with_rsync(taskd: Taskd, tmp_path: Path, option: str,
         ("run -n --send ../work/in.csv -- cat ../work/pkg/../in.csv", 1, "arrives as in.csv"),
     ],
 )
-def test_a_file_that_the_task_does_not_have_gets_one_hint(taskd: Taskd, line: str, code: int, text: str) -> None:
-    found, said = taskd(line.replace("HERE", os.getcwd()))
-    assert (found, said.count(text)) == (code, 1), said
+def test_unsent_file_argument_gets_one_hint(taskd: Taskd, line: str, code: int, text: str) -> None:
+    exit_code, stderr = taskd(line.replace("HERE", os.getcwd()))
+    assert (exit_code, stderr.count(text)) == (code, 1), stderr
 
 
 @pytest.mark.parametrize("command", ["run -n", "submit"])
-def test_outputs_among_the_arguments_get_no_hint(taskd: Taskd, command: str) -> None:
-    _, said = taskd(f"{command} --send . --fetch outputs/ --fetch . --shell 'touch outputs/new; true outputs'")
-    said += taskd(f"{command} --send . -- true --out=outputs train.log")[1]
-    assert [line.split()[1] for line in said.splitlines()] == ["sending", "sending"]
+def test_output_arguments_get_no_hint(taskd: Taskd, command: str) -> None:
+    _, stderr = taskd(f"{command} --send . --fetch outputs/ --fetch . --shell 'touch outputs/new; true outputs'")
+    stderr += taskd(f"{command} --send . -- true --out=outputs train.log")[1]
+    assert [line.split()[1] for line in stderr.splitlines()] == ["sending", "sending"]
     assert "not sent" not in taskd(f"{command} --fetch in.csv -- false in.csv")[1]
 
 
 @pytest.mark.parametrize("size", [10, 100_000], ids=["in the record", "in the file store"])
-def test_no_entry_replaces_the_file_of_the_user(taskd: Taskd, size: int) -> None:
+def test_array_tasks_do_not_overwrite_local_file(taskd: Taskd, size: int) -> None:
     sweep = f"submit --wait --array 1-3 --fetch in.csv --shell 'head -c {size} /dev/urandom >in.csv'"
     for line, count in ((sweep, 3), ("retry last.2 --wait", 4), ("fetch last", 7)):
-        code, said = taskd(line)
-        assert (code, "/2/in.csv" in said, Path("in.csv").read_text()) == (0, True, "7"), said
+        code, stderr = taskd(line)
+        assert (code, "/2/in.csv" in stderr, Path("in.csv").read_text()) == (0, True, "7"), stderr
         assert len(list(Path().glob("task-*/?/in.csv"))) == count
 
 
-def test_a_half_finished_sweep_leaves_no_checkpoint_behind(taskd: Taskd) -> None:
+def test_partial_sweep_fetch_keeps_checkpoint_out_of_working_directory(taskd: Taskd) -> None:
     taskd("submit --each s=0,600,601 --max-concurrent 1 --fetch model --shell 'sleep $s; touch model'")
     taskd("wait last.1")
-    _, said = taskd("fetch last")
+    _, stderr = taskd("fetch last")
     taskd("cancel last")
-    assert ("/1/model" in said, os.path.exists("model")) == (True, False), said
+    assert ("/1/model" in stderr, os.path.exists("model")) == (True, False), stderr
 
 
-def test_a_sweep_that_resumes_from_a_sent_checkpoint_says_so(taskd: Taskd) -> None:
-    _, said = taskd("submit --dry-run --array 1-2 --send . --fetch pkg --resume -- true {}")
-    assert "all tasks of this sweep resume from one checkpoint, which is sent: pkg/sub/m.txt" in said
+def test_sweep_warns_about_shared_sent_checkpoint(taskd: Taskd) -> None:
+    _, stderr = taskd("submit --dry-run --array 1-2 --send . --fetch pkg --resume -- true {}")
+    assert "all tasks of this sweep resume from one checkpoint, which is sent: pkg/sub/m.txt" in stderr
 
 
-def test_a_checkpoint_that_was_not_sent_is_backed_up(taskd: Taskd) -> None:
+def test_unsent_checkpoint_is_backed_up(taskd: Taskd) -> None:
     line = "printf x | tee -a outputs/last outputs/own; false"
     for command in (f"run -n --send . --resume --fetch outputs/ --shell '{line}'", "retry last --wait"):
         assert "backup in .taskd-backup/" in taskd(command)[1]
@@ -110,7 +110,7 @@ def test_a_checkpoint_that_was_not_sent_is_backed_up(taskd: Taskd) -> None:
 @needs_root
 @pytest.mark.parametrize("is_link", [False, True])
 @pytest.mark.parametrize("options", ["", "--same-files --wait"])
-def test_a_retry_refuses_a_directory_with_another_owner(taskd: Taskd, options: str, is_link: bool) -> None:
+def test_retry_rejects_directory_whose_owner_changed(taskd: Taskd, options: str, is_link: bool) -> None:
     assert taskd("run -n --send in.csv --fetch out -- cp in.csv out")[0] == 0
     os.remove("out")
     os.chdir("..")
@@ -118,5 +118,7 @@ def test_a_retry_refuses_a_directory_with_another_owner(taskd: Taskd, options: s
         os.rename("work", "home")
         os.symlink("home", "work")
     os.lchown("work", 4242, 4242)
-    code, said = taskd(f"retry last {options}")
-    assert (code != 0, "/work has changed its owner" in said, os.path.exists("work/out")) == (True, True, False), said
+    code, stderr = taskd(f"retry last {options}")
+    assert (code != 0, "/work has changed its owner" in stderr, os.path.exists("work/out")) == (True, True, False), (
+        stderr
+    )

@@ -19,7 +19,7 @@ CONTENT = bytes(range(256)) * 4000
 NAME = hashlib.sha256(CONTENT).hexdigest()
 
 
-def ask(daemon: Daemon, method: str, body: bytes | None = None) -> tuple[int, bytes]:
+def request_archive(daemon: Daemon, method: str, body: bytes | None = None) -> tuple[int, bytes]:
     connection = UnixConnection(daemon.home / "files.sock", 60)
     try:
         connection.request(method, f"/v1/files/{NAME}", body)
@@ -29,45 +29,45 @@ def ask(daemon: Daemon, method: str, body: bytes | None = None) -> tuple[int, by
         connection.close()
 
 
-def test_files_survive_the_death_of_the_leader(tmp_path: Path) -> None:
-    with replicas(tmp_path, 2, 2) as made:
-        leader = made.schedulers[0]
-        one, other = made.workers
+def test_files_survive_leader_crash(tmp_path: Path) -> None:
+    with replicas(tmp_path, 2, 2) as cluster:
+        leader = cluster.schedulers[0]
+        one, other = cluster.workers
 
         def can_have_files() -> bool:
             nodes = leader.ok("GET", "/v1/nodes")["nodes"]
             return sum("files" in (node.get("labels") or {}) for node in nodes) == 2
 
         eventually(can_have_files)
-        stores = [daemon.home / "scheduler" / "files" for daemon in made.schedulers]
+        stores = [daemon.home / "scheduler" / "files" for daemon in cluster.schedulers]
         assert not any(store.exists() for store in stores), "no file server should start before files are sent"
 
-        status, answer = ask(one, "PUT", CONTENT)
-        assert (status, json.loads(answer)) == (200, {"copies": 2})
+        status, body = request_archive(one, "PUT", CONTENT)
+        assert (status, json.loads(body)) == (200, {"copies": 2})
         assert all((store / NAME).read_bytes() == CONTENT for store in stores)
 
         leader.kill()
-        made.wait_leader(2)
-        assert eventually(lambda: ask(other, "GET")[0] == 200)
+        cluster.wait_leader(2)
+        assert eventually(lambda: request_archive(other, "GET")[0] == 200)
         assert (other.home / "worker" / "files" / NAME).read_bytes() == CONTENT
 
 
-def test_an_administrator_sees_and_frees_the_store(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    with replicas(tmp_path, 2, 1) as made:
-        (hand,) = made.workers
-        eventually(lambda: ask(hand, "PUT", CONTENT) == (200, b'{"copies": 2}'))
-        (found,) = hand.ok("GET", "/v1/files")["owners"]
-        command = ["cluster", "files", "--socket", str(hand.socket)]
+def test_admin_can_list_and_clean_file_store(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    with replicas(tmp_path, 2, 1) as cluster:
+        (worker,) = cluster.workers
+        eventually(lambda: request_archive(worker, "PUT", CONTENT) == (200, b'{"copies": 2}'))
+        (found,) = worker.ok("GET", "/v1/files")["owners"]
+        command = ["cluster", "files", "--socket", str(worker.socket)]
         assert taskd(command) == 0
         assert found["owner"] in capsys.readouterr().out
-        assert taskd(["clean", "--socket", str(hand.socket), "--owner", found["owner"]]) == 0
+        assert taskd(["clean", "--socket", str(worker.socket), "--owner", found["owner"]]) == 0
         assert "0.98MiB of files" in capsys.readouterr().out
-        assert hand.ok("GET", "/v1/files")["owners"] == []
-        at_leader, at_standby = (daemon.home / "scheduler/files" / NAME for daemon in made.schedulers)
+        assert worker.ok("GET", "/v1/files")["owners"] == []
+        at_leader, at_standby = (daemon.home / "scheduler/files" / NAME for daemon in cluster.schedulers)
         assert (at_leader.exists(), at_standby.exists()) == (False, False)
 
 
-def process_of(daemon: Daemon) -> int:
+def file_server_pid(daemon: Daemon) -> int:
     """Return the PID of the file server of a daemon started with TEST_HOME."""
     home = f"TEST_HOME={daemon.home}\0".encode()
     for path in Path("/proc").glob("[0-9]*"):
@@ -77,23 +77,23 @@ def process_of(daemon: Daemon) -> int:
     raise AssertionError("file server not found")
 
 
-def test_the_file_process_comes_back(tmp_path: Path) -> None:
-    made = Cluster(tmp_path)
-    head = made.add("head", "scheduler", env={"TASKD_NETWORK_MDNS": "false", "TEST_HOME": f"{tmp_path}/head"})
+def test_file_server_restarts(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path)
+    head = cluster.add("head", "scheduler", env={"TASKD_NETWORK_MDNS": "false", "TEST_HOME": f"{tmp_path}/head"})
     try:
         head.start()
-        assert eventually(lambda: ask(head, "PUT", CONTENT)[0] == 200)
-        first = process_of(head)
+        assert eventually(lambda: request_archive(head, "PUT", CONTENT)[0] == 200)
+        first = file_server_pid(head)
         os.kill(first, signal.SIGKILL)
         eventually(lambda: not Path(f"/proc/{first}").exists())  # A dying process may still accept a connection.
-        assert ask(head, "GET") == (200, CONTENT)
-        second = process_of(head)
+        assert request_archive(head, "GET") == (200, CONTENT)
+        second = file_server_pid(head)
         head.signal(signal.SIGHUP)  # Restarts the file server so that it picks up new keys and settings.
         eventually(lambda: "configuration reloaded" in head.log.read_text())
         eventually(lambda: not Path(f"/proc/{second}").exists())
-        assert eventually(lambda: ask(head, "GET") == (200, CONTENT))
+        assert eventually(lambda: request_archive(head, "GET") == (200, CONTENT))
         head.kill()
         head.start()
-        assert ask(head, "GET") == (200, CONTENT)
+        assert request_archive(head, "GET") == (200, CONTENT)
     finally:
-        made.close()
+        cluster.close()

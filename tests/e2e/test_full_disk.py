@@ -12,10 +12,10 @@ import pytest
 
 from taskd.client import Client
 from taskd.client.arrays import short_id
+from tests.support.cli_subprocess import taskd
 from tests.support.cluster import Cluster, Daemon, UnixConnection, eventually
-from tests.support.small_disk import fill, small_ext4
-from tests.support.stage import USER, open_directory
-from tests.support.typed_command import taskd
+from tests.support.runner_harness import USER, traversable_directory
+from tests.support.small_disk import fill_disk, small_ext4
 
 DISK_BYTES = 160 << 20
 ENV = {
@@ -30,7 +30,7 @@ TRUE = {"type": "command", "argv": ["true"]}
 
 @pytest.fixture
 def disk() -> Iterator[Path]:
-    with open_directory() as directory, small_ext4(directory / "disk", DISK_BYTES) as disk:
+    with traversable_directory() as directory, small_ext4(directory / "disk", DISK_BYTES) as disk:
         yield disk
 
 
@@ -47,37 +47,37 @@ def daemon(disk: Path, tmp_path: Path, request: pytest.FixtureRequest) -> Iterat
         cluster.close()
 
 
-def says(daemon: Daemon, text: str) -> bool:
+def has_logged(daemon: Daemon, text: str) -> bool:
     return text in daemon.log.read_text()
 
 
-def test_a_full_disk_accepts_results_and_new_tasks_wait_for_space(disk: Path, daemon: Daemon, tmp_path: Path):
-    may_end = tmp_path / "may_end"
-    waits = {"type": "command", "shell": f"while [ ! -e {may_end} ]; do sleep 0.05; done"}
-    running = daemon.submit(*[waits] * 5)
+def test_full_disk_accepts_results_but_rejects_new_tasks(disk: Path, daemon: Daemon, tmp_path: Path):
+    gate = tmp_path / "may_end"
+    gated_task = {"type": "command", "shell": f"while [ ! -e {gate} ]; do sleep 0.05; done"}
+    running = daemon.submit(*[gated_task] * 5)
     waiting = daemon.submit(*[{**TRUE, "constraints": ["no=where"]}] * 50)
     eventually(lambda: all(daemon.ok("GET", f"/v1/tasks/{task}")["state"] == "running" for task in running))
-    fill(disk)
-    eventually(lambda: daemon.ask("POST", "/v1/tasks", TRUE)[0] == 507)
-    may_end.touch()
+    fill_disk(disk)
+    eventually(lambda: daemon.request("POST", "/v1/tasks", TRUE)[0] == 507)
+    gate.touch()
     assert {result["state"] for result in daemon.wait(running).values()} == {"succeeded"}
     with ThreadPoolExecutor() as threads:
-        while not says(daemon, "the disk is full"):
-            fill(disk)  # Use up the reserve too.
+        while not has_logged(daemon, "the disk is full"):
+            fill_disk(disk)  # Use up the reserve too.
             cancelling = threads.submit(daemon.ok, "POST", f"/v1/tasks/{waiting.pop()}/cancel")
-            eventually(lambda: cancelling.done() or says(daemon, "the disk is full"))  # noqa: B023 # evaluated before the next iteration
+            eventually(lambda: cancelling.done() or has_logged(daemon, "the disk is full"))  # noqa: B023 # evaluated before the next iteration
         assert "the scheduler's disk is full" in daemon.ok("GET", "/v1/cluster")["reason"]
         assert not cancelling.done()
         (disk / "big").unlink()
         cancelling.result(10)
-    eventually(lambda: daemon.ask("POST", "/v1/tasks", TRUE)[0] == 200, 10)
+    eventually(lambda: daemon.request("POST", "/v1/tasks", TRUE)[0] == 200, 10)
 
 
-def test_a_restart_on_a_full_disk_waits_for_space(disk: Path, daemon: Daemon):
+def test_restart_on_full_disk_waits_for_space(disk: Path, daemon: Daemon):
     daemon.stop()
-    fill(disk)
+    fill_disk(disk)
     daemon.start(wait=False)
-    eventually(lambda: says(daemon, "waiting for free space"))
+    eventually(lambda: has_logged(daemon, "waiting for free space"))
     (disk / "big").unlink()
     daemon.wait_ready()
     (task,) = daemon.submit(TRUE)
@@ -85,67 +85,67 @@ def test_a_restart_on_a_full_disk_waits_for_space(disk: Path, daemon: Daemon):
 
 
 @pytest.mark.parametrize("daemon", ["", USER], indirect=True)
-def test_a_runaway_writer_is_stopped_for_the_scheduler_and_returns_its_files(
-    disk: Path, daemon: Daemon, tmp_path: Path
-):
+def test_runaway_writer_is_stopped_and_still_returns_files(disk: Path, daemon: Daemon, tmp_path: Path):
     runaway = "echo saved >model; cat /dev/zero >large 2>&-; exec sleep 600"
     greedy = {"type": "command", "shell": runaway, "fetch": ["model"]}
     modest = {"type": "command", "shell": f"echo small > file; while [ ! -e {disk}/may_end ]; do sleep 0.05; done"}
     modest_id, greedy_id = daemon.submit(modest, greedy)
-    end = daemon.wait([greedy_id])[greedy_id]
-    error = end["error"]
+    result = daemon.wait([greedy_id])[greedy_id]
+    error = result["error"]
     assert error["type"] == "DiskFull"
     assert "stopped to protect the scheduler" in error["message"]
     taskd(f"fetch {greedy_id} --to {tmp_path} --socket {daemon.socket}")
     assert [path.read_text() for path in tmp_path.rglob("model")] == ["saved\n"]
     (disk / "may_end").touch()
     assert daemon.wait([modest_id])[modest_id]["state"] == "succeeded"
-    eventually(lambda: daemon.ask("POST", "/v1/tasks", TRUE)[0] == 200, 10)
+    eventually(lambda: daemon.request("POST", "/v1/tasks", TRUE)[0] == 200, 10)
 
 
-def test_outputs_that_do_not_fit_into_the_store_stay_on_the_worker(disk: Path, daemon: Daemon, tmp_path: Path):
-    at_daemon = f"--socket {daemon.socket}"
+def test_outputs_too_large_for_store_remain_on_worker(disk: Path, daemon: Daemon, tmp_path: Path):
+    socket_option = f"--socket {daemon.socket}"
     runaway = "mkdir out; head -c 1M /dev/urandom >out/model; cat /dev/zero >out/large 2>&-; exec sleep 600"
     (task,) = daemon.submit({"type": "command", "shell": runaway, "fetch": ["out"]})
-    end = daemon.wait([task], 120)[task]
-    assert end["state"] == "failed"
+    result = daemon.wait([task], 120)[task]
+    assert result["state"] == "failed"
     assert len(daemon.ok("GET", f"/v1/tasks/{task}")["attempts"]) == 1
-    (advice,) = [text.partition("To download them: taskd ")[2] for text in end["warnings"] if "To download" in text]
-    fill(disk)
-    taskd(f"{advice} --to {tmp_path} {at_daemon}")
+    (advice,) = [text.partition("To download them: taskd ")[2] for text in result["warnings"] if "To download" in text]
+    fill_disk(disk)
+    taskd(f"{advice} --to {tmp_path} {socket_option}")
     assert [path.stat().st_size for path in tmp_path.rglob("model")] == [1 << 20]
 
     eventually(lambda: f"taskd clean {short_id(task)}" in str(daemon.ok("GET", "/v1/cluster")["problems"]), 30)
-    assert daemon.ask("POST", "/v1/tasks", TRUE)[0] == 507
-    fill(disk)
-    taskd(f"exec {task} {at_daemon} -- rm out/model")
-    fill(disk)
-    taskd(f"clean {task} {at_daemon}")
-    eventually(lambda: daemon.ask("POST", "/v1/tasks", TRUE)[0] == 200, 10)
+    assert daemon.request("POST", "/v1/tasks", TRUE)[0] == 507
+    fill_disk(disk)
+    taskd(f"exec {task} {socket_option} -- rm out/model")
+    fill_disk(disk)
+    taskd(f"clean {task} {socket_option}")
+    eventually(lambda: daemon.request("POST", "/v1/tasks", TRUE)[0] == 200, 10)
 
 
-def test_returned_files_wait_for_space_at_the_worker_and_at_the_user(disk: Path, daemon: Daemon, tmp_path: Path):
-    may_end, back = tmp_path / "may_end", disk / "back"
-    back.mkdir()
+def test_result_transfer_recovers_from_full_worker_and_client_disks(disk: Path, daemon: Daemon, tmp_path: Path):
+    gate, destination = tmp_path / "may_end", disk / "back"
+    destination.mkdir()
     with Client(daemon.socket) as client:
-        script = f"head -c 2000000 /dev/zero > result; while [ ! -e {may_end} ]; do sleep 0.05; done"
+        script = f"head -c 2000000 /dev/zero > result; while [ ! -e {gate} ]; do sleep 0.05; done"
         task = client.submit_command(script, fetch=["result"])
         eventually(lambda: daemon.ok("GET", f"/v1/tasks/{task.id}")["state"] == "running")
-        fill(disk)
-        status, answer = send(daemon, b"sent")
-        assert (status, "is nearly full: these files need" in answer) == (507, True)
+        fill_disk(disk)
+        status, body = send(daemon, b"sent")
+        assert (status, "is nearly full: these files need" in body) == (507, True)
         os.truncate(disk / "big", (disk / "big").stat().st_size - (1 << 20))  # Leave space for the task's stderr.
-        may_end.touch()
+        gate.touch()
         eventually(lambda: b"files have to wait" in task.output("stderr"))
         (disk / "big").unlink()
         task.result()
-        fill(disk)
-        again = f"taskd fetch {short_id(task.id)} --to {back}"
-        with pytest.raises(OSError, match=f"No space left on device. To try again: {again}\n.* twice their size"):
-            task.fetch(back)
+        fill_disk(disk)
+        retry_command = f"taskd fetch {short_id(task.id)} --to {destination}"
+        with pytest.raises(
+            OSError, match=f"No space left on device. To try again: {retry_command}\n.* twice their size"
+        ):
+            task.fetch(destination)
         (disk / "big").unlink()
-        assert task.fetch(back) == [f"{back}/result"]
-    assert (back / "result").stat().st_size == 2_000_000
+        assert task.fetch(destination) == [f"{destination}/result"]
+    assert (destination / "result").stat().st_size == 2_000_000
     assert send(daemon, b"sent")[0] == 200
 
 

@@ -31,7 +31,7 @@ def has_gpu_problem(head: Daemon) -> bool:
 
 
 @pytest.mark.parametrize("retries", [0, 1])
-def test_one_of_two_machines_breaks_in_the_middle_of_a_sweep(fresh: Cluster, tmp_path: Path, retries: int) -> None:
+def test_gpu_failure_mid_sweep_stops_dispatch_to_that_machine(fresh: Cluster, tmp_path: Path, retries: int) -> None:
     good = NvidiaSmi(tmp_path / "good")
     bad = NvidiaSmi(tmp_path / "bad")
     address = f"127.0.0.1:{free_port()}"
@@ -56,7 +56,7 @@ def test_one_of_two_machines_breaks_in_the_middle_of_a_sweep(fresh: Cluster, tmp
     assert result["state"] == ("succeeded" if retries else "failed")
 
 
-def test_a_running_task_continues_and_the_next_one_waits(fresh: Cluster, tmp_path: Path, taskd: Taskd) -> None:  # noqa: F811
+def test_running_task_continues_and_next_gpu_task_waits(fresh: Cluster, tmp_path: Path, taskd: Taskd) -> None:  # noqa: F811
     smi = NvidiaSmi(tmp_path / "bin")
     os.mkfifo(tmp_path / "pipe")
     node = fresh.add("node", "scheduler,worker", env={**NO_MDNS, "PATH": smi.path}).start()
@@ -74,12 +74,12 @@ def test_a_running_task_continues_and_the_next_one_waits(fresh: Cluster, tmp_pat
             (tmp_path / "pipe").write_text("")
             first.result()
             cpu_client.submit_command(["true"], cpus=1).result()
-            smi.heal()
+            smi.reset()
             exclusive.result()
         second.result()
 
 
-def test_a_handler_does_not_remember_the_broken_driver(fresh: Cluster, tmp_path: Path) -> None:
+def test_handler_is_reloaded_after_driver_recovers(fresh: Cluster, tmp_path: Path) -> None:
     smi = NvidiaSmi(tmp_path / "bin")
     smi.before(MISMATCH)
     (tmp_path / "infer.py").write_text(HANDLER)
@@ -89,12 +89,12 @@ def test_a_handler_does_not_remember_the_broken_driver(fresh: Cluster, tmp_path:
     with Client(node.socket) as client, Client(node.socket, gpus=1) as gpu_client:
         assert client.submit("infer").result() != 0
         waiting = gpu_client.submit("infer")
-        smi.heal()
+        smi.reset()
         assert waiting.result() == 0
 
 
 @pytest.mark.skipif(shutil.which("cc") is None, reason="needs a C compiler")
-def test_doctor_says_what_cuda_has_answered_in_a_task(fresh: Cluster, tmp_path: Path, taskd: Taskd) -> None:  # noqa: F811
+def test_doctor_reports_cuda_status_from_task(fresh: Cluster, tmp_path: Path, taskd: Taskd) -> None:  # noqa: F811
     def doctor() -> str:
         return " ".join(taskd("doctor", "--socket", str(node.socket)).out.split())
 

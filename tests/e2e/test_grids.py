@@ -40,13 +40,13 @@ def taskd(shared: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> T
     return run
 
 
-def test_a_grid_ends_with_its_failures_named_and_a_table(taskd: Taskd) -> None:
+def test_grid_reports_failures_and_results_table(taskd: Taskd) -> None:
     Path("train.sh").write_text(TRAIN)
     options = ["--each", "lr=0.1,1e-3", "--each", "seed=1-2", "--name", "grid-1.2", "--send", "train.sh"]
-    ran = taskd(
+    process = taskd(
         "submit", *options, "--fetch", "model [[]{seed}].txt", "--wait", "--", "sh", "train.sh", "{lr}", "{seed}"
     )
-    assert "  all 2 with lr=0.1 failed: FloatingPointError\n" in ran.stderr
+    assert "  all 2 with lr=0.1 failed: FloatingPointError\n" in process.stderr
     assert sorted(os.listdir()) == ["model [1].txt", "model [2].txt", "train.sh"]
     rows = list(csv.DictReader(taskd("results", "grid-1.2", "--sort", "-loss", "--csv").stdout.splitlines()))
     assert [(row["lr"], row["seed"], row["loss"], row["reason"]) for row in rows] == [
@@ -63,7 +63,7 @@ def test_a_grid_ends_with_its_failures_named_and_a_table(taskd: Taskd) -> None:
     assert sorted(followed)[:2] == ["lr=1e-3 seed=1\tepoch 1", 'lr=1e-3 seed=1\t{"loss": 1}']
 
 
-def test_a_shell_gets_values_as_variables_and_never_as_code(shared: Cluster) -> None:
+def test_shell_gets_values_as_variables_never_as_code(shared: Cluster) -> None:
     value = "$(exit 1); 'a\" b"
     with Client(shared.head.socket) as client:
         sweep = client.array(["sh", "-c", 'printf %s "$text"'], each=[{"text": value}])
@@ -73,26 +73,29 @@ def test_a_shell_gets_values_as_variables_and_never_as_code(shared: Cluster) -> 
             client.array(["sh", "-c", "echo {text}"], each=[{"text": value}])
 
 
-def test_the_table_has_entries_that_have_no_row_yet(shared: Cluster) -> None:
+def test_table_includes_unmaterialized_tasks(shared: Cluster) -> None:
     with Client(shared.head.socket, delay="1h") as client:
         sweep = client.array(["echo", "{size}"], each=[{"size": size} for size in (1, "007")])
         assert [(row["size"], row["state"]) for row in sweep.table()] == [("1", "queued"), ("007", "queued")]
         sweep.cancel()
 
 
-def test_a_dry_run_prints_the_commands_and_a_file_of_tasks_has_grids(taskd: Taskd) -> None:
-    ran = taskd("submit", "--array", "0-20:10", "--dry-run", "--", "echo", "a {}")
-    assert (ran.stdout, ran.stderr) == ("echo 'a 0'\necho 'a 10'\necho 'a 20'\n", "taskd: 3 tasks would be submitted\n")
+def test_dry_run_prints_commands_and_toml_supports_grids(taskd: Taskd) -> None:
+    process = taskd("submit", "--array", "0-20:10", "--dry-run", "--", "echo", "a {}")
+    assert (process.stdout, process.stderr) == (
+        "echo 'a 0'\necho 'a 10'\necho 'a 20'\n",
+        "taskd: 3 tasks would be submitted\n",
+    )
     assert taskd("submit", "--dry-run", "--", "echo", "a b").stdout == "echo 'a b'\n"
     Path("run.toml").write_text("""task.squares = { each = ["n=2,3"], shell = 'echo "{\\"square\\": $((n * n))}"' }""")
-    ran = taskd("submit", "--from-toml", "run.toml", "--wait")
-    assert ran.returncode == 0, ran.stderr
+    process = taskd("submit", "--from-toml", "run.toml", "--wait")
+    assert process.returncode == 0, process.stderr
     assert [json.loads(line)["square"] for line in taskd("results", "squares", "--json").stdout.splitlines()] == [4, 9]
 
 
-def test_a_retry_of_one_entry_keeps_the_others_in_sight(taskd: Taskd, tmp_path: Path) -> None:
-    refused = taskd("submit", "--each", "n=1", "2", "--wait", "--", "echo", "{n}")
-    assert (refused.returncode, "separate the values of --each with commas" in refused.stderr) == (2, True)
+def test_retrying_one_task_keeps_rest_of_sweep_visible(taskd: Taskd, tmp_path: Path) -> None:
+    rejected = taskd("submit", "--each", "n=1", "2", "--wait", "--", "echo", "{n}")
+    assert (rejected.returncode, "separate the values of --each with commas" in rejected.stderr) == (2, True)
     line = f"""echo "{{'n': $n}}"; test $n = 1 || test -e {tmp_path}/mended"""
     taskd("submit", "--each", "n=1-3", "--name", "partly", "--wait", "--shell", line)
     assert "is not a JSON object" in taskd("show", "partly.1").stdout
@@ -104,7 +107,7 @@ def test_a_retry_of_one_entry_keeps_the_others_in_sight(taskd: Taskd, tmp_path: 
     assert taskd("retry", "partly.3").returncode == 0
 
 
-def _overlapping(taskd: Taskd, name: str, *options: str) -> str:
+def _submit_partly_failed_sweep(taskd: Taskd, name: str, *options: str) -> str:
     """Return the ID of a sweep whose first task has failed and whose second waits for the file `go`."""
     line = f"test $n = 2 || test -e {Path.cwd()}/mended || exit 1; until test -e {Path.cwd()}/go; do sleep 0.05; done"
     sweep = taskd("submit", "-q", "--each", "n=1-2", "--name", name, *options, "--shell", line).stdout.strip()
@@ -113,8 +116,8 @@ def _overlapping(taskd: Taskd, name: str, *options: str) -> str:
     return sweep
 
 
-def test_a_wait_for_a_sweep_includes_its_retries(taskd: Taskd) -> None:
-    sweep = _overlapping(taskd, "awaited")
+def test_wait_for_sweep_includes_its_retries(taskd: Taskd) -> None:
+    sweep = _submit_partly_failed_sweep(taskd, "awaited")
     merge = taskd("submit", "--after", "awaited", "--", "true").stdout.strip()
     assert taskd("retry", "awaited.1").returncode == 0
     rescue = taskd("submit", "--after", f"failed:{sweep}", "--", "true").stdout.strip()
@@ -131,15 +134,15 @@ def test_a_wait_for_a_sweep_includes_its_retries(taskd: Taskd) -> None:
     assert taskd("wait", sweep).returncode == 1
 
 
-def test_the_id_of_a_retry_means_its_sweep(taskd: Taskd) -> None:
-    sweep = _overlapping(taskd, "whole")
+def test_retry_id_refers_to_whole_sweep(taskd: Taskd) -> None:
+    sweep = _submit_partly_failed_sweep(taskd, "whole")
     retried = taskd("retry", "whole", "n=1,2")
     assert "1 task of 2 has not finished" in retried.stderr
     assert taskd("cancel", retried.stdout.strip()).stdout == f"cancelled the whole sweep whole ({sweep[-8:]})\n"
     assert "2 of 2  2 cancelled" in taskd("wait", "whole").stderr
 
 
-def test_a_wait_sees_the_whole_of_a_very_large_retry(taskd: Taskd) -> None:
+def test_wait_covers_all_tasks_of_very_large_retry(taskd: Taskd) -> None:
     sweep = taskd(
         "submit", "-q", "--name", "vast", "--array", "1-10005", "--max-concurrent", "1", "--", "true"
     ).stdout.strip()
@@ -149,8 +152,8 @@ def test_a_wait_sees_the_whole_of_a_very_large_retry(taskd: Taskd) -> None:
     assert taskd("wait", "vast").returncode == 1
 
 
-def test_a_retry_never_exceeds_at_once(taskd: Taskd) -> None:
-    sweep = _overlapping(taskd, "limited", "--max-concurrent", "1")
+def test_retry_respects_max_concurrent(taskd: Taskd) -> None:
+    sweep = _submit_partly_failed_sweep(taskd, "limited", "--max-concurrent", "1")
     assert taskd("retry", "limited.1").returncode == 0
     assert "1 to come" in taskd("list", "--in", "limited").stdout
     Path("go").touch()
@@ -158,16 +161,16 @@ def test_a_retry_never_exceeds_at_once(taskd: Taskd) -> None:
     assert not taskd("results", "limited").stderr
 
 
-def test_csv_has_no_cell_that_a_spreadsheet_would_run(taskd: Taskd) -> None:
+def test_csv_escapes_spreadsheet_formulas(taskd: Taskd) -> None:
     result = json.dumps({"=key": '=HYPERLINK("x")', "spaced": " @a", "number": -1.5, "list": [-1]})
-    ran = taskd("submit", "--each", "x=-1e-3", "--env", f"R={result}", "--wait", "--shell", 'echo "$R" # $x')
-    assert ran.returncode == 0, ran.stderr
+    process = taskd("submit", "--each", "x=-1e-3", "--env", f"R={result}", "--wait", "--shell", 'echo "$R" # $x')
+    assert process.returncode == 0, process.stderr
     (row,) = csv.DictReader(taskd("results", "last", "--csv").stdout.splitlines())
     cells = [row[column] for column in ("'=key", "spaced", "number", "list", "x")]
     assert cells == ['\'=HYPERLINK("x")', "' @a", "-1.5", "[-1]", "-1e-3"]
 
 
-def test_a_sweep_with_its_retries_is_one_row_and_its_files_go_where_they_went(taskd: Taskd) -> None:
+def test_retried_sweep_is_one_row_and_keeps_fetch_destination(taskd: Taskd) -> None:
     Path("job.sh").write_text('test "$1" = 1 && echo done > "$1.txt"')
     grid = ["--name", "mended", "--each", "n=1-3", "--send", "job.sh", "--fetch", "*.txt", "--to", "out"]
     taskd("submit", *grid, "--wait", "--", "sh", "job.sh", "{n}")
@@ -177,8 +180,8 @@ def test_a_sweep_with_its_retries_is_one_row_and_its_files_go_where_they_went(ta
     (row,) = taskd("list", "--name", "mended").stdout.splitlines()[1:]
     assert (row.split()[1], row.endswith("2 succeeded, 1 failed")) == ("failed", True)
 
-    wholly = taskd("retry", "mended", "--wait")
-    assert (wholly.returncode, wholly.stderr.splitlines()[-1].startswith("3 of 3  3 succeeded")) == (0, True)
+    full_retry = taskd("retry", "mended", "--wait")
+    assert (full_retry.returncode, full_retry.stderr.splitlines()[-1].startswith("3 of 3  3 succeeded")) == (0, True)
     assert sorted(os.listdir("out")) == ["1.txt", "2.txt", "3.txt"]
     (row,) = taskd("list", "--name", "mended").stdout.splitlines()[1:]
     assert (row.split()[1], row.endswith("3 succeeded")) == ("succeeded", True)
@@ -186,15 +189,15 @@ def test_a_sweep_with_its_retries_is_one_row_and_its_files_go_where_they_went(ta
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_the_count_with_retries_is_that_of_the_table_of_results(shared: Cluster, seed: int) -> None:
-    chance = random.Random(seed)
+def test_count_with_retries_matches_results_table(shared: Cluster, seed: int) -> None:
+    rng = random.Random(seed)
     head = shared.head
     ids = head.submit({"shell": "test $(od -An -N1 -tu1 /dev/urandom) -lt 128", "array": {"numbers": "1-12"}})
     head.wait(ids)
     for _ in range(3):
-        numbers = chance.sample(range(1, 13), chance.randint(1, 6))
+        numbers = rng.sample(range(1, 13), rng.randint(1, 6))
         ids += head.ok("POST", "/v1/tasks/retry", {"ids": [f"{ids[-1]}.{number}" for number in numbers]})["ids"]
-        if chance.random() < 0.3:
+        if rng.random() < 0.3:
             head.ok("POST", "/v1/tasks/cancel", {"ids": ids[-1:]})
         head.wait(ids)
         with Client(head.socket) as client:
@@ -204,14 +207,14 @@ def test_the_count_with_retries_is_that_of_the_table_of_results(shared: Cluster,
             assert {word: number for word, number in count.items() if number} == {**states, "total": 12}
 
 
-def test_a_retry_gets_other_memory_time_and_machines(taskd: Taskd, shared: Cluster) -> None:
+def test_retry_overrides_memory_timeout_and_constraints(taskd: Taskd, shared: Cluster) -> None:
     old = ["--timeout", "0.1s", "--cpus", "1", "--constraint", "node!=elsewhere", "--constraint", "!slow"]
     assert taskd("submit", *old, "--fetch", "x", "--wait", "--shell", "sleep 1; echo 1 >x").returncode == 124
-    refused = taskd("retry", "last", "--constraint", "node=")
-    assert (refused.returncode, "--constraint: " in refused.stderr) == (2, True)
-    ran = taskd("retry", "last", "--timeout", "1m", "--memory", "200M", "--constraint", "node=worker1", "--wait")
-    assert (ran.returncode, Path("x").read_text()) == (0, "1\n")
-    new = shared.head.ok("GET", f"/v1/tasks/{ran.stdout.strip()}")
+    rejected = taskd("retry", "last", "--constraint", "node=")
+    assert (rejected.returncode, "--constraint: " in rejected.stderr) == (2, True)
+    process = taskd("retry", "last", "--timeout", "1m", "--memory", "200M", "--constraint", "node=worker1", "--wait")
+    assert (process.returncode, Path("x").read_text()) == (0, "1\n")
+    new = shared.head.ok("GET", f"/v1/tasks/{process.stdout.strip()}")
     assert (new["timeout"], new["resources"].keys()) == (60, {"cpus", "memory"})
     assert new["constraints"] == ["!slow", "files", "node=worker1"]
     with Client(shared.head.socket) as client:
@@ -219,29 +222,29 @@ def test_a_retry_gets_other_memory_time_and_machines(taskd: Taskd, shared: Clust
     assert (again.timeout, again.resources, again.constraints) == (0, {"cpus": 1}, new["constraints"])
 
 
-def test_a_task_that_no_machine_can_run_is_stuck_in_the_list(taskd: Taskd) -> None:
+def test_unsatisfiable_task_is_listed_as_stuck(taskd: Taskd) -> None:
     task_id = taskd("submit", "--name", "huge", "--gpus", "99", "--", "true").stdout.strip()
     assert "stuck: no connected worker could ever run it" in taskd("list", "--name", "huge").stdout
     taskd("cancel", task_id)
 
 
-def test_retries_write_where_they_were_submitted_and_notice_equal_names(
+def test_retries_fetch_to_original_directory_and_detect_name_conflicts(
     taskd: Taskd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     line = "echo $TASKD_TASK_ID >o; touch -d 2020-01-01 o"
     ids = [taskd("submit", "--fetch", "o", "--to", "res", "--wait", "--shell", line).stdout.strip() for _ in range(2)]
     (tmp_path / "other/res").mkdir(parents=True)
     monkeypatch.chdir(tmp_path / "other")
-    ran = taskd("retry", *ids, "--wait")
-    assert (ran.returncode, "the same name: ../res/task-" in ran.stderr, os.listdir("res")) == (0, True, [])
+    process = taskd("retry", *ids, "--wait")
+    assert (process.returncode, "the same name: ../res/task-" in process.stderr, os.listdir("res")) == (0, True, [])
 
 
-def test_a_retried_sweep_says_which_files_are_missing(taskd: Taskd) -> None:
+def test_retried_sweep_reports_unmatched_fetch_patterns(taskd: Taskd) -> None:
     taskd("submit", "--array", "1-2", "--fetch", "none", "--wait", "--", "true", "{}")
     assert "2 tasks: no file matches --fetch none" in taskd("retry", "last.1-2", "--wait").stderr
 
 
-def test_a_sweep_that_still_runs_keeps_the_row_by_which_it_is_cancelled(taskd: Taskd) -> None:
+def test_running_sweep_is_listed_under_original_id_after_retry(taskd: Taskd) -> None:
     line = 'test "$n" = 2 && sleep 600'
     sweep = taskd("submit", "--name", "open", "--each", "n=1,2", "--shell", line).stdout.strip()
     taskd("wait", f"{sweep}.1")
@@ -251,7 +254,7 @@ def test_a_sweep_that_still_runs_keeps_the_row_by_which_it_is_cancelled(taskd: T
     assert rows == [[sweep[-8:], "running"]]
 
 
-def test_the_cause_of_a_failed_pipeline_is_its_last_line(taskd: Taskd) -> None:
+def test_failed_pipeline_prints_root_cause_last(taskd: Taskd) -> None:
     steps = [
         "[task.trim]\neach = ['n=1-12']\nshell = 'echo S$n.fq is damaged >&2; false'",
         "[task.count]\nafter = ['trim']\neach = ['n=1-12']\nfetch = ['out']\nargv = ['echo', '{n}']",
@@ -264,7 +267,7 @@ def test_the_cause_of_a_failed_pipeline_is_its_last_line(taskd: Taskd) -> None:
     assert cause == "  all 12 failed: S{n}.fq is damaged"
 
 
-def test_a_line_has_the_parts_of_a_path(taskd: Taskd) -> None:
+def test_each_line_supports_path_placeholders(taskd: Taskd) -> None:
     Path("in").mkdir()
     Path("in/a [1].txt").touch()
     Path("b.txt").touch()
@@ -275,11 +278,11 @@ def test_a_line_has_the_parts_of_a_path(taskd: Taskd) -> None:
     assert "`{.stem}` is not substituted" in taskd("submit", "--each-line=list", "--shell", "echo {.stem}").stderr
 
 
-def test_a_number_has_no_parts(taskd: Taskd) -> None:
+def test_array_index_has_no_path_placeholders(taskd: Taskd) -> None:
     assert taskd("submit", "--array=7-7", "--dry-run", "echo", "{}", "{.name}").stdout == "echo 7 '{.name}'\n"
 
 
-def test_a_schedule_names_a_pattern_that_the_shell_may_have_expanded(taskd: Taskd) -> None:
+def test_schedule_warns_about_shell_expanded_glob(taskd: Taskd) -> None:
     for name in "abc":
         Path(f"{name}.csv").touch()
     add = ["schedule", "add", "counts", "--cron", "0 0 29 2 *", "--cwd", ".", "--", "wc", "a.csv", "b.csv"]
@@ -287,18 +290,18 @@ def test_a_schedule_names_a_pattern_that_the_shell_may_have_expanded(taskd: Task
     assert "If you typed *.csv" in taskd(*add, "c.csv").stderr
 
 
-def test_the_recipe_for_a_growing_folder(shared: Cluster, tmp_path: Path) -> None:
-    def night(*new: str, socket: Path = shared.head.socket) -> tuple[bool, set[str]]:
+def test_cron_recipe_for_growing_directory(shared: Cluster, tmp_path: Path) -> None:
+    def run_nightly(*new: str, socket: Path = shared.head.socket) -> tuple[bool, set[str]]:
         """Add these photos and run the crontab line. Return whether it succeeded and the results that it fetched."""
         for name in new:
             (photos / f"in/{name}.png").write_text("damaged" if name == "bad" else "photo")
             os.utime(photos / f"in/{name}.png", (1, 1))
         variables = {"HOME": str(tmp_path), "PATH": "/usr/bin:/bin", "TASKD_SOCKET": str(socket)}
-        ran = subprocess.run(["sh", "-c", line], env=variables, stdin=subprocess.DEVNULL, check=False)
+        process = subprocess.run(["sh", "-c", line], env=variables, stdin=subprocess.DEVNULL, check=False)
         results = list(photos.glob("out/*.jpg"))
         for path in results:
             path.unlink()
-        return ran.returncode == 0, {path.stem for path in results}
+        return process.returncode == 0, {path.stem for path in results}
 
     blocks = fences((Path(__file__).parents[2] / "docs/how-to/cron-jobs.md").read_text())
     line = next(it.text for it in blocks if "nightly.sh" in it.text).split(maxsplit=5)[5]
@@ -315,25 +318,27 @@ def test_the_recipe_for_a_growing_folder(shared: Cluster, tmp_path: Path) -> Non
         (programs / name).write_text(f"#!/bin/sh\n{code}\n")
         (programs / name).chmod(0o755)
 
-    assert night() == (False, set())  # The directory is missing.
+    assert run_nightly() == (False, set())  # The directory is missing.
     (photos / "in").mkdir()
     odd = {"a b", "-rf", "Jürgen's $(id) [1] {a,b}*", "two\nlines"}
-    assert night(*odd, "bad", os.fsdecode(b"\xff")) == (False, odd)
-    assert night() == (True, set())
+    assert run_nightly(*odd, "bad", os.fsdecode(b"\xff")) == (False, odd)
+    assert run_nightly() == (True, set())
     with open(photos / ".lock") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        assert night("late") == (True, set())
-    assert night(socket=tmp_path / "off") == (False, set())
+        assert run_nightly("late") == (True, set())
+    assert run_nightly(socket=tmp_path / "off") == (False, set())
     (photos / "outage").touch()
-    assert night() == (False, set())
-    assert night("new") == (True, {"late", "new"})
+    assert run_nightly() == (False, set())
+    assert run_nightly("new") == (True, {"late", "new"})
 
 
-def test_names_can_have_dots(taskd: Taskd) -> None:
+def test_parameter_names_can_contain_dots(taskd: Taskd) -> None:
     each = ["--each=optim.lr=0.1,0.2", "--each=net=a/b.c", "--each=net.name=d/e.f"]
-    ran = taskd("submit", *each, "--dry-run", "echo", "{optim.lr},{net.stem},{net.name},{net.name.stem}", "{optim_lr}")
-    assert ran.stdout.splitlines()[0] == "echo 0.1,b,d/e.f,e '{optim_lr}'"
-    assert ran.stderr == "taskd: 2 tasks would be submitted\n"
+    process = taskd(
+        "submit", *each, "--dry-run", "echo", "{optim.lr},{net.stem},{net.name},{net.name.stem}", "{optim_lr}"
+    )
+    assert process.stdout.splitlines()[0] == "echo 0.1,b,d/e.f,e '{optim_lr}'"
+    assert process.stderr == "taskd: 2 tasks would be submitted\n"
     taskd("submit", *each, "--name=dots", "--fetch=out", "--wait", "--shell", 'echo "Test score: $optim_lr" | tee out')
     assert taskd("fetch", "dots", "optim.lr=0.2", "--to", "{optim.lr}/{net.name.stem}").stdout == "0.2/e/out\n"
     for column in ("-optim.lr", "-test_score"):

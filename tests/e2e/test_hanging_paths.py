@@ -18,9 +18,9 @@ import pytest
 
 from taskd.api.server.https import ensure_self_signed_certificate
 from taskd.api.server.tokens import TokenFile
-from tests.support.asking import asking_files
 from tests.support.cluster import Cluster, Daemon, eventually, free_port
 from tests.support.problems import assert_healthy, problems_of
+from tests.support.recording_fs import recording_fs
 
 SETTINGS = """
 [network]
@@ -63,8 +63,8 @@ def hanging(disk: Path) -> Iterator[None]:
         disk.with_name("new").symlink_to(target)
         disk.with_name("new").rename(disk)
 
-    with asking_files(disk.with_name("fuse")) as server:
-        server.answers.clear()
+    with recording_fs(disk.with_name("fuse")) as server:
+        server.is_responding.clear()
         point_to(server.path)
         try:
             yield
@@ -72,10 +72,10 @@ def hanging(disk: Path) -> Iterator[None]:
             point_to(disk.with_name("files"))
 
 
-def add(made: Cluster, disk: Path, name: str, role: str, *options: str, **env: str) -> Daemon:
-    made.key = disk / "cluster.key"
+def add_daemon(cluster: Cluster, disk: Path, name: str, role: str, *options: str, **env: str) -> Daemon:
+    cluster.key = disk / "cluster.key"
     env |= {"HOME": f"{disk}/home", "PATH": f"{os.defpath}:{disk}/env/bin"}
-    return made.add(name, role, "--config", f"{disk}/taskd.toml", *options, env=env)
+    return cluster.add(name, role, "--config", f"{disk}/taskd.toml", *options, env=env)
 
 
 def status_over_https(port: int, token: str) -> int:
@@ -87,12 +87,12 @@ def status_over_https(port: int, token: str) -> int:
         return connection.getresponse().status
 
 
-def test_no_daemon_is_lost_and_unrelated_tasks_run(fresh: Cluster, disk: Path) -> None:
+def test_hung_disk_loses_no_daemon_and_unrelated_tasks_run(fresh: Cluster, disk: Path) -> None:
     token = TokenFile(disk / "tokens.json").create("laptop", "root", "admin", time.time(), 0)
     address, port = f"127.0.0.1:{free_port()}", free_port()
     https = {"TASKD_API_LISTEN": f"127.0.0.1:{port}"}  # The worker keeps trying to bind this port.
-    head = add(fresh, disk, "head", "scheduler", "--listen", address, **https).start()
-    worker = add(fresh, disk, "lab2", "worker", "--join", address, **https).start()
+    head = add_daemon(fresh, disk, "head", "scheduler", "--listen", address, **https).start()
+    worker = add_daemon(fresh, disk, "lab2", "worker", "--join", address, **https).start()
     eventually(worker.offers_handlers)
     assert status_over_https(port, token) == 200
 
@@ -128,7 +128,7 @@ def test_no_daemon_is_lost_and_unrelated_tasks_run(fresh: Cluster, disk: Path) -
         assert "configuration reloaded" in daemon.log.read_text(), "the reload must complete after recovery"
 
 
-def test_a_worker_starts_while_a_directory_in_its_path_hangs(fresh: Cluster, disk: Path) -> None:
+def test_worker_starts_while_path_directory_hangs(fresh: Cluster, disk: Path) -> None:
     address = f"127.0.0.1:{free_port()}"
     fresh.env = fresh.env | {"TASKD_NETWORK_MDNS": "false"}
     head = fresh.add("head", "scheduler", "--listen", address).start()

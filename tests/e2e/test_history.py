@@ -18,27 +18,27 @@ from tests.support.replicas import store_of
 
 
 @pytest.fixture(scope="module")
-def played(tmp_path_factory: pytest.TempPathFactory) -> tuple[History, Path]:
+def recorded(tmp_path_factory: pytest.TempPathFactory) -> tuple[History, Path]:
     """The history of a short, fault-free run, and the resulting database."""
     directory = tmp_path_factory.mktemp("played")
     history = History(directory)
-    made = Cluster(directory)
+    cluster = Cluster(directory)
     try:
-        made.start(1, env=HANDLERS)
-        with Load(history, made.head) as load, Load(history, made.daemons[1], history.command):
+        cluster.start(1, env=HANDLERS)
+        with Load(history, cluster.head) as load, Load(history, cluster.daemons[1], history.command):
             load.wait_for(10)
-        report = history.settle([store_of(made.head)])
-        assert not report.faults, report.faults
-        assert made.head.stop() == 0
+        report = history.settle([store_of(cluster.head)])
+        assert not report.violations, report.violations
+        assert cluster.head.stop() == 0
     finally:
-        made.close()
-    return history, store_of(made.head)
+        cluster.close()
+    return history, store_of(cluster.head)
 
 
-def test_a_quiet_history_is_good(played: tuple[History, Path]) -> None:
-    history, store = played
+def test_fault_free_history_has_no_violations(recorded: tuple[History, Path]) -> None:
+    history, store = recorded
     report = history.check([store, store])
-    assert report.faults == {}
+    assert report.violations == {}
     assert report.answered == report.runs == len(history.ids) > 10
     assert report.refused == report.recovered == report.second_runs == report.late_results == 0
 
@@ -72,24 +72,24 @@ def _double_one(connection: apsw.Connection) -> None:
         (_double_one, True, "doubled"),
     ],
 )
-def test_a_tampered_store_is_detected(
-    played: tuple[History, Path], tmp_path: Path, change: Callable[[apsw.Connection], None], both: bool, found: str
+def test_tampered_store_is_detected(
+    recorded: tuple[History, Path], tmp_path: Path, change: Callable[[apsw.Connection], None], both: bool, found: str
 ) -> None:
-    history, store = played
+    history, store = recorded
     copy = tmp_path / "copy.db"
     shutil.copyfile(store, copy)
     with closing(apsw.Connection(str(copy))) as connection:
         change(connection)
-    assert found in history.check([copy] if both else [store, copy]).faults
+    assert found in history.check([copy] if both else [store, copy]).violations
 
 
-def test_unauthorised_runs_are_detected(played: tuple[History, Path], tmp_path: Path) -> None:
-    history, store = played
-    told = History(tmp_path)
-    told.submissions = history.submissions[1:]
+def test_unauthorized_runs_are_detected(recorded: tuple[History, Path], tmp_path: Path) -> None:
+    history, store = recorded
+    tampered = History(tmp_path)
+    tampered.submissions = history.submissions[1:]
     lines = history.runs_file.read_text().splitlines()
     task, attempt, token, pid = lines[-1].split()
-    told.runs_file.write_text("\n".join([*lines, lines[0], f"{task} {attempt} 9{token} {pid}", ""]))
-    report = told.check([store])
-    assert set(report.faults) == {"unexpected", "restarted", "unrecorded"}
+    tampered.runs_file.write_text("\n".join([*lines, lines[0], f"{task} {attempt} 9{token} {pid}", ""]))
+    report = tampered.check([store])
+    assert set(report.violations) == {"unexpected", "restarted", "unrecorded"}
     assert report.second_runs == 1

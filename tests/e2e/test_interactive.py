@@ -30,8 +30,8 @@ from tests.e2e.tmux import PROMPT, Tmux, tmux
 from tests.support.cluster import Daemon, eventually
 from tests.support.forwarding_ports import forwarded, taskd
 from tests.support.replicas import Replicas, leader_at, replicas
+from tests.support.runner_harness import descendants
 from tests.support.slurm_users import environment_at
-from tests.support.stage import descendants
 
 SHELL = 'env PS1="$(echo remote)> " bash --norc'
 SIZE = 'echo size=$(stty size | tr " " x)'
@@ -39,9 +39,9 @@ SIZE = 'echo size=$(stty size | tr " " x)'
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Replicas]:
-    with replicas(tmp_path_factory.mktemp("lab"), 2, 1) as made:
-        eventually(lambda: any("files" in node["labels"] for node in made.head.ok("GET", "/v1/nodes")["nodes"]))
-        yield made
+    with replicas(tmp_path_factory.mktemp("lab"), 2, 1) as cluster:
+        eventually(lambda: any("files" in node["labels"] for node in cluster.head.ok("GET", "/v1/nodes")["nodes"]))
+        yield cluster
 
 
 @pytest.fixture
@@ -68,17 +68,17 @@ def terminal(lab: Replicas, tmp_path: Path) -> Iterator[Tmux]:
         yield opened
 
 
-def expect_end(terminal: Tmux, exit_code: int) -> None:
+def expect_exit(terminal: Tmux, exit_code: int) -> None:
     """Expect the local prompt again, with this exit code and the original terminal settings."""
     terminal.expect(rf"{PROMPT} *\n*\Z")
     terminal.type('echo code=$? same=$([ "$before" = "$(stty -g)" ] && echo yes)', f"code={exit_code} same=yes")
 
 
-def test_exec_has_the_surroundings_of_the_task_and_behaves_like_a_pipe(lab: Replicas, running: Handle) -> None:
+def test_exec_inherits_task_environment_and_behaves_like_pipe(lab: Replicas, running: Handle) -> None:
     data = os.urandom(20 << 20)
     script = "cat; echo $COLOUR $TASKD_TASK_ID $(ls marker) >&2; exit 7"
-    words = taskd(lab, "exec", running.id, "--", "sh", "-c", script)
-    done = subprocess.run(words, input=data, capture_output=True, check=False)
+    argv = taskd(lab, "exec", running.id, "--", "sh", "-c", script)
+    done = subprocess.run(argv, input=data, capture_output=True, check=False)
     assert (done.returncode, done.stderr.decode(), done.stdout == data) == (7, f"green {running.id} marker\n", True)
     missing = subprocess.run(
         taskd(lab, "exec", running.id, "nothing"), input="", capture_output=True, text=True, check=False
@@ -87,23 +87,23 @@ def test_exec_has_the_surroundings_of_the_task_and_behaves_like_a_pipe(lab: Repl
     assert f"entered task {running.id}" in (lab.head.home / "scheduler/audit.log").read_text()
 
 
-def test_a_process_of_exec_ends_with_the_task_and_leaves_no_warning(lab: Replicas, client: Client, tmp_path: Path):
+def test_exec_process_is_killed_with_task_without_warning(lab: Replicas, client: Client, tmp_path: Path):
     handle = client.submit_command(f"until [ -e {tmp_path}/end ]; do sleep 0.05; done")
     eventually(lambda: handle.info().state == "running")
-    words = taskd(lab, "exec", handle.id, "--", "sh", "-c", f"sleep 600 & touch {tmp_path}/end; wait")
-    done = subprocess.run(words, input="", capture_output=True, text=True, check=False)
+    argv = taskd(lab, "exec", handle.id, "--", "sh", "-c", f"sleep 600 & touch {tmp_path}/end; wait")
+    done = subprocess.run(argv, input="", capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (137, "taskd: the task has finished\n")
     assert handle.exception() is None
     assert not lab.head.ok("GET", f"/v1/tasks/{handle.id}")["attempts"][0].get("warnings")
 
 
-def test_a_reader_that_stalls_stops_the_writer_and_no_process_grows(lab: Replicas, running: Handle) -> None:
+def test_stalled_reader_applies_backpressure_with_bounded_memory(lab: Replicas, running: Handle) -> None:
     def memory_bytes() -> int:
         pids = [pid for daemon in lab.daemons for pid in (daemon.process.pid, *descendants(daemon.process.pid))]
         return sum(int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in pids) * 4096
 
-    words = taskd(lab, "exec", running.id, "--", "sh", "-c", "echo $$; exec cat /dev/zero")
-    with subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as process:
+    argv = taskd(lab, "exec", running.id, "--", "sh", "-c", "echo $$; exec cat /dev/zero")
+    with subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as process:
         counters = Path(f"/proc/{int(process.stdout.readline())}/io")
         before = memory_bytes()
         seen = [""]
@@ -120,9 +120,9 @@ def test_a_reader_that_stalls_stops_the_writer_and_no_process_grows(lab: Replica
     eventually(lambda: not counters.exists())
 
 
-def test_a_process_that_reads_no_input_ends_with_its_client(lab: Replicas, running: Handle) -> None:
-    words = taskd(lab, "exec", running.id, "--", "sh", "-c", "echo $$; exec sleep 600")
-    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
+def test_process_not_reading_stdin_exits_with_its_client(lab: Replicas, running: Handle) -> None:
+    argv = taskd(lab, "exec", running.id, "--", "sh", "-c", "echo $$; exec sleep 600")
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
         remote = Path(f"/proc/{int(process.stdout.readline())}")
         os.set_blocking(process.stdin.fileno(), False)
         while select.select([], [process.stdin], [], 0.5)[1]:
@@ -131,7 +131,7 @@ def test_a_process_that_reads_no_input_ends_with_its_client(lab: Replicas, runni
     eventually(lambda: not remote.exists())
 
 
-def test_frames_that_cannot_be_read_do_not_end_the_task(lab: Replicas, running: Handle) -> None:
+def test_malformed_frames_do_not_kill_task(lab: Replicas, running: Handle) -> None:
     with closing(Transport(str(lab.head.socket))) as transport:
         stream = open_stream(transport, running.id, kind="terminal", name="a", argv=["sh", "-c", "read a; exit 9"])
         stream.end.send(FrameKind.RESIZE, b"[" * 200_000)
@@ -141,11 +141,11 @@ def test_frames_that_cannot_be_read_do_not_end_the_task(lab: Replicas, running: 
             open_stream(transport, running.id, kind="nothing")
 
 
-def test_a_shell_has_a_size_job_control_and_an_exit_code(terminal: Tmux) -> None:
+def test_shell_supports_resize_job_control_and_exit_code(terminal: Tmux) -> None:
     terminal.type("taskd run -- bash", "Add -t after `taskd run`")
     terminal.type("taskd run -t -- nothing", "nothing.*PATH|not found")
     assert "connection was lost" not in terminal.screen
-    expect_end(terminal, 127)
+    expect_exit(terminal, 127)
     terminal.type(f"taskd run -t -- {SHELL}", "remote>")
     terminal.type(SIZE, "size=40x100")
     terminal.run("resize-window", "-x", "90", "-y", "30")
@@ -157,7 +157,7 @@ def test_a_shell_has_a_size_job_control_and_an_exit_code(terminal: Tmux) -> None
     terminal.press("C-c")
     terminal.type("echo status=$?", "status=130")
     terminal.type("exit 3")
-    expect_end(terminal, 3)
+    expect_exit(terminal, 3)
 
 
 @pytest.mark.skipif(not (shutil.which("vim") and shutil.which("top")), reason="vim or top is not installed")
@@ -166,32 +166,32 @@ def test_vim_top_and_python_work(terminal: Tmux, tmp_path: Path) -> None:
     terminal.press("i", "grün", "Escape")
     terminal.expect("^grün")
     terminal.type(":wq")
-    expect_end(terminal, 0)
+    expect_exit(terminal, 0)
     assert (tmp_path / "note").read_text() == "grün\n"
     terminal.type("clear; taskd run -t -- top", "load average")
     terminal.press("q")
-    expect_end(terminal, 0)
+    expect_exit(terminal, 0)
     terminal.type(f"clear; taskd run -t -- {sys.executable}", ">>>")
     terminal.type("print(6 * 7); import time; time.sleep(600)", "^42")
     terminal.press("C-c")
     terminal.expect("KeyboardInterrupt")
     terminal.type("exit(5)")
-    expect_end(terminal, 5)
+    expect_exit(terminal, 5)
 
 
-def test_the_output_of_a_short_command_is_complete_and_term_cancels(terminal: Tmux, client: Client) -> None:
+def test_short_command_output_is_complete_and_sigterm_cancels(terminal: Tmux, client: Client) -> None:
     terminal.type("taskd run -t -- seq 50000", "^50000")
-    expect_end(terminal, 0)
+    expect_exit(terminal, 0)
     terminal.type(f"clear; sh -c 'echo pid=$$; exec taskd run -t --name open -- {SHELL}'", "remote>")
     os.kill(int(re.search(r"pid=(\d+)", terminal.screen)[1]), signal.SIGTERM)
-    expect_end(terminal, 128 + signal.SIGTERM)
+    expect_exit(terminal, 128 + signal.SIGTERM)
     (task,) = client.tasks(name="open")
     info = client.handle(task.id).info()
     assert (info.state, info.timeout, info.on_lost) == ("cancelled", 12 * 3600, "fail")
 
 
 @pytest.mark.parametrize("way", ["run", "exec"])
-def test_a_shell_survives_a_killed_leader_and_a_restarted_worker(lab: Replicas, terminal: Tmux, running: Handle, way):
+def test_shell_survives_leader_kill_and_worker_restart(lab: Replicas, terminal: Tmux, running: Handle, way):
     terminal.type(f"taskd {'run -t' if way == 'run' else f'exec {running.id}'} -- {SHELL}", "remote>")
     terminal.type("kept=42; echo set$kept", "set42")
     lab.schedulers[0].kill()
@@ -202,25 +202,25 @@ def test_a_shell_survives_a_killed_leader_and_a_restarted_worker(lab: Replicas, 
     lab.workers[0].start()
     terminal.expect("connected again")
     lab.schedulers[0].start()
-    lab.wait_until_whole()
+    lab.wait_until_converged()
     terminal.type("echo second$kept", "second42")
     terminal.type("exit 4")
-    expect_end(terminal, 4)
+    expect_exit(terminal, 4)
 
 
-def test_a_terminal_that_gets_no_answer_says_so_and_attaches_again(lab: Replicas, terminal: Tmux) -> None:
+def test_terminal_reports_lost_connection_and_reattaches(lab: Replicas, terminal: Tmux) -> None:
     terminal.type(f"taskd run -t -- {SHELL}", "remote>")
     children = descendants(lab.workers[0].process.pid)
-    (file_process,) = (pid for pid in children if b"fileserver" in Path(f"/proc/{pid}/cmdline").read_bytes())
-    os.kill(file_process, signal.SIGSTOP)
+    (file_server_pid,) = (pid for pid in children if b"fileserver" in Path(f"/proc/{pid}/cmdline").read_bytes())
+    os.kill(file_server_pid, signal.SIGSTOP)
     terminal.expect("the connection was lost")
-    os.kill(file_process, signal.SIGCONT)
+    os.kill(file_server_pid, signal.SIGCONT)
     terminal.expect("connected again; some keys or output may be lost")
     terminal.type("exit 4")
-    expect_end(terminal, 4)
+    expect_exit(terminal, 4)
 
 
-def test_exec_waits_for_a_task_that_is_about_to_start(lab: Replicas, client: Client, tmp_path: Path) -> None:
+def test_exec_waits_for_task_to_start(lab: Replicas, client: Client, tmp_path: Path) -> None:
     (tmp_path / "large").write_bytes(os.urandom(30 << 20))
     with chdir(tmp_path):
         handle = client.with_options(send=["large"]).submit_command("sleep 600")
@@ -236,7 +236,7 @@ def fetch(url: str) -> bytes | None:
         return None
 
 
-def test_a_port_is_forwarded_and_a_broken_stream_resets_its_connection(lab: Replicas, tmp_path: Path) -> None:
+def test_port_is_forwarded_and_broken_stream_resets_connection(lab: Replicas, tmp_path: Path) -> None:
     content = os.urandom(30 << 20)
     (tmp_path / "large").write_bytes(content)
     server = (sys.executable, "-m", "http.server", "--bind", "127.0.0.1", "--directory", str(tmp_path), "{port}")
@@ -247,8 +247,8 @@ def test_a_port_is_forwarded_and_a_broken_stream_resets_its_connection(lab: Repl
             connection.shutdown(socket.SHUT_WR)
             connection.recv(1)
             lab.workers[0].ok("POST", "/v1/node/reload")  # Restarts its file server.
-            with pytest.raises(ConnectionResetError), connection.makefile("rb") as answer:
-                answer.read()
+            with pytest.raises(ConnectionResetError), connection.makefile("rb") as response:
+                response.read()
         eventually(lambda: fetch(address))
 
 
@@ -264,18 +264,18 @@ second.sendall(bytes(3_000_000))
 """
 
 
-def test_a_reset_stays_a_reset_and_the_last_data_of_a_task_arrives(lab: Replicas, tmp_path: Path) -> None:
+def test_forwarding_propagates_reset_and_delivers_final_data(lab: Replicas, tmp_path: Path) -> None:
     with forwarded(lab, tmp_path, sys.executable, "-c", RESETTING_SERVER, "{port}") as address:
-        place = ("127.0.0.1", int(address.split(":")[2][:-1]))
-        with socket.create_connection(place) as connection:
+        endpoint = ("127.0.0.1", int(address.split(":")[2][:-1]))
+        with socket.create_connection(endpoint) as connection:
             connection.sendall(b".")
             with pytest.raises(ConnectionResetError):
                 connection.recv(1)
-        with socket.create_connection(place) as connection, connection.makefile("rb") as answer:
-            assert len(answer.read()) == 3_000_000
+        with socket.create_connection(endpoint) as connection, connection.makefile("rb") as response:
+            assert len(response.read()) == 3_000_000
 
 
-def test_srun_gives_a_job_a_terminal(lab: Replicas, tmp_path: Path) -> None:
+def test_srun_pty_provides_terminal(lab: Replicas, tmp_path: Path) -> None:
     if not shutil.which("tmux"):
         pytest.skip("tmux is not installed")
     with tmux(tmp_path, environment_at(lab.schedulers[1])) as terminal:
@@ -283,15 +283,15 @@ def test_srun_gives_a_job_a_terminal(lab: Replicas, tmp_path: Path) -> None:
         terminal.type(f"srun --pty {SHELL}", "remote>")
         terminal.type("echo job=$SLURM_JOB_ID step=$SLURM_STEP_ID $(srun echo inner)", r"job=\d+ step=0 inner")
         terminal.type("exit 6")
-        expect_end(terminal, 6)
+        expect_exit(terminal, 6)
         terminal.type(f"clear; srun --pty {sys.executable}", ">>>")
         terminal.press("C-c")
         terminal.expect("KeyboardInterrupt")
         terminal.type("exit(2)")
-        expect_end(terminal, 2)
+        expect_exit(terminal, 2)
 
 
-def test_a_worker_key_enters_only_tasks_that_were_submitted_with_one(lab: Replicas, running: Handle, tmp_path: Path):
+def test_worker_key_cannot_exec_into_task_submitted_with_scheduler_key(lab: Replicas, running: Handle, tmp_path: Path):
     load_keys(lab.key).for_workers().save(tmp_path / "worker.key")
     join = [word for address in lab.addresses for word in ("--join", address)]
     thief = Daemon(
@@ -300,23 +300,23 @@ def test_a_worker_key_enters_only_tasks_that_were_submitted_with_one(lab: Replic
     thief.start()
     try:
         eventually(lambda: leader_at(thief))
-        status, answer = thief.ask("POST", f"/v1/tasks/{running.id}/streams")
-        assert (status, "on a machine with a scheduler" in answer["error"]["message"]) == (403, True)
+        status, response = thief.request("POST", f"/v1/tasks/{running.id}/streams")
+        assert (status, "on a machine with a scheduler" in response["error"]["message"]) == (403, True)
     finally:
         thief.stop()
 
 
-def test_a_worker_can_turn_it_off(tmp_path: Path) -> None:
-    with replicas(tmp_path, 1, 1, env={"TASKD_WORKER_ALLOW_EXEC": "false"}) as made:
-        command, shell = made.head.submit({"argv": ["sleep", "600"]}, {"argv": ["sh"], "terminal": True})
-        eventually(lambda: made.head.ok("GET", f"/v1/tasks/{command}")["state"] == "running")
-        status, answer = made.head.ask("POST", f"/v1/tasks/{command}/streams")
-        assert (status, "allow_exec" in answer["error"]["message"]) == (403, True)
-        assert "exec" in json.dumps(made.head.ok("GET", f"/v1/tasks/{shell}/explain"))
-        made.head.ok("POST", "/v1/tasks/cancel", {"ids": [command]})
+def test_allow_exec_false_disables_exec_and_terminals(tmp_path: Path) -> None:
+    with replicas(tmp_path, 1, 1, env={"TASKD_WORKER_ALLOW_EXEC": "false"}) as cluster:
+        command, shell = cluster.head.submit({"argv": ["sleep", "600"]}, {"argv": ["sh"], "terminal": True})
+        eventually(lambda: cluster.head.ok("GET", f"/v1/tasks/{command}")["state"] == "running")
+        status, response = cluster.head.request("POST", f"/v1/tasks/{command}/streams")
+        assert (status, "allow_exec" in response["error"]["message"]) == (403, True)
+        assert "exec" in json.dumps(cluster.head.ok("GET", f"/v1/tasks/{shell}/explain"))
+        cluster.head.ok("POST", "/v1/tasks/cancel", {"ids": [command]})
 
 
-def test_a_command_in_the_background_leaves_the_terminal_alone(lab: Replicas, running: Handle, terminal: Tmux) -> None:
+def test_background_command_does_not_touch_terminal(lab: Replicas, running: Handle, terminal: Tmux) -> None:
     """In a script, `timeout` starts its command in a process group that does not own the terminal."""
     echo = shlex.join(taskd(lab, "exec", running.id, "--", "sh", "-c", "cat; echo hel''lo"))
     terminal.type(shlex.join(["sh", "-c", f"timeout 60 {echo}; echo exec=$?"]), r"hello\s+exec=0")

@@ -13,7 +13,7 @@ from taskd.transport.keyring import Keys
 from taskd.transport.tls import SchedulerKey
 from tests.support.cluster import Cluster, Daemon, eventually, free_port
 
-ALONE = {"TASKD_NETWORK_MDNS": "false"}
+NO_MDNS = {"TASKD_NETWORK_MDNS": "false"}
 
 
 def taskd(*arguments: str, text: str = "") -> str:
@@ -24,28 +24,28 @@ def taskd(*arguments: str, text: str = "") -> str:
     return done.stdout
 
 
-def reload(daemon: Daemon, words: str) -> None:
+def reload(daemon: Daemon, message: str) -> None:
     """Send SIGHUP and wait until the daemon logs `message`."""
-    before = daemon.log.read_text().count(words)
+    before = daemon.log.read_text().count(message)
     daemon.signal(signal.SIGHUP)
-    eventually(lambda: daemon.log.read_text().count(words) > before)
+    eventually(lambda: daemon.log.read_text().count(message) > before)
 
 
 @pytest.fixture
 def fresh(tmp_path: Path):
-    made = Cluster(tmp_path)
-    yield made
-    made.close()
+    cluster = Cluster(tmp_path)
+    yield cluster
+    cluster.close()
 
 
-def test_a_key_is_replaced_and_no_task_notices(fresh: Cluster) -> None:
+def test_key_rotation_does_not_disturb_running_task(fresh: Cluster) -> None:
     port = free_port()
-    head = fresh.add("head", "scheduler", "--listen", f"127.0.0.1:{port}", env=ALONE).start()
+    head = fresh.add("head", "scheduler", "--listen", f"127.0.0.1:{port}", env=NO_MDNS).start()
     old_key = taskd("key", "show", "--role", "worker", "--key-file", str(fresh.key))
     keys = {name: fresh.directory / f"{name}.key" for name in ("hand", "late")}
     for path in keys.values():
         taskd("key", "import", "--key-file", str(path), text=old_key)
-    hand, late = (
+    worker, late = (
         Daemon(
             fresh.directory / name,
             path,
@@ -54,26 +54,26 @@ def test_a_key_is_replaced_and_no_task_notices(fresh: Cluster) -> None:
             name,
             "--join",
             f"127.0.0.1:{port}",
-            env={**fresh.env, **ALONE},
+            env={**fresh.env, **NO_MDNS},
         )
         for name, path in keys.items()
     )
-    fresh.daemons += [hand, late]
-    hand.start()
+    fresh.daemons += [worker, late]
+    worker.start()
     fresh.wait_for_workers(1)
     (task,) = head.submit({"argv": ["sleep", "600"]})
     eventually(lambda: head.ok("GET", f"/v1/tasks/{task}")["state"] == "running")
 
-    said = taskd("key", "rotate", "--grace", "1h", "--key-file", str(fresh.key))
-    assert "created the key of cluster" in said
-    assert "is accepted until" in said
+    output = taskd("key", "rotate", "--grace", "1h", "--key-file", str(fresh.key))
+    assert "created the key of cluster" in output
+    assert "is accepted until" in output
     reload(head, "cluster key reloaded")
     late.start()  # It has only the old key, during the grace period.
     fresh.wait_for_workers(2)
     both = taskd("key", "show", "--role", "worker", "--key-file", str(fresh.key))
-    said = taskd("key", "import", "--key-file", str(keys["hand"]), text=both)
-    assert "stored the worker key" in said
-    reload(hand, "cluster key reloaded")
+    output = taskd("key", "import", "--key-file", str(keys["hand"]), text=both)
+    assert "stored the worker key" in output
+    reload(worker, "cluster key reloaded")
     lines = taskd("key", "fingerprint", "--key-file", str(keys["hand"])).splitlines()
     assert lines[0].startswith("worker key of cluster ")
     assert lines[1].startswith("previous key ")
@@ -87,7 +87,7 @@ def test_a_key_is_replaced_and_no_task_notices(fresh: Cluster) -> None:
 
     taskd("key", "end-grace", "--key-file", str(fresh.key))
     taskd("key", "end-grace", "--key-file", str(keys["hand"]))
-    reload(hand, "the previous cluster key is no longer accepted")
+    reload(worker, "the previous cluster key is no longer accepted")
     reload(head, "the previous cluster key is no longer accepted")
     eventually(lambda: "has another cluster key" in late.log.read_text())
     eventually(lambda: head.log.read_text().count("worker registered") >= 3)
@@ -99,19 +99,19 @@ def test_a_key_is_replaced_and_no_task_notices(fresh: Cluster) -> None:
 
 
 @pytest.mark.parametrize("commands", [("rotate --grace 0",), ("rotate --grace 1h", "end-grace")])
-def test_a_stolen_key_is_worthless_from_the_reload_on(fresh: Cluster, commands: tuple[str, ...]) -> None:
+def test_stolen_key_is_rejected_after_reload(fresh: Cluster, commands: tuple[str, ...]) -> None:
     port = free_port()
-    head = fresh.add("head", "scheduler", "--listen", f"127.0.0.1:{port}", env=ALONE).start()
+    head = fresh.add("head", "scheduler", "--listen", f"127.0.0.1:{port}", env=NO_MDNS).start()
     old_key = taskd("key", "show", "--role", "worker", "--key-file", str(fresh.key))
-    hands = []
+    workers = []
     for name in ("hand", "thief"):
         path = fresh.directory / f"{name}.key"
         taskd("key", "import", "--key-file", str(path), text=old_key)
         options = ("--name", name, "--join", f"127.0.0.1:{port}")
-        hand = Daemon(fresh.directory / name, path, "worker", *options, env={**fresh.env, **ALONE})
-        hands.append(hand.start())
-    fresh.daemons += hands
-    hand, thief = hands
+        worker = Daemon(fresh.directory / name, path, "worker", *options, env={**fresh.env, **NO_MDNS})
+        workers.append(worker.start())
+    fresh.daemons += workers
+    worker, thief = workers
     fresh.wait_for_workers(2)
 
     for command in commands:
@@ -122,34 +122,34 @@ def test_a_stolen_key_is_worthless_from_the_reload_on(fresh: Cluster, commands: 
     assert "cannot be used" not in head.log.read_text()
 
     other = taskd("key", "show", "--role", "worker", "--key-file", str(fresh.key))
-    said = taskd("key", "import", "--key-file", str(fresh.directory / "hand.key"), text=other)
-    assert "stored the worker key" in said, "this cluster's next key must not need --force"
-    reload(hand, "cluster key reloaded")
+    output = taskd("key", "import", "--key-file", str(fresh.directory / "hand.key"), text=other)
+    assert "stored the worker key" in output, "this cluster's next key must not need --force"
+    reload(worker, "cluster key reloaded")
     eventually(lambda: head.ok("GET", "/v1/cluster")["workers"] == 1)
     (task,) = head.submit({"argv": ["true"]})
     assert head.wait([task])[task]["state"] == "succeeded"
 
 
-def test_the_key_of_another_cluster_is_not_taken_by_mistake(fresh: Cluster) -> None:
-    head = fresh.add("head", "scheduler", "--listen", f"127.0.0.1:{free_port()}", env=ALONE).start()
+def test_reload_rejects_key_of_another_cluster(fresh: Cluster) -> None:
+    head = fresh.add("head", "scheduler", "--listen", f"127.0.0.1:{free_port()}", env=NO_MDNS).start()
     foreign = SchedulerKey.generate()
     Keys(foreign).rotated_to(SchedulerKey.generate(), None).save(fresh.key, force=True)
     reload(head, "has the key of another cluster")
     assert head.ok("GET", "/v1/cluster")["health"] != "down"
 
 
-def test_a_command_that_would_lose_a_key_says_so(fresh: Cluster, tmp_path: Path) -> None:
+def test_key_commands_reject_destructive_or_invalid_use(fresh: Cluster, tmp_path: Path) -> None:
     path = tmp_path / "some.key"
-    head = fresh.add("head", "scheduler", env=ALONE).start()
+    head = fresh.add("head", "scheduler", env=NO_MDNS).start()
     head.stop()
     worker_key = taskd("key", "show", "--key-file", str(fresh.key))
     taskd("key", "import", "--key-file", str(path), text=worker_key)
     assert "already has" in taskd("key", "import", "--key-file", str(fresh.key), text=worker_key)
     taskd("key", "create", "--key-file", str(tmp_path / "other.key"))
-    of_another_cluster = taskd("key", "show", "--key-file", str(tmp_path / "other.key"))
-    for arguments, text, complaint in (
+    foreign_key = taskd("key", "show", "--key-file", str(tmp_path / "other.key"))
+    for arguments, text, expected_error in (
         (("rotate", "--key-file", str(path)), "", "on a scheduler's machine"),
-        (("import", "--key-file", str(fresh.key)), of_another_cluster, "contains a scheduler key"),
+        (("import", "--key-file", str(fresh.key)), foreign_key, "contains a scheduler key"),
         (("import", "--key-file", str(path)), "nonsense", "not a cluster key"),
         (("show", "--key-file", str(tmp_path / "none")), "", "there is no key"),
     ):
@@ -157,7 +157,7 @@ def test_a_command_that_would_lose_a_key_says_so(fresh: Cluster, tmp_path: Path)
             [sys.executable, "-m", "taskd", "key", *arguments], input=text, capture_output=True, text=True, check=False
         )
         assert done.returncode == 1
-        assert complaint in done.stderr
+        assert expected_error in done.stderr
     taskd("key", "rotate", "--key-file", str(fresh.key))
     done = subprocess.run(
         [sys.executable, "-m", "taskd", "key", "rotate", "--key-file", str(fresh.key)],

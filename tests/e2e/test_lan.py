@@ -9,9 +9,9 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.cluster import eventually
-from tests.support.lan import Lan, lan, why_not
+from tests.support.lan import Lan, lan, lan_skip_reason
 
-REASON = why_not()
+REASON = lan_skip_reason()
 pytestmark = [pytest.mark.namespaces, pytest.mark.skipif(REASON is not None, reason=str(REASON))]
 
 # Sends its number to all hosts. For each input line, it prints the hosts that it received from within 200 ms.
@@ -39,7 +39,7 @@ for line in sys.stdin:
             pass
     print(*sorted(heard - {me}), flush=True)
 """
-EVERYBODY = {1: {2, 3}, 2: {1, 3}, 3: {1, 2}}
+FULLY_CONNECTED = {1: {2, 3}, 2: {1, 3}, 3: {1, 2}}
 
 
 class Hosts:
@@ -51,19 +51,19 @@ class Hosts:
                 [*network.prefix(number), sys.executable, "-c", HOST, str(number), "3"],
                 stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
             )
-            for number in EVERYBODY
+            for number in FULLY_CONNECTED
         ]  # fmt: skip
 
-    def heard(self) -> dict[int, set[int]]:
+    def connectivity(self) -> dict[int, set[int]]:
         """Return, for each host, the hosts that it currently receives from."""
         for process in self._processes:
             assert process.stdin is not None
             print("?", file=process.stdin, flush=True)
-        answers = {}
-        for number, process in zip(EVERYBODY, self._processes, strict=True):
+        senders = {}
+        for number, process in zip(FULLY_CONNECTED, self._processes, strict=True):
             assert process.stdout is not None
-            answers[number] = {int(word) for word in process.stdout.readline().split()}
-        return answers
+            senders[number] = {int(word) for word in process.stdout.readline().split()}
+        return senders
 
     def close(self) -> None:
         for process in self._processes:
@@ -72,52 +72,52 @@ class Hosts:
 
 @pytest.fixture(scope="module")
 def network() -> Iterator[Lan]:
-    with lan(3) as made:
-        yield made
+    with lan(3) as created:
+        yield created
 
 
 @pytest.fixture(scope="module")
 def all_hosts(network: Lan) -> Iterator[Hosts]:
-    made = Hosts(network)
+    created = Hosts(network)
     try:
-        yield made
+        yield created
     finally:
-        made.close()
+        created.close()
 
 
 @pytest.fixture
 def hosts(all_hosts: Hosts, network: Lan) -> Iterator[Hosts]:
-    eventually(lambda: all_hosts.heard() == EVERYBODY)
+    eventually(lambda: all_hosts.connectivity() == FULLY_CONNECTED)
     yield all_hosts
     network.heal()
 
 
-def test_a_cut_host_neither_sends_nor_receives(hosts: Hosts, network: Lan) -> None:
+def test_cut_host_neither_sends_nor_receives(hosts: Hosts, network: Lan) -> None:
     network.cut(2)
-    eventually(lambda: hosts.heard() == {1: {3}, 2: set(), 3: {1}})
-    network.mend(2)
-    eventually(lambda: hosts.heard() == EVERYBODY)
+    eventually(lambda: hosts.connectivity() == {1: {3}, 2: set(), 3: {1}})
+    network.reconnect(2)
+    eventually(lambda: hosts.connectivity() == FULLY_CONNECTED)
 
 
-def test_one_direction_of_one_pair_is_cut(hosts: Hosts, network: Lan) -> None:
+def test_one_way_cut_affects_one_direction_of_one_pair(hosts: Hosts, network: Lan) -> None:
     network.cut_one_way(1, 2)
-    eventually(lambda: hosts.heard() == {1: {2, 3}, 2: {3}, 3: {1, 2}})
+    eventually(lambda: hosts.connectivity() == {1: {2, 3}, 2: {3}, 3: {1, 2}})
     network.heal()
-    eventually(lambda: hosts.heard() == EVERYBODY)
+    eventually(lambda: hosts.connectivity() == FULLY_CONNECTED)
 
 
-def test_groups_reach_only_their_own_members(hosts: Hosts, network: Lan) -> None:
-    network.divide([1, 2], [3])
-    eventually(lambda: hosts.heard() == {1: {2}, 2: {1}, 3: set()})
-    network.divide([1], [2], [3])
-    eventually(lambda: hosts.heard() == {1: set(), 2: set(), 3: set()})
+def test_partition_isolates_groups(hosts: Hosts, network: Lan) -> None:
+    network.partition([1, 2], [3])
+    eventually(lambda: hosts.connectivity() == {1: {2}, 2: {1}, 3: set()})
+    network.partition([1], [2], [3])
+    eventually(lambda: hosts.connectivity() == {1: set(), 2: set(), 3: set()})
     network.heal()
-    eventually(lambda: hosts.heard() == EVERYBODY)
+    eventually(lambda: hosts.connectivity() == FULLY_CONNECTED)
 
 
-def test_a_flapping_link_comes_and_goes(hosts: Hosts, network: Lan) -> None:
+def test_flapping_link_goes_down_and_up(hosts: Hosts, network: Lan) -> None:
     with network.flapping(1, period_s=2.0):
         for _ in range(2):
-            eventually(lambda: hosts.heard() == {1: set(), 2: {3}, 3: {2}})
-            eventually(lambda: hosts.heard() == EVERYBODY)
-    eventually(lambda: hosts.heard() == EVERYBODY)
+            eventually(lambda: hosts.connectivity() == {1: set(), 2: {3}, 3: {2}})
+            eventually(lambda: hosts.connectivity() == FULLY_CONNECTED)
+    eventually(lambda: hosts.connectivity() == FULLY_CONNECTED)

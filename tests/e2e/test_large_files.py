@@ -28,22 +28,22 @@ from taskd.client.windows import WAIT_STEP_S
 from taskd.daemon.file_transfers import USER_TRANSFERS_MAX
 from taskd.util.system.paths import files_socket
 from tests.support.cluster import Cluster, eventually
-from tests.support.https_cluster import access_of, https_cluster
+from tests.support.https_cluster import access_file_of, https_cluster
 
 LARGE_BYTES = 17 << 20  # above the request body limit
 PART = bytes(1 << 20)
 
 
 @pytest.fixture(scope="module")
-def made(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with https_cluster(tmp_path_factory.mktemp("large"), "200MiB") as started:
         yield started
 
 
 @pytest.fixture
-def remote(made: Cluster) -> Iterator[Transport]:
+def remote(lab: Cluster) -> Iterator[Transport]:
     """An HTTPS connection to the non-leader node."""
-    with Transport(access=str(access_of(made.daemons[1]))) as transport:
+    with Transport(access=str(access_file_of(lab.daemons[1]))) as transport:
         yield transport
 
 
@@ -55,16 +55,16 @@ def must_not_send(_: BinaryIO) -> None:
     pytest.fail("the client was asked for the body")
 
 
-def partial_uploads(made: Cluster) -> list[Path]:
-    return list((made.head.home / "scheduler/files").glob("*.new"))
+def partial_uploads(lab: Cluster) -> list[Path]:
+    return list((lab.head.home / "scheduler/files").glob("*.new"))
 
 
-def test_an_upload_outlasts_a_pause_of_the_daemon(made: Cluster, remote: Transport) -> None:
+def test_upload_survives_daemon_pause(lab: Cluster, remote: Transport) -> None:
     content = os.urandom(LARGE_BYTES)
-    resume = threading.Timer(3 * WAIT_STEP_S, made.daemons[1].signal, [signal.SIGCONT])
+    resume = threading.Timer(3 * WAIT_STEP_S, lab.daemons[1].signal, [signal.SIGCONT])
 
     def send(file: BinaryIO) -> None:
-        made.daemons[1].signal(signal.SIGSTOP)
+        lab.daemons[1].signal(signal.SIGSTOP)
         resume.start()
         file.write(content)
 
@@ -72,12 +72,12 @@ def test_an_upload_outlasts_a_pause_of_the_daemon(made: Cluster, remote: Transpo
     resume.join()
 
 
-def test_an_archive_above_the_limit_of_a_request_goes_in_and_comes_back(remote: Transport) -> None:
+def test_archive_above_request_limit_round_trips(remote: Transport) -> None:
     content = os.urandom(LARGE_BYTES)
     name = TaskFiles(remote).store(content)
-    back = io.BytesIO()
-    TaskFiles(remote).get(name, len(content), back)
-    assert back.read() == content
+    downloaded = io.BytesIO()
+    TaskFiles(remote).get(name, len(content), downloaded)
+    assert downloaded.read() == content
     assert remote.request(upload(len(content), must_not_send, name)) == b'{"copies": 1}'
     for _ in range(USER_TRANSFERS_MAX + 1):  # Abandoned downloads must not count toward the limit.
         remote.open(HttpRequest("GET", f"/v1/files/{name}")).close()
@@ -85,10 +85,10 @@ def test_an_archive_above_the_limit_of_a_request_goes_in_and_comes_back(remote: 
 
 @pytest.mark.parametrize("node", [0, 1], ids=["leader", "worker"])
 @pytest.mark.parametrize("way", ["https", "taskd.sock", "files.sock"])
-def test_what_exceeds_the_store_is_refused_before_the_first_byte(made: Cluster, node: int, way: str) -> None:
-    daemon = made.daemons[node]
+def test_oversized_upload_is_rejected_before_body_is_sent(lab: Cluster, node: int, way: str) -> None:
+    daemon = lab.daemons[node]
     transports = {
-        "https": Transport(access=str(access_of(daemon))),
+        "https": Transport(access=str(access_file_of(daemon))),
         "taskd.sock": Transport(str(daemon.socket)),
         "files.sock": Transport(files_socket(str(daemon.socket))),
     }
@@ -98,22 +98,22 @@ def test_what_exceeds_the_store_is_refused_before_the_first_byte(made: Cluster, 
                 transport.request(upload(11 << 30, must_not_send))
 
 
-def test_a_broken_upload_leaves_nothing_behind(made: Cluster, remote: Transport) -> None:
-    def give_up(connection: BinaryIO) -> None:
+def test_aborted_upload_is_cleaned_up(lab: Cluster, remote: Transport) -> None:
+    def abort(connection: BinaryIO) -> None:
         connection.write(PART)
-        eventually(lambda: partial_uploads(made))
+        eventually(lambda: partial_uploads(lab))
         raise KeyboardInterrupt
 
     for _ in range(2):  # Each upload takes more than half of the user's quota.
         with pytest.raises(KeyboardInterrupt):
-            remote.request(upload(80 << 20, give_up))
-        eventually(lambda: not partial_uploads(made))
-        eventually(lambda: made.head.ok("GET", "/v1/files")["bytes"] < 80 << 20)
+            remote.request(upload(80 << 20, abort))
+        eventually(lambda: not partial_uploads(lab))
+        eventually(lambda: lab.head.ok("GET", "/v1/files")["bytes"] < 80 << 20)
 
 
-def test_a_token_must_allow_an_upload_until_its_end(made: Cluster, tmp_path: Path) -> None:
-    tokens = TokenFile(made.key.with_name("tokens.json"))
-    lines = [line for line in access_of(made.head).read_text().splitlines() if not line.startswith("token")]
+def test_token_must_permit_upload_until_it_completes(lab: Cluster, tmp_path: Path) -> None:
+    tokens = TokenFile(lab.key.with_name("tokens.json"))
+    lines = [line for line in access_file_of(lab.head).read_text().splitlines() if not line.startswith("token")]
 
     def connect(name: str, secret: str) -> Transport:
         access = tmp_path / name
@@ -131,26 +131,24 @@ def test_a_token_must_allow_an_upload_until_its_end(made: Cluster, tmp_path: Pat
     brief = connect("brief", tokens.create("brief", "bob", "user", time.time(), 0.0))
     with brief, pytest.raises(ApiError, match="revoked"):
         brief.request(upload(len(PART), revoke_and_send))
-    eventually(lambda: not partial_uploads(made))
+    eventually(lambda: not partial_uploads(lab))
 
 
-def test_an_upload_fails_with_a_reason_when_the_leaders_file_process_ends(made: Cluster, remote: Transport) -> None:
+def test_upload_fails_with_reason_when_leader_file_server_exits(lab: Cluster, remote: Transport) -> None:
     def reload_leader(connection: BinaryIO) -> None:
         connection.write(PART)
-        made.head.signal(signal.SIGHUP)
+        lab.head.signal(signal.SIGHUP)
 
     with pytest.raises(ApiError, match="no files can be sent to or from head"):
         remote.request(upload(LARGE_BYTES, reload_leader))
     TaskFiles(remote).store(b"the next file process removes the partial file")
-    assert not partial_uploads(made)
+    assert not partial_uploads(lab)
 
 
-def test_a_large_input_arrives_and_a_large_result_returns(
-    made: Cluster, remote: Transport, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_large_input_and_result_round_trip(lab: Cluster, remote: Transport, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("taskd.client.files.archives.PRECHECK_BYTES_MIN", LARGE_BYTES)
     content = os.urandom(LARGE_BYTES)
-    with Client(access=access_of(made.daemons[1])) as client:
+    with Client(access=access_file_of(lab.daemons[1])) as client:
         task = client.submit_command("cat > copy", input=content, fetch=["copy"])
         task.result()
     archive = remote.request(HttpRequest("GET", f"/v1/tasks/{task.id}/files"))
@@ -158,11 +156,11 @@ def test_a_large_input_arrives_and_a_large_result_returns(
 
 
 @pytest.mark.parametrize("option", ["--send", "--input"])
-def test_the_command_line_refuses_a_huge_file_without_reading_it(
-    made: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str], option: str
+def test_cli_rejects_huge_file_without_reading_it(
+    lab: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str], option: str
 ) -> None:
     video = tmp_path / "video"
     video.touch()
     os.truncate(video, 1 << 40)  # Reading this sparse file would exceed the test timeout.
-    assert taskd(["submit", "--access", str(access_of(made.daemons[1])), option, str(video), "--", "true"]) != 0
+    assert taskd(["submit", "--access", str(access_file_of(lab.daemons[1])), option, str(video), "--", "true"]) != 0
     assert "these files total 1048576 MiB. [node] files_max" in capsys.readouterr().err

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.backups import restore, taskd
 from tests.support.cluster import Cluster, Daemon, eventually, free_port
-from tests.support.problems import assert_leaves, assert_shown, problems_of
+from tests.support.problems import assert_clears, assert_shown, problems_of
 from tests.support.replicas import store_of, wipe
 
 QUICK = {"TASKD_NETWORK_MDNS": "false", "TASKD_SCHEDULER_EMPTY_WAIT_S": "0"}
@@ -24,7 +24,7 @@ def lose_database(daemon: Daemon) -> None:
         path.unlink()
 
 
-def test_an_empty_database_is_a_problem_also_after_a_restart_until_the_loss_is_accepted(fresh: Cluster) -> None:
+def test_empty_database_is_reported_across_restarts_until_acknowledged(fresh: Cluster) -> None:
     head = fresh.add("head", "scheduler", env=QUICK).start()
     head.submit(LATER)
     head.stop()
@@ -36,13 +36,13 @@ def test_an_empty_database_is_a_problem_also_after_a_restart_until_the_loss_is_a
     head.stop()
     head.start()
     (problem,) = problems_of(head, "lost_state")
-    status, answer = head.ask("GET", "/v1/backup")
-    assert (status, "could replace a good one" in answer["error"]["message"]) == (409, True)
+    status, body = head.request("GET", "/v1/backup")
+    assert (status, "could replace a good one" in body["error"]["message"]) == (409, True)
     Path(problem["advice"].rpartition(" rm ")[2]).unlink()
-    assert_leaves(head, "lost_state")
+    assert_clears(head, "lost_state")
 
 
-def test_a_worker_logs_that_its_journal_is_gone(fresh: Cluster) -> None:
+def test_worker_logs_missing_journal(fresh: Cluster) -> None:
     node = fresh.add("node", "scheduler,worker", env=QUICK).start()
     node.stop()
     assert "journal" not in node.log.read_text()
@@ -52,7 +52,7 @@ def test_a_worker_logs_that_its_journal_is_gone(fresh: Cluster) -> None:
     assert problems_of(node, "lost_state") == []
 
 
-def test_a_backup_ends_the_problem_and_an_empty_directory_is_no_problem(fresh: Cluster, tmp_path: Path) -> None:
+def test_restore_or_wiped_state_directory_clears_lost_state_problem(fresh: Cluster, tmp_path: Path) -> None:
     head = fresh.add("head", "scheduler", env=QUICK).start()
     assert taskd("backup", str(tmp_path / "backup.tar"), socket=head.socket).returncode == 0
     lose_database(head)
@@ -68,11 +68,11 @@ def test_a_backup_ends_the_problem_and_an_empty_directory_is_no_problem(fresh: C
     assert problems_of(head.start(), "lost_state") == []
 
 
-def test_only_a_scheduler_that_has_the_tasks_ends_the_problem(fresh: Cluster) -> None:
+def test_only_peer_with_the_tasks_clears_lost_state_problem(fresh: Cluster) -> None:
     addresses = [f"127.0.0.1:{free_port()}" for _ in range(2)]
     first, second = (
-        fresh.add(name, "scheduler", "--listen", own, "--join", other, env=QUICK).start()
-        for name, own, other in (("first", *addresses), ("second", *reversed(addresses)))
+        fresh.add(name, "scheduler", "--listen", listen_address, "--join", other, env=QUICK).start()
+        for name, listen_address, other in (("first", *addresses), ("second", *reversed(addresses)))
     )
 
     def wait_until_in_sync() -> None:
@@ -83,13 +83,13 @@ def test_only_a_scheduler_that_has_the_tasks_ends_the_problem(fresh: Cluster) ->
     lose_database(second)
     second.start()
     eventually(lambda: "the database has its tasks again" in second.log.read_text())
-    assert_leaves(first, "lost_state")
+    assert_clears(first, "lost_state")
 
     second.stop()
     lose_database(first)
     assert problems_of(first.start(), "lost_state")
     second.start()
-    assert_leaves(first, "lost_state")
+    assert_clears(first, "lost_state")
     first.ok("GET", f"/v1/tasks/{task}")
 
     for daemon in (second, first):
@@ -101,7 +101,7 @@ def test_only_a_scheduler_that_has_the_tasks_ends_the_problem(fresh: Cluster) ->
 
 
 @pytest.mark.parametrize("path", ["/v1/backup", "/v1/usage"])
-def test_the_first_read_that_meets_damage_begins_a_problem(fresh: Cluster, path: str) -> None:
+def test_first_read_of_corrupt_page_reports_problem(fresh: Cluster, path: str) -> None:
     head = fresh.add("head", "scheduler", env=QUICK).start()
     head.ok("POST", "/v1/tasks/cancel", {"ids": head.submit(*[LATER] * 300)})
     head.stop()
@@ -112,5 +112,5 @@ def test_the_first_read_that_meets_damage_begins_a_problem(fresh: Cluster, path:
         file.seek((pages[len(pages) // 2] - 1) * page_bytes)
         file.write(bytes(page_bytes))
     head.start()
-    assert head.ask("GET", path)[0] >= 500
+    assert head.request("GET", path)[0] >= 500
     assert_shown(head, "database", "is damaged")

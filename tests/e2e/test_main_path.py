@@ -29,22 +29,22 @@ def result_of(node: Daemon, **task: object) -> dict[str, object]:
     return result
 
 
-def test_a_command_leaves_its_exit_code_and_output(node: Daemon) -> None:
+def test_command_records_exit_code_and_output(node: Daemon) -> None:
     (task,) = node.submit({"argv": ["sh", "-c", "echo hi; echo oh >&2; exit 7"]})
     assert node.wait([task])[task]["exit_code"] == 7
     detail = node.ok("GET", f"/v1/tasks/{task}")
     assert detail["state"] == "failed"
     (attempt,) = detail["attempts"]
     assert (attempt["outcome"], attempt["stdout_tail"], attempt["stderr_tail"]) == ("exit_nonzero", "hi\n", "oh\n")
-    assert node.ask("GET", f"/v1/tasks/{task}/output")[1] == "hi\n"
+    assert node.request("GET", f"/v1/tasks/{task}/output")[1] == "hi\n"
 
 
-def test_a_signal_is_recorded(node: Daemon) -> None:
+def test_signal_is_recorded(node: Daemon) -> None:
     result = result_of(node, shell="kill -SEGV $$")
     assert (result["state"], result["signal"]) == ("failed", 11)
 
 
-def test_a_missing_program_fails_with_a_message(node: Daemon) -> None:
+def test_missing_program_fails_with_message(node: Daemon) -> None:
     result = result_of(node, argv=["/no/such/program"])
     assert result["state"] == "failed"
     assert "/no/such/program" in result["error"]["message"]
@@ -56,27 +56,27 @@ def test_handlers_run_sync_async_and_as_classes(node: Daemon) -> None:
     assert result_of(node, type="shout", params={"text": "hey"})["result"] == "HEY"
 
 
-def test_wrong_params_are_refused_at_submission(node: Daemon) -> None:
-    status, answer = node.ask("POST", "/v1/tasks", {"type": "add", "params": {"left": "two"}})
+def test_invalid_params_are_rejected_at_submission(node: Daemon) -> None:
+    status, payload = node.request("POST", "/v1/tasks", {"type": "add", "params": {"left": "two"}})
     assert status == 400
-    assert "left" in answer["error"]["message"]
+    assert "left" in payload["error"]["message"]
 
 
-def test_a_handler_that_raises_reports_what_and_where(node: Daemon) -> None:
+def test_handler_exception_is_reported_with_traceback(node: Daemon) -> None:
     result = result_of(node, type="boom", params={"message": "no luck"})
     assert result["state"] == "failed"
     assert (result["error"]["type"], result["error"]["message"]) == ("ValueError", "no luck")
     assert "boom" in result["error"]["traceback"]
 
 
-def test_a_handler_that_takes_its_process_down_costs_one_attempt(node: Daemon) -> None:
+def test_handler_crash_fails_only_that_attempt(node: Daemon) -> None:
     assert result_of(node, type="vanish", params={"status": 3})["state"] == "failed"
     assert result_of(node, type="unserialisable")["state"] == "failed"
     assert result_of(node, type="spin", timeout=0.2, grace=0.2)["state"] == "timed_out"
     assert result_of(node, type="add", params={"left": 1})["result"] == 2
 
 
-def test_a_handlers_retries_and_timeout_hold_unless_the_client_says_otherwise(
+def test_handler_retries_and_timeout_apply_unless_overridden(
     node: Daemon, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     marks = tmp_path_factory.mktemp("patient")
@@ -90,7 +90,7 @@ def test_a_handlers_retries_and_timeout_hold_unless_the_client_says_otherwise(
     assert (handlers["patient"]["retries"], handlers["patient"]["timeout"]) == (2, 3600.0)
 
 
-def test_a_timeout_ends_the_whole_group(node: Daemon, tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_timeout_kills_process_group(node: Daemon, tmp_path_factory: pytest.TempPathFactory) -> None:
     pid_file = tmp_path_factory.mktemp("timeout") / "pid"
     result = result_of(node, shell=f"trap '' TERM; sleep 1000 & echo $! > {pid_file}; wait", timeout=0.3, grace=0.2)
     assert result["state"] == "timed_out"
@@ -98,7 +98,7 @@ def test_a_timeout_ends_the_whole_group(node: Daemon, tmp_path_factory: pytest.T
     eventually(lambda: not os.path.exists(f"/proc/{pid}"))
 
 
-def test_cancel_of_a_running_task(node: Daemon) -> None:
+def test_cancel_running_task(node: Daemon) -> None:
     (task,) = node.submit({"argv": ["sleep", "1000"]})
     eventually(lambda: node.ok("GET", f"/v1/tasks/{task}")["state"] == "running")
     node.ok("POST", f"/v1/tasks/{task}/cancel")
@@ -108,8 +108,8 @@ def test_cancel_of_a_running_task(node: Daemon) -> None:
 def test_commands_and_handlers_report_progress(node: Daemon) -> None:
     with Events(node) as events:
         ids = node.submit({"shell": "echo 3/10 files > $TASKD_PROGRESS_FILE; sleep 1000"}, {"type": "report"})
-        heard = [events.wait_for("task.progress") for _ in ids]
-    assert {(event["id"], event["detail"]) for event in heard} == {(task, "30% files") for task in ids}
+        received = [events.wait_for("task.progress") for _ in ids]
+    assert {(event["id"], event["detail"]) for event in received} == {(task, "30% files") for task in ids}
     for task in ids:
         progress = node.ok("GET", f"/v1/tasks/{task}")["progress"]
         assert progress == {
@@ -127,7 +127,7 @@ def test_commands_and_handlers_report_progress(node: Daemon) -> None:
     assert node.ok("GET", f"/v1/tasks/{ids[0]}")["progress"] is None
 
 
-def test_retries_until_it_works(node: Daemon, tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_retries_until_success(node: Daemon, tmp_path_factory: pytest.TempPathFactory) -> None:
     mark = tmp_path_factory.mktemp("retries") / "mark"
     command = f'echo x >> {mark}; [ "$TASKD_ATTEMPT" = 3 ]'
     result = result_of(node, shell=command, retries=5, backoff={"initial": 0.01})
@@ -135,25 +135,25 @@ def test_retries_until_it_works(node: Daemon, tmp_path_factory: pytest.TempPathF
     assert mark.read_text() == "x\n" * 3
 
 
-def test_the_environment_of_a_task(node: Daemon) -> None:
+def test_task_environment(node: Daemon) -> None:
     (task,) = node.submit({"argv": ["env"], "env": {"COLOUR": "red"}})
     node.wait([task])
-    lines = dict(line.split("=", 1) for line in node.ask("GET", f"/v1/tasks/{task}/output")[1].splitlines())
+    lines = dict(line.split("=", 1) for line in node.request("GET", f"/v1/tasks/{task}/output")[1].splitlines())
     assert lines["TASKD_TASK_ID"] == task
     assert lines["TASKD_ATTEMPT"] == "1"
     assert lines["COLOUR"] == "red"
     assert "TASKD_WORKER_HANDLERS" not in lines, "daemon settings must not leak into tasks"
 
 
-def test_explain_gives_the_real_reason(node: Daemon) -> None:
+def test_explain_reports_wait_reason(node: Daemon) -> None:
     (never,) = node.submit({"argv": ["true"], "gpus": 64})
     (unknown,) = node.submit({"type": "no_such_handler"})
     (later,) = node.submit({"argv": ["true"], "delay": "1h"})
     (elsewhere,) = node.submit({"argv": ["true"], "constraints": ["planet=mars"]})
     try:
-        why = node.ok("GET", f"/v1/tasks/{never}/explain")
-        assert why["reason"] == "NoMatchingNode"
-        assert not any(fit["ever"] for fit in why["nodes"])
+        explanation = node.ok("GET", f"/v1/tasks/{never}/explain")
+        assert explanation["reason"] == "NoMatchingNode"
+        assert not any(fit["ever"] for fit in explanation["nodes"])
         assert node.ok("GET", f"/v1/tasks/{unknown}/explain")["reason"] == "NoHandler"
         assert node.ok("GET", f"/v1/tasks/{later}/explain")["reason"] == "BeginTime"
         assert "planet=mars" in node.ok("GET", f"/v1/tasks/{elsewhere}/explain")["nodes"][0]["reason"]
@@ -173,7 +173,7 @@ def test_prefetched_tasks_count_as_waiting_in_their_queue(node: Daemon) -> None:
         node.wait(ids)
 
 
-def test_thousands_in_one_request(node: Daemon) -> None:
+def test_thousands_of_tasks_in_one_request(node: Daemon) -> None:
     tasks = [{"type": "add", "params": {"left": number}} for number in range(3000)]
     ids = node.submit(*tasks)
     assert len(set(ids)) == 3000
@@ -181,7 +181,7 @@ def test_thousands_in_one_request(node: Daemon) -> None:
     assert [results[task]["result"] for task in ids] == [number + 1 for number in range(3000)]
 
 
-def test_one_task_makes_many_calls(node: Daemon) -> None:
+def test_map_batches_calls_into_tasks(node: Daemon) -> None:
     """Results remain ordered and complete even if a call raises or its process exits."""
 
     async def messages() -> list[str]:
@@ -194,34 +194,34 @@ def test_one_task_makes_many_calls(node: Daemon) -> None:
         assert list(client.map("add", ({"left": number} for number in range(25)), chunk=10)) == list(range(1, 26))
         died = list(client.map("vanish", [{"status": 3}] * 3, chunk=2, return_exceptions=True))
         assert [error.error_type for error in died] == ["ProcessEnded"] * 3
-        with pytest.raises(ApiError, match="lft: unknown parameter") as refused:
+        with pytest.raises(ApiError, match="lft: unknown parameter") as rejected:
             list(client.map("add", [{"left": 1}, {"lft": 2}], chunk=2))
-        assert refused.value.field == "[0].params[1]"
+        assert rejected.value.field == "[0].params[1]"
         with pytest.raises(ValueError, match="at least one call"):
             client.map("add", [], chunk=0)
 
 
 def test_output_can_be_followed_while_it_is_written(node: Daemon) -> None:
     (task,) = node.submit({"shell": "for i in 1 2 3; do echo line $i; sleep 0.05; done"})
-    assert node.ask("GET", f"/v1/tasks/{task}/output?follow=1")[1] == "line 1\nline 2\nline 3\n"
+    assert node.request("GET", f"/v1/tasks/{task}/output?follow=1")[1] == "line 1\nline 2\nline 3\n"
 
 
-def test_large_output_is_all_there(node: Daemon) -> None:
+def test_large_output_is_complete(node: Daemon) -> None:
     (task,) = node.submit({"shell": "seq 1 400000"})
     node.wait([task])
-    text = node.ask("GET", f"/v1/tasks/{task}/output")[1]
+    text = node.request("GET", f"/v1/tasks/{task}/output")[1]
     assert text == "".join(f"{number}\n" for number in range(1, 400_001))
 
 
 class _Service(http.server.BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        answer = json.dumps({"sum": sum(body["numbers"])}).encode()
+        payload = json.dumps({"sum": sum(body["numbers"])}).encode()
         self.send_response(200 if self.path == "/sum" else 500)
         self.send_header("Content-Type", "application/json")
-        self.send_header("Content-Length", str(len(answer)))
+        self.send_header("Content-Length", str(len(payload)))
         self.end_headers()
-        self.wfile.write(answer)
+        self.wfile.write(payload)
 
     def log_message(self, *args: object) -> None:
         """Suppress request logging."""
@@ -238,14 +238,14 @@ def service() -> Iterator[str]:
     server.server_close()
 
 
-def test_a_microservice_implements_a_task(node: Daemon, service: str) -> None:
+def test_http_task_calls_service(node: Daemon, service: str) -> None:
     call = {"type": "http", "http": {"url": f"{service}/sum"}, "params": {"numbers": [1, 2, 3]}}
     assert result_of(node, **call)["result"] == {"sum": 6}
     call["http"] = {"url": f"{service}/broken"}
     assert result_of(node, **call)["state"] == "failed"
 
 
-def test_a_handler_module_that_hangs_delays_no_command(fresh: Cluster) -> None:
+def test_hanging_handler_import_does_not_delay_commands(fresh: Cluster) -> None:
     env = {"TASKD_WORKER_HANDLERS": "endless", "TASKD_WORKER_HANDLER_PATH": str(HANGING), "TASKD_NETWORK_MDNS": "false"}
     node = fresh.add("both", "scheduler,worker", env=env).start(wait=False)
     eventually(node.is_ready)
@@ -260,18 +260,18 @@ def test_every_node_describes_the_cluster(node: Daemon, shared: Cluster) -> None
     assert [view["name"] for view in nodes] == ["head", "worker1", "worker2"]
     types = {handler["type"] for handler in node.ok("GET", "/v1/handlers")["handlers"]}
     assert {"noop", "add", "shout"} <= types
-    assert "taskd_is_leader" in node.ask("GET", "/metrics")[1]
+    assert "taskd_is_leader" in node.request("GET", "/metrics")[1]
 
 
-def test_errors_have_one_form(node: Daemon) -> None:
-    status, answer = node.ask("POST", "/v1/tasks", [{"argv": ["true"]}, {"argv": ["true"], "memory": "lots"}])
+def test_error_responses_have_uniform_format(node: Daemon) -> None:
+    status, payload = node.request("POST", "/v1/tasks", [{"argv": ["true"]}, {"argv": ["true"], "memory": "lots"}])
     assert status == 400
-    assert answer["error"]["field"] == "[1].memory"
-    assert node.ask("GET", "/v1/tasks/ffffffffffff")[0] == 404
-    assert node.ask("GET", "/nothing/here")[0] == 404
+    assert payload["error"]["field"] == "[1].memory"
+    assert node.request("GET", "/v1/tasks/ffffffffffff")[0] == 404
+    assert node.request("GET", "/nothing/here")[0] == 404
 
 
-def test_retrying_what_failed_repeats_only_that(shared: Cluster) -> None:
+def test_retry_by_state_repeats_only_failed_tasks(shared: Cluster) -> None:
     leader = shared.daemons[0]
     tasks = [{"shell": f"test {number} -gt 4", "queue": "sweep"} for number in range(1, 41)]
     ids = leader.submit(*tasks)
@@ -285,7 +285,7 @@ def test_retrying_what_failed_repeats_only_that(shared: Cluster) -> None:
         assert leader.ok("GET", f"/v1/tasks/{detail['retried_as']}")["retry_of"] == failed[0]["id"]
 
 
-def test_results_go_from_an_array_to_the_tasks_after_it(node: Daemon) -> None:
+def test_array_results_are_passed_to_dependents(node: Daemon) -> None:
     """One request submits an array and dependent commands and handlers that collect its results."""
     scan = {"name": "scan", "shell": "test $TASKD_INDEX != 2 && echo [$TASKD_ITEM] > $TASKD_RESULT_FILE"}
     ids = node.submit(
@@ -300,12 +300,12 @@ def test_results_go_from_an_array_to_the_tasks_after_it(node: Daemon) -> None:
         ["scan", 1, "succeeded", [10]], ["scan", 2, "failed", None], ["scan", 3, "succeeded", [30]],
         ["fetch", None, "succeeded", 7],
     ]  # fmt: skip
-    lines = node.ask("GET", f"/v1/tasks/{ids[3]}/output")[1].splitlines()
+    lines = node.request("GET", f"/v1/tasks/{ids[3]}/output")[1].splitlines()
     assert [json.loads(line)["index"] for line in lines] == [1, 2, 3]
     assert results[ids[4]]["state"] == "cancelled"
 
 
-def test_a_report_gets_one_result_of_each_number_however_they_were_retried(shared: Cluster, tmp_path: Path) -> None:
+def test_dependent_gets_one_result_per_index_across_retries(shared: Cluster, tmp_path: Path) -> None:
     """The first three tasks fail until the program is fixed."""
     leader, corrected = shared.head, tmp_path / "corrected"
     sim = f'echo $TASKD_INDEX > "$TASKD_RESULT_FILE"; test $TASKD_INDEX -gt 3 || test -e {corrected}'
@@ -325,7 +325,7 @@ def test_a_report_gets_one_result_of_each_number_however_they_were_retried(share
 
     def lines_of(report: str) -> str:
         assert leader.wait([report])[report]["state"] == "succeeded"
-        return str(leader.ask("GET", f"/v1/tasks/{report}/output")[1])
+        return str(leader.request("GET", f"/v1/tasks/{report}/output")[1])
 
     everything = f"{[*range(1, 11)]}\n"
     (one,) = retry(ids=[f"{sweep}.1"])

@@ -17,7 +17,7 @@ OUTPUT_BYTES = 24 * MIB
 
 
 @contextmanager
-def answering(daemon: Daemon, path: str) -> Iterator[http.client.HTTPResponse]:
+def open_response(daemon: Daemon, path: str) -> Iterator[http.client.HTTPResponse]:
     """Yield a streaming response for the caller to read at its own pace."""
     connection = UnixConnection(daemon.socket, 60)
     try:
@@ -35,17 +35,17 @@ def long_output(shared: Cluster) -> str:
     return f"/v1/tasks/{task}/output"
 
 
-def test_a_slow_reader_gets_all_of_a_long_output_from_any_node(shared: Cluster, long_output: str) -> None:
+def test_slow_reader_gets_complete_output_from_any_node(shared: Cluster, long_output: str) -> None:
     for daemon in shared.daemons:
-        with answering(daemon, long_output) as slow:
+        with open_response(daemon, long_output) as slow:
             assert slow.read(1) == b"\0"
             # Without backpressure, the slow reader would be overrun by the time the fast one finishes.
-            with answering(daemon, long_output) as quick:
-                assert len(quick.read()) == OUTPUT_BYTES
+            with open_response(daemon, long_output) as fast:
+                assert len(fast.read()) == OUTPUT_BYTES
             assert len(slow.read()) == OUTPUT_BYTES - 1
 
 
-def test_readers_that_leave_in_the_middle_leave_no_file_open(shared: Cluster, long_output: str) -> None:
+def test_disconnecting_readers_leak_no_file_descriptors(shared: Cluster, long_output: str) -> None:
     def open_outputs() -> int:
         found = 0
         for daemon in shared.daemons:
@@ -62,38 +62,38 @@ def test_readers_that_leave_in_the_middle_leave_no_file_open(shared: Cluster, lo
     before = open_outputs()
     for daemon in shared.daemons:
         for _ in range(5):
-            with answering(daemon, long_output) as response:
+            with open_response(daemon, long_output) as response:
                 response.read(MIB)
     (task,) = shared.head.submit({"shell": "echo begun; sleep 1000"})
     for daemon in shared.daemons:
         for _ in range(5):
-            with answering(daemon, f"/v1/tasks/{task}/output?follow=1") as response:
+            with open_response(daemon, f"/v1/tasks/{task}/output?follow=1") as response:
                 assert response.read(6) == b"begun\n"
     shared.head.ok("POST", f"/v1/tasks/{task}/cancel")
     shared.head.wait([task])
     eventually(lambda: open_outputs() <= before)
 
 
-def test_half_requests_and_crowds_do_not_block_clients(shared: Cluster) -> None:
+def test_many_incomplete_requests_do_not_block_clients(shared: Cluster) -> None:
     for daemon in shared.daemons:
-        crowd = [socket.socket(socket.AF_UNIX) for _ in range(300)]
+        connections = [socket.socket(socket.AF_UNIX) for _ in range(300)]
         try:
-            for number, one in enumerate(crowd):
-                one.connect(str(daemon.socket))
+            for number, connection in enumerate(connections):
+                connection.connect(str(daemon.socket))
                 head = b"POST /v1/tasks HTTP/1.1\r\nHost: taskd\r\nContent-Length: 1000\r\n\r\n[{"
-                one.sendall(head[: 1 + number % len(head)])
+                connection.sendall(head[: 1 + number % len(head)])
             (result,) = daemon.ok("POST", "/v1/tasks?wait=30", {"argv": ["true"]})["results"]
             assert result["state"] == "succeeded"
         finally:
-            for one in crowd:
-                one.close()
+            for connection in connections:
+                connection.close()
         assert daemon.is_ready()
 
 
-def test_invalid_search_text_finds_nothing_and_ends_no_daemon(shared: Cluster) -> None:
+def test_invalid_search_text_matches_nothing_and_does_not_crash(shared: Cluster) -> None:
     for daemon in shared.daemons:
         for field in ("queue", "type", "owner", "label"):
-            _, listed = daemon.ask("GET", f"/v1/tasks?{field}=%00x")
+            _, listed = daemon.request("GET", f"/v1/tasks?{field}=%00x")
             assert not listed.get("tasks"), (field, listed)
-        assert daemon.ask("GET", "/v1/tasks?queue=%ED%A0%80")[0] == 400
+        assert daemon.request("GET", "/v1/tasks?queue=%ED%A0%80")[0] == 400
     assert shared.head.ok("GET", "/v1/tasks?queue=default") is not None

@@ -27,31 +27,31 @@ class User:
     def set_address(self, address: str) -> None:
         save_private(self.home / "taskd/client.toml", f'notify = "{address}"', force=True)
 
-    def taskd(self, *words: str, exit_code: int = 0) -> str:
+    def taskd(self, *args: str, exit_code: int = 0) -> str:
         env = {**os.environ, "TASKD_SOCKET": str(self.daemon.socket), "XDG_CONFIG_HOME": str(self.home)}
-        command = [sys.executable, "-m", "taskd", *words]
-        done = subprocess.run(command, env=env, cwd=self.home, input="", capture_output=True, text=True, check=False)
-        assert done.returncode == exit_code, done.stderr
-        return done.stdout if exit_code == 0 else done.stdout + done.stderr
+        command = [sys.executable, "-m", "taskd", *args]
+        process = subprocess.run(command, env=env, cwd=self.home, input="", capture_output=True, text=True, check=False)
+        assert process.returncode == exit_code, process.stderr
+        return process.stdout if exit_code == 0 else process.stdout + process.stderr
 
 
 @pytest.fixture
 def inbox() -> Iterator[Inbox]:
-    with running_inbox() as made:
-        yield made
+    with running_inbox() as server:
+        yield server
 
 
 @pytest.fixture(scope="module")
 def head(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
-    with cluster(tmp_path_factory.mktemp("notify"), env={"TASKD_WORKER_SLOTS": "1"}) as made:
-        yield made.head
+    with cluster(tmp_path_factory.mktemp("notify"), env={"TASKD_WORKER_SLOTS": "1"}) as lab:
+        yield lab.head
 
 
 def notify_task(daemon: Daemon, task_id: str) -> str:
     return str(daemon.ok("GET", f"/v1/tasks/{task_id}")["notify_task"])
 
 
-def test_a_sweep_ends_with_a_mail_and_so_does_its_retry(head: Daemon, inbox: Inbox, tmp_path: Path) -> None:
+def test_sweep_and_its_retry_each_send_email(head: Daemon, inbox: Inbox, tmp_path: Path) -> None:
     user = User(head, tmp_path)
     user.set_address(inbox.mail)
     line = f'echo "$seed"; [ "$lr" = 0.01 -o -e {tmp_path}/mended ] || {{ echo overflow >&2; exit 1; }}'
@@ -72,7 +72,7 @@ def test_a_sweep_ends_with_a_mail_and_so_does_its_retry(head: Daemon, inbox: Inb
     assert inbox.next()[0] == "taskd: train: 4 succeeded"
 
 
-def test_the_retry_of_one_task_of_a_cancelled_sweep_has_a_message(head: Daemon, inbox: Inbox) -> None:
+def test_retrying_one_task_of_cancelled_sweep_notifies(head: Daemon, inbox: Inbox) -> None:
     with Client(socket=str(head.socket), name="stopped", delay="1h", notify=inbox.webhook) as client:
         sweep = client.array(["true"], each=range(3))
         sweep.cancel()
@@ -81,7 +81,7 @@ def test_the_retry_of_one_task_of_a_cancelled_sweep_has_a_message(head: Daemon, 
     assert inbox.next()[0] == "taskd: stopped: 2 cancelled, 1 succeeded"
 
 
-def test_a_message_comes_while_all_slots_are_busy(head: Daemon, inbox: Inbox, tmp_path: Path) -> None:
+def test_notification_is_sent_while_all_slots_are_busy(head: Daemon, inbox: Inbox, tmp_path: Path) -> None:
     (busy,) = head.submit({"shell": long_command(tmp_path / "pids", tmp_path / "release")})
     eventually((tmp_path / "pids").exists)
     with Client(socket=str(head.socket)) as client:
@@ -91,7 +91,7 @@ def test_a_message_comes_while_all_slots_are_busy(head: Daemon, inbox: Inbox, tm
     (tmp_path / "release").touch()
 
 
-def test_a_toml_file_has_one_message(head: Daemon, inbox: Inbox, tmp_path: Path) -> None:
+def test_toml_submission_sends_single_notification(head: Daemon, inbox: Inbox, tmp_path: Path) -> None:
     user = User(head, tmp_path)
     user.set_address(inbox.webhook)
     (tmp_path / "chain.toml").write_text(
@@ -109,7 +109,7 @@ def test_a_toml_file_has_one_message(head: Daemon, inbox: Inbox, tmp_path: Path)
     assert inbox.next()[0] == "taskd: echo hello: succeeded"
 
 
-def test_a_step_that_was_not_needed_is_not_a_failure(head: Daemon, inbox: Inbox, tmp_path: Path) -> None:
+def test_skipped_conditional_step_is_not_reported_as_failure(head: Daemon, inbox: Inbox, tmp_path: Path) -> None:
     user = User(head, tmp_path)
     user.set_address(inbox.webhook)
     (job,) = user.taskd("submit", "--", "true").split()
@@ -121,7 +121,9 @@ def test_a_step_that_was_not_needed_is_not_a_failure(head: Daemon, inbox: Inbox,
     assert inbox.types[-1] == "success"
 
 
-def test_good_runs_of_a_schedule_and_cancelled_tasks_send_nothing(head: Daemon, inbox: Inbox, tmp_path: Path) -> None:
+def test_successful_scheduled_runs_and_cancelled_tasks_do_not_notify(
+    head: Daemon, inbox: Inbox, tmp_path: Path
+) -> None:
     user = User(head, tmp_path)
     user.set_address(inbox.webhook)
     user.taskd("schedule", "add", "nightly", "--every", "10d", "--notify", "--", "test", "!", "-e", f"{tmp_path}/bad")
@@ -139,28 +141,28 @@ def test_good_runs_of_a_schedule_and_cancelled_tasks_send_nothing(head: Daemon, 
     assert inbox.next()[0] == "taskd: nightly: failed"
 
 
-def test_an_address_that_does_not_answer_is_reported(head: Daemon, tmp_path: Path) -> None:
+def test_unreachable_address_is_reported_without_leaking_password(head: Daemon, tmp_path: Path) -> None:
     user = User(head, tmp_path)
     user.set_address(f"json://ana:{PASSWORD}@127.0.0.1:{free_port()}/{PASSWORD}")
     (task_id,) = user.taskd("submit", "--notify", "--wait", "--", "true").split()
     sender = notify_task(head, task_id)
     assert head.wait([sender], timeout_s=110)[sender]["attempts"] == 4
     assert head.ok("GET", "/v1/tasks/last")["state"] == "succeeded"
-    for words in (["status"], ["list"], ["show", "last"], ["show", sender], ["show", sender, "--json"]):
-        text = user.taskd(*words)
+    for args in (["status"], ["list"], ["show", "last"], ["show", sender], ["show", sender, "--json"]):
+        text = user.taskd(*args)
         assert "the message was not sent: JSON: the connection was refused" in text, text
         assert PASSWORD not in text
     assert not any(PASSWORD in log.read_text() for log in head.home.parent.glob("*/*log"))
 
 
-def test_the_message_comes_if_the_leader_is_killed_after_the_end(inbox: Inbox, tmp_path: Path) -> None:
-    with replicas(tmp_path, 2, 1) as made:
-        first, second = made.schedulers
+def test_pending_notification_survives_leader_failover(inbox: Inbox, tmp_path: Path) -> None:
+    with replicas(tmp_path, 2, 1) as lab:
+        first, second = lab.schedulers
         first.ok("PUT", "/v1/queues/notify", {"paused": True})  # Delays the notifications until after the kill.
         addresses = (inbox.mail, inbox.webhook)
         first.wait(first.submit(*({"name": "job", "argv": ["true"], "notify": address} for address in addresses)))
         first.kill()
-        made.wait_leader(2)
+        lab.wait_leader(2)
         assert inbox.messages.empty()
         second.ok("PUT", "/v1/queues/notify", {"paused": False})
         assert [inbox.next()[0], inbox.next()[0]] == ["taskd: job: succeeded"] * 2

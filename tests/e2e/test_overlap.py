@@ -12,7 +12,7 @@ import pytest
 from taskd import Client
 from taskd.client import Handle
 from tests.support.cluster import Daemon, cluster, eventually
-from tests.support.lan import lan, why_not
+from tests.support.lan import lan, lan_skip_reason
 from tests.support.replicas import replicas
 
 ONE_GPU = {"TASKD_WORKER_SLOTS": "1", "TASKD_WORKER_GPUS": "1", "TASKD_WORKER_TASK_USER": "self"}
@@ -29,8 +29,8 @@ def work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "work"
 
 
-def taskd(daemon: Daemon, verb: str, *words: str, stderr: int | None = None) -> subprocess.Popen[bytes]:
-    command = ["timeout", "200", sys.executable, "-m", "taskd", verb, "--socket", str(daemon.socket), *words]
+def taskd(daemon: Daemon, verb: str, *args: str, stderr: int | None = None) -> subprocess.Popen[bytes]:
+    command = ["timeout", "200", sys.executable, "-m", "taskd", verb, "--socket", str(daemon.socket), *args]
     return subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=stderr)
 
 
@@ -40,9 +40,9 @@ def is_delivering(handle: Handle) -> bool:
 
 
 @pytest.mark.parametrize("victim", ["leader", "worker"])
-def test_a_daemon_is_killed_while_a_result_leaves_and_an_input_comes(tmp_path: Path, victim: str) -> None:
-    if why := why_not():
-        pytest.skip(why)
+def test_overlapping_upload_and_download_survive_daemon_kill(tmp_path: Path, victim: str) -> None:
+    if skip_reason := lan_skip_reason():
+        pytest.skip(skip_reason)
     # `mkdir` fails if two commands hold the GPU concurrently.
     gpu = f"{tmp_path}/gpu$CUDA_VISIBLE_DEVICES"
     script = f"mkdir {gpu} && cat $0 $0 >$1.new && sleep 1.5 && rmdir {gpu} && echo $1 >>{tmp_path}/done"
@@ -70,7 +70,7 @@ def test_a_daemon_is_killed_while_a_result_leaves_and_an_input_comes(tmp_path: P
     assert sorted((tmp_path / "done").read_text().split()) == list("012345")
 
 
-def test_results_without_room_hold_no_slot_and_arrive_when_there_is_room(tmp_path: Path) -> None:
+def test_upload_blocked_by_full_store_frees_slot_and_resumes(tmp_path: Path) -> None:
     settings = {**ONE_GPU, "TASKD_NODE_FILES_MAX": "10MiB"}
     with replicas(tmp_path, 1, 1, env=settings) as lab, Client(lab.head.socket) as client:
 
@@ -97,7 +97,7 @@ def test_results_without_room_hold_no_slot_and_arrive_when_there_is_room(tmp_pat
         queued.result(timeout=60)
 
 
-def test_a_retry_writes_each_file_when_its_task_ends(tmp_path: Path, work: Path) -> None:
+def test_retry_wait_fetches_files_as_each_task_finishes(tmp_path: Path, work: Path) -> None:
     script = f"test -e {work}/mended && until test $0 = 1 -o -e {work}/out-1; do sleep 0.1; done && touch out-$0"
     options = ["--each", "n=1,2", "--fetch", "out-{n}", "--wait", "--", "sh", "-c", script, "{n}"]
     with cluster(tmp_path, env=ONE_GPU) as lab:
@@ -107,7 +107,7 @@ def test_a_retry_writes_each_file_when_its_task_ends(tmp_path: Path, work: Path)
     assert Path("out-2").exists()
 
 
-def test_a_worker_keeps_data_once_and_repairs_it(tmp_path: Path) -> None:
+def test_worker_deduplicates_and_repairs_cached_data(tmp_path: Path) -> None:
     with cluster(tmp_path, env=ONE_GPU) as lab, Client(lab.head.socket) as client:
         home = lab.daemons[1].home
 

@@ -17,11 +17,11 @@ from typing import Any
 import pytest
 
 from tests.support.cluster import Cluster, Daemon, eventually
-from tests.support.lan import Lan, lan, why_not
+from tests.support.lan import Lan, lan, lan_skip_reason
 from tests.support.replicas import leader_at, replication
 
-REASON = why_not()
-pytestmark = [pytest.mark.namespaces, pytest.mark.skipif(REASON is not None, reason=str(REASON))]
+SKIP_REASON = lan_skip_reason()
+pytestmark = [pytest.mark.namespaces, pytest.mark.skipif(SKIP_REASON is not None, reason=str(SKIP_REASON))]
 
 SETTINGS = {
     "TASKD_WORKER_SLOTS": "4",
@@ -40,8 +40,8 @@ NEEDS_NETWORK = f"[ $TASKD_ATTEMPT = 1 ] || exit 3; {SCRIPT}"
 
 @pytest.fixture
 def network() -> Iterator[Lan]:
-    with lan(2) as made:
-        yield made
+    with lan(2) as simulated_lan:
+        yield simulated_lan
 
 
 @pytest.fixture
@@ -70,11 +70,11 @@ def taskd(node: Daemon, *arguments: str) -> str:
 
 
 def attempts(node: Daemon, task: str) -> list[dict[str, Any]]:
-    return list(node.ask("GET", f"/v1/tasks/{task}/attempts")[1].get("attempts", ()))
+    return list(node.request("GET", f"/v1/tasks/{task}/attempts")[1].get("attempts", ()))
 
 
 def states(node: Daemon, tasks: list[str]) -> list[str | None]:
-    return [node.ask("GET", f"/v1/tasks/{task}")[1].get("state") for task in tasks]
+    return [node.request("GET", f"/v1/tasks/{task}")[1].get("state") for task in tasks]
 
 
 def problems(node: Daemon) -> set[str]:
@@ -83,24 +83,28 @@ def problems(node: Daemon) -> set[str]:
 
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("idle_id", [2, 1], ids=["on the leader", "on the standby"])
-def test_the_original_processes_finish(nodes: list[Daemon], network: Lan, idle_id: int, tmp_path: Path) -> None:
+def test_original_attempts_win_over_duplicates_after_partition(
+    nodes: list[Daemon], network: Lan, idle_id: int, tmp_path: Path
+) -> None:
     head, idle = nodes[0], nodes[idle_id - 1]
     release = tmp_path / "release"
 
     def submit(script: str, *options: str) -> str:
         return taskd(head, "submit", "--fetch", "attempt", *options, "--", "sh", "-c", script, str(release))
 
-    def numbers(node: Daemon) -> list[int]:
+    def running_attempt_numbers(node: Daemon) -> list[int]:
         return [it["number"] for task in tasks for it in attempts(node, task) if it["started"] and not it["outcome"]]
 
     def cut_off(host: int, duplicate: int) -> None:
         network.cut(host)
-        eventually(lambda: numbers(idle) == [duplicate] * 2 and states(idle, tasks[2:]) == ["waiting"] * 2, 60)
+        eventually(
+            lambda: running_attempt_numbers(idle) == [duplicate] * 2 and states(idle, tasks[2:]) == ["waiting"] * 2, 60
+        )
         eventually(lambda: "deferred_failure" in problems(idle))
         assert "taskd node forget" in taskd(idle, "show", tasks[2])
-        network.mend(host)
+        network.reconnect(host)
         wait_until_healed(nodes)
-        eventually(lambda: numbers(head) == [1] * 4 and "deferred_failure" not in problems(head))
+        eventually(lambda: running_attempt_numbers(head) == [1] * 4 and "deferred_failure" not in problems(head))
 
     taskd(head, "node", "drain", str(idle_id))
     tasks = [submit(SCRIPT), submit(SCRIPT, "--resume"), submit(SCRIPT, "--on-lost", "fail"), submit(NEEDS_NETWORK)]
@@ -118,7 +122,7 @@ def test_the_original_processes_finish(nodes: list[Daemon], network: Lan, idle_i
         (head.home / "scratch").unlink()
 
 
-def test_a_restarted_standby_waits_for_a_slow_leader_whose_address_it_has_not_saved(nodes: list[Daemon]) -> None:
+def test_restarted_standby_without_saved_addresses_waits_for_slow_leader(nodes: list[Daemon]) -> None:
     leader, standby = nodes
     standby.kill()
     for saved in standby.home.rglob("addresses.json"):
@@ -133,7 +137,7 @@ def test_a_restarted_standby_waits_for_a_slow_leader_whose_address_it_has_not_sa
     assert "stepping down" not in leader.log.read_text()
 
 
-def test_a_wait_on_the_deposed_leader_sees_a_task_that_ended_on_the_other_side(
+def test_wait_on_deposed_leader_sees_task_finished_across_partition(
     nodes: list[Daemon], network: Lan, tmp_path: Path
 ) -> None:
     leader, standby = nodes
@@ -146,5 +150,5 @@ def test_a_wait_on_the_deposed_leader_sees_a_task_that_ended_on_the_other_side(
         eventually(lambda: leader_at(standby) == 2)
         release.touch()
         eventually(lambda: states(standby, [task]) == ["succeeded"])
-        network.mend(2)
+        network.reconnect(2)
         waiting.result()

@@ -16,11 +16,11 @@ TWO_SLOTS = {"TASKD_WORKER_SLOTS": "2", "TASKD_WORKER_CPUS": "2"}
 
 
 def explain(head: Daemon, task: str) -> dict[str, Any]:
-    found: dict[str, Any] = head.ok("GET", f"/v1/tasks/{task}/explain")
-    return found
+    explanation: dict[str, Any] = head.ok("GET", f"/v1/tasks/{task}/explain")
+    return explanation
 
 
-def test_a_program_is_missing_on_one_of_five_workers(
+def test_sweep_avoids_worker_with_missing_program(
     fresh: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     programs = tmp_path / "bin"
@@ -57,7 +57,7 @@ def test_a_program_is_missing_on_one_of_five_workers(
     [({"cpus": 1}, {"cpus": 2}), ({"memory": "1GiB"}, {"memory": "2GiB"}), ({"gpus": 0.5}, {"gpus": 2})],
     ids=["cpus", "memory", "gpus"],
 )
-def test_a_large_task_starts_when_the_small_tasks_of_one_worker_have_ended(
+def test_large_task_starts_once_reserved_worker_is_empty(
     fresh: Cluster, tmp_path: Path, small: dict[str, Any], large: dict[str, Any]
 ) -> None:
     head = fresh.start(2, env={**TWO_SLOTS, "TASKD_WORKER_MEMORY": "2GiB", "TASKD_WORKER_GPUS": "2"}).head
@@ -70,7 +70,7 @@ def test_a_large_task_starts_when_the_small_tasks_of_one_worker_have_ended(
         tasks = [head.ok("GET", f"/v1/tasks/{task}") for task in ids]
         return [task["id"] for task in tasks if task["state"] == "running" and task["worker_name"] == worker]
 
-    def end(task: str) -> None:
+    def finish(task: str) -> None:
         (tmp_path / task).touch()
         head.wait([task])
 
@@ -80,12 +80,12 @@ def test_a_large_task_starts_when_the_small_tasks_of_one_worker_have_ended(
     assert text == "is being emptied for it"
     (other,) = {"worker1", "worker2"} - {reserved}
     first, second = running_on(reserved)
-    end(first)
-    end(running_on(other)[0])
+    finish(first)
+    finish(running_on(other)[0])
     eventually(lambda: len(running_on(other)) == 2)
     assert running_on(reserved) == [second]
     assert explain(head, ids[-1])["reason"] == "WorkerReserved"
-    end(second)
+    finish(second)
     assert head.wait([big])[big]["state"] == "succeeded"
 
 
@@ -107,7 +107,7 @@ with taskd.Executor(python=sys.executable) as pool:
     ],
     ids=["command", "sbatch", "handler", "function"],
 )
-def test_explain_names_the_deadlock_of_a_task_that_waits_for_its_own_task(
+def test_explain_reports_deadlock_of_task_waiting_for_its_child(
     fresh: Cluster, parent: dict[str, Any], slots: int
 ) -> None:
     head = fresh.start(1, env={**HANDLERS, "TASKD_WORKER_SLOTS": str(slots), "TASKD_WORKER_CPUS": str(slots)}).head

@@ -18,21 +18,21 @@ import pytest
 from taskd.client import Client
 from taskd.transport.tls import SchedulerKey
 from tests.support.cluster import Cluster, Daemon, Events, eventually, free_port
-from tests.support.problems import assert_healthy, assert_leaves, assert_shown, problems_of
+from tests.support.problems import assert_clears, assert_healthy, assert_shown, problems_of
 from tests.support.replicas import replicas
 
 NO_MDNS = {"TASKD_NETWORK_MDNS": "false"}
 YEAR_S = 365 * 86_400
 
 
-def start_head(made: Cluster, env: dict[str, str] | None = None) -> tuple[Daemon, str]:
+def start_head(lab: Cluster, env: dict[str, str] | None = None) -> tuple[Daemon, str]:
     """Start a node with both roles and return it with its address."""
     address = f"127.0.0.1:{free_port()}"
-    return made.add("head", "scheduler,worker", "--listen", address, env=NO_MDNS | (env or {})).start(), address
+    return lab.add("head", "scheduler,worker", "--listen", address, env=NO_MDNS | (env or {})).start(), address
 
 
-def add_worker(made: Cluster, address: str, *options: str, **env: str) -> Daemon:
-    return made.add("lab2", "worker", "--join", address, *options, env=NO_MDNS | env)
+def add_worker(lab: Cluster, address: str, *options: str, **env: str) -> Daemon:
+    return lab.add("lab2", "worker", "--join", address, *options, env=NO_MDNS | env)
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ def altered(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Daemon, "is_forked", False)
 
 
-def test_a_module_that_cannot_be_imported(fresh: Cluster, tmp_path: Path) -> None:
+def test_handler_import_error_is_reported(fresh: Cluster, tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text("import stripe_is_missing")
     head, address = start_head(fresh)
     worker = add_worker(fresh, address, TASKD_WORKER_HANDLERS="shop", TASKD_WORKER_HANDLER_PATH=str(tmp_path))
@@ -61,12 +61,12 @@ def test_a_module_that_cannot_be_imported(fresh: Cluster, tmp_path: Path) -> Non
     assert_healthy(head)
 
 
-def test_the_next_leader_knows_the_problems_of_workers(tmp_path: Path) -> None:
+def test_worker_problems_survive_leader_failover(tmp_path: Path) -> None:
     (tmp_path / "taskd.toml").write_text('[worker.software]\ntorch = "/no/such/venv"')
-    with replicas(tmp_path, 2, 0) as made:
-        leader, standby = made.schedulers
-        joins = [word for address in made.addresses for word in ("--join", address)]
-        made.add("lab2", "worker", "--config", str(tmp_path / "taskd.toml"), *joins, env=NO_MDNS).start()
+    with replicas(tmp_path, 2, 0) as lab:
+        leader, standby = lab.schedulers
+        joins = [word for address in lab.addresses for word in ("--join", address)]
+        lab.add("lab2", "worker", "--config", str(tmp_path / "taskd.toml"), *joins, env=NO_MDNS).start()
         assert_shown(leader, "software", "/no/such/venv")
         (before,) = problems_of(leader, "software")
         leader.kill()
@@ -74,14 +74,14 @@ def test_the_next_leader_knows_the_problems_of_workers(tmp_path: Path) -> None:
         assert problems_of(standby, "software") == [before]
         assert_shown(standby, "node_lost", "not connected")
         leader.start()
-        assert_leaves(standby, "single_replica")
-        assert_leaves(standby, "node_lost")
+        assert_clears(standby, "single_replica")
+        assert_clears(standby, "node_lost")
 
 
-def test_a_worker_that_is_lost_with_the_leader_is_not_dated_back(tmp_path: Path) -> None:
-    with replicas(tmp_path, 2, 2) as made:
-        leader, standby = made.schedulers
-        first, second = made.workers
+def test_worker_lost_together_with_leader_is_not_backdated(tmp_path: Path) -> None:
+    with replicas(tmp_path, 2, 2) as lab:
+        leader, standby = lab.schedulers
+        first, second = lab.workers
         first.kill()
         assert_shown(leader, "node_lost", "not connected")  # Takes several checks, during which `second` is connected.
         (earlier,) = problems_of(leader, "node_lost")
@@ -92,7 +92,7 @@ def test_a_worker_that_is_lost_with_the_leader_is_not_dated_back(tmp_path: Path)
         assert since.pop(earlier["node"]) < min(since.values())
 
 
-def test_the_status_counts_the_tasks_of_a_worker_that_takes_no_more(fresh: Cluster) -> None:
+def test_status_counts_running_tasks_of_paused_worker(fresh: Cluster) -> None:
     head, _ = start_head(fresh)
     (task,) = head.submit({"argv": ["sleep", "1000"]})
     eventually(lambda: head.ok("GET", f"/v1/tasks/{task}")["state"] == "running")
@@ -106,7 +106,7 @@ def test_the_status_counts_the_tasks_of_a_worker_that_takes_no_more(fresh: Clust
     head.ok("POST", "/v1/tasks/cancel", {"ids": [task]})
 
 
-def test_a_lost_worker(fresh: Cluster) -> None:
+def test_lost_worker_is_reported(fresh: Cluster) -> None:
     head, address = start_head(fresh)
     worker = add_worker(fresh, address).start()
     worker.kill()
@@ -118,52 +118,52 @@ def test_a_lost_worker(fresh: Cluster) -> None:
 
 
 @pytest.mark.usefixtures("altered")
-def test_a_stopped_worker_that_stays_away_unless_somebody_wanted_that(tmp_path: Path) -> None:
-    with replicas(tmp_path, 2, 0, env={"ALTERED_STOPPED_S": "1"}) as made:
-        leader, standby = made.schedulers
-        joins = [word for address in made.addresses for word in ("--join", address)]
+def test_stopped_worker_is_reported_unless_paused_drained_or_off_hours(tmp_path: Path) -> None:
+    with replicas(tmp_path, 2, 0, env={"ALTERED_STOPPED_S": "1"}) as lab:
+        leader, standby = lab.schedulers
+        joins = [word for address in lab.addresses for word in ("--join", address)]
         other_day = f"{datetime.now() + timedelta(days=3):%a}"
         settings = {"paused": {}, "closed": {"TASKD_WORKER_HOURS": other_day}, "drained": {}, "missed": {}}
-        workers = {name: made.add(name, "worker", *joins, env=env).start() for name, env in settings.items()}
-        made.wait_for_workers(len(workers))
+        workers = {name: lab.add(name, "worker", *joins, env=env).start() for name, env in settings.items()}
+        lab.wait_for_workers(len(workers))
         workers["paused"].ok("POST", "/v1/node/pause", {})
         ids = {node["name"]: node["node_id"] for node in leader.ok("GET", "/v1/nodes")["nodes"]}
         leader.ok("POST", f"/v1/nodes/{ids['drained']}/drain", {})
         for worker in workers.values():
             worker.stop()
 
-        def missed(daemon: Daemon) -> list[str]:
+        def reported_missing(daemon: Daemon) -> list[str]:
             return [problem["node"] for problem in problems_of(daemon, "node_lost") if "stopped" in problem["text"]]
 
         assert_shown(leader, "node_lost", "stopped, and has not come back")
-        assert missed(leader) == ["missed"]
+        assert reported_missing(leader) == ["missed"]
         leader.kill()
-        assert eventually(lambda: missed(standby)) == ["missed"]
+        assert eventually(lambda: reported_missing(standby)) == ["missed"]
         standby.stop()
         standby.start()
-        assert eventually(lambda: missed(standby)) == ["missed"]
+        assert eventually(lambda: reported_missing(standby)) == ["missed"]
         standby.ok("POST", f"/v1/nodes/{ids['missed']}/drain", {})
-        assert missed(standby) == []
+        assert reported_missing(standby) == []
 
 
-def test_a_comparison_of_files_that_takes_seconds_is_no_problem(tmp_path: Path) -> None:
-    with replicas(tmp_path, 2, 1) as made:
-        leader, standby = made.schedulers
+def test_brief_file_comparison_is_not_reported(tmp_path: Path) -> None:
+    with replicas(tmp_path, 2, 1) as lab:
+        leader, standby = lab.schedulers
         with Client(leader.socket) as client:
             client.files.store(b"This starts the file processes.")
         assert_healthy(leader)
         standby.stop()
         standby.start(wait=False)
 
-        def is_well_again() -> bool:
+        def is_healthy_again() -> bool:
             problems = leader.ok("GET", "/v1/cluster")["problems"]
             assert "comparing" not in str(problems)
             return not problems
 
-        eventually(is_well_again)
+        eventually(is_healthy_again)
 
 
-def test_a_configuration_with_which_the_daemon_would_not_start_again(fresh: Cluster, tmp_path: Path) -> None:
+def test_invalid_configuration_is_reported_on_reload(fresh: Cluster, tmp_path: Path) -> None:
     config = tmp_path / "taskd.toml"
     config.write_text("")
     head, address = start_head(fresh)
@@ -176,7 +176,7 @@ def test_a_configuration_with_which_the_daemon_would_not_start_again(fresh: Clus
     assert_healthy(head)
 
 
-def test_a_node_with_another_key(fresh: Cluster, tmp_path: Path) -> None:
+def test_cluster_key_mismatch_is_reported(fresh: Cluster, tmp_path: Path) -> None:
     head, address = start_head(fresh)
     key = tmp_path / "other.key"
     SchedulerKey.generate().save(key)
@@ -193,7 +193,7 @@ def test_a_node_with_another_key(fresh: Cluster, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("variable", "words"), [("ALTERED_VERSION", "runs version 1, but"), ("ALTERED_PROTOCOL", "speaks version 1 of")]
 )
-def test_a_node_with_another_version(fresh: Cluster, variable: str, words: str) -> None:
+def test_version_mismatch_is_reported(fresh: Cluster, variable: str, words: str) -> None:
     head, address = start_head(fresh)
     worker = add_worker(fresh, address).start(wait=False, env={variable: "1"})
     assert_shown(head, "other_version", words)
@@ -202,22 +202,22 @@ def test_a_node_with_another_version(fresh: Cluster, variable: str, words: str) 
     assert_healthy(head)
 
 
-def test_two_schedulers_from_one_disk_image(fresh: Cluster) -> None:
+def test_schedulers_cloned_from_one_disk_image_are_reported(fresh: Cluster) -> None:
     head, address = start_head(fresh)
     head.stop()
     shutil.copytree(head.home, fresh.directory / "copy", ignore=shutil.ignore_patterns("*.sock"))
-    copy = fresh.add("copy", "scheduler,worker", "--join", address, env=NO_MDNS).start()
-    copy.signal(signal.SIGSTOP)  # Prevents them from connecting until both are leaders.
+    clone = fresh.add("copy", "scheduler,worker", "--join", address, env=NO_MDNS).start()
+    clone.signal(signal.SIGSTOP)  # Prevents them from connecting until both are leaders.
     head.start()
-    copy.signal(signal.SIGCONT)
-    for daemon in (head, copy):
+    clone.signal(signal.SIGCONT)
+    for daemon in (head, clone):
         assert_shown(daemon, "same_id", "runs from a copy of this node's disk")
-    copy.stop()
+    clone.stop()
     assert_healthy(head)
 
 
 @pytest.mark.usefixtures("altered")
-def test_a_clock_that_jumps_and_the_schedule_that_it_stops(fresh: Cluster, tmp_path: Path) -> None:
+def test_clock_jump_and_stalled_schedule_are_reported(fresh: Cluster, tmp_path: Path) -> None:
     def set_clock(ahead_s: int) -> None:
         (tmp_path / "new").write_text(str(ahead_s))
         (tmp_path / "new").rename(tmp_path / "clock")
@@ -230,14 +230,14 @@ def test_a_clock_that_jumps_and_the_schedule_that_it_stops(fresh: Cluster, tmp_p
     assert_shown(head, "clock_jump", "the clock has jumped forward by 365d")
     eventually(lambda: head.ok("GET", "/v1/schedules/tick")["next"] > due_utc + YEAR_S / 2)
     set_clock(0)
-    assert_leaves(head, "clock_jump")
+    assert_clears(head, "clock_jump")
     assert_shown(head, "schedule", "tick: its last run is in the future")
     head.ok("PUT", "/v1/schedules/tick", schedule)
     assert_healthy(head)
     eventually(lambda: head.ok("GET", "/v1/schedules/tick")["last"])
 
 
-def test_a_worker_on_which_an_array_fails(fresh: Cluster, tmp_path: Path) -> None:
+def test_worker_that_fails_array_tasks_is_reported(fresh: Cluster, tmp_path: Path) -> None:
     head, address = start_head(fresh, {"TASKD_WORKER_SLOTS": "1", "PATH": f"{tmp_path}:{os.defpath}"})
     add_worker(fresh, address).start()
     fresh.wait_for_workers(2)
@@ -252,7 +252,7 @@ def test_a_worker_on_which_an_array_fails(fresh: Cluster, tmp_path: Path) -> Non
     assert_healthy(head)
 
 
-def test_a_task_that_holds_the_only_slot_and_waits_for_its_own_task(fresh: Cluster) -> None:
+def test_parent_child_slot_deadlock_is_reported(fresh: Cluster) -> None:
     head, address = start_head(fresh, {"TASKD_WORKER_SLOTS": "1"})
     head.submit({"shell": f"{sys.executable} -m taskd run -n -- true"})
     assert_shown(head, "deadlock", "hold the slots or resources that they need, on head")
@@ -261,8 +261,9 @@ def test_a_task_that_holds_the_only_slot_and_waits_for_its_own_task(fresh: Clust
 
 
 @pytest.mark.usefixtures("altered")
-@pytest.mark.timeout(240)  # The problem takes 15 s to appear, `doctor` waits 30 s for its task, and LEAVES_S follows.
-def test_a_task_that_waits_although_a_slot_is_free(fresh: Cluster) -> None:
+# The problem takes 15 s to appear, `doctor` waits 30 s for its task, and CLEAR_TIMEOUT_S follows.
+@pytest.mark.timeout(240)
+def test_task_stuck_despite_free_slot_is_reported(fresh: Cluster) -> None:
     head, address = start_head(fresh)
     worker = add_worker(fresh, address).start(env={"ALTERED_RUN_QUEUE": "stuck"})
     head.submit({"argv": ["true"], "constraints": ["node=lab2"]})
@@ -272,17 +273,17 @@ def test_a_task_that_waits_although_a_slot_is_free(fresh: Cluster) -> None:
     assert_healthy(head)
 
 
-def test_a_gpu_driver_that_fails(fresh: Cluster, tmp_path: Path) -> None:
+def test_gpu_driver_failure_is_reported(fresh: Cluster, tmp_path: Path) -> None:
     program = tmp_path / "nvidia-smi"
     program.write_text("#!/bin/sh\necho 'Driver/library version mismatch'; exit 18")
     program.chmod(0o755)
     head, _ = start_head(fresh, {"PATH": f"{tmp_path}:{os.defpath}", "TASKD_WORKER_GPUS": "1"})
     assert_shown(head, "gpu", "Driver/library version mismatch")
     program.write_text("#!/bin/sh\ncase $1 in --query-gpu*) echo 0, GPU-1, 8192, 0, 0, T4; esac")
-    assert_leaves(head, "gpu")
+    assert_clears(head, "gpu")
 
 
-def test_a_worker_of_another_cluster_and_a_cluster_without_workers(fresh: Cluster) -> None:
+def test_foreign_worker_and_missing_workers_are_reported(fresh: Cluster) -> None:
     address = f"127.0.0.1:{free_port()}"
     head = fresh.add("head", "scheduler", "--listen", address, env=NO_MDNS).start()
     worker = add_worker(fresh, address).start(wait=False, env={"TASKD_NODE_CLUSTER": "other"})
@@ -295,7 +296,7 @@ def test_a_worker_of_another_cluster_and_a_cluster_without_workers(fresh: Cluste
 
 
 @pytest.mark.usefixtures("altered")
-def test_a_worker_whose_clock_is_ahead(fresh: Cluster, tmp_path: Path) -> None:
+def test_worker_clock_skew_is_reported(fresh: Cluster, tmp_path: Path) -> None:
     (tmp_path / "clock").write_text("120")
     head, address = start_head(fresh)
     worker = add_worker(fresh, address).start(env={"ALTERED_CLOCK": str(tmp_path / "clock")})
@@ -306,7 +307,7 @@ def test_a_worker_whose_clock_is_ahead(fresh: Cluster, tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("altered")
-def test_a_reservation_that_keeps_a_slot_idle(fresh: Cluster) -> None:
+def test_reservation_that_keeps_slot_idle_is_reported(fresh: Cluster) -> None:
     head, _ = start_head(fresh, {"TASKD_WORKER_SLOTS": "2", "TASKD_WORKER_CPUS": "2", "ALTERED_IDLE_S": "3"})
     (endless,) = head.submit({"argv": ["sleep", "infinity"]})
     eventually(lambda: head.ok("GET", f"/v1/tasks/{endless}")["state"] == "running")
@@ -317,14 +318,14 @@ def test_a_reservation_that_keeps_a_slot_idle(fresh: Cluster) -> None:
     assert_healthy(head)
 
 
-def test_a_scheduler_whose_usual_ports_are_taken(fresh: Cluster) -> None:
+def test_status_mentions_fallback_when_default_ports_are_taken(fresh: Cluster) -> None:
     with ExitStack() as stack:
         for port in (7710, 7712):
             with suppress(OSError):  # Already in use by another program.
                 stack.enter_context(socket.create_server(("127.0.0.1", port)))
         head = fresh.add("head", "scheduler,worker", env=NO_MDNS | {"TASKD_NETWORK_LISTEN": ""}).start()
-    terminal, its_end = os.openpty()
-    with open(terminal, "rb", buffering=0) as screen, open(its_end, "wb") as errors:
+    terminal, terminal_slave = os.openpty()
+    with open(terminal, "rb", buffering=0) as screen, open(terminal_slave, "wb") as errors:
         command = [sys.executable, "-m", "taskd", "status", "--socket", str(head.socket)]
         assert b"healthy" in subprocess.check_output(command, stderr=errors)
         os.set_blocking(terminal, False)

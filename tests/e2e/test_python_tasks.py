@@ -10,10 +10,10 @@ from typing import Any
 
 from taskd import Client, Executor
 from tests.support.cluster import Cluster
-from tests.support.function_tasks import work
+from tests.support.function_tasks import work_param
 
 
-class Traveller:
+class UnpickleTracer:
     """Logs the command line of each process that unpickles it."""
 
     def __init__(self, log: Path) -> None:
@@ -36,25 +36,25 @@ def run(cluster: Cluster, call: str, members: dict[str, str]) -> dict[str, Any]:
             archive.writestr(name, text)
     with Client(cluster.head.socket) as client:
         modules = client.files.store(content.getvalue())
-    params = {"python": sys.executable, "executor": "1" * 32, "modules": modules, "work": work(call)}
+    params = {"python": sys.executable, "executor": "1" * 32, "modules": modules, "work": work_param(call)}
     [task] = cluster.head.submit({"type": "python", "params": params, "send": [modules]})
     return cluster.head.wait([task])[task]
 
 
-def test_an_old_version_of_a_module_is_never_used(shared: Cluster) -> None:
+def test_stale_module_version_is_never_used(shared: Cluster) -> None:
     for text in ("first", "second"):
         result = run(shared, "{}[__import__('ours').text]", {"project/ours.py": f"text = {text!r}"})
         assert result["error"]["message"] == repr(text)
 
 
-def test_an_archive_cannot_write_to_another_directory(shared: Cluster) -> None:
+def test_module_archive_rejects_path_traversal(shared: Cluster) -> None:
     result = run(shared, "1", {"../escaped.py": ""})
     assert "contains a path outside its root: '../escaped.py'" in result["error"]["message"]
 
 
-def test_only_the_process_of_the_task_reads_pickles(shared: Cluster, tmp_path: Path) -> None:
+def test_only_task_process_unpickles_arguments(shared: Cluster, tmp_path: Path) -> None:
     log = tmp_path / "readers"
     with Executor(socket=shared.head.socket, ship=False) as executor:
-        executor.submit(bool, Traveller(log)).result()
+        executor.submit(bool, UnpickleTracer(log)).result()
     [reader] = log.read_text().splitlines()
     assert "exec(compile" in reader

@@ -22,7 +22,7 @@ from taskd.dashboard.gateway import Gateway
 from taskd.errors import ConfigError, NoDaemon, TaskdError
 from tests.support.cluster import LOOPBACK, Daemon, eventually, free_port
 from tests.support.notes import without_wait_notes
-from tests.support.stage import until
+from tests.support.runner_harness import until
 
 Taskd = Callable[..., subprocess.CompletedProcess[str]]
 _numbers = itertools.count(1)
@@ -63,20 +63,22 @@ def access(taskd: Taskd, home: Path) -> Iterator[Path]:
     """The access file of a token created for this test."""
     name = f"token{next(_numbers)}"
     path = home / f"{name}.access"
-    made = taskd("token", "create", name, "--user", "ana", "--output", str(path), "--config", str(home / "taskd.toml"))
-    assert (made.returncode, made.stdout) == (0, f"{path}\n"), made.stderr
+    created = taskd(
+        "token", "create", name, "--user", "ana", "--output", str(path), "--config", str(home / "taskd.toml")
+    )
+    assert (created.returncode, created.stdout) == (0, f"{path}\n"), created.stderr
     yield path
     taskd("token", "revoke", name, "--config", str(home / "taskd.toml"))
 
 
-def change(access: Path, script: str) -> None:
+def edit_access_file(access: Path, script: str) -> None:
     """Edit an access file with a sed script."""
     subprocess.run(["sed", "-i", script, str(access)], check=True)
 
 
-def test_the_command_line_works_from_elsewhere(taskd: Taskd, access: Path) -> None:
-    ran = taskd("run", "--access", str(access), "--", "sh", "-c", "echo hi; echo there >&2; exit 7")
-    assert (ran.returncode, ran.stdout, without_wait_notes(ran.stderr)) == (7, "hi\n", "there\n")
+def test_cli_works_remotely(taskd: Taskd, access: Path) -> None:
+    process = taskd("run", "--access", str(access), "--", "sh", "-c", "echo hi; echo there >&2; exit 7")
+    assert (process.returncode, process.stdout, without_wait_notes(process.stderr)) == (7, "hi\n", "there\n")
     long = taskd("run", "--", "sh", "-c", "seq 200000", TASKD_ACCESS=str(access))
     assert long.stdout.splitlines()[-1] == "200000"
     assert len(long.stdout) == sum(len(str(number)) + 1 for number in range(1, 200_001))
@@ -84,9 +86,9 @@ def test_the_command_line_works_from_elsewhere(taskd: Taskd, access: Path) -> No
     assert "seq 200000" in listed.stdout
 
 
-def test_files_travel_through_the_api(taskd: Taskd, access: Path, tmp_path: Path) -> None:
+def test_files_are_transferred_through_api(taskd: Taskd, access: Path, tmp_path: Path) -> None:
     (tmp_path / "sim.sh").write_text("echo 5 > out.txt; test -z $1 || head -c 17M /dev/zero > out.txt")
-    words = (
+    args = (
         "run",
         "--access",
         str(access),
@@ -98,45 +100,45 @@ def test_files_travel_through_the_api(taskd: Taskd, access: Path, tmp_path: Path
         "sh",
         "sim.sh",
     )
-    assert taskd(*words, cwd=tmp_path).returncode == 0
+    assert taskd(*args, cwd=tmp_path).returncode == 0
     assert (tmp_path / "out.txt").read_text() == "5\n"
-    assert taskd(*words, "large", cwd=tmp_path).returncode == 0
+    assert taskd(*args, "large", cwd=tmp_path).returncode == 0
     assert (tmp_path / "out.txt").stat().st_size == 17 << 20
 
 
-def test_the_doctor_runs_no_task_with_a_read_only_token(taskd: Taskd, home: Path) -> None:
+def test_doctor_skips_smoke_test_with_read_only_token(taskd: Taskd, home: Path) -> None:
     path = home / "watcher.access"
     taskd(
         "token", "create", "watcher", "--role", "read-only", "--output", str(path), "--config", str(home / "taskd.toml")
     )
-    ran = taskd("doctor", "--json", "--access", str(path))
+    process = taskd("doctor", "--json", "--access", str(path))
     taskd("token", "revoke", "watcher", "--config", str(home / "taskd.toml"))
-    assert ran.returncode == 0
-    assert [found["level"] for found in json.loads(ran.stdout) if found["subject"] == "tasks"] == ["note"]
+    assert process.returncode == 0
+    assert [found["level"] for found in json.loads(process.stdout) if found["subject"] == "tasks"] == ["note"]
 
 
-def test_the_doctor_reports_what_a_remote_client_can_check(taskd: Taskd, access: Path) -> None:
-    ran = taskd("doctor", "--json", "--access", str(access))
-    assert ran.returncode == 0, ran.stderr
-    found = {item["subject"]: item["level"] for item in json.loads(ran.stdout)}
-    assert found == dict.fromkeys(("daemon", "leader", "workers", "tasks", "keys"), "ok")
+def test_remote_doctor_runs_only_remote_checks(taskd: Taskd, access: Path) -> None:
+    process = taskd("doctor", "--json", "--access", str(access))
+    assert process.returncode == 0, process.stderr
+    levels = {item["subject"]: item["level"] for item in json.loads(process.stdout)}
+    assert levels == dict.fromkeys(("daemon", "leader", "workers", "tasks", "keys"), "ok")
     wrong = taskd("doctor", "--state-dir", "/tmp", "--access", str(access))
     assert (wrong.returncode, "on this machine" in wrong.stderr) == (2, True)
 
 
-def test_a_token_that_was_revoked_is_refused_at_once(taskd: Taskd, access: Path, home: Path) -> None:
+def test_revoked_token_is_rejected_immediately(taskd: Taskd, access: Path, home: Path) -> None:
     config = ("--config", str(home / "taskd.toml"))
     assert taskd("list", "--access", str(access)).returncode == 0
     assert taskd("token", "revoke", access.stem, *config).returncode == 0
-    refused = taskd("list", "--access", str(access))
-    assert refused.returncode == 1
-    assert refused.stderr == "taskd: this token is unknown or was revoked\n"
+    rejected = taskd("list", "--access", str(access))
+    assert rejected.returncode == 1
+    assert rejected.stderr == "taskd: this token is unknown or was revoked\n"
     again = taskd("token", "revoke", access.stem, *config)
     assert again.returncode == 1
     assert "there is no token" in again.stderr
 
 
-def test_tokens_are_listed_and_have_names_of_their_own(taskd: Taskd, access: Path, home: Path) -> None:
+def test_tokens_are_listed_and_need_unique_valid_names(taskd: Taskd, access: Path, home: Path) -> None:
     config = ("--config", str(home / "taskd.toml"))
     listed = taskd("token", "list", *config).stdout
     assert f"{access.stem}  ana   user" in listed
@@ -147,7 +149,7 @@ def test_tokens_are_listed_and_have_names_of_their_own(taskd: Taskd, access: Pat
     assert taskd("token", "create", "ab", "--url", "http://x", *config).returncode == 2
 
 
-def test_the_python_client_works_from_elsewhere(access: Path) -> None:
+def test_python_client_works_remotely(access: Path) -> None:
     with Client(access=access) as client:
         handles = [client.submit_command(["sh", "-c", f"echo {number}"]) for number in range(20)]
         assert not client.wait(handles, timeout=60).pending
@@ -158,12 +160,12 @@ def test_the_python_client_works_from_elsewhere(access: Path) -> None:
 
 def open_sockets() -> set[int]:
     """Return the inodes of this process's sockets."""
-    found = set()
+    inodes = set()
     for path in Path("/proc/self/fd").iterdir():
         with suppress(FileNotFoundError):
             if path.is_socket():
-                found.add(path.stat().st_ino)
-    return found
+                inodes.add(path.stat().st_ino)
+    return inodes
 
 
 @asynccontextmanager
@@ -180,7 +182,7 @@ async def until_connections_close() -> AsyncIterator[None]:
         await until(lambda: open_sockets() <= before)
 
 
-async def test_the_asyncio_client_works_from_elsewhere(access: Path) -> None:
+async def test_async_client_works_remotely(access: Path) -> None:
     client = AsyncClient(access=access)
     try:
         handles = [await client.submit_command(["true"]) for _ in range(20)]
@@ -189,16 +191,16 @@ async def test_the_asyncio_client_works_from_elsewhere(access: Path) -> None:
         await client.close()
 
 
-async def test_a_burst_of_one_client_is_no_attack(access: Path) -> None:
+async def test_request_burst_from_one_client_is_not_rejected(access: Path) -> None:
     client = AsyncClient(access=access)
     try:
-        found = await asyncio.gather(*(client.cluster() for _ in range(200)))
-        assert {cluster.health for cluster in found} == {"ok"}
+        views = await asyncio.gather(*(client.cluster() for _ in range(200)))
+        assert {cluster.health for cluster in views} == {"ok"}
     finally:
         await client.close()
 
 
-def test_the_second_daemon_of_a_machine_takes_the_port_when_the_first_is_gone(tmp_path: Path, taskd: Taskd) -> None:
+def test_second_daemon_takes_over_api_port_when_first_dies(tmp_path: Path, taskd: Taskd) -> None:
     port = free_port()
     (tmp_path / "taskd.toml").write_text(
         f'[node]\nkey_file = "{tmp_path}/key"\n[api]\nlisten = ["127.0.0.1:{port}"]\n[worker]\ntask_user = "self"\n'
@@ -218,12 +220,12 @@ def test_the_second_daemon_of_a_machine_takes_the_port_when_the_first_is_gone(tm
         assert taskd("list", "--access", str(path)).returncode == 0
         head.kill()
         with Client(access=path) as client:
-            eventually(lambda: _names_no_leader(client))
+            eventually(lambda: _reports_no_leader(client))
     finally:
         other.stop()
 
 
-def _names_no_leader(client: Client) -> bool:
+def _reports_no_leader(client: Client) -> bool:
     """Whether the daemon responds and reports no leader."""
     try:
         return client.cluster().leader is None
@@ -245,46 +247,46 @@ def _names_no_leader(client: Client) -> bool:
         ("$a [", ConfigError, "access: "),
     ],
 )  # fmt: skip
-def test_a_token_file_that_does_not_work_says_why(
+def test_broken_access_file_raises_descriptive_error(
     script: str, error: type[TaskdError], says: str, taskd: Taskd, access: Path
 ) -> None:
-    change(access, script)
+    edit_access_file(access, script)
     with Client(access=access) as client, pytest.raises(error, match=says):
         client.cluster()
 
-    async def ask() -> None:
+    async def request_async() -> None:
         async with until_connections_close(), AsyncClient(access=access) as client:
             await client.cluster()
 
     with pytest.raises(error, match=says):
-        asyncio.run(ask())
+        asyncio.run(request_async())
 
 
 @until_connections_close()
-async def test_the_dashboard_of_a_cluster_elsewhere(taskd: Taskd, home: Path, access: Path) -> None:
+async def test_dashboard_proxies_remote_cluster(taskd: Taskd, home: Path, access: Path) -> None:
     with Session(None, str(access)) as session:
         gateway = Gateway(session.for_asyncio(), TaskFiles(session.transport), print)
     await gateway.open()
     async with aiohttp.ClientSession(f"http://127.0.0.1:{gateway.port}") as browser:
-        async with browser.post("/session", json={"code": gateway.new_address().partition("=")[2]}) as answer:
-            browser.headers["Authorization"] = f"Bearer {(await answer.json())['secret']}"
-        async with browser.post("/v1/tasks", json={"argv": ["true"]}) as answer:
-            (task,) = (await answer.json())["ids"]
-        async with browser.get(f"/v1/tasks/{task}") as answer:
-            assert (await answer.json())["owner"] == "ana"
+        async with browser.post("/session", json={"code": gateway.new_address().partition("=")[2]}) as response:
+            browser.headers["Authorization"] = f"Bearer {(await response.json())['secret']}"
+        async with browser.post("/v1/tasks", json={"argv": ["true"]}) as response:
+            (task,) = (await response.json())["ids"]
+        async with browser.get(f"/v1/tasks/{task}") as response:
+            assert (await response.json())["owner"] == "ana"
         taskd("token", "revoke", access.stem, "--config", str(home / "taskd.toml"))
-        async with browser.get("/v1/tasks") as answer:
-            assert answer.status == 502, "401 would mean that the page needs a new secret"
+        async with browser.get("/v1/tasks") as response:
+            assert response.status == 502, "401 would mean that the page needs a new secret"
     await gateway.close()
 
 
 @pytest.mark.parametrize("script", ['s/fingerprint = "..../fingerprint = "0000/', "/fingerprint/d"])
-def test_a_client_does_not_wait_for_another_certificate(script: str, taskd: Taskd, access: Path) -> None:
-    change(access, script)
-    repeated: list[TaskdError] = []
+def test_client_does_not_retry_on_certificate_error(script: str, taskd: Taskd, access: Path) -> None:
+    edit_access_file(access, script)
+    errors: list[TaskdError] = []
     with Client(access=access) as client:
         client.transport.expect_daemon()
-        client.transport.on_retry = repeated.append
+        client.transport.on_retry = errors.append
         with pytest.raises(NoDaemon, match="certificate"):
             client.cluster()
-    assert len(repeated) == 1
+    assert len(errors) == 1

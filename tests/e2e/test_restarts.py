@@ -10,11 +10,11 @@ import pytest
 
 from tests.support.cluster import Cluster, Daemon, eventually, free_port
 from tests.support.replicas import replicas
-from tests.support.stage import is_alive
+from tests.support.runner_harness import is_alive
 
 
 def output(node: Daemon, task: str) -> str:
-    return str(node.ask("GET", f"/v1/tasks/{task}/output")[1])
+    return str(node.request("GET", f"/v1/tasks/{task}/output")[1])
 
 
 def restart(worker: Daemon) -> None:
@@ -24,7 +24,7 @@ def restart(worker: Daemon) -> None:
     worker.start()
 
 
-def test_a_command_outlives_its_worker_and_its_leader(tmp_path: Path) -> None:
+def test_command_survives_worker_and_leader_crashes(tmp_path: Path) -> None:
     """The command keeps a single attempt, a single process and all of its output."""
     written, go = tmp_path / "written", tmp_path / "go"
     script = f"""
@@ -37,26 +37,26 @@ def test_a_command_outlives_its_worker_and_its_leader(tmp_path: Path) -> None:
         done
         exit 7
     """
-    with replicas(tmp_path, 2, 1, env={"TASKD_WORKER_HANDLERS": ""}) as made:
-        (worker,), (leader, standby) = made.workers, made.schedulers
+    with replicas(tmp_path, 2, 1, env={"TASKD_WORKER_HANDLERS": ""}) as lab:
+        (worker,), (leader, standby) = lab.workers, lab.schedulers
         (task,) = standby.submit({"shell": script, "retries": 0})
 
-        def goes_on() -> None:
+        def wait_for_more_output() -> None:
             before = written.read_text() if written.exists() else ""
             eventually(lambda: written.exists() and written.read_text() not in ("", before))
 
-        goes_on()
+        wait_for_more_output()
         for _ in range(3):
             worker.kill()
-            goes_on()
+            wait_for_more_output()
             worker.start()
         worker.kill()
         leader.kill()
         worker.start(wait=False)
-        made.wait_leader(2, standby, worker)
-        goes_on()
+        lab.wait_leader(2, standby, worker)
+        wait_for_more_output()
         restart(worker)
-        goes_on()
+        wait_for_more_output()
         go.touch()
         result = standby.wait([task])[task]
         assert (result["state"], result["exit_code"], result["attempts"]) == ("failed", 7, 1)
@@ -65,7 +65,7 @@ def test_a_command_outlives_its_worker_and_its_leader(tmp_path: Path) -> None:
         assert len({(process, attempt) for _, process, attempt in lines}) == 1
 
 
-def test_a_command_that_ended_without_its_worker_is_reported_on_return(fresh: Cluster, tmp_path: Path) -> None:
+def test_command_that_exits_while_worker_is_down_is_reported_on_restart(fresh: Cluster, tmp_path: Path) -> None:
     fresh.start(1)
     head, worker, pids, go = fresh.head, fresh.daemons[1], tmp_path / "pid", tmp_path / "go"
     script = f"echo $$ > {pids}; until test -e {go}; do sleep 0.01; done; echo done; exit 3"
@@ -82,7 +82,7 @@ def test_a_command_that_ended_without_its_worker_is_reported_on_return(fresh: Cl
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=["stop", "Ctrl-C"])
-def test_a_stop_ends_all_of_a_task_which_runs_elsewhere(fresh: Cluster, tmp_path: Path, number: int) -> None:
+def test_worker_stop_kills_all_task_processes_and_requeues_task(fresh: Cluster, tmp_path: Path, number: int) -> None:
     fresh.start(2)
     head, pids = fresh.head, tmp_path / "pids"
     script = f"trap 'exit 3' TERM; setsid sleep 1000 & echo $$ $! >> {pids}; while :; do sleep 0.01; done"
@@ -104,15 +104,15 @@ def test_a_stop_ends_all_of_a_task_which_runs_elsewhere(fresh: Cluster, tmp_path
     assert detail["worker_name"] != first
 
 
-def test_files_arrive_although_the_worker_has_another_socket_after_its_restart(fresh: Cluster, tmp_path: Path) -> None:
+def test_results_arrive_after_worker_restarts_with_different_socket(fresh: Cluster, tmp_path: Path) -> None:
     address = f"127.0.0.1:{free_port()}"
     head = fresh.add("machine", "scheduler", "--listen", address, env={"TASKD_NETWORK_MDNS": "false"}).start()
     worker = fresh.add("machine", "worker", "--join", address, env={"TASKD_NETWORK_MDNS": "false"}).start()
     fresh.wait_for_workers(1)
-    began, go = tmp_path / "began", tmp_path / "go"
-    script = f"touch {began}; until test -e {go}; do sleep 0.05; done; head -c 100000 /dev/urandom > out"
+    started, go = tmp_path / "began", tmp_path / "go"
+    script = f"touch {started}; until test -e {go}; do sleep 0.05; done; head -c 100000 /dev/urandom > out"
     (task,) = head.submit({"shell": script, "fetch": ["out"]})
-    eventually(began.exists)
+    eventually(started.exists)
     head.stop()
     worker.signal(signal.SIGUSR2)
     worker.wait_exit()
@@ -120,5 +120,5 @@ def test_files_arrive_although_the_worker_has_another_socket_after_its_restart(f
     eventually(worker.socket.exists)  # The worker now holds the default socket path.
     head.start()
     go.touch()
-    end = head.wait([task], 30)[task]
-    assert (end["state"], end["attempts"], end["files"]["count"]) == ("succeeded", 1, 1)
+    result = head.wait([task], 30)[task]
+    assert (result["state"], result["attempts"], result["files"]["count"]) == ("succeeded", 1, 1)

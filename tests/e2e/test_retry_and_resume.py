@@ -29,7 +29,7 @@ save; echo $value
 
 
 @pytest.fixture
-def here(shared: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def work_dir(shared: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The user's working directory."""
     monkeypatch.setenv("TASKD_SOCKET", str(shared.daemons[1].socket))
     (tmp_path / "work").mkdir()
@@ -37,8 +37,8 @@ def here(shared: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pa
     return tmp_path / "work"
 
 
-def test_one_retry_runs_the_failed_third_of_a_sweep_with_the_fixed_code(
-    here: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+def test_retry_reruns_failed_sweep_tasks_with_fixed_code(
+    work_dir: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     Path("requirements.in").touch()
     Path("sim.sh").write_text("test $(($1 % 3)) != 0 && echo old > $1.out")
@@ -50,17 +50,17 @@ def test_one_retry_runs_the_failed_third_of_a_sweep_with_the_fixed_code(
 
     Path("sim.sh").write_text("echo new > $1.out")
     Path("requirements.in").rename("notes.txt")
-    monkeypatch.chdir(here.parent)
+    monkeypatch.chdir(work_dir.parent)
     capfd.readouterr()
     assert taskd(["retry", "last"]) == 0
-    assert f"submitted in {here}; files have changed" in capfd.readouterr().err
+    assert f"submitted in {work_dir}; files have changed" in capfd.readouterr().err
     assert taskd(["wait", "last"]) == 0
     assert taskd(["fetch", "last"]) == 0
     assert [Path(f"{number}.out").read_text() for number in range(1, 7)] == ["old\n", "old\n", "new\n"] * 2
 
 
-def test_a_file_that_was_fetched_before_the_submission_is_no_change(
-    here: Path, capfd: pytest.CaptureFixture[str]
+def test_file_fetched_before_submission_does_not_count_as_changed(
+    work_dir: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert taskd(["run", "-n", "--fetch", "input", "--shell", "echo 1 >input"]) == 0
     assert taskd(["run", "-n", "--resume", "--send", ".", "--", "false"]) == 1
@@ -68,17 +68,17 @@ def test_a_file_that_was_fetched_before_the_submission_is_no_change(
     assert "no file has changed since it was sent" in capfd.readouterr().err
 
 
-def test_each_task_of_a_selection_gets_its_own_files_or_is_named(
-    here: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+def test_bulk_retry_resends_files_per_task_or_warns(
+    work_dir: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     for name in "abc":
         Path(f"{name}.sh").write_text("exit 1")
     tables = (f'[task.{name}]\nargv = ["sh", "{name}.sh"]\nsend = ["{name}.sh"]\n' for name in "ab")
     Path("tasks.toml").write_text("".join(tables))
-    label = ["--label", f"test={here.parent.name}"]
+    label = ["--label", f"test={work_dir.parent.name}"]
     assert taskd(["submit", *label, "--wait", "--from-toml", "tasks.toml"]) != 0
     with monkeypatch.context() as other_machine:
-        other_machine.setenv("XDG_CACHE_HOME", str(here / "other"))
+        other_machine.setenv("XDG_CACHE_HOME", str(work_dir / "other"))
         assert taskd(["submit", *label, "--wait", "--name", "c", "--send", "c.sh", "--", "sh", "c.sh"]) != 0
     for name in "abc":
         Path(f"{name}.sh").write_text(f"echo fixed {name}")
@@ -97,15 +97,15 @@ def test_each_task_of_a_selection_gets_its_own_files_or_is_named(
     assert f"task {retries['c'].id[-8:]} uses the files that were sent before" in err
 
 
-def test_the_client_sends_data_and_projects_again_and_refuses_a_deleted_path(here: Path) -> None:
+def test_client_retry_resends_data_and_project_and_rejects_deleted_path(work_dir: Path) -> None:
     Path(".git").mkdir()
     Path("code").mkdir()
-    script = here / "code/run.sh"
+    script = work_dir / "code/run.sh"
     script.write_text("echo old; cat ../table")
-    table = here.parent / "table"
+    table = work_dir.parent / "table"
     table.write_text("1")
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with AsyncClient() as client:
             first = await client.submit_command("cd code; sh run.sh", project=True, data=[table])
             await first.wait()
@@ -122,11 +122,11 @@ def test_the_client_sends_data_and_projects_again_and_refuses_a_deleted_path(her
             await third.wait()
             assert await third.output() == b"new\n22"
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-def test_a_task_that_times_out_twice_ends_like_an_uninterrupted_run(
-    here: Path, capfd: pytest.CaptureFixture[str]
+def test_task_resumed_after_two_timeouts_matches_uninterrupted_run(
+    work_dir: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     Path("train.sh").write_text(TRAINING)
     with Client(send=["train.sh"]) as client:
@@ -140,7 +140,7 @@ def test_a_task_that_times_out_twice_ends_like_an_uninterrupted_run(
     assert Path("ckpt/state").read_text().startswith("9 ")
 
 
-def test_each_entry_resumes_on_its_own_through_attempts_and_retries(here: Path) -> None:
+def test_array_tasks_resume_independently_across_attempts_and_retries(work_dir: Path) -> None:
     Path("log").write_text("sent ")
     Path("count.sh").write_text('printf "$1 " >> log; test $(wc -w < log) -gt $((2 * $1))')
     with Client(send=["count.sh", "log"], fetch=["log"], resume=True, retries=1, backoff=0) as client:
@@ -153,7 +153,7 @@ def test_each_entry_resumes_on_its_own_through_attempts_and_retries(here: Path) 
     assert [Path(f"{n}/log").read_text() for n in (1, 2, 3)] == ["sent " + f"{n} " * 2 * n for n in (1, 2, 3)]
 
 
-def test_a_second_retry_of_the_same_id_resumes_from_the_first_retry(here: Path) -> None:
+def test_second_retry_of_same_id_resumes_from_first_retry(work_dir: Path) -> None:
     Path(".git").mkdir()
     Path("deep").mkdir()
     with pytest.MonkeyPatch.context() as patch, Client(project=True, fetch=["log", "fixed"], resume=True) as client:
@@ -164,24 +164,24 @@ def test_a_second_retry_of_the_same_id_resumes_from_the_first_retry(here: Path) 
         last = task.retry()
         last.wait()
         assert last.output() == b"xxx"
-        assert sorted(last.fetch(here / "back")) == [f"{here}/back/fixed", f"{here}/back/log"]
+        assert sorted(last.fetch(work_dir / "back")) == [f"{work_dir}/back/fixed", f"{work_dir}/back/log"]
 
 
-def test_resume_always_has_a_private_directory(here: Path) -> None:
+def test_resume_always_uses_scratch_directory(work_dir: Path) -> None:
     with Client(resume=True) as client:
         task = client.submit_command('test "$PWD" = "$TASKD_TASK_DIR"')
         task.result()
         with pytest.raises(ApiError, match="omit `cwd` or `resume`"):
-            client.submit_command(["true"], cwd=str(here))
+            client.submit_command(["true"], cwd=str(work_dir))
 
 
-def test_wait_says_what_the_tasks_of_a_sweep_have_continued_from(here: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_wait_reports_what_sweep_tasks_resumed_from(work_dir: Path, capfd: pytest.CaptureFixture[str]) -> None:
     script = "test {#} = 1 -o -e state || ! touch state"
     assert taskd(["submit", "--resume", "--retries=1", "--array=1-2", "--wait", "--shell", script]) == 0
     assert capfd.readouterr().err.count("attempt 2 continues") == 1
 
 
-def test_a_success_ends_the_chain(here: Path) -> None:
+def test_retry_after_success_starts_from_scratch(work_dir: Path) -> None:
     with Client(resume=True) as client:
         task = client.submit_command("printf x >> log; cat log")
         task.wait()
@@ -193,13 +193,13 @@ def test_a_success_ends_the_chain(here: Path) -> None:
         )
 
 
-def test_a_checkpoint_survives_the_leader(tmp_path: Path) -> None:
+def test_checkpoint_survives_leader_failover(tmp_path: Path) -> None:
     script = "test -e model && exec wc -c model; head -c 200000 /dev/urandom > model; exit 1"
-    with replicas(tmp_path, 2, 1) as made, Client(made.workers[0].socket) as client:
+    with replicas(tmp_path, 2, 1) as lab, Client(lab.workers[0].socket) as client:
         task = client.submit_command(script, fetch=["model"], resume=True)
         task.wait()
-        made.schedulers[0].kill()
-        made.wait_leader(2)
+        lab.schedulers[0].kill()
+        lab.wait_leader(2)
         for cache in tmp_path.glob("*/worker/files/*"):
             cache.unlink()
         again = task.retry()

@@ -18,7 +18,7 @@ from taskd.client import AsyncClient, Client
 from tests.support.cluster import Cluster
 
 NODES = 10
-ENTRIES = (1, 2, 3)
+ARRAY_INDEXES = (1, 2, 3)
 # Logs each run, and fails the number of times given in the unit's file.
 PROGRAM = """unit=$NODE.${TASKD_INDEX:-0}; echo $unit >>$STATE/runs
 [ $(grep -cxF $unit $STATE/runs) -gt $(cat $STATE/$unit) ]"""
@@ -40,7 +40,7 @@ class Graph:
 
     def __init__(self, cluster: Cluster, seed: int, directory: Path) -> None:
         self.api = cluster.head
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
         self.directory = directory
         self.labels = {"graph": str(seed)}
         self.nodes: list[Node] = []
@@ -51,31 +51,31 @@ class Graph:
         self._predict(set(self.failures))
 
     def _submit(self, index: int) -> None:
-        is_sweep = self.chance.random() < 0.4
-        node = Node([(index, number) for number in (ENTRIES if is_sweep else (0,))])
+        is_sweep = self.rng.random() < 0.4
+        node = Node([(index, number) for number in (ARRAY_INDEXES if is_sweep else (0,))])
         after = []
-        for upstream in self.chance.sample(self.nodes, min(index, self.chance.choice((0, 1, 1, 2, 3)))):
-            unit = self.chance.choice(upstream.units)
-            kind = self.chance.random()
+        for upstream in self.rng.sample(self.nodes, min(index, self.rng.choice((0, 1, 1, 2, 3)))):
+            unit = self.rng.choice(upstream.units)
+            kind = self.rng.random()
             if kind < 0.15:
                 after.append(f"any:{upstream.id}")
             elif kind < 0.45:
-                after.append(self._name(unit))
+                after.append(self._selector(unit))
                 node.needs.add(unit)
             else:
                 after.append(upstream.id)
                 node.needs.update(upstream.units)
         for unit in node.units:
-            self.failures[unit] = self.chance.choice((0, 0, 0, 1, 2))
+            self.failures[unit] = self.rng.choice((0, 0, 0, 1, 2))
             (self.directory / f"{index}.{unit[1]}").write_text(str(self.failures[unit]))
         task: dict[str, Any] = {"shell": PROGRAM, "after": after, "labels": self.labels}
         task["env"] = {"NODE": str(index), "STATE": str(self.directory)}
         if is_sweep:
-            task["array"] = {"numbers": f"1-{len(ENTRIES)}"}
+            task["array"] = {"numbers": f"1-{len(ARRAY_INDEXES)}"}
         (node.id,) = self.api.ok("POST", "/v1/tasks", task)["ids"]
         self.nodes.append(node)
 
-    def _name(self, unit: Unit) -> str:
+    def _selector(self, unit: Unit) -> str:
         index, number = unit
         return f"{self.nodes[index].id}.{number}" if number else self.nodes[index].id
 
@@ -100,9 +100,9 @@ class Graph:
 
     def retry(self) -> None:
         """Retry by filter, or select one unfinished unit or node by its original ID."""
-        unit = self.chance.choice(self.unfinished)
+        unit = self.rng.choice(self.unfinished)
         node = self.nodes[unit[0]]
-        kind = self.chance.random()
+        kind = self.rng.random()
         if kind < 0.25:
             selection: dict[str, Any] = {"states": ["failed"], "labels": self.labels}
             units = {unit for unit in self.unfinished if self.runs[unit]}
@@ -110,7 +110,7 @@ class Graph:
             selection = {"ids": [node.id]}
             units = set(node.units).intersection(self.unfinished)
         else:
-            selection = {"ids": [self._name(unit)]}
+            selection = {"ids": [self._selector(unit)]}
             units = {unit}
         self.api.ok("POST", "/v1/tasks/retry", selection)
         self._predict(self._with_failed_prerequisites(units))
@@ -124,7 +124,7 @@ class Graph:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_repeated_retries_finish_a_random_graph(shared: Cluster, seed: int, tmp_path: Path) -> None:
+def test_repeated_retries_complete_random_graph(shared: Cluster, seed: int, tmp_path: Path) -> None:
     graph = Graph(shared, seed, tmp_path)
     graph.check()
     while graph.unfinished:
@@ -133,7 +133,7 @@ def test_repeated_retries_finish_a_random_graph(shared: Cluster, seed: int, tmp_
     assert graph.runs == {unit: failures + 1 for unit, failures in graph.failures.items()}
 
 
-def test_the_clients_return_the_selected_retry_and_name_stale_dependents(
+def test_clients_return_selected_retry_and_warn_of_stale_dependents(
     shared: Cluster, caplog: pytest.LogCaptureFixture, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with Client(shared.head.socket) as client:
@@ -159,11 +159,11 @@ def test_the_clients_return_the_selected_retry_and_name_stale_dependents(
     assert (len(out.split()), " ".join(err.split())) == (2, f"taskd: {warning}")
 
 
-def test_the_suggested_command_finishes_a_run_with_a_cancelled_step(
+def test_suggested_retry_command_completes_run_with_cancelled_step(
     shared: Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def taskd(command: str, *words: str) -> int:
-        return main.run([command, "--socket", str(shared.head.socket), *words])
+    def taskd(command: str, *args: str) -> int:
+        return main.run([command, "--socket", str(shared.head.socket), *args])
 
     step = {"argv": ["true"], "labels": {"run": "stopped"}}
     first, _ = shared.head.submit({**step, "name": "step", "delay": "1h"}, {**step, "after": ["@step"]})
@@ -174,7 +174,7 @@ def test_the_suggested_command_finishes_a_run_with_a_cancelled_step(
     assert len(capsys.readouterr().out.split()) == 2
 
 
-def test_a_wait_for_a_failed_task_ends_while_its_retry_is_being_written(shared: Cluster) -> None:
+def test_wait_for_failed_task_returns_while_retry_is_being_written(shared: Cluster) -> None:
     failed = shared.head.submit(*[{"argv": ["false"]}] * 30)
     shared.head.wait(failed)
     with ThreadPoolExecutor() as pool:

@@ -30,7 +30,7 @@ def taskd(line: str) -> str:
     return subprocess.check_output([*TASKD, *shlex.split(line)], stdin=subprocess.DEVNULL, text=True, timeout=60)
 
 
-def test_followed_output_returns_to_the_adopted_attempt(
+def test_logs_follow_switches_back_to_adopted_attempt(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     script = 'echo start $TASKD_ATTEMPT; until [ -e "$0" ]; do sleep 0.1; done; echo end $TASKD_ATTEMPT'
@@ -60,9 +60,7 @@ def test_followed_output_returns_to_the_adopted_attempt(
         assert taskd(f"logs --attempt 1 {task}") == "start 1\nend 1\n"
 
 
-def test_a_success_that_arrives_after_the_failure_keeps_its_output_and_files(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_late_success_after_failure_keeps_output_and_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     script = 'until [ -e "$0" ]; do sleep 0.1; done; echo 42 | tee result; touch "$0.done"'
     release = tmp_path / "release"
     with replicas(tmp_path, 1, 1, env={"TASKD_SCHEDULER_WORKER_GRACE_S": "1"}) as cluster:
@@ -84,16 +82,16 @@ def test_a_success_that_arrives_after_the_failure_keeps_its_output_and_files(
 
 
 @pytest.mark.parametrize("options", [[], ["--resume"]], ids=["plain", "resume"])
-def test_an_adopted_command_is_like_any_other(
+def test_adopted_command_supports_logs_exec_and_fetch(
     options: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    desk = tmp_path / "desk"
-    desk.mkdir()
+    work_dir = tmp_path / "desk"
+    work_dir.mkdir()
     with replicas(tmp_path, 1, 1, env={"TASKD_SCHEDULER_WORKER_GRACE_S": "1"}) as cluster:
         head, worker = cluster.daemons
-        monkeypatch.chdir(desk)
+        monkeypatch.chdir(work_dir)
         monkeypatch.setenv("TASKD_SOCKET", str(head.socket))
-        command = [*TASKD, "run", *options, "--fetch", "model", "--", "sh", "-c", TRAINING, "sh", str(desk)]
+        command = [*TASKD, "run", *options, "--fetch", "model", "--", "sh", "-c", TRAINING, "sh", str(work_dir)]
         with (
             Path("printed").open("w") as printed,
             subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=printed) as run,

@@ -53,12 +53,12 @@ def upgrade(daemon: Daemon) -> None:
     daemon.signal(signal.SIGUSR2)
     daemon.wait_exit()
     daemon.start(wait=False, env=NEWER)
-    eventually(lambda: answers(daemon))
+    eventually(lambda: is_responding(daemon))
 
 
-def answers(daemon: Daemon) -> bool:
+def is_responding(daemon: Daemon) -> bool:
     try:
-        return daemon.ask("GET", "/healthz")[0] == 200
+        return daemon.request("GET", "/healthz")[0] == 200
     except OSError:
         return False
 
@@ -68,62 +68,60 @@ def terms_led(daemon: Daemon) -> int:
     return len(re.findall(r'"event": ?"leading"', daemon.log.read_text()))
 
 
-def assert_keeps_waiting(daemon: Daemon, leader: Daemon, words: str) -> None:
+def assert_keeps_waiting(daemon: Daemon, leader: Daemon, status_text: str) -> None:
     """Assert that `daemon` does not become leader, even after a single rejection by `leader` would have expired."""
     before = terms_led(daemon)
-    assert_in_status(daemon, words)
+    assert_in_status(daemon, status_text)
     assert "taskd node upgrade" in problems_of(daemon, "no_leader")[0]["advice"]
     leader.wait(leader.submit({"argv": ["sleep", str(2 * REJECTION_VALID_S)]}))
     assert terms_led(daemon) == before
 
 
-def counted(runs: Path, numbers: range, script: str) -> list[dict[str, object]]:
+def counting_tasks(runs: Path, numbers: range, script: str) -> list[dict[str, object]]:
     """Return tasks that append their number to `runs` each time they start."""
     return [{"argv": ["sh", "-c", f"echo {number} >> {runs}; {script}"]} for number in numbers]
 
 
-def started(runs: Path) -> list[int]:
+def started_numbers(runs: Path) -> list[int]:
     return sorted(map(int, runs.read_text().split())) if runs.exists() else []
 
 
 @pytest.mark.parametrize(("first", "last"), [("s1", "s2"), ("s2", "s1")])
-def test_no_task_runs_twice_if_the_schedulers_are_upgraded_first(
+def test_no_task_runs_twice_when_schedulers_are_upgraded_first(
     nodes: dict[str, Daemon], first: str, last: str, tmp_path: Path
 ) -> None:
     runs = tmp_path / "runs"
     gate = tmp_path / "gate"
-    ids = nodes[first].submit(*counted(runs, range(2), f"until [ -e {gate} ]; do sleep 0.2; done"))
-    eventually(lambda: started(runs) == [0, 1])
-    ids += nodes[first].submit(*counted(runs, range(2, 60), "sleep 0.3"))
+    ids = nodes[first].submit(*counting_tasks(runs, range(2), f"until [ -e {gate} ]; do sleep 0.2; done"))
+    eventually(lambda: started_numbers(runs) == [0, 1])
+    ids += nodes[first].submit(*counting_tasks(runs, range(2, 60), "sleep 0.3"))
     terms_before = terms_led(nodes[first])
 
     upgrade(nodes[first])
     assert_keeps_waiting(nodes[first], nodes[last], f"{last} leads with an older version of taskd")
-    ids += nodes[last].submit(*counted(runs, range(60, 100), "sleep 0.3"))
+    ids += nodes[last].submit(*counting_tasks(runs, range(60, 100), "sleep 0.3"))
     assert terms_led(nodes[first]) == terms_before
     for name in (last, "w1", "w2"):
         upgrade(nodes[name])
     gate.touch()
 
     assert {result["state"] for result in nodes[first].wait(ids, 120).values()} == {"succeeded"}
-    assert started(runs) == list(range(100))
+    assert started_numbers(runs) == list(range(100))
     assert_healthy(nodes["s1"])
 
 
-def test_only_one_version_runs_tasks_while_each_has_a_scheduler_and_a_worker(
-    nodes: dict[str, Daemon], tmp_path: Path
-) -> None:
+def test_only_one_version_runs_tasks_in_mixed_cluster(nodes: dict[str, Daemon], tmp_path: Path) -> None:
     runs = tmp_path / "runs"
     old, new = nodes["s2"], nodes["s1"]
     upgrade(nodes["w1"])
-    ids = new.submit(*counted(runs, range(60), "sleep 0.5"))
+    ids = new.submit(*counting_tasks(runs, range(60), "sleep 0.5"))
 
     upgrade(new)
     assert_keeps_waiting(new, old, "s2 leads with an older version of taskd")
     assert_shown(old, "other_version", "cannot work with s1, w1: taskd 9.0.0")
     assert "taskd node upgrade" in problems_of(old, "other_version")[0]["advice"]
     old.wait(ids)
-    assert started(runs) == list(range(60))
+    assert started_numbers(runs) == list(range(60))
     assert terms_led(new) == 1
 
     for name in ("s2", "w2"):
@@ -131,7 +129,7 @@ def test_only_one_version_runs_tasks_while_each_has_a_scheduler_and_a_worker(
     assert_healthy(new)
 
 
-def test_the_new_version_leads_when_the_old_leader_dies_and_the_old_one_then_waits(nodes: dict[str, Daemon]) -> None:
+def test_new_version_takes_over_from_dead_leader_and_old_version_waits(nodes: dict[str, Daemon]) -> None:
     old, new = nodes["s1"], nodes["s2"]
     upgrade(new)
     upgrade(nodes["w1"])
@@ -139,12 +137,12 @@ def test_the_new_version_leads_when_the_old_leader_dies_and_the_old_one_then_wai
     old.kill()
     new.wait_ready()
     old.start(wait=False)
-    eventually(lambda: answers(old))
+    eventually(lambda: is_responding(old))
     assert_keeps_waiting(old, new, "s2 leads with a newer version of taskd")
     assert terms_led(old) == 1
 
 
-def test_a_scheduler_that_starts_waits_for_the_answer_of_a_slow_leader(fresh: Cluster) -> None:
+def test_starting_scheduler_waits_for_slow_leader_to_respond(fresh: Cluster) -> None:
     with socket.create_server(("127.0.0.1", 0)) as slow:
         options = ("--listen", "127.0.0.1:0", "--join", f"127.0.0.1:{slow.getsockname()[1]}")
         scheduler = fresh.add("s1", "scheduler", *options, env=SETTINGS).start(wait=False)

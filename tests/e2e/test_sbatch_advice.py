@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import Cluster, cluster
+from tests.support.runner_harness import USER, needs_root, traversable_directory
 from tests.support.slurm_users import environment_at
-from tests.support.stage import USER, needs_root, open_directory
 
 pytestmark = needs_root
 
@@ -29,8 +29,8 @@ echo "$(cat input) $1 $2 $MODE $COLOUR $SLURM_CPUS_PER_TASK $SLURM_JOB_NAME" > "
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Cluster]:
     settings = {"TASKD_WORKER_TASK_USER": USER, "TASKD_WORKER_GPUS": "2", "TASKD_WORKER_CPUS": "8"}
-    with open_directory() as directory, cluster(directory, 1, env=settings) as made:
-        yield made
+    with traversable_directory() as directory, cluster(directory, 1, env=settings) as started:
+        yield started
 
 
 @pytest.fixture
@@ -40,25 +40,25 @@ def shell(lab: Cluster, tmp_path: Path) -> Shell:
 
     def run(line: str) -> subprocess.CompletedProcess[str]:
         command = ["bash", "-c", f"export COLOUR=red; {line}"]
-        done = subprocess.run(
+        process = subprocess.run(
             command, env=variables, cwd=tmp_path, input="", capture_output=True, text=True, check=False
         )
-        assert done.returncode == 0, done.stderr
-        return done
+        assert process.returncode == 0, process.stderr
+        return process
 
     return run
 
 
-def command_in(warning: str) -> str:
+def suggested_command(warning: str) -> str:
     return next(line for line in warning.splitlines() if line.startswith("  taskd submit"))
 
 
-def test_the_command_gives_the_files_of_the_job(shell: Shell, tmp_path: Path) -> None:
+def test_suggested_command_produces_job_output_files(shell: Shell, tmp_path: Path) -> None:
     (tmp_path / "my job.sh").write_text(SWEEP)
     (tmp_path / "input").write_text("sent")
     warning = shell("""sbatch --test-only 'my job.sh' "it's" '{}'""").stderr
     assert "no equivalent" not in warning
-    shell(command_in(warning))
+    shell(suggested_command(warning))
     results = {path.name: path.read_text() for path in (tmp_path / "out").iterdir()}
     assert results == dict.fromkeys(["0.1", "0.01", "0.001"], "sent it's {} a b red 1 the rates\n")
 
@@ -71,10 +71,10 @@ def test_the_command_gives_the_files_of_the_job(shell: Shell, tmp_path: Path) ->
         "--mem-per-cpu=50M --dependency=afterany:$(sbatch --parsable --wrap true 2>/dev/null)",
     ],
 )
-def test_the_command_asks_for_what_the_job_asks_for(shell: Shell, options: str) -> None:
+def test_suggested_command_preserves_job_options(shell: Shell, options: str) -> None:
     job = shell(f"sbatch --parsable --begin=now+5hours {options} --wrap true")
-    task = shell(command_in(job.stderr).replace(" --wait", ""))
-    of_job, of_task = (json.loads(shell(f"taskd show --json {it.stdout}").stdout) for it in (job, task))
+    task = shell(suggested_command(job.stderr).replace(" --wait", ""))
+    job_detail, task_detail = (json.loads(shell(f"taskd show --json {it.stdout}").stdout) for it in (job, task))
     for field in (
         "name",
         "state",
@@ -87,11 +87,11 @@ def test_the_command_asks_for_what_the_job_asks_for(shell: Shell, options: str) 
         "on_lost",
         "after",
     ):
-        assert of_task[field] == of_job[field], field
-    assert {it for it in of_job["constraints"] if it.startswith("node")} <= set(of_task["constraints"])
+        assert task_detail[field] == job_detail[field], field
+    assert {it for it in job_detail["constraints"] if it.startswith("node")} <= set(task_detail["constraints"])
 
 
-def test_what_has_no_equal_is_named(shell: Shell, tmp_path: Path) -> None:
+def test_features_without_equivalent_are_listed(shell: Shell, tmp_path: Path) -> None:
     script = f"#!/bin/sh\n#SBATCH --signal=USR1 -o log --hint=nomultithread\ncd {tmp_path}\nsrun echo $SLURM_JOB_ID\n"
     (tmp_path / "job.sh").write_text(script)
     last_line = shell("sbatch --test-only job.sh").stderr.splitlines()[-1]
@@ -109,6 +109,8 @@ def test_what_has_no_equal_is_named(shell: Shell, tmp_path: Path) -> None:
         ("submit --send . -- sbatch job.sh", 0),
     ],
 )
-def test_run_and_submit_say_that_they_ignore_the_lines(shell: Shell, tmp_path: Path, command: str, count: int) -> None:
+def test_run_and_submit_warn_that_sbatch_directives_are_ignored(
+    shell: Shell, tmp_path: Path, command: str, count: int
+) -> None:
     (tmp_path / "job.sh").write_text("#!/bin/sh\n#SBATCH --gpus=1\ntrue\n")
     assert shell(f"taskd {command}").stderr.count("the #SBATCH lines of job.sh have no effect") == count

@@ -22,9 +22,9 @@ from taskd.client import AsyncClient, Client
 from taskd.client.files.task_files import TaskFiles
 from taskd.errors import InvalidRequest, TaskdError
 from tests.support.cluster import Cluster, Daemon, UnixConnection, cluster
-from tests.support.handler_stage import python_for_everybody
+from tests.support.handler_harness import world_executable_python
 from tests.support.notes import without_wait_notes
-from tests.support.stage import USER, needs_root, open_directory
+from tests.support.runner_harness import USER, needs_root, traversable_directory
 
 SCRIPT = """
 mkdir -p out
@@ -44,7 +44,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_results_of_an_array_come_back_and_the_newest_of_what_was_retried(shared: Cluster, here: Path) -> None:
+def test_array_fetch_gets_newest_results_after_retry(shared: Cluster, here: Path) -> None:
     worker = shared.daemons[1]
     with Client(worker.socket, send=["sim.sh", here / "data"], fetch=["out/{}.txt", "out/id"]) as client:
         sweep = client.array(["sh", "sim.sh", "{}"], numbers="1-3")
@@ -64,7 +64,7 @@ def test_results_of_an_array_come_back_and_the_newest_of_what_was_retried(shared
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
-def test_a_signal_leaves_no_partial_file(shared: Cluster, here: Path, number: int) -> None:
+def test_signal_during_fetch_leaves_no_partial_file(shared: Cluster, here: Path, number: int) -> None:
     signalled_while_writing = f"""
 import signal
 from taskd.cli.main import main
@@ -84,7 +84,7 @@ main()
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
-def test_a_signalled_fetch_names_what_it_has_replaced(shared: Cluster, here: Path, number: int) -> None:
+def test_interrupted_fetch_lists_replaced_files(shared: Cluster, here: Path, number: int) -> None:
     signalled_after_writing = f"""
 import signal
 from taskd.cli.main import main
@@ -117,7 +117,7 @@ def test_only_requested_files_are_written(shared: Cluster, here: Path) -> None:
     assert Path("data/factor").read_text() == "5\n"
 
 
-def test_an_item_in_a_pattern_means_exactly_that_item(shared: Cluster, here: Path) -> None:
+def test_array_item_in_fetch_pattern_is_matched_literally(shared: Cluster, here: Path) -> None:
     Path("notes.out").write_text("mine")
     with Client(shared.head.socket, send=["data"], fetch=["{}.out"]) as client:
         sweep = client.array(["touch", "{}.out", "notes.out"], items=["data/factor", "*", "v[1]"])
@@ -125,7 +125,7 @@ def test_an_item_in_a_pattern_means_exactly_that_item(shared: Cluster, here: Pat
     assert Path("notes.out").read_text() == "mine"
 
 
-def test_files_that_somebody_else_has_named_go_into_a_new_directory(
+def test_files_requested_elsewhere_are_fetched_into_new_directory(
     shared: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("TASKD_SOCKET", str(shared.head.socket))
@@ -157,7 +157,7 @@ def test_files_that_somebody_else_has_named_go_into_a_new_directory(
 
 
 @pytest.mark.parametrize("way", ["run", "submit", "array", "pipeline", "fetch", "client", "async"])
-def test_a_task_that_did_not_succeed_replaces_no_file(
+def test_unsuccessful_task_does_not_overwrite_local_files(
     shared: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], way: str
 ) -> None:
     monkeypatch.setenv("TASKD_SOCKET", str(shared.head.socket))
@@ -178,21 +178,21 @@ def test_a_task_that_did_not_succeed_replaces_no_file(
 
     if way == "client":
         with Client() as client:
-            stated = str(client.submit_command(line, fetch=["data/", "log"]).fetch())
+            reported = str(client.submit_command(line, fetch=["data/", "log"]).fetch())
     elif way == "async":
-        stated = str(asyncio.run(fetch()))
+        reported = str(asyncio.run(fetch()))
     else:
         for command in commands[way]:
             taskd(command)
-        stated = capfd.readouterr().err
+        reported = capfd.readouterr().err
 
     assert (Path("data/factor").read_text(), Path("log").exists()) == ("5\n", False)
     assert [path.read_text() for path in Path().glob("task-*/**/log")] == ["broken\n"]
     (other,) = Path().glob("task-*/**/data/factor")
-    assert (other.read_text(), str(other) in stated) == ("broken\n", True)
+    assert (other.read_text(), str(other) in reported) == ("broken\n", True)
 
 
-def test_success_resume_and_force_replace_files_and_one_line_counts_them(
+def test_success_resume_and_force_overwrite_files_and_report_count(
     shared: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("TASKD_SOCKET", str(shared.head.socket))
@@ -225,7 +225,7 @@ def test_success_resume_and_force_replace_files_and_one_line_counts_them(
     assert Path("sim.sh").read_text() == "forced\n"
 
 
-def test_patterns_that_were_typed_at_the_submission_are_remembered(
+def test_fetch_patterns_are_remembered_from_submission(
     shared: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("TASKD_SOCKET", str(shared.head.socket))
@@ -239,12 +239,12 @@ def test_patterns_that_were_typed_at_the_submission_are_remembered(
     assert "no file matches --fetch model.pt" in capfd.readouterr().err
 
 
-def test_files_of_a_directory_that_is_not_the_task_s_own_are_refused_before_the_work(shared: Cluster) -> None:
+def test_fetch_combined_with_cwd_is_rejected_at_submission(shared: Cluster) -> None:
     with Client(shared.head.socket) as client, pytest.raises(TaskdError, match="omit `cwd` or `fetch`"):
         client.submit_command("touch out.txt", cwd="/tmp", fetch=["out.txt"])
 
 
-def test_input_arrives_whole(
+def test_stdin_arrives_intact(
     shared: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     for text in (os.urandom(3 << 20), os.urandom(1 << 20), b"5\n"):
@@ -255,7 +255,7 @@ def test_input_arrives_whole(
         assert capfd.readouterr().out == f"{hashlib.sha256(text).hexdigest()}  -\n"
 
 
-def test_ctrl_c_ends_the_sending_of_files(shared: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_aborts_upload(shared: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("data/new").write_text(os.urandom(8).hex())
     signals = [signal.SIGINT]
 
@@ -271,17 +271,17 @@ def test_ctrl_c_ends_the_sending_of_files(shared: Cluster, here: Path, monkeypat
 
 
 @needs_root
-def test_a_task_of_another_user_has_its_files_and_returns_some(here: Path) -> None:
-    with python_for_everybody(), open_directory() as directory, pytest.MonkeyPatch.context() as patch:
+def test_task_running_as_another_user_receives_and_returns_files(here: Path) -> None:
+    with world_executable_python(), traversable_directory() as directory, pytest.MonkeyPatch.context() as patch:
         patch.setattr(Daemon, "is_forked", False)
-        with cluster(directory, env={"TASKD_WORKER_TASK_USER": USER}) as made, Client(made.head.socket) as client:
+        with cluster(directory, env={"TASKD_WORKER_TASK_USER": USER}) as lab, Client(lab.head.socket) as client:
             command = "id -un > who; cat data/factor >> who; stat -c %U data/factor >> who; wc -c >> who"
             task = client.submit_command(command, send=["data"], fetch=["who"], timeout=30, input=bytes(2_000_000))
             assert task.fetch("back") == ["back/who"]
     assert Path("back/who").read_text() == f"{USER}\n5\n{USER}\n2000000\n"
 
 
-def test_files_that_change_while_they_are_sent_are_sent_again(shared: Cluster, here: Path) -> None:
+def test_files_modified_during_upload_are_resent(shared: Cluster, here: Path) -> None:
     changes: list[str] = []
     Path("data/a").write_bytes(bytes(600_000))
 
@@ -304,7 +304,7 @@ def test_files_that_change_while_they_are_sent_are_sent_again(shared: Cluster, h
 
 
 @pytest.mark.parametrize("size", [10, 100_000], ids=["in the record", "in the file store"])
-def test_results_of_any_size_come_back_by_the_client_and_by_the_api(shared: Cluster, here: Path, size: int) -> None:
+def test_small_and_large_results_are_fetched_via_client_and_api(shared: Cluster, here: Path, size: int) -> None:
     Path("data/factor").write_bytes(content := os.urandom(size))
     worker = shared.daemons[1]
     with Client(worker.socket) as client, closing(UnixConnection(worker.socket, 60)) as connection:
@@ -316,7 +316,7 @@ def test_results_of_any_size_come_back_by_the_client_and_by_the_api(shared: Clus
     assert Path("back/copy").read_bytes() == content
 
 
-def test_results_go_to_another_folder_in_one_command(
+def test_to_option_writes_results_to_another_directory(
     shared: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("TASKD_SOCKET", str(shared.head.socket))
@@ -325,8 +325,8 @@ def test_results_go_to_another_folder_in_one_command(
     for name in ("-rf.png", "2024/may/b.png"):
         Path(name).write_text(name)
     each = ["submit", "--each", "photo=**/*.png", "--send", "{photo}", "--wait"]
-    beside = "{photo.dir}/{photo.stem}.jpg"
-    assert taskd([*each, "--fetch", beside, "--to", "small", "--", "cp", "{photo}", beside]) == 0
+    sibling_path = "{photo.dir}/{photo.stem}.jpg"
+    assert taskd([*each, "--fetch", sibling_path, "--to", "small", "--", "cp", "{photo}", sibling_path]) == 0
     assert taskd([*each, "--fetch", "out/", "--", "cp", "{photo}", "out/{photo.stem}.jpg"]) == 0
     assert taskd([*each, "--fetch", "*.jpg", "--to", "by/{photo.dir}", "--", "cp", "{photo}", "{photo.stem}.jpg"]) == 0
     assert taskd(["run", "-n", "--fetch", "out/", "--to", "one", "--", "touch", "out/c.jpg"]) == 0
@@ -352,7 +352,7 @@ def test_results_go_to_another_folder_in_one_command(
         ("run -n --fetch {a,/b}", "is not inside the task's directory"),
     ],
 )
-def test_a_folder_that_cannot_get_results_is_refused_before_the_work(
+def test_invalid_result_destination_is_rejected_before_submission(
     shared: Cluster,
     here: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -365,7 +365,7 @@ def test_a_folder_that_cannot_get_results_is_refused_before_the_work(
     assert text in " ".join(capfd.readouterr().err.split())
 
 
-def test_results_come_back_from_anywhere_in_a_project(
+def test_results_can_be_fetched_from_anywhere_in_project(
     shared: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("TASKD_SOCKET", str(shared.head.socket))
@@ -392,7 +392,7 @@ def test_results_come_back_from_anywhere_in_a_project(
     assert not (here / "results/a.csv").exists(), "only a pattern given by the user may write to a parent directory"
 
 
-def test_a_name_that_comes_from_two_levels_of_a_project_is_not_lost(
+def test_same_file_name_from_two_project_levels_keeps_both(
     shared: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("TASKD_SOCKET", str(shared.head.socket))
@@ -406,8 +406,8 @@ def test_a_name_that_comes_from_two_levels_of_a_project_is_not_lost(
         == 125
     )
     assert Path("o/a").read_text() == "own\n"
-    (aside,) = Path("o").glob("task-*/a")
-    assert (aside.read_text(), str(aside) in capfd.readouterr().err) == ("up\n", True)
+    (diverted,) = Path("o").glob("task-*/a")
+    assert (diverted.read_text(), str(diverted) in capfd.readouterr().err) == ("up\n", True)
     assert (
         taskd(["run", "-n", "--after", "last", "--after-files", "--shell", "cd inputs/x; cat a .taskd-parent/a"]) == 0
     )
@@ -428,7 +428,7 @@ def test_a_name_that_comes_from_two_levels_of_a_project_is_not_lost(
         ("**/x", "rm ck/1/m; mkdir ck/1/m; echo new | tee ck/1/m/x x", 125, {"ck/1/m": "old", "x": "new"}),
     ],
 )
-def test_a_link_or_file_in_the_place_of_a_returned_directory(
+def test_fetch_handles_symlink_or_file_in_place_of_directory(
     shared: Cluster, here: Path, fetch: str, line: str, code: int, expected: dict[str, str | None]
 ) -> None:
     os.makedirs("ck/1")

@@ -26,7 +26,7 @@ MANY_SLOTS = {"TASKD_WORKER_SLOTS": "64"}
 
 
 @pytest.fixture(scope="module")
-def made(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("registration")
     (directory / "taskd.toml").write_text(SETTINGS)
     with cluster(directory, 1, "--config", str(directory / "taskd.toml"), env=HANDLERS | MANY_SLOTS) as started:
@@ -48,25 +48,25 @@ def start_service() -> Iterator[Callable[[], EchoService]]:
 
 
 @pytest.fixture
-def worker(made: Cluster) -> Daemon:
-    return made.daemons[1]
+def worker(lab: Cluster) -> Daemon:
+    return lab.daemons[1]
 
 
 @pytest.fixture
-def shop(made: Cluster, worker: Daemon, start_service: Callable[[], EchoService]) -> Iterator[EchoService]:
+def shop(lab: Cluster, worker: Daemon, start_service: Callable[[], EchoService]) -> Iterator[EchoService]:
     service = start_service()
-    register(made, worker, url=service.url, types=TYPES)
+    register(lab, worker, url=service.url, types=TYPES)
     yield service
-    service.may_answer.set()
+    service.may_respond.set()
     worker.ok("DELETE", SHOP)
-    eventually(lambda: not instances(made.head))
+    eventually(lambda: not instances(lab.head))
 
 
-def register(made: Cluster, worker: Daemon, **declaration: Any) -> Any:
+def register(lab: Cluster, worker: Daemon, **declaration: Any) -> Any:
     """Register the shop service and wait until the leader has its declaration."""
     registered = worker.ok("PUT", SHOP, declaration)
     fields = ("node", "url", "health", "max_concurrent", "timeout", "retries")
-    eventually(lambda: any(all(it[name] == registered[name] for name in fields) for it in instances(made.head)))
+    eventually(lambda: any(all(it[name] == registered[name] for name in fields) for it in instances(lab.head)))
     return registered
 
 
@@ -78,8 +78,8 @@ def type_view(daemon: Daemon, type: str) -> Any:
     return next((view for view in daemon.ok("GET", "/v1/services")["types"] if view["type"] == type), None)
 
 
-def run(made: Cluster, **task: Any) -> Any:
-    (result,) = made.head.ok("POST", "/v1/tasks?wait=30", {"type": "shop.mail", **task})["results"]
+def run(lab: Cluster, **task: Any) -> Any:
+    (result,) = lab.head.ok("POST", "/v1/tasks?wait=30", {"type": "shop.mail", **task})["results"]
     return result
 
 
@@ -96,12 +96,12 @@ def taskd(daemon: Daemon, *arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
-def test_a_call_carries_its_context_and_its_result_names_the_worker(made: Cluster, shop: EchoService) -> None:
-    first = run(made, params={"order": 17})
+def test_call_includes_context_headers_and_result_identifies_worker(lab: Cluster, shop: EchoService) -> None:
+    first = run(lab, params={"order": 17})
     assert (first["result"], first["worker_name"], first["seconds"] >= 0) == ({"order": 17}, "worker1", True)
     trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
-    run(made, type="shop.invoice", after=[first["id"]], labels={"traceparent": trace}, timeout="90s")
-    owner = made.head.ok("GET", "/v1/me")["user"]
+    run(lab, type="shop.invoice", after=[first["id"]], labels={"traceparent": trace}, timeout="90s")
+    owner = lab.head.ok("GET", "/v1/me")["user"]
     names = ("X-Taskd-Type", "X-Taskd-Owner", "X-Taskd-Timeout", "X-Taskd-After", "traceparent")
     assert [[headers.get(name) for name in names] for headers in shop.headers] == [
         ["shop.mail", owner, "600", None, None],
@@ -109,21 +109,21 @@ def test_a_call_carries_its_context_and_its_result_names_the_worker(made: Cluste
     ]
 
 
-def test_too_many_upstream_tasks_for_a_header_are_marked(made: Cluster, shop: EchoService) -> None:
-    upstream = made.head.submit(*[{"type": "shop.mail"}] * (AFTER_IDS_MAX + 1))
-    assert run(made, after=upstream)["state"] == "succeeded"
+def test_after_header_is_wildcard_for_too_many_upstream_tasks(lab: Cluster, shop: EchoService) -> None:
+    upstream = lab.head.submit(*[{"type": "shop.mail"}] * (AFTER_IDS_MAX + 1))
+    assert run(lab, after=upstream)["state"] == "succeeded"
     assert shop.headers[-1]["X-Taskd-After"] == "*"
 
 
 @pytest.mark.parametrize("header", ["X-Taskd-Type", "x-taskd-owner", "X-Taskd-Timeout", "X-TASKD-AFTER"])
-def test_an_http_task_cannot_forge_the_context(made: Cluster, header: str) -> None:
+def test_http_task_cannot_forge_context_headers(lab: Cluster, header: str) -> None:
     task = {"http": {"url": "http://127.0.0.1:1/", "headers": {header: "root"}}}
-    assert made.head.ask("POST", "/v1/tasks", task)[0] == 400
+    assert lab.head.request("POST", "/v1/tasks", task)[0] == 400
 
 
-def test_a_202_succeeds_with_a_warning(made: Cluster, shop: EchoService) -> None:
+def test_status_202_succeeds_with_warning(lab: Cluster, shop: EchoService) -> None:
     shop.status = 202
-    result = run(made)
+    result = run(lab)
     assert (result["state"], result["warnings"]) == ("succeeded", [ACCEPTED_WARNING])
 
 
@@ -145,11 +145,11 @@ def test_a_202_succeeds_with_a_warning(made: Cluster, shop: EchoService) -> None
         ({"concurrency": 3}, "concurrency"),
     ],
 )
-def test_an_invalid_declaration_names_its_field_and_changes_nothing(
+def test_invalid_declaration_reports_field_and_changes_nothing(
     worker: Daemon, shop: EchoService, fields: dict[str, Any], field: str
 ) -> None:
     stored = (worker.home / "worker/services.json").read_bytes()
-    status, response = worker.ask("PUT", SHOP, {"url": "http://127.0.0.1:1/"} | fields)
+    status, response = worker.request("PUT", SHOP, {"url": "http://127.0.0.1:1/"} | fields)
     assert (status, response["error"]["field"]) == (400, field)
     assert (worker.home / "worker/services.json").read_bytes() == stored
 
@@ -157,28 +157,28 @@ def test_an_invalid_declaration_names_its_field_and_changes_nothing(
 @pytest.mark.parametrize(
     ("name", "type"), [("other", "shop.mail"), ("other", "fixed.a"), ("other", "noop"), ("fixed", "x")]
 )
-def test_a_type_or_name_that_is_in_use_is_a_conflict(worker: Daemon, shop: EchoService, name: str, type: str) -> None:
-    assert worker.ask("PUT", f"/v1/node/services/{name}", {"url": shop.url, "types": [type]})[0] == 409
+def test_duplicate_type_or_name_returns_409(worker: Daemon, shop: EchoService, name: str, type: str) -> None:
+    assert worker.request("PUT", f"/v1/node/services/{name}", {"url": shop.url, "types": [type]})[0] == 409
 
 
-def test_declared_defaults_apply_also_while_no_instance_is_registered(
-    made: Cluster, worker: Daemon, shop: EchoService
+def test_declared_defaults_apply_while_no_instance_is_registered(
+    lab: Cluster, worker: Daemon, shop: EchoService
 ) -> None:
     declaration = {"url": shop.url, "types": TYPES, "timeout": 0.1, "retries": 1}
-    register(made, worker, **declaration)
+    register(lab, worker, **declaration)
     worker.ok("DELETE", SHOP)
-    (task,) = made.head.submit({"type": "shop.mail", "grace": 0, "backoff": {"initial": 0}})
-    eventually(lambda: type_view(made.head, "shop.mail")["health"] == "no_instance")
-    eventually(lambda: type_view(made.head, "shop.mail")["backlog"] == 1)
-    shop.may_answer.clear()
+    (task,) = lab.head.submit({"type": "shop.mail", "grace": 0, "backoff": {"initial": 0}})
+    eventually(lambda: type_view(lab.head, "shop.mail")["health"] == "no_instance")
+    eventually(lambda: type_view(lab.head, "shop.mail")["backlog"] == 1)
+    shop.may_respond.clear()
     worker.ok("PUT", SHOP, declaration)
-    result = made.head.wait([task])[task]
-    outcomes = [attempt["outcome"] for attempt in made.head.ok("GET", f"/v1/tasks/{task}/attempts")["attempts"]]
+    result = lab.head.wait([task])[task]
+    outcomes = [attempt["outcome"] for attempt in lab.head.ok("GET", f"/v1/tasks/{task}/attempts")["attempts"]]
     assert (result["state"], outcomes.count("timeout")) == ("timed_out", 2)
     assert "time out after 0.1 s" in result["error"]["message"]
 
 
-def test_a_registration_warns_of_too_few_slots_and_of_a_closed_port(worker: Daemon, shop: EchoService) -> None:
+def test_registration_warns_of_too_few_slots_and_closed_port(worker: Daemon, shop: EchoService) -> None:
     url = f"http://shop:hunter2@127.0.0.1:{free_port()}/"
     registered = worker.ok("PUT", SHOP, {"url": url, "max_concurrent": 65})
     assert (registered["health"], len(registered["warnings"])) == ("down", 2)
@@ -189,51 +189,51 @@ def test_a_registration_warns_of_too_few_slots_and_of_a_closed_port(worker: Daem
     assert "hunter2" not in json.dumps(registered) + worker.log.read_text() + audit
 
 
-def test_deregistration_drains(made: Cluster, worker: Daemon, shop: EchoService) -> None:
-    shop.may_answer.clear()
-    (running,) = made.head.submit({"type": "shop.mail"})
+def test_deregistration_drains_open_calls(lab: Cluster, worker: Daemon, shop: EchoService) -> None:
+    shop.may_respond.clear()
+    (running,) = lab.head.submit({"type": "shop.mail"})
     eventually(lambda: shop.running)
-    status, response = worker.ask("DELETE", f"{SHOP}?wait=0")
+    status, response = worker.request("DELETE", f"{SHOP}?wait=0")
     assert (status, response["error"]["details"]) == (409, {"open_calls": 1, "removed": True})
     assert "deregistered the service shop" in (worker.home / "worker/audit.log").read_text().splitlines()[-1]
-    (waiting,) = made.head.submit({"type": "shop.mail"})
-    eventually(lambda: [(it["health"], it["open_calls"]) for it in instances(made.head)] == [("draining", 1)])
-    assert instances(made.head)[0]["oldest_call"] > 0
+    (waiting,) = lab.head.submit({"type": "shop.mail"})
+    eventually(lambda: [(it["health"], it["open_calls"]) for it in instances(lab.head)] == [("draining", 1)])
+    assert instances(lab.head)[0]["oldest_call"] > 0
     with ThreadPoolExecutor(1) as thread:
         drained = thread.submit(taskd, worker, "service", "deregister", "shop")
-        shop.may_answer.set()
+        shop.may_respond.set()
         assert drained.result().returncode == 0
-    assert (states(made.head, [running]), shop.calls) == ({"succeeded"}, 1)
+    assert (states(lab.head, [running]), shop.calls) == ({"succeeded"}, 1)
     worker.ok("PUT", SHOP, {"url": shop.url, "types": TYPES})
-    assert states(made.head, [waiting]) == {"succeeded"}
+    assert states(lab.head, [waiting]) == {"succeeded"}
 
 
-def test_a_misspelled_name_or_url_is_no_successful_drain(worker: Daemon, shop: EchoService) -> None:
+def test_deregistering_unknown_name_or_url_fails(worker: Daemon, shop: EchoService) -> None:
     assert taskd(worker, "service", "deregister", "shpo").returncode == 1
     wrong_url = taskd(worker, "service", "deregister", "shop", "--url", shop.url.replace("127.0.0.1", "localhost"))
     assert (wrong_url.returncode, shop.url in wrong_url.stderr) == (1, True)
 
 
-def test_a_new_url_takes_over_and_the_old_instance_cannot_remove_it(
-    made: Cluster, worker: Daemon, shop: EchoService, start_service: Callable[[], EchoService]
+def test_new_url_takes_over_and_old_instance_cannot_deregister_it(
+    lab: Cluster, worker: Daemon, shop: EchoService, start_service: Callable[[], EchoService]
 ) -> None:
-    shop.may_answer.clear()
-    (old_call,) = made.head.submit({"type": "shop.mail"})
+    shop.may_respond.clear()
+    (old_call,) = lab.head.submit({"type": "shop.mail"})
     eventually(lambda: shop.running)
     green = start_service()
     worker.ok("PUT", SHOP, {"url": green.url, "types": TYPES})
-    assert (run(made)["state"], green.calls) == ("succeeded", 1)
+    assert (run(lab)["state"], green.calls) == ("succeeded", 1)
     old = f"{SHOP}?url={quote(shop.url, safe='')}"
-    assert worker.ask("DELETE", f"{old}&wait=0")[0] == 409
-    shop.may_answer.set()
+    assert worker.request("DELETE", f"{old}&wait=0")[0] == 409
+    shop.may_respond.set()
     assert not worker.ok("DELETE", old)["removed"]
-    assert (states(made.head, [old_call]), run(made)["state"], green.calls) == ({"succeeded"}, "succeeded", 2)
+    assert (states(lab.head, [old_call]), run(lab)["state"], green.calls) == ({"succeeded"}, "succeeded", 2)
 
 
-def test_deployments_under_load_fail_no_call_and_repeat_none(
-    made: Cluster, worker: Daemon, shop: EchoService, start_service: Callable[[], EchoService]
+def test_deployments_under_load_neither_fail_nor_repeat_calls(
+    lab: Cluster, worker: Daemon, shop: EchoService, start_service: Callable[[], EchoService]
 ) -> None:
-    ids = made.head.submit(*[{"type": "shop.mail", "on_lost": "fail"}] * 1500)
+    ids = lab.head.submit(*[{"type": "shop.mail", "on_lost": "fail"}] * 1500)
     services = [shop]
     for number in range(10):
         old = services[-1]
@@ -245,116 +245,116 @@ def test_deployments_under_load_fail_no_call_and_repeat_none(
         assert not old.running
         old.status = 500
         worker.ok("PUT", SHOP, declaration)
-    assert states(made.head, ids) == {"succeeded"}
+    assert states(lab.head, ids) == {"succeeded"}
     assert sorted(headers["X-Taskd-Task-Id"] for it in services for headers in it.headers) == sorted(ids)
 
 
-def test_the_statistics_count_calls_and_link_to_failures(
-    made: Cluster, worker: Daemon, shop: EchoService, start_service: Callable[[], EchoService]
+def test_statistics_count_calls_and_list_failed_tasks(
+    lab: Cluster, worker: Daemon, shop: EchoService, start_service: Callable[[], EchoService]
 ) -> None:
     worker.ok("PUT", "/v1/node/services/counted", {"url": shop.url})
-    made.head.wait(made.head.submit(*[{"type": "counted"}] * 7))
+    lab.head.wait(lab.head.submit(*[{"type": "counted"}] * 7))
     shop.status = 500
-    failed = [run(made, type="counted")["id"] for _ in range(3)]
-    eventually(lambda: type_view(made.head, "counted")["statistics"]["calls"] == 10)
-    view = type_view(made.head, "counted")
-    (instance,) = instances(made.head, "counted")
+    failed = [run(lab, type="counted")["id"] for _ in range(3)]
+    eventually(lambda: type_view(lab.head, "counted")["statistics"]["calls"] == 10)
+    view = type_view(lab.head, "counted")
+    (instance,) = instances(lab.head, "counted")
     assert (view["health"], instance["health"]) == ("failing", "failing")
     for statistics in (view["statistics"], instance["statistics"]):
         assert (statistics["error_rate"], statistics["failed_tasks"]) == (0.3, failed[::-1])
-    assert "3 (30.0%)" in taskd(made.head, "service", "list").stdout
-    assert 'taskd_task_duration_seconds_count{type="counted"} 10.0' in made.head.ok("GET", "/metrics")
+    assert "3 (30.0%)" in taskd(lab.head, "service", "list").stdout
+    assert 'taskd_task_duration_seconds_count{type="counted"} 10.0' in lab.head.ok("GET", "/metrics")
     worker.ok("DELETE", "/v1/node/services/counted")
 
 
-def test_python_handlers_are_listed_too(made: Cluster) -> None:
-    run(made, type="noop")
-    eventually(lambda: type_view(made.head, "noop")["statistics"]["calls"])
-    (handlers,) = instances(made.head, "")
+def test_python_handlers_are_listed_too(lab: Cluster) -> None:
+    run(lab, type="noop")
+    eventually(lambda: type_view(lab.head, "noop")["statistics"]["calls"])
+    (handlers,) = instances(lab.head, "")
     assert (handlers["kind"], handlers["health"], handlers["statistics"]["calls"] > 0) == ("handlers", "up", True)
 
 
-def test_list_and_retry_select_by_the_time_of_failure(made: Cluster, shop: EchoService) -> None:
+def test_list_and_retry_filter_by_ended_within(lab: Cluster, shop: EchoService) -> None:
     shop.status = 422
-    failed = run(made, name="recent")["id"]
+    failed = run(lab, name="recent")["id"]
     selection = ("--name", "recent", "--ended-within")
-    assert taskd(made.head, "list", *selection, "0", "--json").stdout == ""
-    assert taskd(made.head, "retry", *selection, "0").stdout == ""
-    assert json.loads(taskd(made.head, "list", *selection, "1h", "--json").stdout)["id"] == failed
-    assert states(made.head, taskd(made.head, "retry", *selection, "1h").stdout.split()) == {"failed"}
-    assert made.head.ask("POST", "/v1/tasks/cancel", {"ended_within": "1h"})[0] == 400
+    assert taskd(lab.head, "list", *selection, "0", "--json").stdout == ""
+    assert taskd(lab.head, "retry", *selection, "0").stdout == ""
+    assert json.loads(taskd(lab.head, "list", *selection, "1h", "--json").stdout)["id"] == failed
+    assert states(lab.head, taskd(lab.head, "retry", *selection, "1h").stdout.split()) == {"failed"}
+    assert lab.head.request("POST", "/v1/tasks/cancel", {"ended_within": "1h"})[0] == 400
 
 
-def test_a_registration_survives_a_crash_and_yields_to_the_settings(
+def test_registration_survives_crash_and_is_overridden_by_settings(
     tmp_path: Path, start_service: Callable[[], EchoService]
 ) -> None:
     settings = tmp_path / "taskd.toml"
     settings.touch()
     service = start_service()
-    with cluster(tmp_path, 1, "--config", str(settings)) as made:
-        worker = made.daemons[1]
+    with cluster(tmp_path, 1, "--config", str(settings)) as lab:
+        worker = lab.daemons[1]
         assert taskd(worker, "service", "register", "shop", "--url", service.url, "--type", "shop.mail").returncode == 0
         worker.kill()
         worker.start()
-        assert run(made)["state"] == "succeeded"
+        assert run(lab)["state"] == "succeeded"
 
         settings.write_text(f'[worker.services]\n"shop.mail" = "{service.url}"\n')
         worker.ok("POST", "/v1/node/reload")
-        eventually(lambda: "'shop' is suspended" in problems(made.head) and not instances(made.head))
+        eventually(lambda: "'shop' is suspended" in problems(lab.head) and not instances(lab.head))
         settings.write_text("")
         worker.ok("POST", "/v1/node/reload")
-        eventually(lambda: instances(made.head) and not problems(made.head))
+        eventually(lambda: instances(lab.head) and not problems(lab.head))
 
 
-def test_an_unreadable_file_of_registrations_is_reported_and_never_overwritten(tmp_path: Path) -> None:
-    with cluster(tmp_path, 1) as made:
-        worker = made.daemons[1]
+def test_unreadable_registration_file_is_reported_and_never_overwritten(tmp_path: Path) -> None:
+    with cluster(tmp_path, 1) as lab:
+        worker = lab.daemons[1]
         worker.ok("PUT", SHOP, {"url": "http://127.0.0.1:1/"})
         worker.stop()
         path = worker.home / "worker/services.json"
         path.chmod(0o644)
         worker.start()
-        eventually(lambda: "cannot be read" in problems(made.head))
-        assert worker.ask("PUT", "/v1/node/services/other", {"url": "http://127.0.0.1:1/"})[0] == 503
+        eventually(lambda: "cannot be read" in problems(lab.head))
+        assert worker.request("PUT", "/v1/node/services/other", {"url": "http://127.0.0.1:1/"})[0] == 503
         path.chmod(0o600)
         worker.ok("POST", "/v1/node/reload")
-        eventually(lambda: instances(made.head))
+        eventually(lambda: instances(lab.head))
 
 
-def test_the_scheduler_forwards_to_the_worker_on_its_machine(
+def test_scheduler_forwards_registration_to_local_worker(
     tmp_path: Path, start_service: Callable[[], EchoService]
 ) -> None:
     service = start_service()
     address = f"127.0.0.1:{free_port()}"
-    with closing(Cluster(tmp_path)) as made:
-        scheduler = made.add("both", "scheduler", "--listen", address, env=NO_MDNS).start()
-        assert [scheduler.ask("PUT", SHOP, {"url": service.url})[0] for _ in range(5)] == [503] * 5
+    with closing(Cluster(tmp_path)) as lab:
+        scheduler = lab.add("both", "scheduler", "--listen", address, env=NO_MDNS).start()
+        assert [scheduler.request("PUT", SHOP, {"url": service.url})[0] for _ in range(5)] == [503] * 5
         assert "requests" not in problems(scheduler)
-        made.add("both", "worker", "--join", address, env=NO_MDNS).start()
-        made.wait_for_workers(1)
+        lab.add("both", "worker", "--join", address, env=NO_MDNS).start()
+        lab.wait_for_workers(1)
         assert scheduler.ok("PUT", SHOP, {"url": service.url})["health"] == "up"
-        assert run(made, type="shop")["state"] == "succeeded"
+        assert run(lab, type="shop")["state"] == "succeeded"
         assert scheduler.ok("DELETE", f"{SHOP}?url={quote(service.url, safe='')}")["removed"]
 
 
-def test_capacities_and_default_retries_hold_across_a_failover(
+def test_capacities_and_default_retries_survive_failover(
     tmp_path: Path, start_service: Callable[[], EchoService]
 ) -> None:
     addresses = [f"127.0.0.1:{free_port()}" for _ in range(2)]
     joins = [word for address in addresses for word in ("--join", address)]
     services = {2: start_service(), 32: start_service()}
-    with closing(Cluster(tmp_path)) as made:
+    with closing(Cluster(tmp_path)) as lab:
         leader, standby = (
-            made.add(f"head{number}", "scheduler", "--listen", address, *joins, "--node-id", str(number), env=NO_MDNS)
+            lab.add(f"head{number}", "scheduler", "--listen", address, *joins, "--node-id", str(number), env=NO_MDNS)
             for number, address in enumerate(addresses, 1)
         )
         leader.start()
         standby.start()
         eventually(lambda: leader.ok("GET", "/v1/cluster")["durability"] == "replicated")
         for capacity, service in services.items():
-            service.may_answer.clear()
-            worker = made.add(f"worker{capacity}", "worker", *joins, env=NO_MDNS | MANY_SLOTS).start()
-            register(made, worker, url=service.url, types=TYPES, max_concurrent=capacity, retries=3)
+            service.may_respond.clear()
+            worker = lab.add(f"worker{capacity}", "worker", *joins, env=NO_MDNS | MANY_SLOTS).start()
+            register(lab, worker, url=service.url, types=TYPES, max_concurrent=capacity, retries=3)
         ids = leader.submit(*({"type": type} for type in TYPES * 300))
         eventually(lambda: all(service.running == capacity for capacity, service in services.items()))
         eventually(
@@ -367,26 +367,26 @@ def test_capacities_and_default_retries_hold_across_a_failover(
         assert standby.ok("GET", f"/v1/tasks/{during_failover}")["retries"] == 3
         eventually(lambda: [(it["open_calls"], it["capacity"]) for it in instances(standby)] == [(2, 2), (32, 32)])
         for service in services.values():
-            service.may_answer.set()
+            service.may_respond.set()
         assert states(standby, ids) == {"succeeded"}
-        assert [service.most_at_once for service in services.values()] == [2, 32]
+        assert [service.peak_concurrency for service in services.values()] == [2, 32]
 
 
-def test_a_restricted_owner_keeps_only_what_its_patterns_permit(tmp_path: Path) -> None:
+def test_restricted_owner_keeps_only_registrations_matching_its_patterns(tmp_path: Path) -> None:
     settings = tmp_path / "taskd.toml"
     table = '[api.restricted_users]\nwww-data = ["{}"]\nother = ["*"]\n'
     settings.write_text(table.format("shop.*"))
     declaration = {"url": "http://127.0.0.1:1/", "types": TYPES}
-    with cluster(tmp_path, 1, "--config", str(settings)) as made:
-        worker = made.daemons[1]
+    with cluster(tmp_path, 1, "--config", str(settings)) as lab:
+        worker = lab.daemons[1]
         worker.ok("PUT", f"{SHOP}?owner=www-data", declaration)
-        assert worker.ask("PUT", f"{SHOP}?owner=other", declaration)[0] == 403
-        assert worker.ask("DELETE", f"{SHOP}?owner=other")[0] == 403
+        assert worker.request("PUT", f"{SHOP}?owner=other", declaration)[0] == 403
+        assert worker.request("DELETE", f"{SHOP}?owner=other")[0] == 403
 
         settings.write_text(table.format("news.*"))
         worker.ok("POST", "/v1/node/reload")
-        eventually(lambda: "www-data may not register" in problems(made.head) and not instances(made.head))
+        eventually(lambda: "www-data may not register" in problems(lab.head) and not instances(lab.head))
         worker.ok("PUT", "/v1/node/services/successor", declaration)
         settings.write_text(table.format("shop.*"))
         worker.ok("POST", "/v1/node/reload")
-        eventually(lambda: "belongs to the registered service 'successor'" in problems(made.head))
+        eventually(lambda: "belongs to the registered service 'successor'" in problems(lab.head))

@@ -22,7 +22,7 @@ from tests.support.markdown import fences
 
 
 @pytest.fixture(scope="module")
-def made(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("services")
     (directory / "taskd.toml").touch()
     with cluster(directory, 1, "--config", str(directory / "taskd.toml"), env=HANDLERS) as started:
@@ -30,20 +30,20 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def service(made: Cluster) -> Iterator[EchoService]:
+def service(lab: Cluster) -> Iterator[EchoService]:
     """A running service that the worker advertises for the type `resize`."""
     running = EchoService()
     running.start()
-    configure(made, resize=running.url)
-    eventually(lambda: "resize" in types_of(made.head))
+    configure(lab, resize=running.url)
+    eventually(lambda: "resize" in types_of(lab.head))
     yield running
     running.stop()
 
 
-def configure(made: Cluster, *other_lines: str, **urls: str) -> Any:
+def configure(lab: Cluster, *other_lines: str, **urls: str) -> Any:
     lines = [*(f"{type} = {json.dumps(url)}" for type, url in urls.items()), *other_lines]
-    Path(made.directory, "taskd.toml").write_text("\n".join(["\ufeff[worker.services]", *lines]))
-    return made.daemons[1].ask("POST", "/v1/node/reload")[1]
+    Path(lab.directory, "taskd.toml").write_text("\n".join(["\ufeff[worker.services]", *lines]))
+    return lab.daemons[1].request("POST", "/v1/node/reload")[1]
 
 
 def types_of(daemon: Daemon) -> list[str]:
@@ -54,158 +54,154 @@ def problems_of(daemon: Daemon) -> list[tuple[str, str]]:
     return [(problem["kind"], problem["text"]) for problem in daemon.ok("GET", "/v1/cluster")["problems"]]
 
 
-def run(made: Cluster, **task: Any) -> Any:
-    (result,) = made.head.wait(made.head.submit({"type": "resize", **task})).values()
+def run(lab: Cluster, **task: Any) -> Any:
+    (result,) = lab.head.wait(lab.head.submit({"type": "resize", **task})).values()
     return result
 
 
-def test_short_calls_get_their_params_and_never_exceed_the_slots(made: Cluster, service: EchoService) -> None:
-    ids = made.head.submit(*({"type": "resize", "params": {"number": number}} for number in range(300)))
-    results = made.head.wait(ids)
+def test_calls_receive_params_and_never_exceed_slots(lab: Cluster, service: EchoService) -> None:
+    ids = lab.head.submit(*({"type": "resize", "params": {"number": number}} for number in range(300)))
+    results = lab.head.wait(ids)
     assert [results[task]["result"] for task in ids] == [{"number": number} for number in range(300)]
-    assert (service.calls, service.most_at_once <= 2) == (300, True)
+    assert (service.calls, service.peak_concurrency <= 2) == (300, True)
 
 
-def test_an_array_and_a_task_that_waits_for_it(made: Cluster, service: EchoService) -> None:
+def test_service_runs_array_and_dependent_task(lab: Cluster, service: EchoService) -> None:
     array = {"type": "resize", "name": "all", "params": {"a": 1}, "array": {"items": [{"b": 1}, {"b": 2}]}}
-    first, last = made.head.submit(array, {"type": "resize", "after": ["@all"]})
-    assert made.head.wait([last])[last]["result"] == {}
-    assert made.head.ok("GET", f"/v1/tasks/{first}.2/result")["result"] == {"a": 1, "b": 2}
+    first, last = lab.head.submit(array, {"type": "resize", "after": ["@all"]})
+    assert lab.head.wait([last])[last]["result"] == {}
+    assert lab.head.ok("GET", f"/v1/tasks/{first}.2/result")["result"] == {"a": 1, "b": 2}
 
 
-def test_a_task_waits_without_a_retry_while_the_service_is_down(made: Cluster, service: EchoService) -> None:
+def test_task_waits_without_using_retry_while_service_is_down(lab: Cluster, service: EchoService) -> None:
     service.stop()
-    (task,) = made.head.submit({"type": "resize"})
-    eventually(lambda: problems_of(made.head) == [("service", "the service 'resize' accepts no connections")])
-    assert "resize" not in types_of(made.head)
+    (task,) = lab.head.submit({"type": "resize"})
+    eventually(lambda: problems_of(lab.head) == [("service", "the service 'resize' accepts no connections")])
+    assert "resize" not in types_of(lab.head)
     service.start()
-    assert (made.head.wait([task])[task]["state"], service.calls) == ("succeeded", 1)
-    eventually(lambda: not problems_of(made.head))
+    assert (lab.head.wait([task])[task]["state"], service.calls) == ("succeeded", 1)
+    eventually(lambda: not problems_of(lab.head))
 
 
 @pytest.mark.parametrize(("status", "on_lost"), [(502, "retry"), (503, "fail"), (0, "retry")])
-def test_an_unavailable_service_costs_a_retry_and_is_a_problem_until_a_call_works(
-    made: Cluster, service: EchoService, status: int, on_lost: str
+def test_unavailable_service_fails_call_and_is_reported_until_one_succeeds(
+    lab: Cluster, service: EchoService, status: int, on_lost: str
 ) -> None:
     service.status = status
-    assert run(made, on_lost=on_lost)["state"] == "failed"
-    eventually(lambda: problems_of(made.head) == [("service", "the service 'resize' was unavailable at its last call")])
+    assert run(lab, on_lost=on_lost)["state"] == "failed"
+    eventually(lambda: problems_of(lab.head) == [("service", "the service 'resize' was unavailable at its last call")])
     service.status = 200
-    assert (run(made)["state"], service.calls) == ("succeeded", 2)
-    eventually(lambda: not problems_of(made.head))
+    assert (run(lab)["state"], service.calls) == ("succeeded", 2)
+    eventually(lambda: not problems_of(lab.head))
 
 
-def test_a_503_uses_no_retry(made: Cluster, service: EchoService) -> None:
+def test_status_503_does_not_use_up_retry(lab: Cluster, service: EchoService) -> None:
     service.status = 503
-    (task,) = made.head.submit({"type": "resize"})
-    eventually(lambda: problems_of(made.head))
+    (task,) = lab.head.submit({"type": "resize"})
+    eventually(lambda: problems_of(lab.head))
     service.status = 200
-    assert made.head.wait([task])[task]["state"] == "succeeded"
-    shown = made.head.ok("GET", f"/v1/tasks/{task}")
+    assert lab.head.wait([task])[task]["state"] == "succeeded"
+    shown = lab.head.ok("GET", f"/v1/tasks/{task}")
     assert (shown["attempts"][0]["outcome"], shown["attempts_begun"]) == ("unavailable", service.calls)
-    eventually(lambda: not problems_of(made.head))
+    eventually(lambda: not problems_of(lab.head))
 
 
 @pytest.mark.parametrize(("status", "calls"), [(400, 1), (422, 1), (404, 2), (429, 2), (503, 2)])
-def test_which_answers_to_a_call_by_url_are_retried(
-    made: Cluster, service: EchoService, status: int, calls: int
-) -> None:
+def test_http_task_retry_depends_on_status_code(lab: Cluster, service: EchoService, status: int, calls: int) -> None:
     service.status = status
-    result = run(made, type="http", http={"url": service.url}, retries=1, backoff={"initial": 0.01})
+    result = run(lab, type="http", http={"url": service.url}, retries=1, backoff={"initial": 0.01})
     assert (result["state"], service.calls) == ("failed", calls)
 
 
 @pytest.mark.parametrize(("status", "outcomes"), [(200, ["ok"]), (500, ["timeout", "exception"])])
-def test_a_call_that_times_out_keeps_its_limit_until_the_answer_comes(
-    made: Cluster, service: EchoService, status: int, outcomes: list[str]
+def test_timed_out_call_holds_its_limit_until_service_responds(
+    lab: Cluster, service: EchoService, status: int, outcomes: list[str]
 ) -> None:
     service.status = status
-    service.may_answer.clear()
+    service.may_respond.clear()
     limited = {"type": "resize", "limits": ["shop:1"]}
-    (slow,) = made.head.submit({**limited, "timeout": 1, "grace": 600, "retries": 1, "backoff": {"initial": 0.01}})
+    (slow,) = lab.head.submit({**limited, "timeout": 1, "grace": 600, "retries": 1, "backoff": {"initial": 0.01}})
     eventually(lambda: service.calls)
-    (other,) = made.head.submit(limited)
-    made.head.wait(made.head.submit({"argv": ["sleep", "600"], "timeout": 1.5}))  # Times out later than `slow`.
+    (other,) = lab.head.submit(limited)
+    lab.head.wait(lab.head.submit({"argv": ["sleep", "600"], "timeout": 1.5}))  # Times out later than `slow`.
     assert service.calls == 1
-    service.may_answer.set()
-    made.head.wait([slow, other])
-    attempts = made.head.ok("GET", f"/v1/tasks/{slow}")["attempts"]
-    assert ([attempt["outcome"] for attempt in attempts], service.most_at_once) == (outcomes, 1)
+    service.may_respond.set()
+    lab.head.wait([slow, other])
+    attempts = lab.head.ok("GET", f"/v1/tasks/{slow}")["attempts"]
+    assert ([attempt["outcome"] for attempt in attempts], service.peak_concurrency) == (outcomes, 1)
     assert attempts[0]["warnings"] == ([FINISHED_LATE.message] if status == 200 else [])
 
 
-def test_a_cancelled_call_that_its_service_finishes_starts_no_later_task(made: Cluster, service: EchoService) -> None:
-    service.may_answer.clear()
-    call, later = made.head.submit(
+def test_cancelled_call_that_finishes_late_does_not_start_dependents(lab: Cluster, service: EchoService) -> None:
+    service.may_respond.clear()
+    call, later = lab.head.submit(
         {"type": "resize", "name": "call", "grace": 600}, {"type": "noop", "after": ["@call"]}
     )
     eventually(lambda: service.calls)
-    made.head.ok("POST", f"/v1/tasks/{call}/cancel")
-    made.head.wait(made.head.submit({"type": "noop"}))  # Ensures that the worker has received the cancellation.
-    service.may_answer.set()
-    results = made.head.wait([call, later])
+    lab.head.ok("POST", f"/v1/tasks/{call}/cancel")
+    lab.head.wait(lab.head.submit({"type": "noop"}))  # Ensures that the worker has received the cancellation.
+    service.may_respond.set()
+    results = lab.head.wait([call, later])
     assert [results[task]["state"] for task in (call, later)] == ["cancelled", "cancelled"]
     assert results[call]["error"]["message"] == FINISHED_LATE.message
 
 
-def test_a_call_without_an_answer_says_that_the_service_may_still_be_working(
-    made: Cluster, service: EchoService
-) -> None:
-    service.may_answer.clear()
+def test_timed_out_call_warns_that_service_may_still_be_working(lab: Cluster, service: EchoService) -> None:
+    service.may_respond.clear()
     service.status = 0
-    result = run(made, timeout=0.1, grace=0.1)
+    result = run(lab, timeout=0.1, grace=0.1)
     assert (result["state"], result["signal"]) == ("timed_out", None)
     assert "the service may still be working" in outcome_text(result)
     assert "the service may still be working" in str(decode_result(json.dumps(result).encode()).exception())
 
 
-def test_a_service_whose_calls_time_out_is_a_problem_until_it_responds(made: Cluster, service: EchoService) -> None:
-    service.may_answer.clear()
+def test_service_timeouts_are_reported_until_it_responds(lab: Cluster, service: EchoService) -> None:
+    service.may_respond.clear()
     service.status = 0
-    assert run(made, timeout=0.1, grace=0.5)["state"] == "timed_out"
-    eventually(lambda: problems_of(made.head) == [("service", "calls to the service 'resize' time out")])
-    service.may_answer.set()
+    assert run(lab, timeout=0.1, grace=0.5)["state"] == "timed_out"
+    eventually(lambda: problems_of(lab.head) == [("service", "calls to the service 'resize' time out")])
+    service.may_respond.set()
     eventually(lambda: not service.running)
     service.status = 200
-    assert run(made)["state"] == "succeeded"
-    eventually(lambda: not problems_of(made.head))
+    assert run(lab)["state"] == "succeeded"
+    eventually(lambda: not problems_of(lab.head))
 
 
-def test_an_error_of_the_application_is_only_the_task_s_own(made: Cluster, service: EchoService) -> None:
+def test_application_error_fails_task_but_not_service(lab: Cluster, service: EchoService) -> None:
     service.status = 500
-    assert run(made)["error"]["type"] == "HttpStatus"
-    assert ("resize" in types_of(made.head), problems_of(made.head)) == (True, [])
+    assert run(lab)["error"]["type"] == "HttpStatus"
+    assert ("resize" in types_of(lab.head), problems_of(lab.head)) == (True, [])
 
 
 @pytest.mark.parametrize("option", [{"env": {"A": "b"}}, {"cwd": "/"}, {"many": True, "params": [{}]}])
-def test_what_a_service_cannot_get_is_not_ignored(made: Cluster, service: EchoService, option: dict[str, Any]) -> None:
-    assert (run(made, **option)["error"]["type"], service.calls) == ("UnsupportedOption", 0)
+def test_options_unsupported_by_services_fail_task(lab: Cluster, service: EchoService, option: dict[str, Any]) -> None:
+    assert (run(lab, **option)["error"]["type"], service.calls) == ("UnsupportedOption", 0)
 
 
-def test_a_call_can_reserve_a_named_device(made: Cluster, service: EchoService) -> None:
-    configure(made, "[worker.resources]", 'fpga = ["left"]', resize=service.url)
-    ids = made.head.submit(*[{"type": "resize", "resources": {"fpga": 1}}] * 4)
-    assert {result["state"] for result in made.head.wait(ids).values()} == {"succeeded"}
-    assert service.most_at_once == 1
+def test_call_can_reserve_named_device(lab: Cluster, service: EchoService) -> None:
+    configure(lab, "[worker.resources]", 'fpga = ["left"]', resize=service.url)
+    ids = lab.head.submit(*[{"type": "resize", "resources": {"fpga": 1}}] * 4)
+    assert {result["state"] for result in lab.head.wait(ids).values()} == {"succeeded"}
+    assert service.peak_concurrency == 1
 
 
-def test_a_reload_changes_the_types_and_names_one_that_a_handler_has_too(made: Cluster, service: EchoService) -> None:
-    handler = next(type for type in types_of(made.head) if type != "resize")
-    assert "[worker.services] has the same type" in str(configure(made, **{handler: service.url}))
-    eventually(lambda: "resize" not in types_of(made.head))
-    assert types_of(made.head).count(handler) == 1
-    assert run(made, type=handler, params={"any": 1})["result"] == {"any": 1}
-    configure(made)
-    eventually(lambda: not problems_of(made.head))
+def test_reload_updates_types_and_reports_conflict_with_handler(lab: Cluster, service: EchoService) -> None:
+    handler = next(type for type in types_of(lab.head) if type != "resize")
+    assert "[worker.services] has the same type" in str(configure(lab, **{handler: service.url}))
+    eventually(lambda: "resize" not in types_of(lab.head))
+    assert types_of(lab.head).count(handler) == 1
+    assert run(lab, type=handler, params={"any": 1})["result"] == {"any": 1}
+    configure(lab)
+    eventually(lambda: not problems_of(lab.head))
 
 
-def test_a_call_by_url_needs_no_type(made: Cluster, service: EchoService) -> None:
-    (result,) = made.head.ok("POST", "/v1/tasks?wait=30", {"http": {"url": service.url}, "params": [1]})["results"]
+def test_call_by_url_needs_no_type(lab: Cluster, service: EchoService) -> None:
+    (result,) = lab.head.ok("POST", "/v1/tasks?wait=30", {"http": {"url": service.url}, "params": [1]})["results"]
     assert result["result"] == [1]
 
 
 @pytest.mark.skipif(shutil.which("php") is None, reason="apt install php-cli")
-def test_the_php_service_of_the_readme_greets(made: Cluster, tmp_path: Path) -> None:
+def test_readme_php_service_example_works(lab: Cluster, tmp_path: Path) -> None:
     readme = (Path(__file__).parents[2] / "README.md").read_text().replace("8765", str(free_port()))
     blocks = {fence.language: fence.text for fence in fences(readme)}
     (serve,) = re.findall(r"`(php\s-S[^`]+)`", readme)
@@ -215,9 +211,9 @@ def test_the_php_service_of_the_readme_greets(made: Cluster, tmp_path: Path) -> 
 
     with subprocess.Popen(serve.split(), cwd=tmp_path) as php:
         try:
-            socket = ("--socket", str(made.daemons[1].socket))
+            socket = ("--socket", str(lab.daemons[1].socket))
             subprocess.run([sys.executable, "-m", "taskd", *register.split(), *socket], check=True)
-            assert run(made, **json.loads(task))["result"] == "Hello, Anna"
-            made.daemons[1].ok("DELETE", "/v1/node/services/greet")
+            assert run(lab, **json.loads(task))["result"] == "Hello, Anna"
+            lab.daemons[1].ok("DELETE", "/v1/node/services/greet")
         finally:
             php.terminate()

@@ -15,11 +15,11 @@ import pytest
 from taskd.cli.main import run
 from taskd.integrations.slurm.commands import sbatch
 from tests.support.cluster import Cluster, eventually
-from tests.support.lan import lan, why_not
+from tests.support.lan import lan, lan_skip_reason
 from tests.support.replicas import replicas
 
 Slurm = Callable[..., str]
-NO_LAN = why_not()
+NO_LAN = lan_skip_reason()
 
 
 @pytest.fixture
@@ -31,21 +31,21 @@ def slurm(shared: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> S
     monkeypatch.setenv("PATH", f"{tmp_path}/bin:{Path(sys.executable).parent}:{os.environ['PATH']}")
     monkeypatch.setenv("TASKD_SOCKET", str(shared.head.socket))
 
-    def call(*words: str, script: str = "") -> str:
-        done = subprocess.run(words, input=script, capture_output=True, text=True, timeout=60, check=False)
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+    def call(*args: str, script: str = "") -> str:
+        process = subprocess.run(args, input=script, capture_output=True, text=True, timeout=60, check=False)
+        assert process.returncode == 0, process.stderr
+        return process.stdout
 
     return call
 
 
-def ended(slurm: Slurm, job: str) -> list[str]:
+def finished_jobs(slurm: Slurm, job: str) -> list[str]:
     """Return the sacct lines (ID, state, exit code) of `job`, or an empty list until it has finished."""
     lines = slurm("sacct", "-nP", "-j", job, "-o", "JobID,State,ExitCode").splitlines()
     return [] if any(state in line for line in lines for state in ("PENDING", "RUNNING")) else lines
 
 
-def test_a_script_runs_as_on_slurm(slurm: Slurm, monkeypatch: pytest.MonkeyPatch):
+def test_batch_script_runs_as_on_slurm(slurm: Slurm, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("BASH_FUNC_module%%", "() {  echo module $*\n}")
     script = """#!/bin/bash
 #SBATCH -J scan -n 2 -o %x-%j.txt
@@ -56,32 +56,35 @@ echo "no more disk" >&2
 exit 3
 """
     job = slurm("sbatch", "--parsable", "/dev/stdin", "one", "two words", script=script).strip()
-    assert eventually(lambda: ended(slurm, job)) == [f"{job}|FAILED|3:0"]
+    assert eventually(lambda: finished_jobs(slurm, job)) == [f"{job}|FAILED|3:0"]
     expected = "module load torch\nscan in work with one two words\n0: task 0 of 2\n1: task 1 of 2\nno more disk\n"
     assert Path(f"scan-{job}.txt").read_text() == expected
     assert slurm("sacct", "-nP", "-j", f"{job}.batch", "-o", "ReasonText") == "no more disk\n"
     assert job in slurm("squeue", "-h", "-t", "all", "-o", "%i")
 
 
-def test_a_singleton_waits_for_all_earlier_jobs_of_its_name(slurm: Slurm):
+def test_singleton_waits_for_all_earlier_jobs_with_same_name(slurm: Slurm):
     def submit(*options: str) -> str:
         return slurm("sbatch", "--parsable", *options, "--wrap", "true").strip()
 
-    part, parts = (submit("-J", "sweep", "--begin=now+1hour", *more) for more in ((), ("-a", "1-3")))
+    single, array_job = (submit("-J", "sweep", "--begin=now+1hour", *more) for more in ((), ("-a", "1-3")))
     other = submit("-J", "other", "--begin=now+1hour")
     collector = submit("-J", "sweep", "-d", "singleton")
-    for earlier in (part, parts):
+    for earlier in (single, array_job):
         assert slurm("squeue", "-h", "-j", collector, "-o", "%t %r") == "PD Dependency\n"
         slurm("scancel", earlier)
-    assert eventually(lambda: ended(slurm, collector)) == [f"{collector}|COMPLETED|0:0"]
+    assert eventually(lambda: finished_jobs(slurm, collector)) == [f"{collector}|COMPLETED|0:0"]
     slurm("scancel", other)
 
 
-def test_an_array_is_shown_followed_and_cancelled(slurm: Slurm):
+def test_job_array_supports_listing_dependencies_and_cancellation(slurm: Slurm):
     first = slurm("sbatch", "--parsable", "-a", "1,3%1", "--wrap", "echo $SLURM_ARRAY_TASK_ID $SLURM_JOB_ID").strip()
-    assert sorted(eventually(lambda: ended(slurm, first))) == [f"{first}_1|COMPLETED|0:0", f"{first}_3|COMPLETED|0:0"]
+    assert sorted(eventually(lambda: finished_jobs(slurm, first))) == [
+        f"{first}_1|COMPLETED|0:0",
+        f"{first}_3|COMPLETED|0:0",
+    ]
     assert Path(f"slurm-{first}_3.out").read_text() == f"3 {int(first) + 20}\n"
-    assert ended(slurm, str(int(first) + 20)) == [f"{first}_3|COMPLETED|0:0"]
+    assert finished_jobs(slurm, str(int(first) + 20)) == [f"{first}_3|COMPLETED|0:0"]
     second = slurm("sbatch", "-d", f"afterok:{first}_3", "-a", "5-8%1", "--wrap", "sleep 60").split()[-1]
     running = f"{second}_5 R\n{second}_[6-8%1] PD\n"
     eventually(lambda: slurm("squeue", "-h", "-j", second, "-o", "%i %t") == running)
@@ -91,7 +94,7 @@ def test_an_array_is_shown_followed_and_cancelled(slurm: Slurm):
     eventually(lambda: slurm("squeue", "-h", "-j", second) == "")
 
 
-def test_scancel_ends_only_the_jobs_that_fit_its_options(slurm: Slurm):
+def test_scancel_cancels_only_jobs_matching_filters(slurm: Slurm):
     job = slurm("sbatch", "--parsable", "-J", "scan", "-a", "1-5%1", "--wrap", "sleep 60").strip()
     squeue = partial(slurm, "squeue", "-h", "-j", job, "-o", "%i %t")
     eventually(lambda: squeue() == f"{job}_1 R\n{job}_[2-5%1] PD\n")
@@ -106,7 +109,7 @@ def test_scancel_ends_only_the_jobs_that_fit_its_options(slurm: Slurm):
     eventually(lambda: squeue() == "")
 
 
-def test_variables_filter_as_their_options_do(slurm: Slurm):
+def test_environment_variables_filter_like_options(slurm: Slurm):
     job = slurm("sbatch", "--parsable", "-a", "1-2%1", "--wrap", "sleep 60").strip()
     squeue = ("squeue", "-h", "-j", job, "-o", "%t")
     eventually(lambda: slurm(*squeue) == "R\nPD\n")
@@ -121,13 +124,13 @@ def test_variables_filter_as_their_options_do(slurm: Slurm):
     eventually(lambda: slurm(*squeue) == "")
 
 
-def test_srun_asks_for_the_job_that_its_variables_describe(slurm: Slurm):
+def test_srun_reads_job_options_from_environment(slurm: Slurm):
     variables = ("SLURM_NTASKS=2", "SLURM_ACCOUNT=lab", "SLURM_JOB_NAME=weak", "SLURM_MEM_PER_NODE=200M")
     line = "echo $SLURM_JOB_ACCOUNT $SLURM_JOB_NAME $SLURM_MEM_PER_NODE"
     assert slurm("env", *variables, "srun", "-J", "strong", "sh", "-c", line) == "lab strong 200\n" * 2
 
 
-def test_sacct_lists_the_jobs_that_fit_its_options_oldest_first(slurm: Slurm):
+def test_sacct_lists_matching_jobs_oldest_first(slurm: Slurm):
     first, second = (slurm("sbatch", "-W", "--parsable", "-A", name, "--wrap", "true").strip() for name in "ab")
     assert slurm("sacct", "-nPb", "-A", "a,b") == f"{first}|COMPLETED|0:0\n{second}|COMPLETED|0:0\n"
     assert slurm("sacct", "-n", "-E", "2020-01-01") == ""
@@ -135,47 +138,47 @@ def test_sacct_lists_the_jobs_that_fit_its_options_oldest_first(slurm: Slurm):
     assert (len(end), cpus) == (len("2027-01-20T12:34:56"), "1")
 
 
-def test_a_job_that_no_machine_can_run_is_refused(slurm: Slurm):
-    done = subprocess.run(["sbatch", "-c", "9999", "--wrap", "true"], capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stdout) == (1, "")
-    assert "no connected worker could ever run it" in done.stderr
+def test_unsatisfiable_job_is_rejected(slurm: Slurm):
+    process = subprocess.run(["sbatch", "-c", "9999", "--wrap", "true"], capture_output=True, text=True, check=False)
+    assert (process.returncode, process.stdout) == (1, "")
+    assert "no connected worker could ever run it" in process.stderr
 
 
-def test_squeue_gives_the_true_reason(slurm: Slurm):
+def test_squeue_shows_pending_reason(slurm: Slurm):
     slurm("taskd", "queue", "pause", "held")
     paused = slurm("sbatch", "--parsable", "-p", "held", "--wrap", "true").strip()
     late = slurm("sbatch", "--parsable", "--begin=now+1hour", "--wrap", "true").strip()
     last = slurm("sbatch", "--parsable", "-d", f"afterok:{late}", "--wrap", "true").strip()
-    found = slurm("squeue", "-h", "-j", f"{paused},{late},{last}", "-O", "StateCompact,Reason")
-    assert found.split() == ["PD", "QueuePaused", "PD", "BeginTime", "PD", "Dependency"]
+    output = slurm("squeue", "-h", "-j", f"{paused},{late},{last}", "-O", "StateCompact,Reason")
+    assert output.split() == ["PD", "QueuePaused", "PD", "BeginTime", "PD", "Dependency"]
     assert "held down" in slurm("sinfo", "-o", "%P %a")
     slurm("scancel", paused, late, last)
 
 
-def test_afternotok_starts_a_job_only_after_a_failure(slurm: Slurm):
+def test_afternotok_starts_job_only_after_failure(slurm: Slurm):
     good, bad = (slurm("sbatch", "--parsable", "--wrap", line).strip() for line in ("true", "false"))
     for first, state in ((good, "CANCELLED"), (bad, "COMPLETED")):
         job = slurm("sbatch", "--parsable", "-d", f"afternotok:{first}", "--wrap", "true").strip()
-        assert eventually(partial(ended, slurm, job)) == [f"{job}|{state}|0:0"]
+        assert eventually(partial(finished_jobs, slurm, job)) == [f"{job}|{state}|0:0"]
 
 
-def test_taskd_takes_the_numbers_of_jobs(slurm: Slurm):
-    words = ("-a", "3,7", "-o", "logs/%a.txt", "--wrap", "echo I am $SLURM_ARRAY_TASK_ID")
-    job = slurm("sbatch", "-W", "--parsable", *words).strip()
+def test_taskd_commands_accept_slurm_job_ids(slurm: Slurm):
+    args = ("-a", "3,7", "-o", "logs/%a.txt", "--wrap", "echo I am $SLURM_ARRAY_TASK_ID")
+    job = slurm("sbatch", "-W", "--parsable", *args).strip()
     assert slurm("taskd", "logs", f"{job}_7") == Path("logs/7.txt").read_text() == "I am 7\n"
     assert "2 succeeded" in slurm("taskd", "wait", job) + slurm("taskd", "show", job)
     assert f"{job}_7 " in slurm("sacct", "-j", job)
 
 
-def test_a_signal_is_for_the_script_alone(slurm: Slurm):
+def test_batch_signal_option_signals_script(slurm: Slurm):
     """The signal is sent immediately because the time limit is only a minute."""
     script = "trap 'echo saved; exit 0' USR1; touch begun; while :; do sleep 0.1; done"
     job = slurm("sbatch", "--parsable", "-t", "1", "--signal=B:USR1@60", "--wrap", script).strip()
     # If the shell has not installed its trap yet, the signal kills it, as on Slurm.
-    assert eventually(lambda: ended(slurm, job)) in ([f"{job}|COMPLETED|0:0"], [f"{job}|FAILED|0:10"])
+    assert eventually(lambda: finished_jobs(slurm, job)) in ([f"{job}|COMPLETED|0:0"], [f"{job}|FAILED|0:10"])
 
 
-def test_sbatch_waits_for_the_end(slurm: Slurm):
+def test_sbatch_wait_blocks_and_returns_job_exit_code(slurm: Slurm):
     assert slurm("sbatch", "-W", "-a", "1-2", "--wrap", "echo $SLURM_ARRAY_TASK_ID > $SLURM_ARRAY_TASK_ID")
     assert [Path(name).read_text() for name in "12"] == ["1\n", "2\n"]
     assert subprocess.run(["sbatch", "-QW", "--wrap", "exit 3"], timeout=60, check=False).returncode == 3
@@ -183,11 +186,11 @@ def test_sbatch_waits_for_the_end(slurm: Slurm):
     assert subprocess.run(array, timeout=60, check=False).returncode == 7
 
 
-def test_the_default_partition_has_a_star(slurm: Slurm):
+def test_sinfo_marks_default_partition_with_asterisk(slurm: Slurm):
     assert "default*" in slurm("sinfo", "-o", "%P").splitlines()
 
 
-def test_a_job_has_the_umask_and_open_files_of_its_submitter_and_no_thread_counts(slurm: Slurm):
+def test_job_inherits_umask_and_file_limit_and_sets_no_thread_count(slurm: Slurm):
     script = "#!/bin/sh\necho $(umask) $(ulimit -n) ${OMP_NUM_THREADS:-unset}; touch made\n"
     first = slurm("sbatch", "--parsable", "--wrap", "true").strip()
     line = f"unset OMP_NUM_THREADS; umask 002; ulimit -Sn 2000; sbatch --wait -c 1 -d afterok:{first} -o out"
@@ -198,22 +201,22 @@ def test_a_job_has_the_umask_and_open_files_of_its_submitter_and_no_thread_count
 
 @pytest.mark.namespaces
 @pytest.mark.skipif(NO_LAN is not None, reason=str(NO_LAN))
-def test_jobs_on_both_sides_of_a_divided_network_have_different_numbers(
+def test_job_ids_are_unique_across_network_partition(
     slurm: Slurm, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
     """sbatch runs in this process for speed, so the two sides submit within milliseconds of each other."""
     names: dict[str, str] = {}  # by job number
 
-    with lan(4) as network, replicas(tmp_path, 2, 2, network) as made:
-        network.divide([1, 3], [2, 4])
-        made.wait_leader(2, made.schedulers[1], made.workers[1])
-        for count, side in product(range(60), made.schedulers):
+    with lan(4) as network, replicas(tmp_path, 2, 2, network) as lab:
+        network.partition([1, 3], [2, 4])
+        lab.wait_leader(2, lab.schedulers[1], lab.workers[1])
+        for count, side in product(range(60), lab.schedulers):
             monkeypatch.setenv("TASKD_SOCKET", str(side.socket))
             sbatch.run(["--parsable", "--wrap", f"echo {side.home.name}-{count}"])
             names[capsys.readouterr().out.strip()] = f"{side.home.name}-{count}"
         assert len(names) == 120
         network.heal()
-        made.wait_until_whole()
-        lines = eventually(lambda: ended(slurm, ",".join(names)))
+        lab.wait_until_converged()
+        lines = eventually(lambda: finished_jobs(slurm, ",".join(names)))
     assert set(lines) == {f"{number}|COMPLETED|0:0" for number in names}
     assert {number: Path(f"slurm-{number}.out").read_text().strip() for number in names} == names

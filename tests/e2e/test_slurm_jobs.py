@@ -52,9 +52,9 @@ class SlurmUser:
         )
 
     def output_of(self, line: str) -> str:
-        done = self.run(line)
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+        process = self.run(line)
+        assert process.returncode == 0, process.stderr
+        return process.stdout
 
     def submit(self, options: str, body: str) -> str:
         (self.directory / "job.sh").write_text(body if body.startswith("#!") else f"#!/bin/bash\n{body}\n")
@@ -73,8 +73,8 @@ class SlurmUser:
 @pytest.fixture(scope="module")
 def environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
     settings = {"TASKD_WORKER_CPUS": "4", "TASKD_WORKER_SLOTS": "4", "TASKD_WORKER_GPUS": "2"}
-    with cluster(tmp_path_factory.mktemp("lab"), env=settings) as made:
-        yield environment_at(made.head) | {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
+    with cluster(tmp_path_factory.mktemp("lab"), env=settings) as lab:
+        yield environment_at(lab.head) | {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
 
 
 @pytest.fixture
@@ -85,51 +85,53 @@ def user(environment: dict[str, str], tmp_path: Path) -> SlurmUser:
 # -- The job -----------------------------------------------------------------------------------------------------------
 
 
-def test_the_usual_variables_are_set(user: SlurmUser):
+def test_standard_slurm_variables_are_set(user: SlurmUser):
     body = """echo $SLURM_{TASKS_PER_NODE,NTASKS_PER_NODE,NPROCS,GPUS_ON_NODE,GPUS_PER_NODE,JOB_GPUS,MEM_PER_CPU}
 echo $SLURM_CLUSTER_NAME $((SLURM_JOB_ID < 2**31)) $(test "$SLURM_JOB_USER" = $(id -un) && echo user)
 srun -n 1 bash -c 'echo $SLURM_STEP_{NUM_NODES,ID,GPUS,NUM_TASKS}'
 test $(scontrol show hostnames "$SLURM_JOB_NODELIST") = $(uname -n) && echo host
 scontrol show job $SLURM_JOB_ID | awk -F= '/Command=|StdOut=/ {print $2}'"""
-    found = user.job("-N 1 --ntasks-per-node=2 --gpus-per-node=1 --mem-per-cpu=100", body)
+    output = user.job("-N 1 --ntasks-per-node=2 --gpus-per-node=1 --mem-per-cpu=100", body)
     paths = [f"{user.directory}/job.sh", f"{user.directory}/out"]
-    assert found.splitlines() == ["2 2 2 1 1 0 100", "taskd 1 user", "1 0 0 1", "host", *paths]
+    assert output.splitlines() == ["2 2 2 1 1 0 100", "taskd 1 user", "1 0 0 1", "host", *paths]
 
 
-def test_a_job_has_a_private_tmpdir_that_ends_with_it(user: SlurmUser):
+def test_job_has_private_tmpdir_that_is_removed_on_exit(user: SlurmUser):
     user.environment = {name: value for name, value in user.environment.items() if name != "TMPDIR"}
     mode, path = user.job("", "touch $TMPDIR/scratch.txt; stat -c '%a %n' $TMPDIR").split()
     assert (mode, Path(path).parent, Path(path).exists()) == ("700", Path("/tmp"), False)
 
 
-def test_a_job_has_the_limits_of_its_submitter_unless_it_says_otherwise(user: SlurmUser):
+def test_job_inherits_ulimits_according_to_propagate(user: SlurmUser):
     line = "ulimit -Ss 4000 -Sn 300; sbatch -W -o out --propagate={} --wrap 'ulimit -s; ulimit -n' >/dev/null; cat out"
     assert user.output_of(line.format("ALL")).split() == ["4000", "300"]
     assert user.output_of(line.format("STACK")).split()[1] != "300"
 
 
-def test_memory_that_is_only_mapped_does_not_count(user: SlurmUser):
+def test_mapped_but_untouched_memory_does_not_count_toward_limit(user: SlurmUser):
     body = "python -c 'import mmap; mmap.mmap(-1, 1 << 30, flags=mmap.MAP_PRIVATE)[0] = 1; print(1)'"
     assert user.job("--mem=200M", body) == "1\n"
 
 
-def test_export_none_gives_the_environment_of_a_login_with_our_commands(user: SlurmUser):
+def test_export_none_gives_login_environment_with_slurm_commands(user: SlurmUser):
     user.environment = user.environment | {"OF_THE_SUBMITTER": "1"}
     path = subprocess.check_output(["env", "-i", "bash", "-lc", "echo $PATH"], text=True).splitlines()[-1]
-    found = user.job("--export=NONE", "echo ${OF_THE_SUBMITTER:-none}; sbatch --version; echo $PATH").splitlines()
-    assert found[:2] == ["none", "slurm-taskd 22.05.8"]
-    assert "/usr/bin" in set(path.split(":")) & set(found[2].split(":"))
+    output = user.job("--export=NONE", "echo ${OF_THE_SUBMITTER:-none}; sbatch --version; echo $PATH").splitlines()
+    assert output[:2] == ["none", "slurm-taskd 22.05.8"]
+    assert "/usr/bin" in set(path.split(":")) & set(output[2].split(":"))
 
 
-def test_a_login_shell_keeps_our_commands(user: SlurmUser):
+def test_login_shell_keeps_slurm_commands_on_path(user: SlurmUser):
     assert user.job("", "#!/bin/bash -l\nsrun --version\n").splitlines()[-1] == "slurm-taskd 22.05.8"
 
 
-def test_an_exclusive_job_gets_the_whole_machine_after_others_have_left(user: SlurmUser):
+def test_exclusive_job_gets_whole_machine_after_other_jobs_finish(user: SlurmUser):
     user.submit("", "until test -e go; do sleep 0.05; done")
-    alone = user.output_of("sbatch --parsable --exclusive -o alone --wrap 'echo $SLURM_CPUS_ON_NODE $SLURM_JOB_GPUS'")
-    assert user.output_of(f"squeue -h -o %R -j {alone}") == "(Resources)\n"
-    user.output_of(f"touch go; taskd wait {alone}")
+    exclusive_job = user.output_of(
+        "sbatch --parsable --exclusive -o alone --wrap 'echo $SLURM_CPUS_ON_NODE $SLURM_JOB_GPUS'"
+    )
+    assert user.output_of(f"squeue -h -o %R -j {exclusive_job}") == "(Resources)\n"
+    user.output_of(f"touch go; taskd wait {exclusive_job}")
     assert user.read("alone") == "4 0,1\n"
 
 
@@ -157,11 +159,11 @@ SHOW_GPUS = "sh -c 'echo $CUDA_VISIBLE_DEVICES'"
         ("", "cp /bin/echo here; srun here found; srun srun echo nested", "found nested"),
     ],
 )
-def test_the_options_of_srun_have_their_effect(user: SlurmUser, options: str, body: str, expected: str):
+def test_srun_options_take_effect(user: SlurmUser, options: str, body: str, expected: str):
     assert sorted(user.job(options, body).split()) == expected.split()
 
 
-def test_steps_wait_for_cpus_and_get_gpus_of_their_own(user: SlurmUser):
+def test_steps_wait_for_cpus_and_get_dedicated_gpus(user: SlurmUser):
     """Each step waits until two steps have started, and fails if its GPU is in use."""
     step = """mkdir gpu$CUDA_VISIBLE_DEVICES && touch begun$SLURM_STEP_ID && until test -e begun1; do sleep 0.05; done
 rmdir gpu$CUDA_VISIBLE_DEVICES && echo $SLURM_STEP_ID"""
@@ -169,7 +171,7 @@ rmdir gpu$CUDA_VISIBLE_DEVICES && echo $SLURM_STEP_ID"""
     assert sorted(user.job("-n 2 --gres=gpu:2", body).split()) == list("012345")
 
 
-def test_the_share_of_a_step_is_taken_until_its_srun_is_killed(user: SlurmUser):
+def test_step_holds_its_resources_until_srun_is_killed(user: SlurmUser):
     body = """srun sh -c 'echo $$ > pid; exec sleep 600' &
 until test -s pid; do sleep 0.05; done
 srun --immediate=1 echo early; srun --overlap echo beside
@@ -178,27 +180,27 @@ while grep -qs sleeping /proc/$(cat pid)/status; do sleep 0.05; done"""
     assert user.job("", body).split() == ["beside", "after"]
 
 
-def test_the_lines_of_tasks_are_not_mixed(user: SlurmUser):
+def test_task_output_lines_are_not_interleaved(user: SlurmUser):
     task = "printf start$SLURM_PROCID; touch $SLURM_PROCID; until test -e 0 -a -e 1; do sleep 0.05; done; echo end"
     assert sorted(user.job("-n 2", f"srun sh -c '{task}'").split()) == ["start0end", "start1end"]
 
 
-def test_a_step_waits_a_moment_for_its_helpers(user: SlurmUser):
+def test_step_waits_briefly_for_background_processes(user: SlurmUser):
     assert user.job("", "srun bash -c 'echo text > >(sleep 0.2; cat > late)'; cat late") == "text\n"
 
 
-def test_a_job_fails_if_its_output_cannot_be_written(user: SlurmUser):
-    done = user.run("job=$(sbatch -W --parsable -o /proc/out --wrap true); echo $?; taskd logs $job 2>&1")
-    assert done.stdout.startswith("1\ntaskd: /proc/out cannot be written")
+def test_job_fails_if_output_file_is_unwritable(user: SlurmUser):
+    process = user.run("job=$(sbatch -W --parsable -o /proc/out --wrap true); echo $?; taskd logs $job 2>&1")
+    assert process.stdout.startswith("1\ntaskd: /proc/out cannot be written")
 
 
-def test_srun_outside_of_a_job_submits_one_and_waits(user: SlurmUser):
-    done = user.run("echo text | srun -n 2 -l sh -c 'cat; echo wrong >&2; exit 7'")
-    assert (done.returncode, sorted(done.stdout.splitlines())) == (7, ["0: text", "1: text"])
-    assert "1: wrong" in done.stderr
+def test_srun_outside_job_submits_job_and_waits(user: SlurmUser):
+    process = user.run("echo text | srun -n 2 -l sh -c 'cat; echo wrong >&2; exit 7'")
+    assert (process.returncode, sorted(process.stdout.splitlines())) == (7, ["0: text", "1: text"])
+    assert "1: wrong" in process.stderr
 
 
-def test_srun_outside_of_a_job_cancels_it_when_it_is_ended(user: SlurmUser):
+def test_srun_outside_job_cancels_job_when_killed(user: SlurmUser):
     user.run(
         "srun -J ended sh -c 'touch begun; exec sleep 600' & until test -e begun; do sleep 0.05; done; kill $!; wait"
     )
@@ -208,7 +210,7 @@ def test_srun_outside_of_a_job_cancels_it_when_it_is_ended(user: SlurmUser):
 # -- Signals and requeueing --------------------------------------------------------------------------------------------
 
 
-def test_scancel_sends_a_signal_to_the_steps_the_script_or_all_exactly_once(user: SlurmUser):
+def test_scancel_signals_steps_script_or_both_exactly_once(user: SlurmUser):
     (user.directory / "task.py").write_text(
         "import signal\n"
         "signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGRTMIN})\n"  # Real-time signals are never merged.
@@ -232,7 +234,7 @@ def test_scancel_sends_a_signal_to_the_steps_the_script_or_all_exactly_once(user
     assert f"JOB {job} ON " in user.read("err")
 
 
-def test_a_job_that_requeues_itself_runs_again_however_it_exits(user: SlurmUser):
+def test_self_requeued_job_reruns_regardless_of_exit_code(user: SlurmUser):
     body = """trap '' TERM
 echo run ${SLURM_RESTART_COUNT:-0}
 test "$SLURM_RESTART_COUNT" = 2 || { scontrol requeue $SLURM_JOB_ID; exit ${SLURM_RESTART_COUNT:-0}; }"""
@@ -240,7 +242,7 @@ test "$SLURM_RESTART_COUNT" = 2 || { scontrol requeue $SLURM_JOB_ID; exit ${SLUR
     assert user.output_of("sacct -nP --name again -o State,Restarts") == "COMPLETED|2\n"
 
 
-def test_a_script_may_requeue_itself_at_its_time_limit_and_then_save(user: SlurmUser):
+def test_script_can_requeue_itself_and_save_at_time_limit(user: SlurmUser):
     body = """test "$SLURM_RESTART_COUNT" && exit
 trap 'scontrol requeue $SLURM_JOB_ID; echo saved; exit' TERM
 sleep 600 & wait"""
@@ -251,7 +253,7 @@ sleep 600 & wait"""
     assert "DUE TO TIME LIMIT" in user.read("err")
 
 
-def test_scontrol_requeues_a_running_job_unless_that_is_forbidden(user: SlurmUser):
+def test_scontrol_requeues_running_job_unless_no_requeue(user: SlurmUser):
     body = 'echo run $SLURM_RESTART_COUNT; test "$SLURM_RESTART_COUNT" || exec sleep 600'
     job = user.submit("--no-requeue", body)
     eventually(lambda: user.output_of(f"squeue -h -o %t -j {job}") == "R\n")
@@ -267,7 +269,7 @@ def test_scontrol_requeues_a_running_job_unless_that_is_forbidden(user: SlurmUse
 # -- MPI ---------------------------------------------------------------------------------------------------------------
 
 
-def compile_world(user: SlurmUser, flavour: str) -> None:
+def compile_mpi_program(user: SlurmUser, flavour: str) -> None:
     if shutil.which(f"mpicc.{flavour}") is None:
         pytest.skip(f"mpicc.{flavour} is not installed")
     (user.directory / "world.c").write_text(MPI_PROGRAM)
@@ -278,20 +280,20 @@ def compile_world(user: SlurmUser, flavour: str) -> None:
     ("flavour", "launcher"),
     [("mpich", "srun"), ("mpich", "srun --mpi=pmi2"), ("mpich", "mpiexec.mpich"), ("openmpi", "mpirun.openmpi")],
 )
-def test_four_ranks_are_one_world(user: SlurmUser, flavour: str, launcher: str):
-    compile_world(user, flavour)
+def test_four_mpi_ranks_share_one_communicator(user: SlurmUser, flavour: str, launcher: str):
+    compile_mpi_program(user, flavour)
     assert sorted(user.job("-n 4", f"{launcher} ./world").split()) == ONE_WORLD, user.read("err")
 
 
-def test_srun_ends_a_world_that_has_lost_a_rank(user: SlurmUser):
-    compile_world(user, "mpich")
+def test_srun_aborts_mpi_job_when_rank_exits_early(user: SlurmUser):
+    compile_mpi_program(user, "mpich")
     assert user.job("-n 2", "srun ./world leave || echo failed") == "failed\n"
 
 
 @pytest.mark.parametrize("command", ["./world", "sh -c 'exec ./world'"])
-def test_srun_never_starts_copies_of_rank_0_of_open_mpi(user: SlurmUser, command: str):
+def test_srun_never_starts_duplicate_open_mpi_rank_0(user: SlurmUser, command: str):
     """Slurm without PMIx does start several copies of rank 0."""
-    compile_world(user, "openmpi")
+    compile_mpi_program(user, "openmpi")
     assert user.job("-n 2", f"srun {command} || echo failed").split()[-1:] == ["failed"]
     assert "0/1" not in user.read("out")
     assert "mpirun" in user.read("err")
@@ -300,7 +302,7 @@ def test_srun_never_starts_copies_of_rank_0_of_open_mpi(user: SlurmUser, command
 # -- Past differences from Slurm 22.05 ---------------------------------------------------------------------------------
 
 
-def test_a_job_from_a_job_inherits_the_index_but_not_the_resources(user: SlurmUser):
+def test_nested_job_inherits_array_index_but_not_resources(user: SlurmUser):
     body = """export SLURM_RUN_DIR=results
 sbatch -QW -o child-%a --wrap 'echo $SLURM_ARRAY_TASK_ID $SLURM_RUN_DIR $SLURM_NTASKS $SLURM_MEM_PER_CPU'"""
     user.job("--array=7 -n 2 --mem-per-cpu=300", body)
@@ -308,11 +310,11 @@ sbatch -QW -o child-%a --wrap 'echo $SLURM_ARRAY_TASK_ID $SLURM_RUN_DIR $SLURM_N
 
 
 @pytest.mark.parametrize("option", ["--exact", "--exclusive"])
-def test_a_step_that_asks_for_exact_cpus_takes_one_for_each_task(user: SlurmUser, option: str):
+def test_exact_step_gets_one_cpu_per_task(user: SlurmUser, option: str):
     assert user.job("-n 1 -c 2", f"srun {option} -n 1 sh -c 'echo $SLURM_CPUS_ON_NODE'") == "1\n"
 
 
-def test_a_job_finds_the_name_of_its_node_that_options_take(user: SlurmUser):
+def test_slurmd_nodename_is_accepted_by_nodelist_option(user: SlurmUser):
     body = "srun -w $SLURMD_NODENAME sbatch -QW -w $SLURMD_NODENAME -o /dev/null --wrap true && echo $SLURMD_NODENAME"
     assert user.job("--input=none --cluster=any", body) == "worker1\n"
 
@@ -327,5 +329,5 @@ def test_a_job_finds_the_name_of_its_node_that_options_take(user: SlurmUser):
         ("--exclusive=user", "pass --exclusive for the whole machine"),
     ],
 )
-def test_a_job_that_would_not_get_what_it_names_is_told(user: SlurmUser, options: str, words: str):
+def test_sbatch_warns_when_options_would_not_grant_implied_resources(user: SlurmUser, options: str, words: str):
     assert words in user.output_of(f"sbatch --test-only {options} --wrap true 2>&1 | head -1")

@@ -19,7 +19,7 @@ from taskd.client import Client
 from tests.support.cluster import eventually
 from tests.support.replicas import Replicas, replicas
 
-NUMBERS = range(1, 5)
+INDEXES = range(1, 5)
 LR = {1: "a/0.1", 2: "a/0.1", 3: "x, y", 4: "x, y"}
 STEPS = 14
 # A task exits when the test writes an exit code and a mark to its gate file.
@@ -32,13 +32,13 @@ class SweepModel:
     """The expected state of each array index, and the mark of its most recently finished run."""
 
     def __init__(self) -> None:
-        self.states = dict.fromkeys(NUMBERS, "running")
+        self.states = dict.fromkeys(INDEXES, "running")
         self.marks: dict[int, str] = {}
 
-    def having(self, *states: str) -> list[int]:
-        return [number for number in NUMBERS if self.states[number] in states]
+    def indexes_in(self, *states: str) -> list[int]:
+        return [number for number in INDEXES if self.states[number] in states]
 
-    def end(self, number: int, state: str, mark: str) -> None:
+    def finish(self, number: int, state: str, mark: str) -> None:
         self.states[number] = state
         self.marks[number] = mark
 
@@ -52,16 +52,16 @@ class SweepModel:
 
     @property
     def exit_code(self) -> int:
-        return 124 if self.having("running") else int(self.having("succeeded") != list(NUMBERS))
+        return 124 if self.indexes_in("running") else int(self.indexes_in("succeeded") != list(INDEXES))
 
     @property
     def possible_states(self) -> set[str]:
-        unsuccessful = {"failed", "cancelled"} if self.having("cancelled") else {"failed"}
+        unsuccessful = {"failed", "cancelled"} if self.indexes_in("cancelled") else {"failed"}
         return {124: {"running"}, 0: {"succeeded"}, 1: unsuccessful}[self.exit_code]
 
     @property
     def count(self) -> Counter[str]:
-        return Counter(self.states.values(), total=len(NUMBERS))
+        return Counter(self.states.values(), total=len(INDEXES))
 
 
 class SweepHistory:
@@ -70,85 +70,89 @@ class SweepHistory:
     def __init__(self, lab: Replicas, seed: int, capsys: pytest.CaptureFixture[str]) -> None:
         self.lab = lab
         self.api = lab.workers[0]
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
         self.capsys = capsys
         self.name = f"grid{seed}"
         self.model = SweepModel()
-        self.typed: list[str] = []
+        self.step_log: list[str] = []
         grid = ["--each", "lr=a/0.1,'x, y'", "--each", "seed=1-2", "--fetch", "out*", "-e", f"GATES={Path.cwd()}"]
         self.ids = self.out("submit", "--name", self.name, *grid, "--shell", PROGRAM).split()
         self.keeper = self.out("submit", "--after", f"any:{self.name}", "--delay", "1h", "true").strip()
         self.merges: dict[str, Path] = {}
 
-    def taskd(self, command: str, *words: str) -> tuple[int, str]:
+    def taskd(self, command: str, *args: str) -> tuple[int, str]:
         self.capsys.readouterr()
-        code = main.run([command, "--socket", str(self.api.socket), *words])
+        code = main.run([command, "--socket", str(self.api.socket), *args])
         out, err = self.capsys.readouterr()
-        assert "this is a bug" not in err, (words, err)
+        assert "this is a bug" not in err, (args, err)
         return code, out
 
-    def out(self, *words: str) -> str:
-        return self.taskd(*words)[1]
+    def out(self, *args: str) -> str:
+        return self.taskd(*args)[1]
 
-    def lines(self, *words: str) -> list[Any]:
-        return [json.loads(line) for line in self.out(*words, "--json").splitlines()]
+    def lines(self, *args: str) -> list[Any]:
+        return [json.loads(line) for line in self.out(*args, "--json").splitlines()]
 
     # -- Steps ---------------------------------------------------------------------------------------------------------
 
     def step(self) -> None:
-        steps = [self.retry] * 3 + [self.merge, self.change_leaders]
-        self.chance.choice(steps + [self.end] * 6 + [self.cancel] * 2 if self.model.having("running") else steps)()
+        steps = [self.retry] * 3 + [self.merge, self.change_leader]
+        self.rng.choice(steps + [self.finish] * 6 + [self.cancel] * 2 if self.model.indexes_in("running") else steps)()
 
-    def end(self, state: str = "") -> None:
-        number = self.chance.choice(self.model.having("running"))
-        state = state or self.chance.choice(["succeeded", "failed"])
-        self.typed.append(mark := f"{number}-{state}-{len(self.typed)}")
+    def finish(self, state: str = "") -> None:
+        number = self.rng.choice(self.model.indexes_in("running"))
+        state = state or self.rng.choice(["succeeded", "failed"])
+        self.step_log.append(mark := f"{number}-{state}-{len(self.step_log)}")
         Path(self.lines("show", f"{self.name}.{number}")[0]["id"]).write_text(f"{int(state == 'failed')} {mark}\n")
-        self.model.end(number, state, mark)
+        self.model.finish(number, state, mark)
 
     def cancel(self) -> None:
-        words, numbers = self._some_tasks(list(NUMBERS), list(NUMBERS))
-        self.typed.append(f"cancel {words}")
-        assert self.taskd("cancel", *words)[0] == 0
+        args, numbers = self._random_selection(list(INDEXES), list(INDEXES))
+        self.step_log.append(f"cancel {args}")
+        assert self.taskd("cancel", *args)[0] == 0
         self.model.cancel(numbers)
 
     def retry(self) -> None:
-        words, numbers = self._some_tasks(self.model.having("failed", "cancelled"), self.model.having("failed"))
-        self.typed.append(f"retry {words}")
-        self.ids += self.out("retry", *words).split()
+        args, numbers = self._random_selection(
+            self.model.indexes_in("failed", "cancelled"), self.model.indexes_in("failed")
+        )
+        self.step_log.append(f"retry {args}")
+        self.ids += self.out("retry", *args).split()
         self.model.retry(numbers)
 
     def merge(self) -> None:
-        self.typed.append("merge")
-        merged = Path(f"merged{len(self.typed)}").absolute()
+        self.step_log.append("merge")
+        merged = Path(f"merged{len(self.step_log)}").absolute()
         line = f"cat inputs/*/out* >{merged}"
-        self.merges[self.out("submit", "--after", self._any_name(), "--after-files", "--shell", line).strip()] = merged
+        self.merges[
+            self.out("submit", "--after", self._random_sweep_name(), "--after-files", "--shell", line).strip()
+        ] = merged
 
-    def change_leaders(self) -> None:
-        self.typed.append("change of leaders")
+    def change_leader(self) -> None:
+        self.step_log.append("change of leaders")
         first = self.lab.schedulers[0]
         if first in self.lab.live:
             first.kill()
             self.lab.wait_leader(2)
         else:
             first.start()
-            self.lab.wait_until_whole()
+            self.lab.wait_until_converged()
 
-    def _any_name(self) -> str:
-        return self.chance.choice([self.name, *self.ids, *(task_id[-8:] for task_id in self.ids)])
+    def _random_sweep_name(self) -> str:
+        return self.rng.choice([self.name, *self.ids, *(task_id[-8:] for task_id in self.ids)])
 
-    def _some_tasks(self, by_name: list[int], by_filter: list[int]) -> tuple[list[str], list[int]]:
-        name = self._any_name()
-        number = self.chance.choice(NUMBERS)
-        ways = [
+    def _random_selection(self, by_name: list[int], by_filter: list[int]) -> tuple[list[str], list[int]]:
+        name = self._random_sweep_name()
+        number = self.rng.choice(INDEXES)
+        selections = [
             ([name], by_name),
             (["--in", name], by_filter),
             ([f"{name}.{number}"], [number]),
             ([f"{name}.2-3"], [2, 3]),
-            ([name, f"lr='{LR[number]}'"], [other for other in NUMBERS if LR[other] == LR[number]]),
+            ([name, f"lr='{LR[number]}'"], [other for other in INDEXES if LR[other] == LR[number]]),
             ([name, "seed=2-9", "lr=a/0.1"], [2]),
         ]
-        return self.chance.choice(ways)
+        return self.rng.choice(selections)
 
     # -- Views ---------------------------------------------------------------------------------------------------------
 
@@ -190,43 +194,45 @@ class SweepHistory:
         model = self.model
         assert {row["index"]: row["state"] for row in self.lines("results", name)} == model.states
         for state in set(model.states.values()) | {"failed"}:
-            assert sorted(it["index"] for it in self.lines("list", "--in", name, "-s", state)) == model.having(state)
+            assert sorted(it["index"] for it in self.lines("list", "--in", name, "-s", state)) == model.indexes_in(
+                state
+            )
         assert [task["state"] for task in self.lines("show", name, "lr=a/0.1")] == [model.states[1], model.states[2]]
         logged = [line.split("\t")[1] for line in self.out("logs", name, "--stdout").splitlines()]
         assert logged == [mark for _, mark in sorted(model.marks.items())]
-        fetched = self.out("fetch", name, "--to", f"fetched/{len(self.typed)}/{name}").split()
+        fetched = self.out("fetch", name, "--to", f"fetched/{len(self.step_log)}/{name}").split()
         assert sorted(Path(path).read_text().strip() for path in fetched) == self._marks_of_successes()
 
     def _check_merges(self) -> None:
         for task_id, merged in list(self.merges.items()):
-            if self.model.having("running"):
+            if self.model.indexes_in("running"):
                 assert self.lines("show", task_id)[0]["state"] == "waiting"
                 continue
             self.taskd("wait", task_id)
-            found = merged.read_text().split() if merged.exists() else None
-            assert found == (None if self.model.exit_code else self._marks_of_successes())
+            merged_marks = merged.read_text().split() if merged.exists() else None
+            assert merged_marks == (None if self.model.exit_code else self._marks_of_successes())
             del self.merges[task_id]
 
     def _marks_of_successes(self) -> list[str]:
-        return [self.model.marks[number] for number in self.model.having("succeeded")]
+        return [self.model.marks[number] for number in self.model.indexes_in("succeeded")]
 
     def is_purged(self) -> bool:
         """Whether the sweep was purged. Asserts that it is never only partly purged."""
         counts = {len(self.lines("results", name)) for name in self.ids}
-        assert counts <= {0, len(NUMBERS)}
+        assert counts <= {0, len(INDEXES)}
         return counts == {0} and not self.lines("list", "--name", self.name)
 
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Replicas]:
     settings = {"TASKD_SCHEDULER_FINISHED_AGE_MAX": "3s", "ALTERED_HISTORY_S": "5", "TASKD_WORKER_SLOTS": "6"}
-    with replicas(tmp_path_factory.mktemp("sweeps"), 2, 2, env=settings) as made:
-        yield made
+    with replicas(tmp_path_factory.mktemp("sweeps"), 2, 2, env=settings) as cluster:
+        yield cluster
 
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("seed", range(3))
-def test_every_view_of_a_sweep_agrees_with_the_model(
+def test_all_sweep_views_agree_with_model(
     lab: Replicas, seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -239,17 +245,17 @@ def test_every_view_of_a_sweep_agrees_with_the_model(
         while history.model.exit_code:  # Retry the sweep to success while a merge task waits for it.
             history.merge()
             history.check()
-            if history.model.having("failed", "cancelled"):
+            if history.model.indexes_in("failed", "cancelled"):
                 history.retry()
             else:
-                history.end("succeeded")
+                history.finish("succeeded")
             history.check()
     except Exception as error:
-        error.add_note(f"after: {history.typed}")
+        error.add_note(f"after: {history.step_log}")
         raise
     finally:
         history.taskd("cancel", history.name, history.keeper)
     if lab.head.process is None:
         lab.head.start()  # A sweep's history does not expire while a scheduler is still expected back.
-    lab.wait_until_whole()
+    lab.wait_until_converged()
     eventually(history.is_purged, 60)

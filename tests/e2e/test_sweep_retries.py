@@ -8,7 +8,7 @@ from taskd.client import Client
 from tests.support.cluster import Cluster, eventually
 
 
-def test_each_task_keeps_the_options_of_its_own_last_run(shared: Cluster, tmp_path: Path) -> None:
+def test_sweep_retry_keeps_each_tasks_latest_options(shared: Cluster, tmp_path: Path) -> None:
     with Client(shared.head.socket, timeout=300) as client:
         sweep = client.array(["test", "-e", tmp_path / "mended"], each=range(3))
         sweep.wait()
@@ -16,10 +16,10 @@ def test_each_task_keeps_the_options_of_its_own_last_run(shared: Cluster, tmp_pa
         (tmp_path / "mended").touch()
         sweep.retry()
         assert sweep.outcome().is_success
-        assert [client.handle(entry.id).info().timeout for entry in sweep.results()] == [300, 100, 300]
+        assert [client.handle(task.id).info().timeout for task in sweep.results()] == [300, 100, 300]
 
 
-def test_the_files_of_an_earlier_run_are_fetched_by_its_id(shared: Cluster, tmp_path: Path) -> None:
+def test_files_of_earlier_run_can_be_fetched_by_its_id(shared: Cluster, tmp_path: Path) -> None:
     with Client(shared.head.socket, fetch=["out"]) as client:
         first = client.find(client.array(["sh", "-c", "echo good >out"], each=[1]).id + ".1")
         first.wait()
@@ -27,7 +27,7 @@ def test_the_files_of_an_earlier_run_are_fetched_by_its_id(shared: Cluster, tmp_
         assert [Path(path).read_text() for path in first.fetch(tmp_path)] == ["good\n"]
 
 
-def test_a_task_that_still_waits_also_waits_for_a_later_retry(shared: Cluster) -> None:
+def test_pending_dependent_also_waits_for_later_retry(shared: Cluster) -> None:
     with Client(shared.head.socket) as client:
         sweep = client.array(["true"], each=[1])
         other = client.submit_command(["true"], delay="1h")

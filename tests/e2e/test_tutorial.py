@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.terminal import TIMEOUT_S, Step, Terminal, changed, is_like, steps_of
-from tests.support.cluster import START_TIMEOUT_S, end_supervisor, free_port
+from tests.e2e.terminal import TIMEOUT_S, Step, Terminal, screen_matches, steps_of, with_replacements
+from tests.support.cluster import START_TIMEOUT_S, free_port, stop_supervisor
 from tests.support.markdown import fences
 
 ROOT = Path(__file__).parents[2]
@@ -29,7 +29,7 @@ NOT_RUN = {
     "make test": "it would run the tests inside a test",
 }
 # These commands show an eventually consistent state, so they are retried until the output matches.
-REPEATED = ("taskd status", "taskd cluster status")
+RETRIED = ("taskd status", "taskd cluster status")
 # All simulated machines, and the clusters of other tests, share one host's ports.
 # Memory is measured only for tasks that run for at least 0.25 s.
 MEMORY_COLUMN = re.compile(r"\bmemory\b|[0-9.]+[KM]iB")
@@ -46,7 +46,7 @@ class Lab:
         self._leader_address = f"127.0.0.1:{free_port()}"
         self._daemons: dict[str, Terminal] = {}
 
-    def follow(self, step: Step) -> None:
+    def run_step(self, step: Step) -> None:
         """Run a documented command and compare its output with the page."""
         if step.command in NOT_RUN:
             return
@@ -64,8 +64,8 @@ class Lab:
             self._run(step)
 
     def switch_off(self, machine: str) -> None:
-        self._daemons.pop(machine).end(signal.SIGKILL)
-        end_supervisor(self._directory / machine)
+        self._daemons.pop(machine).stop(signal.SIGKILL)
+        stop_supervisor(self._directory / machine)
 
     def close(self) -> None:
         for machine in list(self._daemons):
@@ -83,27 +83,27 @@ class Lab:
         self._start(machine, roles, "joined lab1")
 
     def _run(self, step: Step) -> None:
-        end_s = time.monotonic() + START_TIMEOUT_S
+        deadline = time.monotonic() + START_TIMEOUT_S
         while True:
-            screen, code = self._type(step)
+            screen, code = self._run_in_terminal(step)
             shown = step.shown
             if shown is not None and step.command.startswith("taskd results"):
                 shown = [MEMORY_COLUMN.sub("", line) for line in shown]
                 screen = MEMORY_COLUMN.sub("", screen)
-            is_right = code == 0 if shown is None else is_like(screen, shown)
-            if is_right or step.command not in REPEATED or time.monotonic() > end_s:
+            is_match = code == 0 if shown is None else screen_matches(screen, shown)
+            if is_match or step.command not in RETRIED or time.monotonic() > deadline:
                 break
             time.sleep(0.5)
-        assert is_right, f"`{step.command}` exited with {code} and printed:\n{screen}"
+        assert is_match, f"`{step.command}` exited with {code} and printed:\n{screen}"
 
-    def _type(self, step: Step) -> tuple[str, int]:
+    def _run_in_terminal(self, step: Step) -> tuple[str, int]:
         """Run the command in a terminal and return the screen contents and the exit code."""
         terminal = self._open(step.command, step.machine)
         try:
             terminal.read_until()
             return MOVED_PORT.sub("", terminal.screen), terminal.process.wait(TIMEOUT_S)
         finally:
-            terminal.end()
+            terminal.stop()
 
     def _open(self, command: str, machine: str) -> Terminal:
         home = self._directory / machine
@@ -133,28 +133,28 @@ class Lab:
 
 @pytest.fixture
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    made = Lab(tmp_path_factory.mktemp("lab"))
+    new_lab = Lab(tmp_path_factory.mktemp("lab"))
     try:
-        yield made
+        yield new_lab
     finally:
-        made.close()
+        new_lab.close()
 
 
 def read(page: str, replacements: Mapping[str, str]) -> str:
-    return changed((ROOT / page).read_text(), replacements)
+    return with_replacements((ROOT / page).read_text(), replacements)
 
 
-def test_the_readme(lab: Lab) -> None:
+def test_readme_commands_work(lab: Lab) -> None:
     shutil.copytree(ROOT / "examples/sweep", lab.work / "examples/sweep", ignore=shutil.ignore_patterns("model-*"))
     text = read("README.md", {})
     for step in steps_of(text):
         if not step.command.startswith(("curl ", "ssh ")):  # tests/install/deploy/test_installations.py runs these.
-            lab.follow(step)
+            lab.run_step(step)
 
     (program,) = (fence.text for fence in fences(text) if fence.language == "python")
     (lab.work / "squares.py").write_text(program)
     result_in_comment = program.rpartition("# ")[2].strip()
-    lab.follow(Step("python squares.py", "lab1", [result_in_comment]))
+    lab.run_step(Step("python squares.py", "lab1", [result_in_comment]))
 
 
 # Runs 6 small simulations instead of 300. There is no package index, so it uses the test environment's NumPy.
@@ -178,7 +178,7 @@ SMALLER_SWEEP = {
 }
 
 
-def test_the_first_sweep(lab: Lab) -> None:
+def test_first_sweep_tutorial(lab: Lab) -> None:
     text = read("docs/tutorials/first-sweep.md", SMALLER_SWEEP)
     (program,) = re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
     (lab.work / "sim.py").write_text(program)
@@ -186,25 +186,25 @@ def test_the_first_sweep(lab: Lab) -> None:
     for step in steps_of(text):
         if "lab4 worker 0 lost" in [" ".join(line.split()) for line in step.shown or ()]:
             lab.switch_off("lab4")
-        lab.follow(step)
+        lab.run_step(step)
     assert len(list(lab.work.glob("points-*"))) == 7
     assert len((lab.work / "results.csv").read_text().splitlines()) == 7
 
 
-def test_the_reliable_cluster(lab: Lab) -> None:
+def test_reliable_cluster_tutorial(lab: Lab) -> None:
     for step in steps_of(read("docs/tutorials/reliable-cluster.md", {"sleep 60": "sleep 5"})):
         if step.command.startswith("taskd logs"):
             lab.switch_off("lab1")
-        lab.follow(step)
+        lab.run_step(step)
 
 
-def test_all_tutorials_are_tested_and_all_exceptions_are_needed() -> None:
+def test_all_tutorials_are_tested_and_skip_list_is_not_stale() -> None:
     assert {*ROOT.glob("docs/tutorials/*.md")} <= {ROOT / page for page in PAGES}
     assert NOT_RUN.keys() <= {step.command for page in PAGES for step in steps_of(read(page, {}))}
 
 
-def test_only_wildcards_may_differ() -> None:
+def test_output_comparison_ignores_only_wildcards() -> None:
     shown = ["lab1 took 512ms for 7b5b89b0", "…", "3 failed: …"]
-    assert is_like("lab4  took 1.5s for 0a992578\n\nmore\n3 failed: ValueError", shown)
-    assert not is_like("lab4 took 1.5s for 0a992578\n4 failed: ValueError", shown)
-    assert not is_like("a warning\nlab4 took 1.5s for 0a992578\n3 failed: ValueError", shown)
+    assert screen_matches("lab4  took 1.5s for 0a992578\n\nmore\n3 failed: ValueError", shown)
+    assert not screen_matches("lab4 took 1.5s for 0a992578\n4 failed: ValueError", shown)
+    assert not screen_matches("a warning\nlab4 took 1.5s for 0a992578\n3 failed: ValueError", shown)

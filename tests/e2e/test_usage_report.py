@@ -15,17 +15,17 @@ from taskd import AsyncClient, Client
 from tests.cli.conftest import Taskd, taskd  # noqa: F401  # a fixture
 from tests.support.cluster import HANDLERS, LOOPBACK, Cluster, Daemon, cluster, eventually, free_port
 from tests.support.replicas import replicas
-from tests.support.usage_story import HOUR_S, WORKER, check_sums_across_a_change_of_leaders
+from tests.support.usage_scenario import HOUR_S, WORKER_ENV, check_usage_across_failover
 
 
-def test_usage_agrees_with_the_tasks_after_a_change_of_leaders(tmp_path: Path) -> None:
-    with replicas(tmp_path, 2, 1, env=WORKER) as lab:
-        check_sums_across_a_change_of_leaders(lab, tmp_path)
+def test_usage_matches_task_measurements_after_failover(tmp_path: Path) -> None:
+    with replicas(tmp_path, 2, 1, env=WORKER_ENV) as lab:
+        check_usage_across_failover(lab, tmp_path)
 
 
-def test_the_command_and_the_clients_show_the_same(tmp_path: Path, taskd: Taskd) -> None:  # noqa: F811
-    with cluster(tmp_path, env={**HANDLERS, **WORKER}) as made:
-        head = made.head
+def test_cli_and_clients_report_same_usage(tmp_path: Path, taskd: Taskd) -> None:  # noqa: F811
+    with cluster(tmp_path, env={**HANDLERS, **WORKER_ENV}) as lab:
+        head = lab.head
         socket = ("--socket", str(head.socket))
         assert taskd("usage", *socket).out.startswith("no task ran from ")
         head.wait(head.submit({"argv": [sys.executable, "-c", ""], "queue": "a"}, {"type": "noop", "queue": "b"}))
@@ -43,13 +43,13 @@ def test_the_command_and_the_clients_show_the_same(tmp_path: Path, taskd: Taskd)
         [command] = head.ok("GET", "/v1/tasks?queue=a")["tasks"]
         [attempt] = head.ok("GET", f"/v1/tasks/{command['id']}/attempts")["attempts"]
 
-        async def ask_async() -> object:
+        async def usage_async() -> object:
             async with AsyncClient(str(head.socket)) as client:
                 return (await client.usage(3600, by="queue")).rows
 
         with Client(str(head.socket)) as client:
             report = client.usage(datetime(2020, 1, 1), by="queue")
-        assert report.rows == asyncio.run(ask_async())
+        assert report.rows == asyncio.run(usage_async())
         cpus_per_slot = 2
         reserved_hours = cpus_per_slot * (attempt["ended"] - attempt["started"]) / HOUR_S
         assert {row.name: row for row in report.rows}["a"].cpu_hours_reserved == pytest.approx(reserved_hours)
@@ -59,7 +59,7 @@ def test_the_command_and_the_clients_show_the_same(tmp_path: Path, taskd: Taskd)
         assert taskd("usage", "--since", "lately", *socket).code == 2
 
 
-def test_purged_tasks_are_reported_also_after_the_setting_was_raised(fresh: Cluster) -> None:
+def test_usage_warns_of_purged_tasks_even_after_retention_is_raised(fresh: Cluster) -> None:
     daemon = fresh.add("node", "scheduler,worker", env={"TASKD_NETWORK_MDNS": "false"})
     daemon.start(env={"TASKD_SCHEDULER_FINISHED_AGE_MAX": "1s"})
     daemon.wait(daemon.submit({"argv": ["true"]}))
@@ -86,8 +86,8 @@ def test_users_see_only_their_own_usage_if_tasks_are_private(tmp_path: Path, tas
         access = {}
         for user, role in {"ana": "user", "ben": "user", "guest": "read-only", "boss": "admin"}.items():
             path = str(tmp_path / f"{user}.access")
-            made = taskd("token", "create", user, "--role", role, "--output", path, "--config", str(config))
-            assert made.code == 0, made.err
+            created = taskd("token", "create", user, "--role", role, "--output", path, "--config", str(config))
+            assert created.code == 0, created.err
             access[user] = ("--access", path)
         for user in ("ana", "ana", "ben"):
             assert taskd("run", *access[user], "--", "true").code == 0

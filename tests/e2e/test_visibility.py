@@ -14,7 +14,7 @@ from taskd.client.request import HttpRequest
 from tests.cli.conftest import Taskd, taskd  # noqa: F401  # a fixture
 from tests.support.cluster import LOOPBACK, Daemon, eventually, free_port
 
-WORD = "hush"
+SECRET_WORD = "hush"
 
 
 @pytest.fixture
@@ -32,50 +32,57 @@ def home(tmp_path: Path) -> Iterator[Path]:
     daemon.stop()
 
 
-def test_other_users_cannot_see_what_a_task_does(home: Path, taskd: Taskd) -> None:  # noqa: F811
+def test_task_details_are_hidden_from_other_users(home: Path, taskd: Taskd) -> None:  # noqa: F811
     ana, ben = (("--access", str(home / f"{user}.access")) for user in ("ana", "ben"))
     for user, (_, path) in (("ana", ana), ("ben", ben)):
-        made = taskd("token", "create", user, "--output", path, "--config", str(home / "taskd.toml"))
-        assert made.code == 0, made.err
-    options = ("--name", WORD, "--label", f"{WORD}={WORD}", "--env", f"{WORD}={WORD}")
-    script = f'echo {WORD}; echo {WORD} >&2; echo "\\"{WORD}\\"" >$TASKD_RESULT_FILE; exit 3'
+        created = taskd("token", "create", user, "--output", path, "--config", str(home / "taskd.toml"))
+        assert created.code == 0, created.err
+    options = (
+        "--name",
+        SECRET_WORD,
+        "--label",
+        f"{SECRET_WORD}={SECRET_WORD}",
+        "--env",
+        f"{SECRET_WORD}={SECRET_WORD}",
+    )
+    script = f'echo {SECRET_WORD}; echo {SECRET_WORD} >&2; echo "\\"{SECRET_WORD}\\"" >$TASKD_RESULT_FILE; exit 3'
     failed = taskd("submit", *ana, *options, "--", "sh", "-c", script).out.strip()
     assert taskd("wait", *ana, failed).code == 3
-    waits = taskd("submit", *ana, *options, "--software", WORD, "-q", "--", WORD).out.strip()
-    assert taskd("submit", *ana, "--type", WORD).code == 0
-    array = taskd("submit", *ana, *options, "-q", "--array", "1-3", "--", "echo", WORD, "{}").out.strip()
+    pending = taskd("submit", *ana, *options, "--software", SECRET_WORD, "-q", "--", SECRET_WORD).out.strip()
+    assert taskd("submit", *ana, "--type", SECRET_WORD).code == 0
+    array = taskd("submit", *ana, *options, "-q", "--array", "1-3", "--", "echo", SECRET_WORD, "{}").out.strip()
     taskd("wait", *ana, array)
-    assert WORD in taskd("logs", *ana, failed).out
+    assert SECRET_WORD in taskd("logs", *ana, failed).out
 
-    running = taskd("submit", *ana, *options, "-q", "--", "sh", "-c", f"sleep 600; echo {WORD}").out.strip()
-    eventually(lambda: WORD in taskd("node", "list", "--json", *ana).out)
-    told = [taskd("node", "list", "--json", *ben)]
-    assert running in told[0].out
-    for task in (failed, waits, array, f"{array}.2"):
+    running = taskd("submit", *ana, *options, "-q", "--", "sh", "-c", f"sleep 600; echo {SECRET_WORD}").out.strip()
+    eventually(lambda: SECRET_WORD in taskd("node", "list", "--json", *ana).out)
+    outputs = [taskd("node", "list", "--json", *ben)]
+    assert running in outputs[0].out
+    for task in (failed, pending, array, f"{array}.2"):
         shown = taskd("show", *ben, task)
         assert (shown.code, "(hidden)" in shown.out, "ana" in shown.out) == (0, True, True)
-        told += [shown, taskd("show", "--json", *ben, task), taskd("wait", "--timeout", "0.1", *ben, task)]
+        outputs += [shown, taskd("show", "--json", *ben, task), taskd("wait", "--timeout", "0.1", *ben, task)]
         for command in ("explain", "cancel", "retry"):
-            refused = taskd(command, *ben, task)
-            assert (refused.code, "belongs to ana" in refused.err) == (1, True), refused
-            told.append(refused)
+            rejected = taskd(command, *ben, task)
+            assert (rejected.code, "belongs to ana" in rejected.err) == (1, True), rejected
+            outputs.append(rejected)
     for task in (failed, array):
-        refused = taskd("logs", *ben, task)
-        assert (refused.code, refused.err.count("belongs to ana")) == (1, 1), refused
-    told += [taskd(*words, *ben) for words in (("list", "--all"), ("list", "--in", array), ("status",), ("doctor",))]
-    told += [taskd("status", "--json", *ben), taskd("queue", "list", *ben)]
-    assert taskd("list", *ben, "--name", WORD, "--json").out == ""
+        rejected = taskd("logs", *ben, task)
+        assert (rejected.code, rejected.err.count("belongs to ana")) == (1, 1), rejected
+    outputs += [taskd(*args, *ben) for args in (("list", "--all"), ("list", "--in", array), ("status",), ("doctor",))]
+    outputs += [taskd("status", "--json", *ben), taskd("queue", "list", *ben)]
+    assert taskd("list", *ben, "--name", SECRET_WORD, "--json").out == ""
     after = ("run", *ben, "--after", f"any:{failed}", "--after", array, "--", "sh", "-c", 'cat "$TASKD_INPUTS"')
-    told.append(taskd(*after))
-    assert told[-1].out.count('"state"') == 4
-    assert WORD not in "".join(ran.out + ran.err for ran in told)
+    outputs.append(taskd(*after))
+    assert outputs[-1].out.count('"state"') == 4
+    assert SECRET_WORD not in "".join(output.out + output.err for output in outputs)
 
     with Session(None, ben[1]) as session:
         for route in ROUTES:
             if route.method == "GET" and route.resumes != "events":
-                for task in (failed, waits, array):
+                for task in (failed, pending, array):
                     try:
-                        answer = session.transport.request(HttpRequest("GET", route.path.replace("{id}", task)))
+                        response = session.transport.request(HttpRequest("GET", route.path.replace("{id}", task)))
                     except ApiError as error:
-                        answer = error.message.encode()
-                    assert WORD.encode() not in answer, route.path
+                        response = error.message.encode()
+                    assert SECRET_WORD.encode() not in response, route.path

@@ -9,8 +9,8 @@ import sys
 from tests.support.replicas import Replicas
 
 
-def test_a_watched_status_names_the_next_leader(pair: Replicas) -> None:
-    pair.wait_until_whole()
+def test_status_watch_shows_new_leader_after_failover(pair: Replicas) -> None:
+    pair.wait_until_converged()
     command = [sys.executable, "-m", "taskd", "status", "-w", "--socket", str(pair.workers[0].socket)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as watching:
         assert watching.stdout is not None

@@ -7,16 +7,16 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.clock_skew import check_retention_with_clock_jump
 from tests.support.cluster import Cluster
-from tests.support.wrong_clock import check_deletion_with_a_wrong_clock
 
 
-def test_a_leader_with_a_wrong_clock_deletes_nothing_early(tmp_path: Path) -> None:
-    check_deletion_with_a_wrong_clock(tmp_path, {})
+def test_leader_with_wrong_clock_deletes_nothing_early(tmp_path: Path) -> None:
+    check_retention_with_clock_jump(tmp_path, {})
 
 
 @pytest.mark.skipif(shutil.which("faketime") is None, reason="needs faketime: apt install faketime")
-def test_a_daemon_whose_clock_is_decades_behind_names_the_clock(fresh: Cluster) -> None:
+def test_daemon_refuses_to_start_when_clock_is_decades_behind(fresh: Cluster) -> None:
     head = fresh.add("head", "scheduler", "--node-id", "1", prefix=("faketime", "2002-01-01 12:00"))
     head.is_forked = False
     assert head.start(wait=False).wait_exit() == 1

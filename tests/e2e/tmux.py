@@ -20,8 +20,8 @@ class Tmux:
     def __init__(self, socket: Path) -> None:
         self._socket = socket
 
-    def run(self, *words: str, env: Mapping[str, str] | None = None) -> str:
-        return subprocess.check_output(["tmux", "-f", "/dev/null", "-S", self._socket, *words], env=env, text=True)
+    def run(self, *args: str, env: Mapping[str, str] | None = None) -> str:
+        return subprocess.check_output(["tmux", "-f", "/dev/null", "-S", self._socket, *args], env=env, text=True)
 
     @property
     def screen(self) -> str:
@@ -48,8 +48,8 @@ def tmux(directory: Path, variables: Mapping[str, str]) -> Iterator[Tmux]:
     """Open a 100x40 terminal whose shell has taskd on its PATH."""
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     env = {**os.environ, "PATH": path, "LANG": "C.UTF-8", **variables}
-    with tempfile.TemporaryDirectory(dir="/tmp") as short:
-        terminal = Tmux(Path(short, "socket"))
+    with tempfile.TemporaryDirectory(dir="/tmp") as socket_dir:
+        terminal = Tmux(Path(socket_dir, "socket"))
         shell = ("env", f"PS1={PROMPT} ", f"PATH={env['PATH']}", "bash", "--norc")
         terminal.run("new-session", "-d", "-x", "100", "-y", "40", "-c", str(directory), *shell, env=env)
         try:

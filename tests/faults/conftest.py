@@ -22,9 +22,9 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         tried = [name for name in names if name.startswith(f"{row_name}-")]
         for name in tried:
             terminalreporter.write_line(f"{name:42} {outcomes[name]}", red=outcomes[name].startswith("FAILED"))
-        left_out = [column for column, cell in row._asdict().items() if isinstance(cell, str)]
-        if left_out and is_whole_table:
-            terminalreporter.write_line(f"{row_name:42} omitted: {', '.join(left_out)}")
+        omitted = [column for column, cell in row._asdict().items() if isinstance(cell, str)]
+        if omitted and is_whole_table:
+            terminalreporter.write_line(f"{row_name:42} omitted: {', '.join(omitted)}")
     if is_whole_table:
         terminalreporter.write_line("tests/faults/table.py gives the reason for each omitted cell.")
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.faults.fault import Around, Fault, OnMachine
+from tests.faults.fault import Fault, FaultWrapper, OnMachine
 from tests.faults.lab import HEALTHY_WORKER, LEADER, STANDBY, WORKER, Lab, run, run_or_skip
 from tests.faults.processes import stopped
 from tests.support.cluster import eventually
@@ -32,7 +32,7 @@ class _AtPath(OnMachine):
     def directory(self, lab: Lab) -> Path:
         return lab.directory / self.machine / self.path
 
-    def found(self, lab: Lab) -> list[Path]:
+    def matching_paths(self, lab: Lab) -> list[Path]:
         """Return the paths that match the glob `path`. At least one must exist."""
         found = sorted((lab.directory / self.machine).glob(self.path))
         assert found, f"{self.machine} has no {self.path}"
@@ -100,7 +100,7 @@ class ReadOnly(_AtPath):
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
-        (directory,) = self.found(lab)
+        (directory,) = self.matching_paths(lab)
         run_or_skip("mount", "--bind", "-o", "ro", directory, directory)
         try:
             yield
@@ -142,7 +142,7 @@ class Deleted(_AtPath):
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
-        subprocess.run(["rm", "-rf", *self.found(lab)], check=False)  # taskd may add files concurrently.
+        subprocess.run(["rm", "-rf", *self.matching_paths(lab)], check=False)  # taskd may add files concurrently.
         yield
 
 
@@ -152,18 +152,18 @@ class Overwritten(_AtPath):
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
-        for file in self.found(lab):
+        for file in self.matching_paths(lab):
             overwrite(file)
         yield
 
 
 @dataclass
-class CutShort(_AtPath):
+class Truncated(_AtPath):
     """Each file matching `path` is truncated to half its size. There is no repair."""
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
-        for file in self.found(lab):
+        for file in self.matching_paths(lab):
             os.truncate(file, file.stat().st_size // 2)
         yield
 
@@ -174,7 +174,7 @@ class Scrambled(_AtPath):
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
-        for file in self.found(lab):
+        for file in self.matching_paths(lab):
             with file.open("r+b") as opened:
                 opened.write(os.urandom(file.stat().st_size))
         yield
@@ -186,7 +186,7 @@ class MovedAway(_AtPath):
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
-        (path,) = self.found(lab)
+        (path,) = self.matching_paths(lab)
         away = path.rename(path.with_name("away"))
         yield
         if not path.exists():
@@ -194,7 +194,7 @@ class MovedAway(_AtPath):
 
 
 @dataclass
-class ThenRestarted(Around):
+class ThenRestarted(FaultWrapper):
     """Applies the wrapped fault and then restarts the daemon, so that it hits the fault at startup."""
 
     @contextmanager
@@ -205,19 +205,19 @@ class ThenRestarted(Around):
 
 
 @dataclass
-class UntilRestarted(Around):
+class UntilRestarted(FaultWrapper):
     """Applies the wrapped fault on a machine without a service manager: only the repair restarts an exited daemon."""
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
-        lab.started_by_hand.update(self.machines)
+        lab.without_auto_restart.update(self.machines)
         with self.fault.active(lab):
             yield
-        lab.started_by_hand.clear()
+        lab.without_auto_restart.clear()
 
 
 @dataclass
-class UntilReboot(Around):
+class UntilReboot(FaultWrapper):
     """Applies the wrapped fault. The repair includes a reboot."""
 
     @contextmanager
@@ -229,7 +229,7 @@ class UntilReboot(Around):
 
 
 @dataclass
-class UntilNewDisk(Around):
+class UntilNewDisk(FaultWrapper):
     """Applies the wrapped fault. The repair restarts the daemon with an empty state directory."""
 
     @contextmanager
@@ -241,7 +241,7 @@ class UntilNewDisk(Around):
 
 
 @dataclass
-class AMinuteAgo(Around):
+class AfterDataCheckInterval(FaultWrapper):
     """Applies the wrapped fault and waits until taskd's last check of unpacked data has expired."""
 
     @contextmanager
@@ -255,7 +255,7 @@ class AMinuteAgo(Around):
 
 
 @dataclass
-class StoreAtItsLimit(OnMachine):
+class StoreOverLimit(OnMachine):
     """The file store exceeds `files_max`. The repair raises that setting."""
 
     @contextmanager

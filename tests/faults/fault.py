@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from tests.faults.lab import Lab, repeating
-from tests.faults.sweeps import Work
+from tests.faults.sweeps import SweepWorkload
 
 WHOLE_CLUSTER = ""  # the `node` of a cluster-wide problem
 
@@ -28,9 +28,10 @@ class Fault:
     """A fault to inject into a lab, and its repair."""
 
     variant: str = ""  # distinguishes the faults of one cell
-    work: Work = field(default_factory=Work)  # the sweep with new files that is submitted during the fault
+    # The sweep with new files that is submitted during the fault.
+    workload: SweepWorkload = field(default_factory=SweepWorkload)
     may_fail: MayFail = MayFail.NONE
-    listed_as: str = ""  # the kind of problem that must be reported for the machine, even if all sweeps finish
+    reported_as: str = ""  # the kind of problem that must be reported for the machine, even if all sweeps finish
 
     @property
     def machines(self) -> tuple[str, ...]:
@@ -44,7 +45,7 @@ class Fault:
         """Inject the fault on entry and repair it on exit."""
         raise NotImplementedError
 
-    def has_struck(self) -> bool:
+    def has_triggered(self) -> bool:
         """Whether the active fault has triggered yet. The deadline for reporting it starts then."""
         return True
 
@@ -61,7 +62,7 @@ class OnMachine(Fault):
 
 
 @dataclass
-class Around(Fault):
+class FaultWrapper(Fault):
     """Base class for faults that wrap another fault."""
 
     fault: Fault
@@ -75,7 +76,7 @@ class Around(Fault):
 
 
 @dataclass
-class Flapping(Around):
+class Flapping(FaultWrapper):
     """Repeatedly injects and repairs the wrapped fault.
 
     Each occurrence is too short to be reported by itself, and the sweep spans several.
@@ -83,14 +84,14 @@ class Flapping(Around):
 
     bad_s: float = 4.0
     good_s: float = 4.0
-    work: Work = field(default=Work(entries=16, entry_s=1.0), kw_only=True)
+    workload: SweepWorkload = field(default=SweepWorkload(task_count=16, task_s=1.0), kw_only=True)
     may_fail: MayFail = field(default=MayFail.LOST_TOO_OFTEN, kw_only=True)
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
-        def strike() -> None:
+        def inject() -> None:
             with self.fault.active(lab):
                 time.sleep(self.bad_s)
 
-        with repeating(strike, self.good_s):
+        with repeating(inject, self.good_s):
             yield

@@ -20,17 +20,17 @@ import pytest
 
 from tests.support.cluster import Daemon, eventually
 from tests.support.forked import NAMESPACES, enter_namespace
-from tests.support.lan import Lan, lan, why_not
+from tests.support.lan import Lan, lan, lan_skip_reason
 from tests.support.replicas import Replicas
-from tests.support.stage import open_directory
+from tests.support.runner_harness import traversable_directory
 
 LEADER, STANDBY, WORKER = "scheduler1", "scheduler2", "worker1"
 HEALTHY_WORKER = "worker2"  # Never faulted. The simulated user works on this machine.
 MACHINES = (LEADER, STANDBY, WORKER, HEALTHY_WORKER)
 SLOTS = 2 * 2  # total across both workers
 RESTART_S = 2.0
-WRONG_SETTINGS = 2  # systemd does not restart a daemon that exits with this code.
-ANSWER_S = 5.0
+CONFIG_ERROR_EXIT_CODE = 2  # systemd does not restart a daemon that exits with this code.
+RESPONSE_TIMEOUT_S = 5.0
 
 Json = dict[str, Any]
 Value = TypeVar("Value")
@@ -47,8 +47,8 @@ class Lab(Replicas):
         self.network = network
         self.cleanup = cleanup
         self.settings: dict[str, dict[str, str]] = defaultdict(dict)  # the environment variables of each machine
-        self.with_own_mounts: set[str] = set()  # machines whose daemon runs in a private mount namespace
-        self.started_by_hand: set[str] = set()  # machines whose daemon is not restarted when it exits
+        self.with_private_mounts: set[str] = set()  # machines whose daemon runs in a private mount namespace
+        self.without_auto_restart: set[str] = set()  # machines whose daemon is not restarted when it exits
         self._daemons_lock = threading.Lock()  # Held to start, kill or poll a daemon.
 
     def add(
@@ -59,7 +59,7 @@ class Lab(Replicas):
         variables = {**self.settings[name], "ALTERED_LATE_FILE_PROCESS": ""}  # Start all processes as in production.
         daemon = super().add(name, role, *options, env=variables, prefix=prefix)
         daemon.is_forked = "LD_PRELOAD" not in self.settings[name]  # Preloading requires an exec.
-        daemon.is_forked &= name not in self.with_own_mounts  # `ip netns exec` creates that namespace.
+        daemon.is_forked &= name not in self.with_private_mounts  # `ip netns exec` creates that namespace.
         return daemon
 
     def start_cluster(self) -> None:
@@ -136,17 +136,20 @@ class Lab(Replicas):
         with self.daemon_killed(machine):
             self._kill_processes(machine)
             yield
-            self.network.mend(self.host(machine))
+            self.network.reconnect(self.host(machine))
 
     def restart(self, machine: str) -> None:
         with self.daemon_killed(machine):
             pass
 
-    def restart_ended_daemons(self) -> None:
+    def restart_exited_daemons(self) -> None:
         """Emulate the unit's `Restart=always`. systemd's watchdog is not emulated."""
         with self._daemons_lock:
             for daemon in self.live:
-                if daemon.process.poll() not in (None, WRONG_SETTINGS) and daemon.home.name not in self.started_by_hand:
+                if (
+                    daemon.process.poll() not in (None, CONFIG_ERROR_EXIT_CODE)
+                    and daemon.home.name not in self.without_auto_restart
+                ):
                     daemon.process = None
                     daemon.start(wait=False)
 
@@ -172,9 +175,9 @@ class Lab(Replicas):
     def get(self, path: str) -> Json | None:
         """GET `path` from the API on the user's machine. Return None if the request fails."""
         with suppress(OSError, http.client.HTTPException):
-            status, answer = self.daemon(HEALTHY_WORKER).ask("GET", path, timeout_s=ANSWER_S)
+            status, response = self.daemon(HEALTHY_WORKER).request("GET", path, timeout_s=RESPONSE_TIMEOUT_S)
             if status == 200:
-                return answer
+                return response
         return None
 
     def describe(self) -> str:
@@ -192,9 +195,9 @@ class Lab(Replicas):
 @contextmanager
 def new_lab(logs: Path) -> Iterator[Lab]:
     """Create a lab whose cluster is not yet started. On exit, copy the daemon logs into `logs`."""
-    if reason := why_not():
+    if reason := lan_skip_reason():
         pytest.skip(reason)
-    with open_directory() as directory, lan(len(MACHINES)) as network, ExitStack() as cleanup:
+    with traversable_directory() as directory, lan(len(MACHINES)) as network, ExitStack() as cleanup:
         lab = Lab(directory, network, cleanup)
         try:
             yield lab
@@ -208,11 +211,11 @@ def new_lab(logs: Path) -> Iterator[Lab]:
 @contextmanager
 def repeating(action: Callable[[], object], pause_s: float) -> Iterator[None]:
     """While the block runs, call `action` in a thread: immediately, and then after each pause."""
-    is_over = threading.Event()
+    stop = threading.Event()
 
     def repeat() -> None:
         action()
-        while not is_over.wait(pause_s):
+        while not stop.wait(pause_s):
             action()
 
     with ThreadPoolExecutor(1) as thread:
@@ -220,13 +223,13 @@ def repeating(action: Callable[[], object], pause_s: float) -> Iterator[None]:
         try:
             yield
         finally:
-            is_over.set()
+            stop.set()
         repeated.result()
 
 
 def run(*command: str | Path) -> None:
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, (command, done.stderr)
+    process = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert process.returncode == 0, (command, process.stderr)
 
 
 def run_or_skip(*command: str | Path) -> None:

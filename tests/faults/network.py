@@ -29,7 +29,7 @@ class CablePulled(OnMachine):
     def active(self, lab: Lab) -> Iterator[None]:
         lab.network.cut(lab.host(self.machine))
         yield
-        lab.network.mend(lab.host(self.machine))
+        lab.network.reconnect(lab.host(self.machine))
 
 
 @dataclass
@@ -82,7 +82,7 @@ class PortClosed(_AtPort):
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
-        with _rule(lab, self.machine, f"to {lab.address(self.server)} ipproto tcp dport {self.port} prohibit"):
+        with _routing_rule(lab, self.machine, f"to {lab.address(self.server)} ipproto tcp dport {self.port} prohibit"):
             yield
 
 
@@ -92,7 +92,7 @@ class PortSilent(_AtPort):
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
-        with _rule(lab, self.server, f"to {lab.address(self.machine)} ipproto tcp sport {self.port} blackhole"):
+        with _routing_rule(lab, self.server, f"to {lab.address(self.machine)} ipproto tcp sport {self.port} blackhole"):
             yield
 
 
@@ -102,13 +102,13 @@ class NoMulticast(OnMachine):
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
-        with _rule(lab, self.machine, f"ipproto udp dport {MDNS_PORT} blackhole"):
+        with _routing_rule(lab, self.machine, f"ipproto udp dport {MDNS_PORT} blackhole"):
             lab.restart(self.machine)
             yield
 
 
 @contextmanager
-def _rule(lab: Lab, machine: str, rule: str) -> Iterator[None]:
+def _routing_rule(lab: Lab, machine: str, rule: str) -> Iterator[None]:
     """Emulate a firewall with a routing rule, because not every kernel has a packet filter."""
     run_or_skip("ip", "-n", lab.network.host(lab.host(machine)), "rule", "add", *rule.split())
     yield
@@ -118,12 +118,12 @@ def _rule(lab: Lab, machine: str, rule: str) -> Iterator[None]:
 # -- DNS ---------------------------------------------------------------------------------------------------------------
 
 
-class Answer(Enum):
+class DnsMode(Enum):
     """How the name server responds."""
 
-    RIGHT = auto()
-    NO_SUCH_NAME = auto()
-    NOTHING = auto()
+    CORRECT = auto()
+    NXDOMAIN = auto()
+    NO_RESPONSE = auto()
     WRONG_ADDRESS = auto()
 
 
@@ -131,7 +131,7 @@ class Answer(Enum):
 class NameServer(OnMachine):
     """The machine knows the schedulers only by host name. Its name server fails, and its daemon restarts."""
 
-    answer: Answer
+    mode: DnsMode
 
     def prepare(self, lab: Lab) -> None:
         # The machine reads the real resolv.conf, so our server takes that address in the machine's network namespace.
@@ -152,17 +152,17 @@ class NameServer(OnMachine):
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
-        self._server.answer = self.answer
+        self._server.mode = self.mode
         lab.restart(self.machine)
         yield
-        self._server.answer = Answer.RIGHT
+        self._server.mode = DnsMode.CORRECT
 
 
 class _DnsServer(socketserver.UDPServer):
     def __init__(self, address: str, addresses: dict[str, str]) -> None:
         super().__init__((address, DNS_PORT), _DnsHandler)
         self.addresses = addresses
-        self.answer = Answer.RIGHT
+        self.mode = DnsMode.CORRECT
 
 
 class _DnsHandler(socketserver.BaseRequestHandler):
@@ -178,20 +178,20 @@ class _DnsHandler(socketserver.BaseRequestHandler):
 
     def handle(self) -> None:
         query, channel = self.request
-        answer = self.server.answer
-        if answer is Answer.NOTHING:
+        mode = self.server.mode
+        if mode is DnsMode.NO_RESPONSE:
             return
         labels = []
         end = self.HEADER.size
         while length := query[end]:
             labels.append(query[end + 1 : end + 1 + length].decode())
             end += 1 + length
-        (wanted_type,) = struct.unpack_from("!H", query, end + 1)
+        (query_type,) = struct.unpack_from("!H", query, end + 1)
         question = query[self.HEADER.size : end + 5]
-        address = None if answer is Answer.NO_SUCH_NAME else self.server.addresses.get(".".join(labels))
+        address = None if mode is DnsMode.NXDOMAIN else self.server.addresses.get(".".join(labels))
         records = []
-        if address is not None and wanted_type == self.TYPE_A:
-            packed = socket.inet_aton(UNUSED_ADDRESS if answer is Answer.WRONG_ADDRESS else address)
+        if address is not None and query_type == self.TYPE_A:
+            packed = socket.inet_aton(UNUSED_ADDRESS if mode is DnsMode.WRONG_ADDRESS else address)
             records.append(self.RECORD.pack(self.NAME_IN_QUESTION, self.TYPE_A, self.CLASS_INTERNET, 0, 4, packed))
         flags = self.NOT_FOUND if address is None else self.FOUND
         header = self.HEADER.pack(self.HEADER.unpack_from(query)[0], flags, 1, len(records), 0, 0)

@@ -12,17 +12,17 @@ from taskd.worker.supervisor.process_tree import descendants
 from tests.faults.fault import WHOLE_CLUSTER, Fault
 from tests.faults.lab import LEADER, STANDBY, Lab
 from tests.faults.processes import stopped
-from tests.support.postgres_server import ADMIN, DATABASE, Server, programs
+from tests.support.postgres_server import ADMIN, DATABASE, Server, find_postgres_bin
 
 
 @dataclass
-class _OfDatabase(Fault):
+class _DatabaseFault(Fault):
     @property
     def machines(self) -> tuple[str, ...]:
         return (WHOLE_CLUSTER, LEADER, STANDBY)  # The database is not a node.
 
     def prepare(self, lab: Lab) -> None:
-        if programs() is None:
+        if find_postgres_bin() is None:
             pytest.skip("needs a PostgreSQL server: apt install postgresql")
         self.server = lab.cleanup.enter_context(closing(Server(is_durable=True)))
         self.use(lab, self.server)
@@ -33,12 +33,12 @@ class _OfDatabase(Fault):
             lab.settings[machine]["TASKD_STORE_URL"] = f"postgresql://{ADMIN}@/{DATABASE}?host={hosts}"
 
     def processes(self) -> list[int]:
-        first = int((self.server.directory / "data/postmaster.pid").read_text().split()[0])
-        return [first, *descendants(first)]
+        postmaster = int((self.server.directory / "data/postmaster.pid").read_text().split()[0])
+        return [postmaster, *descendants(postmaster)]
 
 
 @dataclass
-class DatabaseCrashed(_OfDatabase):
+class DatabaseCrashed(_DatabaseFault):
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
         self.server.stop()
@@ -47,7 +47,7 @@ class DatabaseCrashed(_OfDatabase):
 
 
 @dataclass
-class DatabaseFrozen(_OfDatabase):
+class DatabaseFrozen(_DatabaseFault):
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
         with stopped(self.processes()):
@@ -55,12 +55,12 @@ class DatabaseFrozen(_OfDatabase):
 
 
 @dataclass
-class FrozenUntilFailover(_OfDatabase):
+class FrozenUntilFailover(_DatabaseFault):
     """The primary freezes permanently. The repair promotes its synchronous replica."""
 
     def prepare(self, lab: Lab) -> None:
         super().prepare(lab)
-        self.replica = lab.cleanup.enter_context(closing(Server(is_durable=True, copy_of=self.server)))
+        self.replica = lab.cleanup.enter_context(closing(Server(is_durable=True, standby_of=self.server)))
         self.server.psql("ALTER SYSTEM SET synchronous_standby_names = '*'; SELECT pg_reload_conf()")
         self.use(lab, self.server, self.replica)
 
@@ -72,7 +72,7 @@ class FrozenUntilFailover(_OfDatabase):
 
 
 @dataclass
-class DatabaseReadOnly(_OfDatabase):
+class DatabaseReadOnly(_DatabaseFault):
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
         self.server.psql("ALTER SYSTEM SET default_transaction_read_only = on; SELECT pg_reload_conf()")

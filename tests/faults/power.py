@@ -31,18 +31,18 @@ class PowerCut(Fault):
             state = lab.directory / machine / machine.rstrip("0123456789")
             self._disks.append(lab.cleanup.enter_context(LoopDisk(lab.directory / f"{machine}.disk", state)))
 
-    def strike(self, lab: Lab) -> None:
+    def inject(self, lab: Lab) -> None:
         with ExitStack() as stack:
             for machine in self.victims:
                 stack.enter_context(lab.switched_off(machine))
             for disk in self._disks:
                 disk.cut_power()
             for machine in self.victims:
-                _pretend_boot(lab.directory / machine)
+                _simulate_reboot(lab.directory / machine)
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
-        self.strike(lab)
+        self.inject(lab)
         yield
 
 
@@ -59,19 +59,19 @@ class PowerCutWhileInstalling(Installing):
         (lab.directory / "new/requirements.txt").write_text(f"{PACKAGE}\nlate\n")
         self._index.held_wheels.add("late")
 
-    def has_struck(self) -> bool:
+    def has_triggered(self) -> bool:
         return not self._index.held_wheels
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
         cache = lab.directory / WORKER / "worker/cache"
 
-        def strike_once() -> None:
-            if not self.has_struck() and any(cache.glob(f"downloads-*/uv/wheels-*/*/*/{PACKAGE}/*.http")):
-                self._cut.strike(lab)
+        def inject_once() -> None:
+            if not self.has_triggered() and any(cache.glob(f"downloads-*/uv/wheels-*/*/*/{PACKAGE}/*.http")):
+                self._cut.inject(lab)
                 self._index.held_wheels.clear()
 
-        with repeating(strike_once, 0.1):
+        with repeating(inject_once, 0.1):
             yield
 
 
@@ -92,7 +92,7 @@ class PowerCutAfterFetch(Fault):
         self._disk.cut_power()
 
 
-def _pretend_boot(home: Path) -> None:
+def _simulate_reboot(home: Path) -> None:
     """Simulate a reboot by changing the boot ID in the machine's records, since all machines of a lab share one
     kernel.
     """

@@ -14,9 +14,9 @@ from taskd.util.system import linux
 from taskd.util.system.subprograms import PROGRAMS
 from taskd.worker.supervisor.process_tree import command_line_of, name_of
 from taskd.worker.supervisor.shim.process import SHIM_NAME
-from tests.faults.fault import Around, OnMachine
+from tests.faults.fault import FaultWrapper, OnMachine
 from tests.faults.lab import HEALTHY_WORKER, WORKER, Lab
-from tests.faults.sweeps import Work
+from tests.faults.sweeps import SweepWorkload
 from tests.support.cluster import HANDLERS, eventually, supervisor_pid
 
 Finder = Callable[[Lab, str], list[int]]  # finds the processes of one kind on a machine
@@ -78,7 +78,7 @@ class DaemonGone(OnMachine):
 
 
 @dataclass
-class _OfProcesses(OnMachine):
+class _ProcessFault(OnMachine):
     find: Finder
 
     def pids(self, lab: Lab) -> list[int]:
@@ -86,7 +86,7 @@ class _OfProcesses(OnMachine):
 
 
 @dataclass
-class Killed(_OfProcesses):
+class Killed(_ProcessFault):
     """There is no repair: taskd has to replace its own processes."""
 
     is_required: bool = True  # If False, it is not an error when no such process is running.
@@ -98,7 +98,7 @@ class Killed(_OfProcesses):
 
 
 @dataclass
-class Stopped(_OfProcesses):
+class Stopped(_ProcessFault):
     """SIGSTOP. The repair is SIGCONT, unless taskd has replaced the process."""
 
     @contextmanager
@@ -108,7 +108,7 @@ class Stopped(_OfProcesses):
 
 
 @dataclass
-class OutOfDescriptors(_OfProcesses):
+class OutOfDescriptors(_ProcessFault):
     """The process has reached its open file limit."""
 
     @contextmanager
@@ -124,12 +124,14 @@ class OutOfDescriptors(_OfProcesses):
 
 
 @dataclass
-class BeforeHandlerCall(Around):
+class BeforeHandlerCall(FaultWrapper):
     """Applies the wrapped fault and makes the sweep depend on a handler call, since handlers have no files
     themselves.
     """
 
-    work: Work = field(default=Work(options=(*Work().options, "--after", "call")), kw_only=True)
+    workload: SweepWorkload = field(
+        default=SweepWorkload(options=(*SweepWorkload().options, "--after", "call")), kw_only=True
+    )
 
     def prepare(self, lab: Lab) -> None:
         lab.settings[WORKER] |= HANDLERS
@@ -153,13 +155,13 @@ def stopped(pids: Iterable[int]) -> Iterator[None]:
     with ExitStack() as stack:
         for pid in pids:
             with suppress(ProcessLookupError):
-                process = linux.pidfd_open(pid)  # Guards against PID reuse if the process is killed meanwhile.
-                stack.callback(os.close, process)
-                stack.callback(_resume, process)
-                linux.pidfd_send_signal(process, signal.SIGSTOP)
+                pidfd = linux.pidfd_open(pid)  # Guards against PID reuse if the process is killed meanwhile.
+                stack.callback(os.close, pidfd)
+                stack.callback(_resume, pidfd)
+                linux.pidfd_send_signal(pidfd, signal.SIGSTOP)
         yield
 
 
-def _resume(process: int) -> None:
+def _resume(pidfd: int) -> None:
     with suppress(ProcessLookupError):
-        linux.pidfd_send_signal(process, signal.SIGCONT)
+        linux.pidfd_send_signal(pidfd, signal.SIGCONT)

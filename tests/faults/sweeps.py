@@ -19,11 +19,11 @@ from taskd.client.responses import Result
 from taskd.errors import TaskdError
 from taskd.files.archive import INLINE_BYTES_MAX
 from tests.faults.lab import HEALTHY_WORKER, WORKER, Lab
-from tests.support.package_index import fill
+from tests.support.package_index import write_files
 
 # Reads its inputs before the gate and writes its results after it. A fault injected at the gate therefore cannot change
 # files while the command is reading them, which taskd could not prevent.
-ENTRY = """\
+TASK_SCRIPT = """\
 set -e
 number=$1 gate=$2 seconds=$3
 shift 3
@@ -38,16 +38,16 @@ IN_SHARED_DIRECTORY = '(cd "$TASKD_TASK_DIR" && sh "$0" "$@") && mkdir "$1" && c
 TOOL_OUTPUT = "ours"
 DATA_FILES = 4
 POLL_S = 0.5
-TRY_AGAIN_S = 5.0
+RETRY_INTERVAL_S = 5.0
 FINAL_STATES = ("succeeded", "failed", "cancelled", "timed_out", "expired")
 
 
 @dataclass(frozen=True)
-class Work:
+class SweepWorkload:
     """The shape of a sweep. Each task runs `tool`, which prints TOOL_OUTPUT if the right executable is found."""
 
-    entries: int = 3
-    entry_s: float = 0.2
+    task_count: int = 3
+    task_s: float = 0.2
     data_bytes: int = 1 << 20
     options: tuple[str, ...] = ("--software", "lab")
     tool: tuple[str, ...] = ("whoami",)  # The system has a program of this name too.
@@ -58,7 +58,9 @@ class Work:
 def install_software(lab: Lab) -> None:
     """Install the software `lab` on each worker."""
     for machine in (WORKER, HEALTHY_WORKER):
-        directory = fill(lab.directory / machine / "software/lab", {"bin/whoami": f"#!/bin/sh\necho {TOOL_OUTPUT}\n"})
+        directory = write_files(
+            lab.directory / machine / "software/lab", {"bin/whoami": f"#!/bin/sh\necho {TOOL_OUTPUT}\n"}
+        )
         (directory / "bin/whoami").chmod(0o755)
         lab.settings[machine]["TASKD_WORKER_SOFTWARE"] = f"lab={directory}"
 
@@ -66,7 +68,7 @@ def install_software(lab: Lab) -> None:
 def new_inputs(directory: Path, data_bytes: int) -> Path:
     """Fill a directory with new random files. `sent` makes each result too large to be inlined in a report."""
     data = {f"set/{number}": os.urandom(data_bytes // DATA_FILES) for number in range(DATA_FILES)}
-    return fill(directory, {"entry.sh": ENTRY, "sent": os.urandom(2 * INLINE_BYTES_MAX), **data})
+    return write_files(directory, {"entry.sh": TASK_SCRIPT, "sent": os.urandom(2 * INLINE_BYTES_MAX), **data})
 
 
 class Sweep:
@@ -75,38 +77,38 @@ class Sweep:
     Its tasks have no retries.
     """
 
-    def __init__(self, lab: Lab, name: str, inputs: Path, work: Work, *options: str) -> None:
+    def __init__(self, lab: Lab, name: str, inputs: Path, workload: SweepWorkload, *options: str) -> None:
         self.name = name
         self.step = "is being submitted"
-        self.entries: list[Result] = []  # set once all tasks have finished
+        self.results: list[Result] = []  # set once all tasks have finished
         self._lab = lab
         self._inputs = inputs
-        self._work = work
+        self._workload = workload
         self._options = options
         self._id = ""
         self._gate = lab.directory / "gates" / name
         self._gate.mkdir(parents=True)
-        self._fetched = work.shared_directory or lab.directory / "fetched" / name
+        self._fetched = workload.shared_directory or lab.directory / "fetched" / name
         self._last_error = ""
-        self._has_ended = threading.Event()
+        self._has_finished = threading.Event()
         self._is_abandoned = threading.Event()
 
     @property
-    def has_ended(self) -> bool:
+    def has_finished(self) -> bool:
         """Whether all tasks have finished and the files of the successful ones were fetched."""
-        return self._has_ended.is_set()
+        return self._has_finished.is_set()
 
     @contextmanager
     def running(self) -> Iterator[Sweep]:
         """Simulate the user in a thread for the duration of the block."""
         with ThreadPoolExecutor(1) as thread:
-            played = thread.submit(self._play)
+            future = thread.submit(self._simulate_user)
             try:
                 yield self
             finally:
                 self._is_abandoned.set()
             with suppress(_Abandoned):
-                played.result()
+                future.result()
 
     @contextmanager
     def gate_closed(self) -> Iterator[None]:
@@ -126,17 +128,17 @@ class Sweep:
         """Yield a description of each successful task whose result file or last output line is wrong."""
         sent = (self._inputs / "sent").read_bytes()
         data = b"".join(path.read_bytes() for path in sorted(self._inputs.glob("set/*")))
-        for entry in self.entries:
-            if not entry.is_success:
+        for task in self.results:
+            if not task.is_success:
                 continue
-            digest = hashlib.sha256(f"{entry.index}\n{TOOL_OUTPUT}\n".encode() + sent + data).hexdigest()
-            file = self._fetched / str(entry.index) / "result"
+            digest = hashlib.sha256(f"{task.index}\n{TOOL_OUTPUT}\n".encode() + sent + data).hexdigest()
+            file = self._fetched / str(task.index) / "result"
             if not file.exists():
-                yield f"task {entry.index} has no result file"
+                yield f"task {task.index} has no result file"
             elif file.read_bytes() != f"{digest}\n".encode() + sent:
-                yield f"task {entry.index} has wrong file contents"
-            elif entry.result != {"digest": digest}:
-                yield f"task {entry.index} has the result {entry.result}, which is not what it printed"
+                yield f"task {task.index} has wrong file contents"
+            elif task.result != {"digest": digest}:
+                yield f"task {task.index} has the result {task.result}, which is not what it printed"
 
     def describe(self) -> str:
         """Describe the sweep's progress, for the message of a failed cell."""
@@ -145,37 +147,37 @@ class Sweep:
 
     # -- The user ------------------------------------------------------------------------------------------------------
 
-    def _play(self) -> None:
-        work = self._work
+    def _simulate_user(self) -> None:
+        workload = self._workload
         files = ("--send", "entry.sh", "--send", "sent", "--data", "set")
-        shared = work.shared_directory
-        results = ("--cwd", str(shared)) if shared else ("--fetch", "result")
+        shared = workload.shared_directory
+        result_options = ("--cwd", str(shared)) if shared else ("--fetch", "result")
         shell = ("sh", "-c", IN_SHARED_DIRECTORY) if shared else ("sh",)
-        command = (*shell, "entry.sh", "{n}", str(self._gate), str(work.entry_s), *work.tool)
-        options = ("--each", f"n=1-{work.entries}", *files, *results, *work.options, *self._options)
+        command = (*shell, "entry.sh", "{n}", str(self._gate), str(workload.task_s), *workload.tool)
+        options = ("--each", f"n=1-{workload.task_count}", *files, *result_options, *workload.options, *self._options)
         self._id = self._taskd("submit", *options, "--", *command).strip()
         self.step = "has not finished"
         while (self._lab.get(f"/v1/tasks/{self._id}") or {}).get("state") not in FINAL_STATES:
             self._pause(POLL_S)
         self.step = "is being fetched"
-        self.entries = self._results()
-        if not shared and any(entry.is_success for entry in self.entries):
+        self.results = self._results()
+        if not shared and any(task.is_success for task in self.results):
             self._taskd("fetch", self._id, "--force", "--to", f"{self._fetched}/{{#}}")
-        self._has_ended.set()
+        self._has_finished.set()
 
     def _results(self) -> list[Result]:
         while True:
             with suppress(TaskdError), Client(self._lab.daemon(HEALTHY_WORKER).socket) as client:
                 return list(client.handle(self._id).results())
-            self._pause(TRY_AGAIN_S)
+            self._pause(RETRY_INTERVAL_S)
 
     def _taskd(self, *arguments: str) -> str:
         """Rerun a taskd command until it succeeds, and return its stdout."""
-        while (done := self._run(arguments)).returncode != 0:
-            self._last_error = " ".join(done.stderr.split())
-            self._pause(TRY_AGAIN_S)
+        while (process := self._run(arguments)).returncode != 0:
+            self._last_error = " ".join(process.stderr.split())
+            self._pause(RETRY_INTERVAL_S)
         self._last_error = ""
-        return done.stdout
+        return process.stdout
 
     def _run(self, arguments: Sequence[str]) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, "-m", "taskd", *arguments]

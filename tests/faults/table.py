@@ -8,11 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from tests.faults.clocks import DAY_S, ClockJump, EmptyBattery
+from tests.faults.clocks import DAY_S, ClockJump, DeadClockBattery
 from tests.faults.disks import (
     MIB,
-    AMinuteAgo,
-    CutShort,
+    AfterDataCheckInterval,
     Deleted,
     DiskError,
     Full,
@@ -21,9 +20,10 @@ from tests.faults.disks import (
     Overwritten,
     ReadOnly,
     Scrambled,
-    StoreAtItsLimit,
     StoredArchivesDamaged,
+    StoreOverLimit,
     ThenRestarted,
+    Truncated,
     UntilNewDisk,
     UntilReboot,
     UntilRestarted,
@@ -31,13 +31,12 @@ from tests.faults.disks import (
 from tests.faults.fault import Fault, Flapping, MayFail
 from tests.faults.installation import CreatingWithConda, Installing
 from tests.faults.lab import LEADER, STANDBY, WORKER
-from tests.faults.needs import NotMounted, WithSecret, on_both_workers
 from tests.faults.network import (
     CLUSTER_PORT,
     FILES_PORT,
-    Answer,
     CablePulled,
     Congested,
+    DnsMode,
     NameServer,
     NoMulticast,
     OneWay,
@@ -46,6 +45,7 @@ from tests.faults.network import (
 )
 from tests.faults.postgres import DatabaseCrashed, DatabaseFrozen, DatabaseReadOnly, FrozenUntilFailover
 from tests.faults.power import PowerCut, PowerCutAfterFetch, PowerCutWhileInstalling
+from tests.faults.prerequisites import NotMounted, WithSecret, on_both_workers
 from tests.faults.processes import (
     BeforeHandlerCall,
     DaemonGone,
@@ -63,8 +63,8 @@ from tests.faults.processes import (
     store_process,
     supervisor,
 )
-from tests.faults.sweeps import Work
-from tests.faults.users import SilentDirectory
+from tests.faults.sweeps import SweepWorkload
+from tests.faults.users import HangingUserDirectory
 
 Cell = Fault | list[Fault] | str
 
@@ -94,7 +94,7 @@ RUNNING = MayFail.RUNNING
 UNPACKED_FILE = "worker/cache/data-*/**/set/0"
 
 
-def process(machine: str, find: Finder) -> Row:
+def process_row(machine: str, find: Finder) -> Row:
     """Return the row for a process that taskd starts and replaces."""
     return Row(
         gone=Killed(machine, find),
@@ -106,11 +106,11 @@ def process(machine: str, find: Finder) -> Row:
     )
 
 
-def daemon_of(machine: str) -> Row:
-    return process(machine, daemon)._replace(gone=DaemonGone(machine), flaps=Flapping(DaemonGone(machine)))
+def daemon_row(machine: str) -> Row:
+    return process_row(machine, daemon)._replace(gone=DaemonGone(machine), flaps=Flapping(DaemonGone(machine)))
 
 
-def whole(machine: str) -> Row:
+def machine_row(machine: str) -> Row:
     """Return the row for a whole machine."""
     return Row(
         gone=SwitchedOff(machine),
@@ -122,7 +122,7 @@ def whole(machine: str) -> Row:
     )
 
 
-def scheduler_disk(machine: str) -> Row:
+def scheduler_disk_row(machine: str) -> Row:
     return Row(
         gone=UntilNewDisk(Deleted(machine, "scheduler/*")),
         hangs=Hanging(machine, "scheduler"),
@@ -134,7 +134,7 @@ def scheduler_disk(machine: str) -> Row:
     )
 
 
-def link_of(machine: str, other: str) -> Row:
+def link_row(machine: str, other: str) -> Row:
     return Row(
         gone=CablePulled(machine),
         hangs=OneWay(machine, other),
@@ -145,7 +145,7 @@ def link_of(machine: str, other: str) -> Row:
     )
 
 
-def port(machine: str, server: str, number: int) -> Row:
+def port_row(machine: str, server: str, number: int) -> Row:
     return Row(
         gone=PortClosed(machine, server, number),
         hangs=PortSilent(machine, server, number),
@@ -156,7 +156,7 @@ def port(machine: str, server: str, number: int) -> Row:
     )
 
 
-def unix_socket(gone: Cell) -> Row:
+def unix_socket_row(gone: Cell) -> Row:
     return Row(
         gone=gone,
         hangs="see `hangs` of the process that listens there",
@@ -167,9 +167,9 @@ def unix_socket(gone: Cell) -> Row:
     )
 
 
-def clock_of(machine: str) -> Row:
+def clock_row(machine: str) -> Row:
     return Row(
-        gone=EmptyBattery(machine),
+        gone=DeadClockBattery(machine),
         hangs="the kernel's clock stops only with the whole machine: see that row",
         full=STORES_NOTHING,
         read_only="taskd never sets the clock",
@@ -178,25 +178,25 @@ def clock_of(machine: str) -> Row:
     )
 
 
-def left_out(reason: str) -> Row:
+def omitted_row(reason: str) -> Row:
     return Row(*[reason] * len(Row._fields))
 
 
 TABLE = {
     # -- Machines and processes ----------------------------------------------------------------------------------------
-    "leader_machine": whole(LEADER),
-    "worker_machine": whole(WORKER),
-    "leader": daemon_of(LEADER),
-    "standby": daemon_of(STANDBY),
-    "worker": daemon_of(WORKER),
-    "leader_store_process": process(LEADER, store_process),
-    "standby_store_process": process(STANDBY, store_process),
-    "leader_file_process": process(LEADER, file_process),
-    "standby_file_process": process(STANDBY, file_process),
-    "worker_file_process": process(WORKER, file_process),
-    "supervisor": process(WORKER, supervisor),
-    "shim": process(WORKER, shims),
-    "curve_process": left_out("no task depends on it; tests/e2e/test_curves.py kills it"),
+    "leader_machine": machine_row(LEADER),
+    "worker_machine": machine_row(WORKER),
+    "leader": daemon_row(LEADER),
+    "standby": daemon_row(STANDBY),
+    "worker": daemon_row(WORKER),
+    "leader_store_process": process_row(LEADER, store_process),
+    "standby_store_process": process_row(STANDBY, store_process),
+    "leader_file_process": process_row(LEADER, file_process),
+    "standby_file_process": process_row(STANDBY, file_process),
+    "worker_file_process": process_row(WORKER, file_process),
+    "supervisor": process_row(WORKER, supervisor),
+    "shim": process_row(WORKER, shims),
+    "curve_process": omitted_row("no task depends on it; tests/e2e/test_curves.py kills it"),
     "handler_process": Row(
         gone=BeforeHandlerCall(Killed(WORKER, handler_processes)),
         hangs=BeforeHandlerCall(Stopped(WORKER, handler_processes)),
@@ -223,18 +223,18 @@ TABLE = {
         flaps="it runs only before a task starts: see `gone`",
         power_cut=CreatingWithConda(PowerCut((WORKER,))),
     ),
-    "command": left_out(USER_CODE),
-    "executor_process": left_out(USER_CODE),
-    "http_process": left_out("a sweep with files makes no HTTP calls; tests/worker/runner tests this process"),
-    "nvidia_smi": left_out("a sweep needs no GPU; see tests/install/test_booted_gpus.py"),
+    "command": omitted_row(USER_CODE),
+    "executor_process": omitted_row(USER_CODE),
+    "http_process": omitted_row("a sweep with files makes no HTTP calls; tests/worker/runner tests this process"),
+    "nvidia_smi": omitted_row("a sweep needs no GPU; see tests/install/test_booted_gpus.py"),
     # -- Disks and directories -----------------------------------------------------------------------------------------
-    "leader_disk": scheduler_disk(LEADER)._replace(
+    "leader_disk": scheduler_disk_row(LEADER)._replace(
         power_cut=[PowerCut((LEADER,), variant="alone"), PowerCut((LEADER, STANDBY, WORKER), variant="whole_lab")]
     ),
-    "standby_disk": scheduler_disk(STANDBY),
+    "standby_disk": scheduler_disk_row(STANDBY),
     "leader_database": Row(
         gone=[
-            Deleted(LEADER, "scheduler/taskd.db*", variant="while_it_runs", listed_as="database"),
+            Deleted(LEADER, "scheduler/taskd.db*", variant="while_it_runs", reported_as="database"),
             ThenRestarted(Deleted(LEADER, "scheduler/taskd.db*"), variant="then_restarted"),
         ],
         hangs=SEE_ITS_DISK,
@@ -244,7 +244,7 @@ TABLE = {
         flaps=DISK_FLAPS,
     ),
     "standby_database": Row(
-        gone=UntilRestarted(Deleted(STANDBY, "scheduler/taskd.db*"), listed_as="node_lost"),
+        gone=UntilRestarted(Deleted(STANDBY, "scheduler/taskd.db*"), reported_as="node_lost"),
         hangs=SEE_ITS_DISK,
         full=SEE_ITS_DISK,
         read_only=SEE_ITS_DISK,
@@ -254,7 +254,7 @@ TABLE = {
     "file_store": Row(
         gone=Deleted(LEADER, "scheduler/files"),
         hangs=Hanging(LEADER, "scheduler/files"),
-        full=[Full(LEADER, "scheduler/files", variant="disk"), StoreAtItsLimit(LEADER, variant="files_max")],
+        full=[Full(LEADER, "scheduler/files", variant="disk"), StoreOverLimit(LEADER, variant="files_max")],
         read_only=ReadOnly(LEADER, "scheduler/files"),
         damaged=[
             StoredArchivesDamaged((LEADER,), variant="leader"),
@@ -272,7 +272,7 @@ TABLE = {
                 WORKER,
                 "worker",
                 free_bytes=30 * MIB,
-                work=Work(data_bytes=20 * MIB),
+                workload=SweepWorkload(data_bytes=20 * MIB),
                 variant="no_room_to_unpack",
             ),
         ],
@@ -296,7 +296,7 @@ TABLE = {
         read_only=ReadOnly(WORKER, "worker/files"),
         damaged=[
             Overwritten(WORKER, "worker/files/*", variant="changed"),
-            CutShort(WORKER, "worker/files/*", variant="cut_short"),
+            Truncated(WORKER, "worker/files/*", variant="cut_short"),
         ],
         flaps=Flapping(ReadOnly(WORKER, "worker/files")),
     ),
@@ -306,8 +306,8 @@ TABLE = {
         full=Full(WORKER, "worker/cache"),
         read_only=ReadOnly(WORKER, "worker/cache"),
         damaged=[
-            AMinuteAgo(Deleted(WORKER, UNPACKED_FILE), variant="file_missing"),
-            AMinuteAgo(Overwritten(WORKER, UNPACKED_FILE), variant="changed"),
+            AfterDataCheckInterval(Deleted(WORKER, UNPACKED_FILE), variant="file_missing"),
+            AfterDataCheckInterval(Overwritten(WORKER, UNPACKED_FILE), variant="changed"),
         ],
         flaps=DISK_FLAPS,
     ),
@@ -344,33 +344,33 @@ TABLE = {
         flaps="a command opens its files itself, so taskd cannot help one that has already started",
     ),
     "secret": Row(
-        gone=WithSecret(MovedAway(WORKER, "secrets/token"), work=on_both_workers(WithSecret.work)),
+        gone=WithSecret(MovedAway(WORKER, "secrets/token"), workload=on_both_workers(WithSecret.workload)),
         hangs=WithSecret(Hanging(WORKER, "secrets")),
         full="taskd only reads it",
         read_only="taskd only reads it",
         damaged="taskd does not know the right value",
         flaps=DISK_FLAPS,
     ),
-    "client_disk": left_out("`taskd fetch` reports the error: see tests/e2e/test_files.py")._replace(
+    "client_disk": omitted_row("`taskd fetch` reports the error: see tests/e2e/test_files.py")._replace(
         power_cut=PowerCutAfterFetch()
     ),
-    "settings_and_key": left_out("they are read only at a start or a reload: see tests/e2e/test_problems.py"),
+    "settings_and_key": omitted_row("they are read only at a start or a reload: see tests/e2e/test_problems.py"),
     # -- Sockets, links and ports --------------------------------------------------------------------------------------
-    "api_socket": unix_socket("only clients use it, and they immediately report that no daemon is responding"),
-    "worker_files_socket": unix_socket(MovedAway(WORKER, "files-worker.sock")),
-    "leader_files_socket": unix_socket(MovedAway(LEADER, "files-scheduler.sock")),
-    "supervisor_socket": unix_socket(ThenRestarted(Deleted(WORKER, "worker/tasks.sock"))),
-    "leader_link": link_of(LEADER, WORKER),
-    "standby_link": link_of(STANDBY, LEADER),
-    "worker_link": link_of(WORKER, LEADER)._replace(
+    "api_socket": unix_socket_row("only clients use it, and they immediately report that no daemon is responding"),
+    "worker_files_socket": unix_socket_row(MovedAway(WORKER, "files-worker.sock")),
+    "leader_files_socket": unix_socket_row(MovedAway(LEADER, "files-scheduler.sock")),
+    "supervisor_socket": unix_socket_row(ThenRestarted(Deleted(WORKER, "worker/tasks.sock"))),
+    "leader_link": link_row(LEADER, WORKER),
+    "standby_link": link_row(STANDBY, LEADER),
+    "worker_link": link_row(WORKER, LEADER)._replace(
         # With the link up a third of the time, this sweep cannot finish in time, so the worker must be reported.
-        flaps=Flapping(CablePulled(WORKER), bad_s=8, good_s=4, work=Work(entries=70, entry_s=1.0))
+        flaps=Flapping(CablePulled(WORKER), bad_s=8, good_s=4, workload=SweepWorkload(task_count=70, task_s=1.0))
     ),
-    "leader_cluster_port": port(WORKER, LEADER, CLUSTER_PORT),
-    "standby_cluster_port": port(WORKER, STANDBY, CLUSTER_PORT),
-    "leader_files_port": port(WORKER, LEADER, FILES_PORT),
-    "standby_files_port": port(LEADER, STANDBY, FILES_PORT),
-    "https_port": left_out("only clients use it, and they report its errors: see tests/e2e/test_remote.py"),
+    "leader_cluster_port": port_row(WORKER, LEADER, CLUSTER_PORT),
+    "standby_cluster_port": port_row(WORKER, STANDBY, CLUSTER_PORT),
+    "leader_files_port": port_row(WORKER, LEADER, FILES_PORT),
+    "standby_files_port": port_row(LEADER, STANDBY, FILES_PORT),
+    "https_port": omitted_row("only clients use it, and they report its errors: see tests/e2e/test_remote.py"),
     # -- Services ------------------------------------------------------------------------------------------------------
     "mdns": Row(
         gone=NoMulticast(WORKER),
@@ -381,18 +381,18 @@ TABLE = {
         flaps="it is only needed to find a scheduler: see `gone`",
     ),
     "dns": Row(
-        gone=NameServer(WORKER, Answer.NO_SUCH_NAME),
-        hangs=NameServer(WORKER, Answer.NOTHING),
+        gone=NameServer(WORKER, DnsMode.NXDOMAIN),
+        hangs=NameServer(WORKER, DnsMode.NO_RESPONSE),
         full=STORES_NOTHING,
         read_only="taskd only reads it",
-        damaged=NameServer(WORKER, Answer.WRONG_ADDRESS),
+        damaged=NameServer(WORKER, DnsMode.WRONG_ADDRESS),
         flaps="it is only needed to find a scheduler: see `gone`",
     ),
     "user_directory": Row(
         gone="the system then reports that a user does not exist, and taskd cannot tell that from a deleted account",
         hangs=[
-            SilentDirectory(LEADER, variant="leader", listed_as="user_directory"),
-            SilentDirectory(WORKER, variant="worker", listed_as="user_directory"),
+            HangingUserDirectory(LEADER, variant="leader", reported_as="user_directory"),
+            HangingUserDirectory(WORKER, variant="worker", reported_as="user_directory"),
         ],
         full="taskd only reads it",
         read_only="taskd only reads it",
@@ -407,8 +407,8 @@ TABLE = {
         damaged="as `gone`",
         flaps="as `gone`",
     ),
-    "leader_clock": clock_of(LEADER),
-    "worker_clock": clock_of(WORKER),
+    "leader_clock": clock_row(LEADER),
+    "worker_clock": clock_row(WORKER),
     "postgresql": Row(
         gone=DatabaseCrashed(),
         hangs=[DatabaseFrozen(variant="for_a_while"), FrozenUntilFailover(variant="failover")],

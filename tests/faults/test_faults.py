@@ -8,18 +8,18 @@ from pathlib import Path
 import pytest
 
 from tests.faults.fault import Fault
-from tests.faults.judge import Trial
 from tests.faults.lab import new_lab
+from tests.faults.oracle import FaultRun
 from tests.faults.table import SAMPLE, cells, faults
 
 CASES = [pytest.param(fault, id=name, marks=[pytest.mark.sample] if name in SAMPLE else []) for name, fault in faults()]
 
 
-def test_each_cell_has_a_fault_or_a_reason() -> None:
+def test_every_cell_has_fault_or_omission_reason() -> None:
     assert [name for name, cell in cells() if not cell] == []
 
 
-def test_each_fault_has_a_name_of_its_own_and_the_sample_names_only_these() -> None:
+def test_fault_names_are_unique_and_sample_lists_only_known_faults() -> None:
     names = [name for name, _ in faults()]
     assert len(set(names)) == len(names)
     assert SAMPLE - set(names) == set()
@@ -29,10 +29,10 @@ def test_each_fault_has_a_name_of_its_own_and_the_sample_names_only_these() -> N
 @pytest.mark.parametrize("fault", CASES)
 def test_cell(fault: Fault, tmp_path: Path, record_property: Callable[[str, object], None]) -> None:
     with new_lab(logs=tmp_path) as lab:
-        trial = Trial(lab, fault)
-        trial.run()
-        if trial.complaints:
+        fault_run = FaultRun(lab, fault)
+        fault_run.run()
+        if fault_run.violations:
             (tmp_path / "state.txt").write_text(lab.describe())
-    record_property("outcome", trial.outcome)
-    if trial.complaints:
-        pytest.fail("\n".join([*trial.complaints, f"Daemon logs are in {tmp_path}"]), pytrace=False)
+    record_property("outcome", fault_run.outcome)
+    if fault_run.violations:
+        pytest.fail("\n".join([*fault_run.violations, f"Daemon logs are in {tmp_path}"]), pytrace=False)

@@ -37,15 +37,15 @@ def unpack(file: io.BytesIO, directory: int) -> list[str]:
     return written
 
 
-def found_in(directory, patterns, sent=None, warn=print):
+def search_results(directory, patterns, sent=None, warn=print):
     search = ResultSearch(str(directory), "", patterns, SentTree(sent or {}, {}), warn)
     search.run()
     return search
 
 
-def name_of(*paths: object) -> str:
-    write_paths(paths, tally := HashingWriter())
-    return tally.name
+def digest_of(*paths: object) -> str:
+    write_paths(paths, writer := HashingWriter())
+    return writer.name
 
 
 def fill(directory: Path, files: dict[str, str]) -> Path:
@@ -63,14 +63,14 @@ def names(directory: Path) -> list[str]:
 
 
 @pytest.fixture
-def here(tmp_path: Path) -> Path:
+def work_dir(tmp_path: Path) -> Path:
     (tmp_path / "here").mkdir()
     return tmp_path / "here"
 
 
 @pytest.fixture
-def here_fd(here: Path):
-    fd = os.open(here, os.O_RDONLY)
+def work_dir_fd(work_dir: Path):
+    fd = os.open(work_dir, os.O_RDONLY)
     yield fd
     os.close(fd)
 
@@ -78,56 +78,56 @@ def here_fd(here: Path):
 # -- Sent files --------------------------------------------------------------------------------------------------------
 
 
-def test_files_arrive_under_their_last_names(tmp_path, here, here_fd):
+def test_sent_paths_are_unpacked_under_their_base_names(tmp_path, work_dir, work_dir_fd):
     fill(tmp_path, {"sim/main": "print()", "sim/lib/data": "1", "alone": "2", "sim/__pycache__/main": "compiled"})
     fill(tmp_path, {"sim/env/lib": "", "sim/env/pyvenv.cfg": "", "sim/.git/config": ""})
     (tmp_path / "sim/run").symlink_to("./main")
     (tmp_path / "sim/main").chmod(0o700)
     os.utime(tmp_path / "alone", (1e9, 1e9 + 0.5))
-    unpack(packed(f"{tmp_path}/sim/", tmp_path / "alone"), here_fd)
-    assert names(here) == ["alone", "sim", "sim/lib", "sim/lib/data", "sim/main", "sim/run"]
-    assert os.access(here / "sim/main", os.X_OK)
-    assert (here / "sim/run").readlink() == Path("./main")
-    assert (here / "alone").stat().st_mtime == 1e9 + 0.5
+    unpack(packed(f"{tmp_path}/sim/", tmp_path / "alone"), work_dir_fd)
+    assert names(work_dir) == ["alone", "sim", "sim/lib", "sim/lib/data", "sim/main", "sim/run"]
+    assert os.access(work_dir / "sim/main", os.X_OK)
+    assert (work_dir / "sim/run").readlink() == Path("./main")
+    assert (work_dir / "alone").stat().st_mtime == 1e9 + 0.5
     assert packed(f"{tmp_path}/sim/.").getvalue() != packed(f"{tmp_path}/sim").getvalue()
 
 
-def test_the_same_files_have_the_same_name_until_one_changes(tmp_path, monkeypatch):
+def test_identical_files_have_same_digest_until_one_changes(tmp_path, monkeypatch):
     fill(tmp_path, {"a/sim/b": "1", "c/sim/b": "1"})
     for path in tmp_path.glob("*/sim/b"):
         os.utime(path, (5, 5))
     os.utime(tmp_path / "a/sim", (7, 7))  # Python creates `__pycache__` there, which is not sent.
     monkeypatch.chdir(tmp_path / "a")
-    name = name_of(".")
+    name = digest_of(".")
     monkeypatch.chdir(tmp_path / "c")
-    assert name_of(".") == name
+    assert digest_of(".") == name
     os.utime("sim/b", (6, 6))
-    assert name_of(".") != name
+    assert digest_of(".") != name
 
 
-def test_long_and_strange_names_arrive_and_tar_can_read_them(tmp_path, here, here_fd):
+def test_long_and_non_utf8_names_round_trip_and_are_readable_by_tar(tmp_path, work_dir, work_dir_fd):
     strange = os.fsdecode(b"latin-\xe9\n")
     fill(tmp_path, {f"x/{'long' * 60}/{'y' * 200}": "deep", f"x/{strange}": ""})
     (tmp_path / "x/link").symlink_to(f"{'long' * 60}/{'y' * 200}")
-    unpack(packed(tmp_path / "x"), here_fd)
-    assert names(here / "x") == names(tmp_path / "x")
-    assert (here / "x/link").read_text() == "deep"
+    unpack(packed(tmp_path / "x"), work_dir_fd)
+    assert names(work_dir / "x") == names(tmp_path / "x")
+    assert (work_dir / "x/link").read_text() == "deep"
     listed = subprocess.run(["tar", "t"], input=packed(tmp_path / "x").getvalue(), capture_output=True, check=True)
     assert len(listed.stdout.splitlines()) == 5
 
 
 @pytest.mark.parametrize("target", ["/etc/passwd", "../other", "lib/../../other", "lib/../file"])
-def test_a_link_that_may_lead_out_is_not_sent(tmp_path, target):
+def test_symlink_that_may_escape_is_rejected(tmp_path, target):
     (tmp_path / "sim").mkdir()
     (tmp_path / "sim/link").symlink_to(target)
     with pytest.raises(InvalidRequest, match="sim/link' is a symlink that points outside"):
-        name_of(tmp_path / "sim")
+        digest_of(tmp_path / "sim")
 
 
-def test_two_files_with_one_name_are_not_sent(tmp_path):
+def test_two_files_with_same_base_name_are_rejected(tmp_path):
     fill(tmp_path, {"a/run": "1", "b/run": "2"})
     with pytest.raises(InvalidRequest, match="are both 'run'"):
-        name_of(tmp_path / "a/run", tmp_path / "b/run")
+        digest_of(tmp_path / "a/run", tmp_path / "b/run")
 
 
 # -- Results -----------------------------------------------------------------------------------------------------------
@@ -158,7 +158,7 @@ def test_two_files_with_one_name_are_not_sent(tmp_path):
         ("./../out/*", "../out/a", "out/a"),
     ],
 )
-def test_patterns(pattern, wanted, not_wanted):
+def test_fetch_pattern_matching(pattern, wanted, not_wanted):
     assert not wanted or matches(wanted, [pattern])
     assert not not_wanted or not matches(not_wanted, [pattern])
 
@@ -166,7 +166,7 @@ def test_patterns(pattern, wanted, not_wanted):
 def results(directory, *patterns, skip=None):
     """Return the contents of the result files by name, and the warnings."""
     file, warnings = io.BytesIO(), []
-    count = pack_results(found_in(directory, patterns, skip, warnings.append).members(), file, warnings.append)
+    count = pack_results(search_results(directory, patterns, skip, warnings.append).members(), file, warnings.append)
     file.seek(0)
     with tarfile.open(fileobj=file) as tar:
         files = {member.name: (tar.extractfile(member) or io.BytesIO()).read() for member in tar}
@@ -174,21 +174,21 @@ def results(directory, *patterns, skip=None):
     return files, warnings
 
 
-def test_results_are_the_new_files_that_match(here):
-    fill(here, {"sent": "1", "changed": "1", "out/new": "22", "private": ""})
-    before = {name: file_state((here / name).stat()) for name in ("sent", "changed")}
-    (here / "changed").write_text("2")
-    assert results(here, "sent", "changed", "out/", skip=before) == ({"changed": b"2", "out/new": b"22"}, [])
+def test_results_are_new_or_changed_files_matching_patterns(work_dir):
+    fill(work_dir, {"sent": "1", "changed": "1", "out/new": "22", "private": ""})
+    before = {name: file_state((work_dir / name).stat()) for name in ("sent", "changed")}
+    (work_dir / "changed").write_text("2")
+    assert results(work_dir, "sent", "changed", "out/", skip=before) == ({"changed": b"2", "out/new": b"22"}, [])
 
 
 @pytest.mark.parametrize("name", ["plain", "é" * 100, "caf\udce9"])
-def test_times_keep_their_fractions(here, here_fd, tmp_path, name):
+def test_mtimes_keep_nanosecond_precision(work_dir, work_dir_fd, tmp_path, name):
     source = fill(tmp_path / "source", {name: "1"})
     os.utime(source / name, ns=(0, 1_700_000_000_000_000_001))
     file = io.BytesIO()
-    pack_results(found_in(source, ["."]).members(), file, print)
-    assert unpack(io.BytesIO(file.getvalue()), here_fd) == [name]
-    assert (here / name).stat().st_mtime_ns == 1_700_000_000_000_000_001
+    pack_results(search_results(source, ["."]).members(), file, print)
+    assert unpack(io.BytesIO(file.getvalue()), work_dir_fd) == [name]
+    assert (work_dir / name).stat().st_mtime_ns == 1_700_000_000_000_000_001
 
 
 @pytest.mark.parametrize(
@@ -202,78 +202,78 @@ def test_times_keep_their_fractions(here, here_fd, tmp_path, name):
         {"x": "y" * 99_999},
     ],
 )
-def test_hostile_pax_headers_are_refused(here, here_fd, headers):
+def test_malicious_pax_headers_are_rejected(work_dir, work_dir_fd, headers):
     member = tarfile.TarInfo("file")
     member.pax_headers = headers
     with pytest.raises(ProtocolError):
-        unpack(io.BytesIO(member.tobuf(tarfile.PAX_FORMAT) + bytes(1024)), here_fd)
-    assert not names(here)
+        unpack(io.BytesIO(member.tobuf(tarfile.PAX_FORMAT) + bytes(1024)), work_dir_fd)
+    assert not names(work_dir)
 
 
-def test_links_among_results_bring_their_content(here, tmp_path):
+def test_symlinks_in_results_are_dereferenced(work_dir, tmp_path):
     scratch = fill(tmp_path / "scratch", {"far": "1"})
-    fill(here, {"checkpoints/7.pt": "7"})
-    (here / "best.pt").symlink_to("checkpoints/7.pt")
-    (here / "out").symlink_to(scratch)
-    assert results(here, "best.pt", "out/*") == ({"best.pt": b"7", "out": b"", "out/far": b"1"}, [])
+    fill(work_dir, {"checkpoints/7.pt": "7"})
+    (work_dir / "best.pt").symlink_to("checkpoints/7.pt")
+    (work_dir / "out").symlink_to(scratch)
+    assert results(work_dir, "best.pt", "out/*") == ({"best.pt": b"7", "out": b"", "out/far": b"1"}, [])
 
 
-def test_nothing_is_left_out_of_results(here):
-    fill(here, {"repo/.git/HEAD": "1", "repo/venv/pyvenv.cfg": "2", "repo/__pycache__/a.pyc": "3"})
-    (here / "repo/empty").mkdir()
-    files, warnings = results(here, "repo/")
+def test_results_include_vcs_venv_and_cache_directories(work_dir):
+    fill(work_dir, {"repo/.git/HEAD": "1", "repo/venv/pyvenv.cfg": "2", "repo/__pycache__/a.pyc": "3"})
+    (work_dir / "repo/empty").mkdir()
+    files, warnings = results(work_dir, "repo/")
     assert sorted(files) == ["repo/.git/HEAD", "repo/__pycache__/a.pyc", "repo/empty", "repo/venv/pyvenv.cfg"]
     assert not warnings
 
 
-def test_each_result_that_is_missing_is_named(here):
-    fill(here, {"out/good": "1"})
-    os.mkfifo(here / "out/pipe")
-    (here / "out/dangling").symlink_to("nowhere")
-    (here / "out/loop").symlink_to(here / "out")
-    files, warnings = results(here, "out", "model.pt", "*.log")
+def test_each_skipped_result_and_unmatched_pattern_is_reported(work_dir):
+    fill(work_dir, {"out/good": "1"})
+    os.mkfifo(work_dir / "out/pipe")
+    (work_dir / "out/dangling").symlink_to("nowhere")
+    (work_dir / "out/loop").symlink_to(work_dir / "out")
+    files, warnings = results(work_dir, "out", "model.pt", "*.log")
     assert files == {"out/good": b"1"}
     assert warnings == [
         "not returned: 'out/dangling' cannot be read: No such file or directory",
         "not returned: 'out/loop' is a link to a directory that contains it",
         "not returned: 'out/pipe' is neither a file nor a directory",
     ]
-    assert found_in(here, ["out", "model.pt", "*.log"]).unmatched == ["model.pt", "*.log"]
+    assert search_results(work_dir, ["out", "model.pt", "*.log"]).unmatched == ["model.pt", "*.log"]
 
 
 @pytest.mark.parametrize("pattern", ["*", "*.csv", "**/*.csv", "a/**/c*", "*/*", "**/.h*", "?/[bc]/*", "**/b/*"])
-def test_patterns_select_what_bash_selects(here, pattern):
+def test_patterns_match_same_files_as_bash(work_dir, pattern):
     names = ["1.csv", ".h.csv", "a/2.csv", "a/.hid/3.csv", "a/b/4.csv", "a/b/c/5.txt", "a/c.txt", "d/b/.h", "d/c/6"]
-    fill(here, dict.fromkeys(names, ""))
+    fill(work_dir, dict.fromkeys(names, ""))
     line = f"for match in {pattern}; do case $match in */) ;; *) find $match -type f;; esac; done"
-    found = subprocess.check_output(["bash", "-O", "globstar", "-O", "nullglob", "-c", line], cwd=here, text=True)
-    assert results(here, pattern)[0].keys() == set(found.split())
+    found = subprocess.check_output(["bash", "-O", "globstar", "-O", "nullglob", "-c", line], cwd=work_dir, text=True)
+    assert results(work_dir, pattern)[0].keys() == set(found.split())
 
 
 @pytest.mark.parametrize(("text", "sent"), [("123456", b"1234"), ("1", b"1\0\0\0")])
-def test_a_file_that_changes_meanwhile_has_the_size_that_it_had(here, text, sent):
-    fill(here, {"a": "1234"})
+def test_file_modified_while_packing_keeps_original_size(work_dir, text, sent):
+    fill(work_dir, {"a": "1234"})
 
-    found = found_in(here, ["*"]).members()
-    (here / "a").write_text(text)
+    found = search_results(work_dir, ["*"]).members()
+    (work_dir / "a").write_text(text)
     file = io.BytesIO()
     assert pack_results(found, file, print) == 1
     assert file.getvalue()[-(512 + 1024) :] == sent.ljust(512 + 1024, b"\0")
 
 
-def test_a_file_is_replaced_and_not_written_into(here):
-    fill(here, {"log": "old"})
-    with (here / "log").open() as old:
-        replace_file(str(here / "log"), Header("log", 0o644), [b"new"])
+def test_replace_file_does_not_write_in_place(work_dir):
+    fill(work_dir, {"log": "old"})
+    with (work_dir / "log").open() as old:
+        replace_file(str(work_dir / "log"), Header("log", 0o644), [b"new"])
         assert old.read() == "old"
-    assert (here / "log").read_text() == "new"
-    assert names(here) == ["log"]
+    assert (work_dir / "log").read_text() == "new"
+    assert names(work_dir) == ["log"]
 
 
 # -- Attacks -----------------------------------------------------------------------------------------------------------
 
 
-def hostile(*members: tarfile.TarInfo | str, **fields: object) -> io.BytesIO:
+def malicious_archive(*members: tarfile.TarInfo | str, **fields: object) -> io.BytesIO:
     """Build an archive from `members`. Those given as plain names get the attributes in `fields`."""
     file = io.BytesIO()
     for member in members:
@@ -294,10 +294,10 @@ def link(name: str, target: str) -> tarfile.TarInfo:
 
 
 @pytest.mark.parametrize("name", ["../evil", "/tmp/evil", "good/../../evil", "good/.."])
-def test_nothing_is_written_elsewhere(here, here_fd, name):
+def test_path_traversal_is_rejected(work_dir, work_dir_fd, name):
     with pytest.raises(ProtocolError, match="another directory"):
-        unpack(hostile("good", name, size=1), here_fd)
-    assert names(here.parent) == ["here", "here/good"]
+        unpack(malicious_archive("good", name, size=1), work_dir_fd)
+    assert names(work_dir.parent) == ["here", "here/good"]
 
 
 @pytest.mark.parametrize(
@@ -311,50 +311,53 @@ def test_nothing_is_written_elsewhere(here, here_fd, name):
         ["twice", "twice"],
     ],
 )
-def test_nothing_is_written_through_a_link_or_twice(here, here_fd, members):
+def test_writes_through_symlinks_and_duplicate_members_are_rejected(work_dir, work_dir_fd, members):
     with pytest.raises(InvalidRequest, match=r"leads out|two of the files"):
-        unpack(hostile(*members, size=1), here_fd)
-    assert all(path.resolve().is_relative_to(here) for path in here.rglob("*"))
-    assert not (here / "b/x").exists()
+        unpack(malicious_archive(*members, size=1), work_dir_fd)
+    assert all(path.resolve().is_relative_to(work_dir) for path in work_dir.rglob("*"))
+    assert not (work_dir / "b/x").exists()
 
 
-def test_devices_owners_and_special_bits_are_dropped(here, here_fd):
+def test_devices_owners_and_special_bits_are_dropped(work_dir, work_dir_fd):
     device, pipe = tarfile.TarInfo("device"), tarfile.TarInfo("pipe")
     device.type, pipe.type = tarfile.CHRTYPE, tarfile.FIFOTYPE
     tool = tarfile.TarInfo("tool")
     tool.mode, tool.uid, tool.size, tool.mtime = 0o6755, 12345, 1, 1 << 70
-    assert unpack(hostile(device, pipe, tool), here_fd) == ["tool"]
-    status = (here / "tool").stat()
+    assert unpack(malicious_archive(device, pipe, tool), work_dir_fd) == ["tool"]
+    status = (work_dir / "tool").stat()
     assert (status.st_mode & 0o7777, status.st_uid) == (0o755, os.getuid())
 
 
-def test_archives_that_promise_too_much_are_refused_at_once(monkeypatch):
-    huge = hostile("good", size=1).getvalue()[:1024] + hostile("huge", size=1 << 40).getvalue()
-    long_name = hostile("name", size=8192, type=tarfile.GNUTYPE_LONGNAME).getvalue()[:512]
+def test_oversized_and_malformed_archives_are_rejected_from_headers(monkeypatch):
+    huge = malicious_archive("good", size=1).getvalue()[:1024] + malicious_archive("huge", size=1 << 40).getvalue()
+    long_name = malicious_archive("name", size=8192, type=tarfile.GNUTYPE_LONGNAME).getvalue()[:512]
     monkeypatch.setattr(archive, "MEMBERS_MAX", 3)
     for evil in (
         io.BytesIO(huge),  # a terabyte that is not in the archive
-        hostile("good", "sparse", size=0, type=tarfile.GNUTYPE_SPARSE),
-        hostile("hard", type=tarfile.LNKTYPE, linkname="/etc/passwd"),
-        hostile("negative", size=-512),
-        hostile("enormous", size=1 << 80),
-        io.BytesIO(long_name + b"x" * 8192 + hostile("short").getvalue()),  # It would be read into memory.
-        hostile("a", "b", "c", "d", size=1),
-        io.BytesIO(hostile("cut", size=1).getvalue()[:-1024]),
+        malicious_archive("good", "sparse", size=0, type=tarfile.GNUTYPE_SPARSE),
+        malicious_archive("hard", type=tarfile.LNKTYPE, linkname="/etc/passwd"),
+        malicious_archive("negative", size=-512),
+        malicious_archive("enormous", size=1 << 80),
+        io.BytesIO(long_name + b"x" * 8192 + malicious_archive("short").getvalue()),  # It would be read into memory.
+        malicious_archive("a", "b", "c", "d", size=1),
+        io.BytesIO(malicious_archive("cut", size=1).getvalue()[:-1024]),
         io.BytesIO(b"not tar" * 100),
     ):
         with pytest.raises(ProtocolError):
             list(read_headers(evil))
 
 
-def test_directories_that_an_archive_only_implies_are_bounded_too(monkeypatch):
+def test_implied_directories_are_limited(monkeypatch):
     monkeypatch.setattr(archive, "IMPLIED_DIRECTORIES_MAX", 9)
-    for evil in (hostile("a/b/c/d/e/f/file", "g/h/i/j/k/l/file", size=1), hostile("d/" * 201 + "file", size=1)):
+    for evil in (
+        malicious_archive("a/b/c/d/e/f/file", "g/h/i/j/k/l/file", size=1),
+        malicious_archive("d/" * 201 + "file", size=1),
+    ):
         with pytest.raises(ProtocolError):
             list(read_headers(evil))
 
 
-def test_a_small_archive_cannot_grow_beyond_its_bound():
+def test_decompressed_size_of_inline_archive_is_limited():
     assert len(archive.decompress(gzip.compress(bytes(1 << 22)))) == archive.INLINE_BYTES_MAX
     with pytest.raises(ProtocolError, match="damaged"):
         archive.decompress(b"not gzip")

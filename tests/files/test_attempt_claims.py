@@ -15,7 +15,7 @@ from taskd.core.tasks.spec import Attempt, FilesSpec, Outcome, Record, TaskSpec,
 from taskd.files.keys import task_key
 from taskd.files.upload import SNAPSHOT_HEADER
 from taskd.protocol.messages import AttemptKey, TaskRow, Term
-from tests.support.file_nodes import KEY, SECRET, Node, named
+from tests.support.file_nodes import KEY, SECRET, Node, sha256_hex
 from tests.support.store_samples import task_row
 
 pytestmark = pytest.mark.slow
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.slow
 ATTEMPT = Attempt(1, Term(1, 2, 1), 1, 11, 1.0, signature=b"s" * 16)  # Assigned by another scheduler.
 SPEC = TaskSpec("command", files=FilesSpec(resume=True), origin="scheduler")
 ROW = task_row(1, TaskState.RUNNING, spec=encode(SPEC), record=encode(Record([ATTEMPT])))
-OF_WORKER = replace(ROW, spec=encode(replace(SPEC, origin="worker")))
+WORKER_SUBMITTED_ROW = replace(ROW, spec=encode(replace(SPEC, origin="worker")))
 ATTEMPT_KEY = ATTEMPT.key(ROW.id)
 RESULT = SnapshotId(ROW.id.hex(), ATTEMPT_KEY.fence, 0)
 
@@ -34,48 +34,57 @@ Nodes = tuple[Node, Node]
 def nodes(tmp_path: Path) -> Iterator[Nodes]:
     both = Node(tmp_path, 1, "scheduler", files_max=400_000), Node(tmp_path, 11, "worker", key=KEY.worker_key)
     for node in both:
-        node.tell(both[0], both[0])
+        node.send_cluster_state(both[0], both[0])
     yield both
     for node in both:
         node.stop()
 
 
-def put(nodes: Nodes, size: int, row: TaskRow, key: AttemptKey | None = ATTEMPT_KEY, copy: SnapshotId = RESULT) -> int:
+def put(
+    nodes: Nodes, size: int, row: TaskRow, key: AttemptKey | None = ATTEMPT_KEY, snapshot_id: SnapshotId = RESULT
+) -> int:
     """Upload `size` bytes while the leader has `row`, and return the HTTP status."""
     leader, worker = nodes
     content = os.urandom(size)
-    headers = {"Authorization": f"Bearer {task_key(SECRET, ROW.owner, 'scheduler', key)}", SNAPSHOT_HEADER: copy.text}
+    headers = {
+        "Authorization": f"Bearer {task_key(SECRET, ROW.owner, 'scheduler', key)}",
+        SNAPSHOT_HEADER: snapshot_id.text,
+    }
     with ThreadPoolExecutor() as pool:
-        answer = pool.submit(worker.ask, "PUT", named(content), content, at=None, **headers)
+        response = pool.submit(worker.request, "PUT", sha256_hex(content), content, at=None, **headers)
         if key is not None:
-            leader.answer_claim(row)
-        return answer.result()[0]
+            leader.respond_to_claim(row)
+        return response.result()[0]
 
 
 def row_with(attempt: Attempt) -> TaskRow:
     return replace(ROW, record=encode(Record([attempt])))
 
 
-def test_an_assigned_attempt_has_the_share_of_its_owner_even_after_it_was_given_up(nodes: Nodes) -> None:
+def test_assigned_attempt_uses_owner_quota_even_after_it_is_lost(nodes: Nodes) -> None:
     lost = row_with(replace(ATTEMPT, outcome=Outcome.LOST))
     assert [put(nodes, 140_000, row) for row in (ROW, lost, ROW)] == [200, 200, 507]
 
 
-def test_other_uploads_stay_within_the_quarter(nodes: Nodes) -> None:
-    ended = row_with(replace(ATTEMPT, outcome=Outcome.EXIT_NONZERO))
-    for row in (OF_WORKER, ended, replace(ROW, owner="bob"), replace(ROW, state=TaskState.SUCCEEDED)):
+def test_uploads_without_valid_attempt_are_limited_to_machine_quota(nodes: Nodes) -> None:
+    finished = row_with(replace(ATTEMPT, outcome=Outcome.EXIT_NONZERO))
+    for row in (WORKER_SUBMITTED_ROW, finished, replace(ROW, owner="bob"), replace(ROW, state=TaskState.SUCCEEDED)):
         assert put(nodes, 140_000, row) == 413
     assert put(nodes, 140_000, ROW, key=None) == 413
-    assert put(nodes, 140_000, ROW, copy=RESULT._replace(chain="a" * 32)) == 413
+    assert put(nodes, 140_000, ROW, snapshot_id=RESULT._replace(chain="a" * 32)) == 413
     assert put(nodes, 140_000, ROW, key=ATTEMPT_KEY.without_signature) == 507
     assert put(nodes, 140_000, row_with(replace(ATTEMPT, worker=12))) == 507
 
 
-def test_a_large_result_waits_until_a_new_leader_knows_its_attempt(nodes: Nodes) -> None:
+def test_large_result_waits_until_new_leader_knows_its_attempt(nodes: Nodes) -> None:
     queued = task_row(1, spec=ROW.spec)
     assert [put(nodes, 1000, queued), put(nodes, 140_000, queued), put(nodes, 140_000, ROW)] == [200, 507, 200]
 
 
-def test_a_forged_result_does_not_take_the_room_of_copies(nodes: Nodes) -> None:
-    assert put(nodes, 60_000, OF_WORKER, copy=RESULT._replace(number=1)) == 200
-    assert [put(nodes, 60_000, OF_WORKER, key) for key in (None, ATTEMPT_KEY, ATTEMPT_KEY)] == [507, 200, 507]
+def test_forged_result_cannot_evict_snapshots(nodes: Nodes) -> None:
+    assert put(nodes, 60_000, WORKER_SUBMITTED_ROW, snapshot_id=RESULT._replace(number=1)) == 200
+    assert [put(nodes, 60_000, WORKER_SUBMITTED_ROW, key) for key in (None, ATTEMPT_KEY, ATTEMPT_KEY)] == [
+        507,
+        200,
+        507,
+    ]

@@ -27,13 +27,13 @@ from taskd.fileserver.blob_store import (
 )
 from taskd.fileserver.eviction import StoreEvictor
 from taskd.schema.cluster import FileStore, OwnerFiles
-from tests.support.file_nodes import named
+from tests.support.file_nodes import sha256_hex
 
 MIB = 1 << 20
 DAY_S = 86_400.0
 
 
-def opened(directory: Path, *, is_cache: bool = False, free_min_bytes: int = 0) -> ArchiveStore:
+def open_store(directory: Path, *, is_cache: bool = False, free_min_bytes: int = 0) -> ArchiveStore:
     """Open a store with a 20 MiB limit."""
     scheduler = SchedulerSection(finished_age_max=DAY_S, free_disk_min_bytes=free_min_bytes)
     store = ArchiveStore(
@@ -44,32 +44,32 @@ def opened(directory: Path, *, is_cache: bool = False, free_min_bytes: int = 0) 
 
 
 def add(store: ArchiveStore, content: bytes, *, source: str = "", is_result: bool = False) -> str:
-    arrival = store.receive(named(content), len(content), sender=Sender(machine=source), is_result=is_result)
+    upload = store.receive(sha256_hex(content), len(content), sender=Sender(machine=source), is_result=is_result)
     try:
-        arrival.write(content)
-        arrival.commit()
+        upload.write(content)
+        upload.commit()
     finally:
-        arrival.close()
-        store.finish_upload(arrival)
-    return named(content)
+        upload.close()
+        store.finish_upload(upload)
+    return sha256_hex(content)
 
 
 def content(number: int, mib: int = 1) -> bytes:
     return bytes([number]) * (mib * MIB - FILE_OVERHEAD_BYTES)
 
 
-def test_bytes_that_do_not_match_the_name_are_not_kept(tmp_path: Path) -> None:
-    store = opened(tmp_path)
-    arrival = store.receive(named(b"good"), 4)
-    arrival.write(b"evil")
+def test_upload_with_digest_mismatch_is_discarded(tmp_path: Path) -> None:
+    store = open_store(tmp_path)
+    upload = store.receive(sha256_hex(b"good"), 4)
+    upload.write(b"evil")
     with pytest.raises(Conflict):
-        arrival.commit()
-    arrival.close()
+        upload.commit()
+    upload.close()
     assert list((tmp_path / "files").iterdir()) == []
 
 
-def test_a_second_arrival_does_not_change_the_sender_file_under_a_reader(tmp_path: Path) -> None:
-    store = opened(tmp_path)
+def test_second_upload_does_not_modify_sender_file_being_read(tmp_path: Path) -> None:
+    store = open_store(tmp_path)
     name = add(store, b"twice", source="lab1")
     with store.path(name).with_suffix(SENDER_SUFFIX).open() as reader:
         add(store, b"twice", source="lab2")
@@ -77,7 +77,7 @@ def test_a_second_arrival_does_not_change_the_sender_file_under_a_reader(tmp_pat
 
 
 def test_submissions_leave_space_for_results(tmp_path: Path) -> None:
-    store = opened(tmp_path)
+    store = open_store(tmp_path)
     for number in range(18):
         add(store, content(number))
     with pytest.raises(DiskFull, match="files_max"):
@@ -86,13 +86,13 @@ def test_submissions_leave_space_for_results(tmp_path: Path) -> None:
         add(store, content(number), is_result=True)
     with pytest.raises(DiskFull):
         add(store, content(20), is_result=True)
-    os.unlink(tmp_path / "files" / named(content(0)))  # As the daemon does.
+    os.unlink(tmp_path / "files" / sha256_hex(content(0)))  # As the daemon does.
     store._counted_at = 0.0
     add(store, content(20), is_result=True)
 
 
-def test_a_machine_with_a_worker_key_fills_a_quarter_at_most(tmp_path: Path) -> None:
-    store = opened(tmp_path)
+def test_machine_with_worker_key_is_limited_to_quarter_of_store(tmp_path: Path) -> None:
+    store = open_store(tmp_path)
     for number in range(5):
         add(store, content(number), source="10.0.0.7", is_result=True)
     with pytest.raises(DiskFull, match=r"a quarter of it, the most for 10\.0\.0\.7"):
@@ -100,8 +100,8 @@ def test_a_machine_with_a_worker_key_fills_a_quarter_at_most(tmp_path: Path) -> 
     add(store, content(5), source="10.0.0.8")
 
 
-def test_a_cache_removes_the_oldest_first(tmp_path: Path) -> None:
-    store = opened(tmp_path, is_cache=True)
+def test_cache_evicts_least_recently_used_first(tmp_path: Path) -> None:
+    store = open_store(tmp_path, is_cache=True)
     names = [add(store, content(number, 5)) for number in range(4)]
     for age_s, name in enumerate(names):
         os.utime(store.path(name), (0, 1000 - age_s))
@@ -112,9 +112,9 @@ def test_a_cache_removes_the_oldest_first(tmp_path: Path) -> None:
     assert [store.path(name).exists() for name in names] == [True, True, False, True]
 
 
-def test_the_files_of_a_worker_count_as_room_but_only_within_the_shares(tmp_path: Path) -> None:
-    add(opened(tmp_path), content(0, 15))
-    store = opened(tmp_path, free_min_bytes=1 << 49)
+def test_evictable_worker_files_count_as_free_disk_but_not_as_quota(tmp_path: Path) -> None:
+    add(open_store(tmp_path), content(0, 15))
+    store = open_store(tmp_path, free_min_bytes=1 << 49)
     with pytest.raises(DiskFull, match="nearly full"):
         add(store, content(1))
     store.worker_evictable_bytes = 1 << 49
@@ -123,10 +123,10 @@ def test_the_files_of_a_worker_count_as_room_but_only_within_the_shares(tmp_path
         add(store, content(2, 10))
 
 
-def test_a_full_disk_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_upload_to_full_disk_leaves_no_partial_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(DiskFull, match="nearly full"):
-        add(opened(tmp_path, free_min_bytes=1 << 49), b"")
-    store = opened(tmp_path)
+        add(open_store(tmp_path, free_min_bytes=1 << 49), b"")
+    store = open_store(tmp_path)
 
     def full(file: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
@@ -139,21 +139,21 @@ def test_a_full_disk_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.M
     add(store, content(1, 18))  # All the space is free again.
 
 
-def test_partial_files_of_a_dead_process_are_removed(tmp_path: Path) -> None:
+def test_partial_files_of_dead_process_are_removed_on_open(tmp_path: Path) -> None:
     (tmp_path / "files").mkdir()
-    arrival = Upload(opened(tmp_path).path(named(b"x")), 1, 0.0, Sender(), "head")
-    arrival.write(b"x")
-    opened(tmp_path)
+    upload = Upload(open_store(tmp_path).path(sha256_hex(b"x")), 1, 0.0, Sender(), "head")
+    upload.write(b"x")
+    open_store(tmp_path)
     assert list((tmp_path / "files").iterdir()) == []
-    arrival.close()
+    upload.close()
 
 
 def test_unreferenced_archives_are_deleted_after_an_hour(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    store, now = opened(tmp_path), time.time()
+    store, now = open_store(tmp_path), time.time()
     sent, used = add(store, b"sent"), add(store, b"used")
     result = add(store, b"result", is_result=True)
     assert store.renew(used)
-    assert not store.renew(named(b"something else"))
+    assert not store.renew(sha256_hex(b"something else"))
     assert not store.expired()
     monkeypatch.setattr(time, "time", lambda: now + UNREFERENCED_TTL_S + 10)
     assert list(store.expired()) == [sent]
@@ -165,16 +165,16 @@ def test_unreferenced_archives_are_deleted_after_an_hour(tmp_path: Path, monkeyp
     assert [name for name, _, _ in store.all()] == [used]
 
 
-def test_an_archive_that_can_never_fit_is_refused_without_a_retry(tmp_path: Path) -> None:
-    store = opened(tmp_path)
+def test_archive_that_can_never_fit_raises_too_large(tmp_path: Path) -> None:
+    store = open_store(tmp_path)
     with pytest.raises(TooLarge, match="allows 20 MiB"):
         store.receive("0" * 64, 21 * MIB, is_result=True)
     with pytest.raises(TooLarge, match="allows 5 MiB"):
         store.receive("0" * 64, 6 * MIB, is_result=True, sender=Sender(machine="lab2"))
 
 
-def test_the_limit_that_is_shown_is_the_one_that_refuses(tmp_path: Path) -> None:
-    store = opened(tmp_path)
+def test_reported_owner_quota_matches_enforced_quota(tmp_path: Path) -> None:
+    store = open_store(tmp_path)
     with ExitStack() as stack:
         for number, (user, mib) in enumerate((("ana", 4), ("bob", 10))):
             stack.callback(store.receive(f"{number:064}", mib * MIB - FILE_OVERHEAD_BYTES, sender=Sender(user)).close)
@@ -185,8 +185,8 @@ def test_the_limit_that_is_shown_is_the_one_that_refuses(tmp_path: Path) -> None
         stack.callback(store.receive("2" * 64, 2 * MIB - FILE_OVERHEAD_BYTES, sender=Sender("bob")).close)
 
 
-def test_one_user_cannot_take_the_whole_part_of_a_machine(tmp_path: Path) -> None:
-    store = opened(tmp_path)
+def test_one_user_cannot_use_entire_machine_quota(tmp_path: Path) -> None:
+    store = open_store(tmp_path)
     with ExitStack() as stack:
         stack.callback(store.receive("0" * 64, 3 * MIB, sender=Sender("bob", machine="lab2")).close)
         with pytest.raises(DiskFull, match="the share of bob"):
@@ -194,66 +194,64 @@ def test_one_user_cannot_take_the_whole_part_of_a_machine(tmp_path: Path) -> Non
         stack.callback(store.receive("2" * 64, MIB, sender=Sender("ana", machine="lab2"), is_result=True).close)
 
 
-def test_the_default_size_is_a_quarter_of_the_disk(tmp_path: Path) -> None:
+def test_default_limit_is_quarter_of_disk(tmp_path: Path) -> None:
     store = ArchiveStore(tmp_path / "files", Config())
     assert store.bytes_max == shutil.disk_usage(tmp_path).total // 4
     with pytest.raises(TooLarge, match=rf"is {store.bytes_max >> 20} MiB \(a quarter of its disk\)"):
         store.check_space(store.bytes_max, Sender("ada"))
 
 
-def add_for_copy(store: ArchiveStore, chain: str, number: int, size_mib: int) -> str:
+def add_snapshot(store: ArchiveStore, chain: str, number: int, size_mib: int) -> str:
     """Store a snapshot archive of a `resume` task. Number 0 is its result."""
     content = os.urandom(size_mib * MIB)
     sender = Sender("ana", snapshot=SnapshotId(chain * 32, f"1.1.1.1.1.{chain * 32}", number).text)
-    arrival = store.receive(named(content), len(content), sender=sender, is_result=True)
-    arrival.write(content)
-    arrival.commit()
-    arrival.close()
-    store.finish_upload(arrival)
-    return named(content)
+    upload = store.receive(sha256_hex(content), len(content), sender=sender, is_result=True)
+    upload.write(content)
+    upload.commit()
+    upload.close()
+    store.finish_upload(upload)
+    return sha256_hex(content)
 
 
-def test_a_copy_takes_the_room_of_older_copies_and_first_of_its_own(tmp_path: Path) -> None:
-    store = opened(tmp_path)
-    of_other, older, newest = (
-        add_for_copy(store, chain, number, 4) for chain, number in (("b", 1), ("a", 1), ("a", 2))
+def test_snapshot_evicts_older_snapshots_of_same_task_first(tmp_path: Path) -> None:
+    store = open_store(tmp_path)
+    of_other_task, older, newest = (
+        add_snapshot(store, chain, number, 4) for chain, number in (("b", 1), ("a", 1), ("a", 2))
     )
-    for name in (of_other, older):
+    for name in (of_other_task, older):
         store.renew(name, SPARE_UTC)
     with pytest.raises(DiskFull):
-        add_for_copy(store, "a", 3, 11)
-    new = add_for_copy(store, "a", 3, 4)
-    assert {name for name, _, _ in store.all()} == {of_other, newest, new}
+        add_snapshot(store, "a", 3, 11)
+    new = add_snapshot(store, "a", 3, 4)
+    assert {name for name, _, _ in store.all()} == {of_other_task, newest, new}
 
 
-def test_a_result_takes_the_room_only_of_its_own_copies_and_deletes_none(tmp_path: Path) -> None:
-    store = opened(tmp_path)
-    copy = add_for_copy(store, "a", 1, 8)
+def test_result_borrows_space_only_from_own_snapshots_and_deletes_none(tmp_path: Path) -> None:
+    store = open_store(tmp_path)
+    snapshot = add_snapshot(store, "a", 1, 8)
     with pytest.raises(DiskFull):
-        add_for_copy(store, "b", 0, 8)
-    result = add_for_copy(store, "a", 0, 8)
-    assert {name for name, _, _ in store.all()} == {copy, result}
+        add_snapshot(store, "b", 0, 8)
+    result = add_snapshot(store, "a", 0, 8)
+    assert {name for name, _, _ in store.all()} == {snapshot, result}
 
 
-async def test_unreferenced_copies_go_before_old_results_but_spare_copies_stay(tmp_path: Path) -> None:
-    store = opened(tmp_path)
+async def test_unreferenced_snapshots_are_evicted_before_old_results_and_spares(tmp_path: Path) -> None:
+    store = open_store(tmp_path)
     result = add(store, content(0, 16), is_result=True)
     store.renew(result, 100.0)
     store.retire(result, "results", 100.0)
     store.recount()
-    unreferenced, spare, newest = (add_for_copy(store, "a", number, 1) for number in (1, 2, 3))
+    unreferenced, spare, newest = (add_snapshot(store, "a", number, 1) for number in (1, 2, 3))
     store.renew(unreferenced, EXPIRED_UTC)
     store.renew(spare, SPARE_UTC)
     await StoreEvictor(store).refresh()
-    store.receive(named(b"new"), 4 * MIB).close()
+    store.receive(sha256_hex(b"new"), 4 * MIB).close()
     assert {name for name, _, _ in store.all()} == {spare, newest}
     assert store.path(result).exists()
 
 
-def test_an_archive_that_is_used_just_as_it_is_retired_stays_safe(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    store = opened(tmp_path)
+def test_archive_renewed_while_being_retired_stays_live(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = open_store(tmp_path)
     name = add(store, b"result", source="lab1")
     store.renew(name, 100.0)
     rename = Path.rename
@@ -269,9 +267,9 @@ def test_an_archive_that_is_used_just_as_it_is_retired_stays_safe(
     assert store.sender(name) == Sender(machine="lab1")
 
 
-def test_a_restart_removes_only_the_sender_files_without_an_archive(tmp_path: Path) -> None:
-    store = opened(tmp_path)
+def test_restart_removes_only_orphaned_sender_files(tmp_path: Path) -> None:
+    store = open_store(tmp_path)
     kept = add(store, b"kept", source="lab1")
     store.path(add(store, b"half deleted", source="lab1")).unlink()
-    opened(tmp_path)
+    open_store(tmp_path)
     assert sorted(os.listdir(tmp_path / "files")) == [kept, f"{kept}{SENDER_SUFFIX}"]

@@ -22,7 +22,7 @@ from taskd.util.formats.limits import KEPT_PER_WORKER_MAX
 
 TOTAL = DiskUsage(2000, 2000)
 USAGES = st.builds(DiskUsage, st.integers(0, 150), st.integers(1, 150))
-ROOMS = st.builds(DiskUsage, st.integers(0, 400), st.integers(0, 400))
+FREE_SPACES = st.builds(DiskUsage, st.integers(0, 400), st.integers(0, 400))
 ITEM = st.builds(
     StoredItem,
     st.just("directory"),
@@ -45,8 +45,8 @@ def evicted(items: Sequence[StoredItem], free_bytes: int, free_inodes: int = 200
     return [item.name for item in select_evictions(items, DiskState(0, TOTAL, DiskUsage(free_bytes, free_inodes)))]
 
 
-@given(st.lists(ITEM, max_size=12), ROOMS | USAGES, st.lists(ROOMS, max_size=2))
-def test_the_order(items: list[StoredItem], free: DiskUsage, needs: list[DiskUsage]) -> None:
+@given(st.lists(ITEM, max_size=12), FREE_SPACES | USAGES, st.lists(FREE_SPACES, max_size=2))
+def test_eviction_order_invariants(items: list[StoredItem], free: DiskUsage, needs: list[DiskUsage]) -> None:
     disk = DiskState(0, TOTAL, free)
     goals = [disk.threshold, *needs]
 
@@ -54,8 +54,8 @@ def test_the_order(items: list[StoredItem], free: DiskUsage, needs: list[DiskUsa
         """Return the goals that freeing `more` would reach, as (unit, amount) with unit 0 for bytes and 1 for
         inodes.
         """
-        wanted = ((unit, goal[unit]) for goal in goals for unit in (0, 1))
-        return {(unit, goal) for unit, goal in wanted if disk.free[unit] < goal <= disk.free[unit] + more[unit]}
+        targets = ((unit, goal[unit]) for goal in goals for unit in (0, 1))
+        return {(unit, goal) for unit, goal in targets if disk.free[unit] < goal <= disk.free[unit] + more[unit]}
 
     while chosen := select_evictions(items, disk, needs):
         freed = DiskUsage.total(item.usage for item in chosen)
@@ -73,11 +73,11 @@ def test_the_order(items: list[StoredItem], free: DiskUsage, needs: list[DiskUsa
     assert not reached(reclaimable_usage(items, Rank.RESULT)), "every reachable goal must be reached"
 
 
-def test_the_threshold_has_a_cap() -> None:
+def test_free_space_threshold_is_capped() -> None:
     assert [target_free_bytes(size) for size in (1000, 4 << 40)] == [100, 10 << 30]
 
 
-def test_the_owner_who_has_most_loses_the_oldest() -> None:
+def test_oldest_items_of_largest_owner_are_evicted_first() -> None:
     items = [result("bob", 50, 0, inodes=900), *(result(f"ann {number}", 40, number) for number in (1, 2, 3))]
     assert evicted(items, 190) == ["ann 1"]
     assert evicted(items, 100) == ["ann 1", "ann 2", "bob"]
@@ -86,7 +86,7 @@ def test_the_owner_who_has_most_loses_the_oldest() -> None:
     assert [item.name for item in select_surplus(items, bytes_max=169)] == ["ann 1"]
 
 
-def test_a_disk_that_fills_slowly_loses_all_results_but_no_unsaved_work() -> None:
+def test_slowly_filling_disk_evicts_all_results_but_no_unsaved_work() -> None:
     """A known limitation: see docs/explanation/limitations.md."""
     state = replace(result("ann state", 50, 0), rank=Rank.UNSAVED)
     items = [state, result("ann model", 50, 1), result("bob model", 50, 2)]
@@ -96,11 +96,11 @@ def test_a_disk_that_fills_slowly_loses_all_results_but_no_unsaved_work() -> Non
     assert items == [state]
 
 
-def test_small_results_stay_if_a_large_one_has_to_go_anyway() -> None:
+def test_small_results_are_kept_if_large_one_must_be_evicted_anyway() -> None:
     assert evicted([result("ann small", 1, 0), result("ann large", 500, 1)], 100) == ["ann large"]
 
 
-def test_no_result_goes_for_a_need_that_only_unsaved_work_could_meet() -> None:
+def test_results_are_kept_if_only_unsaved_work_could_free_enough() -> None:
     model = result("bob", 100, 0)
     state = replace(result("ann", 900, 0), rank=Rank.UNSAVED)
     disk = DiskState(0, TOTAL, DiskUsage(300, 2000))
@@ -108,19 +108,19 @@ def test_no_result_goes_for_a_need_that_only_unsaved_work_could_meet() -> None:
     assert select_evictions([model, state], disk, [DiskUsage(401)]) == []
 
 
-def test_above_the_count_short_tasks_go_first() -> None:
+def test_over_count_limit_short_tasks_are_evicted_first() -> None:
     sweep = [result(f"ann {number}", 1, number) for number in range(KEPT_PER_WORKER_MAX)]
     assert select_surplus(sweep) == []
     assert select_surplus([result("ann long", 1, -1, ran_s=9000), result("bob", 1, -1, ran_s=0), *sweep]) == sweep[:102]
 
 
-def test_above_the_count_the_owner_matters_before_the_rank() -> None:
+def test_over_count_limit_owner_takes_precedence_over_rank() -> None:
     many = [replace(result(f"ann {number}", 1, number), rank=Rank.UNSAVED) for number in range(KEPT_PER_WORKER_MAX)]
     saved = result("ann saved", 1, 0, ran_s=9000)
     assert select_surplus([result("bob", 1, -1), saved, *many]) == [saved, *many[:101]]
 
 
-def test_only_caches_go_for_room_that_is_about_to_be_free() -> None:
+def test_only_caches_are_evicted_if_pending_uploads_will_free_space() -> None:
     model = result("ann", 900, 0)
     cache = replace(result("cache", 10, 0), rank=Rank.CACHE)
     disk = DiskState(0, TOTAL, DiskUsage(0, 2000))

@@ -18,8 +18,8 @@ def file(name: str, size: int = 8000) -> Member:
     return Member(name, stat.S_IFREG | 0o644, size)
 
 
-def images(top: str, count: int = 4000) -> list[Member]:
-    return [file(f"{top}/{number:06}.jpg") for number in range(count)]
+def images(directory: str, count: int = 4000) -> list[Member]:
+    return [file(f"{directory}/{number:06}.jpg") for number in range(count)]
 
 
 def parts_of(members: Members) -> list[Members]:
@@ -32,12 +32,12 @@ def new_parts(before: Members, after: Members) -> list[Members]:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_an_edit_changes_few_parts_and_loses_no_file(seed: int) -> None:
-    chance = random.Random(seed)
-    sizes = chance.choice([[0], [100, 20_000], [10, MIB - 1, MIB, 50 * MIB]])
-    before = [file(f"set/{chance.random()}", chance.choice(sizes)) for _ in range(chance.choice([5, 40, 3000]))]
-    after = [*before, file(f"set/{chance.random()}", chance.choice(sizes))]
-    chance.shuffle(after)
+def test_adding_file_changes_few_parts_and_loses_no_file(seed: int) -> None:
+    rng = random.Random(seed)
+    sizes = rng.choice([[0], [100, 20_000], [10, MIB - 1, MIB, 50 * MIB]])
+    before = [file(f"set/{rng.random()}", rng.choice(sizes)) for _ in range(rng.choice([5, 40, 3000]))]
+    after = [*before, file(f"set/{rng.random()}", rng.choice(sizes))]
+    rng.shuffle(after)
     parts = parts_of(after)
     assert all(parts)
     assert len(parts) <= PARTS_MAX
@@ -46,7 +46,7 @@ def test_an_edit_changes_few_parts_and_loses_no_file(seed: int) -> None:
         assert len(new_parts(before, after)) <= 5
 
 
-def test_one_more_image_sends_about_an_eighth() -> None:
+def test_adding_one_image_resends_about_an_eighth() -> None:
     shares = []
     for number in range(30):
         before = images(f"set{number}")
@@ -55,7 +55,7 @@ def test_one_more_image_sends_about_an_eighth() -> None:
     assert mean(shares) < 0.16
 
 
-def test_an_edit_of_code_sends_no_large_file() -> None:
+def test_large_files_get_separate_parts_from_code() -> None:
     large = [file("model.bin", 500 * MIB), file("src/table.csv", 2 * MIB), file("src/table.db", 90 * MIB)]
     code = [file(name) for name in ("main.py", "model.py", *(f"src/{number}.py" for number in range(50)))]
     parts = parts_of([*large, *code])
@@ -70,8 +70,10 @@ def test_small_sources_share_one_archive() -> None:
 
 
 @pytest.mark.parametrize(("sent_count", "data_count"), [(3, 0), (0, 16), (5, 5), (100, 16)])
-def test_a_task_has_a_limited_number_of_archives(sent_count: int, data_count: int) -> None:
-    sources = [[file(f"{top}/{number}", 9 * MIB) for number in range(20)] for top in range(sent_count + data_count)]
+def test_archive_count_per_task_is_limited(sent_count: int, data_count: int) -> None:
+    sources = [
+        [file(f"{directory}/{number}", 9 * MIB) for number in range(20)] for directory in range(sent_count + data_count)
+    ]
     sent, data = split_into_parts(sources[:sent_count], sources[sent_count:])
     assert ARCHIVES_MAX - len(sources) < len(sent) + sum(map(len, data)) <= ARCHIVES_MAX
     assert sum(map(len, sent)) == 20 * sent_count

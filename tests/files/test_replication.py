@@ -19,7 +19,7 @@ from taskd.fileserver import replication
 from taskd.fileserver.blob_store import SENDER_SUFFIX, Sender, parse_sender
 from taskd.fileserver.main import sender_headers
 from tests.support.cluster import eventually
-from tests.support.file_nodes import Node, named
+from tests.support.file_nodes import Node, sha256_hex
 
 NODE_IDS = (1, 2, 3)
 STEPS = 25
@@ -40,7 +40,15 @@ class History:
             node.stop()
 
     def step(self) -> None:
-        steps = (self._upload, self._upload, self._submit, self._submit, self._divide, self._restart, self._lose_disk)
+        steps = (
+            self._upload,
+            self._upload,
+            self._submit,
+            self._submit,
+            self._partition,
+            self._restart,
+            self._lose_disk,
+        )
         self._random.choice(steps)()
 
     def heal(self) -> None:
@@ -50,27 +58,27 @@ class History:
         for content in surviving:
             eventually(lambda content=content: self._disks_with(content) == len(NODE_IDS))
             for node in self._nodes.values():
-                text = (node.files / f"{named(content)}{SENDER_SUFFIX}").read_text()
+                text = (node.files / f"{sha256_hex(content)}{SENDER_SUFFIX}").read_text()
                 assert parse_sender(text) == self._senders[content]
 
     def _upload(self) -> None:
         content = self._random.randbytes(100)
         sender = self._senders[content] = Sender(self._random.choice(("ana", "bob")))
         node = self._nodes[self._random.choice(self._connected)]
-        self._check(content, *node.ask("PUT", named(content), content, **sender_headers(sender)))
+        self._check(content, *node.request("PUT", sha256_hex(content), content, **sender_headers(sender)))
 
     def _submit(self) -> None:
         """Query the replica count of an earlier archive, as the leader does to decide if a new task is `replicated`."""
         if self._senders:
             content = self._random.choice(list(self._senders))
-            self._check(content, *self._nodes[self._connected[0]].ask("POST", named(content)))
+            self._check(content, *self._nodes[self._connected[0]].request("POST", sha256_hex(content)))
 
-    def _check(self, content: bytes, status: int, answer: bytes) -> None:
-        assert status in (200, 404, 503), answer
+    def _check(self, content: bytes, status: int, response: bytes) -> None:
+        assert status in (200, 404, 503), response
         if status == 200:
-            assert 1 <= json.loads(answer)["copies"] <= self._disks_with(content)
+            assert 1 <= json.loads(response)["copies"] <= self._disks_with(content)
 
-    def _divide(self) -> None:
+    def _partition(self) -> None:
         self._connect(self._random.sample(NODE_IDS, self._random.randint(1, len(NODE_IDS))))
 
     def _restart(self, *, loses_disk: bool = False) -> None:
@@ -80,7 +88,7 @@ class History:
         if loses_disk:
             shutil.rmtree(self._nodes[node_id].files)
         self._nodes[node_id] = Node(self._home, node_id, "scheduler")
-        self._tell(node_id)
+        self._send_cluster_view(node_id)
 
     def _lose_disk(self) -> None:
         self._restart(loses_disk=True)
@@ -89,12 +97,12 @@ class History:
         """Connect these schedulers, with the first as leader, and isolate each of the others."""
         self._connected = node_ids
         for node_id in NODE_IDS:
-            self._tell(node_id)
+            self._send_cluster_view(node_id)
 
-    def _tell(self, node_id: int) -> None:
+    def _send_cluster_view(self, node_id: int) -> None:
         group = self._connected if node_id in self._connected else [node_id]
         nodes = [self._nodes[each] for each in group]
-        self._nodes[node_id].tell(nodes[0], *nodes)
+        self._nodes[node_id].send_cluster_state(nodes[0], *nodes)
 
     def _disks_with(self, content: bytes) -> int:
         return sum(node.has(content) for node in self._nodes.values())
@@ -104,11 +112,11 @@ class History:
 def history(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[History]:
     monkeypatch.setattr(replication, "SYNC_INTERVAL_S", 0.2)
     monkeypatch.setattr(replication, "SYNC_RETRY_S", 0.2)
-    with closing(History(tmp_path, Random(request.param))) as made:
-        yield made
+    with closing(History(tmp_path, Random(request.param))) as new_history:
+        yield new_history
 
 
-def test_copies_are_counted_truthfully_and_repaired(history: History) -> None:
+def test_replica_counts_are_accurate_and_replicas_are_repaired(history: History) -> None:
     for _ in range(STEPS):
         history.step()
     history.heal()

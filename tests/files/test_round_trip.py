@@ -23,9 +23,9 @@ from taskd.files.copies.index import CHUNK_BYTES, DirectoryHistory, SentFile, Sn
 from taskd.files.copies.tree import chunk_digest
 from taskd.files.staging import FileTransfer, Staging
 from taskd.util.system import mounts
-from tests.support.copies import CopiedTop, DirectoryStore, content_of_tree
 from tests.support.gate import NOT_APPLICABLE
-from tests.support.stage import needs_root
+from tests.support.runner_harness import needs_root
+from tests.support.snapshots import DirectoryStore, SnapshotSandbox, content_of_tree
 
 NAMES = ("a", "b", ".hidden", "caf\udce9", "new\nline")
 
@@ -36,31 +36,31 @@ def store(tmp_path: Path) -> DirectoryStore:
 
 
 @pytest.fixture
-def first(tmp_path: Path, store: DirectoryStore) -> CopiedTop:
-    return CopiedTop(tmp_path / "first", store)
+def first(tmp_path: Path, store: DirectoryStore) -> SnapshotSandbox:
+    return SnapshotSandbox(tmp_path / "first", store)
 
 
-def write(top: Path, files: dict[str, str], modified_utc: float | None = None) -> None:
+def write(directory: Path, files: dict[str, str], modified_utc: float | None = None) -> None:
     for name, text in files.items():
-        (top / name).parent.mkdir(parents=True, exist_ok=True)
-        (top / name).write_text(text)
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(text)
         if modified_utc is not None:
-            os.utime(top / name, (modified_utc, modified_utc))
+            os.utime(directory / name, (modified_utc, modified_utc))
 
 
-def texts(top: Path) -> dict[str, str]:
-    return {str(path.relative_to(top)): path.read_text() for path in top.rglob("*") if path.is_file()}
+def texts(directory: Path) -> dict[str, str]:
+    return {str(path.relative_to(directory)): path.read_text() for path in directory.rglob("*") if path.is_file()}
 
 
-def change_something(work: Path, random: Random) -> None:
+def apply_random_change(work: Path, random: Random) -> None:
     directories = [Path(parent) for parent, _, _ in os.walk(work)]
     path, other = (random.choice(directories) / random.choice(NAMES) for _ in range(2))
-    is_plain = not path.is_symlink() and not path.is_fifo()
+    is_regular = not path.is_symlink() and not path.is_fifo()
     changes: list[Callable[[], object]] = [
-        lambda: is_plain and path.write_bytes(random.randbytes(random.choice((0, 10, 10, 5000)))),
-        lambda: is_plain and os.truncate(path, random.choice((3, CHUNK_BYTES + 1))),
-        lambda: is_plain and path.chmod(random.choice((0o700, 0o755, 0o777))),
-        lambda: is_plain and other.hardlink_to(path),
+        lambda: is_regular and path.write_bytes(random.randbytes(random.choice((0, 10, 10, 5000)))),
+        lambda: is_regular and os.truncate(path, random.choice((3, CHUNK_BYTES + 1))),
+        lambda: is_regular and path.chmod(random.choice((0o700, 0o755, 0o777))),
+        lambda: is_regular and other.hardlink_to(path),
         lambda: path.symlink_to(random.choice((*NAMES, "..", "/nonexistent/file", str(other)))),
         lambda: os.utime(path, ns=(1, random.randrange(10**18)), follow_symlinks=False),
         lambda: path.rename(other),
@@ -74,153 +74,157 @@ def change_something(work: Path, random: Random) -> None:
 
 
 @pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 60))])
-def test_each_attempt_finds_what_the_one_before_has_left(tmp_path: Path, store: DirectoryStore, seed: int) -> None:
+def test_each_attempt_restores_exact_tree_of_previous_attempt(tmp_path: Path, store: DirectoryStore, seed: int) -> None:
     random = Random(seed)
     index_name = ""
     expected = None
     for attempt in range(4):
-        top = CopiedTop(tmp_path / str(attempt), store)
-        write(top.sent, {"a": "sent", "b/a": "also sent", "b/b/b": "deep"}, 1000)
-        (top.sent / "b/.hidden").symlink_to("a")
-        top.begin(index_name)
-        assert expected in (None, content_of_tree(top.top))
+        sandbox = SnapshotSandbox(tmp_path / str(attempt), store)
+        write(sandbox.sent, {"a": "sent", "b/a": "also sent", "b/b/b": "deep"}, 1000)
+        (sandbox.sent / "b/.hidden").symlink_to("a")
+        sandbox.prepare(index_name)
+        assert expected in (None, content_of_tree(sandbox.root))
         for _ in range(3):
             for _ in range(15):
-                change_something(top.work, random)
-            store.keep_only(copy := top.copy())
-        index_name = copy.index_name
-        expected = content_of_tree(top.top)
+                apply_random_change(sandbox.work, random)
+            store.keep_only(snapshot := sandbox.take_snapshot())
+        index_name = snapshot.index_name
+        expected = content_of_tree(sandbox.root)
 
 
-def test_what_has_not_changed_is_neither_read_nor_sent_again(tmp_path: Path, first: CopiedTop) -> None:
+def test_unchanged_data_is_neither_reread_nor_resent(tmp_path: Path, first: SnapshotSandbox) -> None:
     if mounts.file_system_type(tmp_path.stat().st_dev) == "tmpfs":
         pytest.skip(NOT_APPLICABLE + "on tmpfs, all files are read again")
     (first.sent / "sent").write_bytes(os.urandom(CHUNK_BYTES))
-    first.begin()
+    first.prepare()
     (first.work / "data").write_bytes(os.urandom(3 * CHUNK_BYTES))
     write(first.work, {"sparse": "", "__pycache__/module.pyc": "x" * CHUNK_BYTES})
     os.truncate(first.work / "sparse", 1 << 30)
     time.sleep(2 * capture.TICK_NS / 1e9)
-    first.copy()
+    first.take_snapshot()
     assert first.store.sent_bytes // CHUNK_BYTES == 3
     first.read_bytes = 0
     for step in range(3 * PACKS_MERGED_ABOVE):
         write(first.work, {f"frame-{step}": str(step)})
-        copy = first.copy()
-        assert len(copy.packs) <= PACKS_MERGED_ABOVE + 2
-    second = CopiedTop(tmp_path / "second", first.store)
+        snapshot = first.take_snapshot()
+        assert len(snapshot.packs) <= PACKS_MERGED_ABOVE + 2
+    second = SnapshotSandbox(tmp_path / "second", first.store)
     shutil.copy(first.work / "sent", second.sent)
-    second.begin(copy.index_name)
-    second.copy()
+    second.prepare(snapshot.index_name)
+    second.take_snapshot()
     assert first.read_bytes + second.read_bytes < 10_000
     (second.work / "data").rename(second.work / "renamed")
     with (second.work / "renamed").open("ab") as file:
         file.write(b"more")
-    second.copy()
+    second.take_snapshot()
     assert (first.store.sent_bytes // CHUNK_BYTES, (second.work / "sparse").stat().st_blocks) == (3, 0)
 
 
-def test_the_holes_of_all_sparse_files_are_bounded_together(first: CopiedTop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_total_hole_size_of_sparse_files_is_limited(first: SnapshotSandbox, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(capture, "HOLE_BYTES_MAX", 5 * CHUNK_BYTES // 2)
-    first.begin()
+    first.prepare()
     (first.work / "dense").write_bytes(os.urandom(3 * CHUNK_BYTES))
     write(first.work, {"a": "", "b": "", "c": ""})
     os.truncate(first.work / "a", CHUNK_BYTES)
     os.truncate(first.work / "b", CHUNK_BYTES)
-    first.copy()
+    first.take_snapshot()
     os.truncate(first.work / "c", CHUNK_BYTES)
     with pytest.raises(TaskdError, match="its sparse files"):
-        first.copy()
+        first.take_snapshot()
 
 
-def test_a_pack_that_the_store_has_lost_is_sent_again(tmp_path: Path, first: CopiedTop) -> None:
-    first.begin()
+def test_pack_lost_by_store_is_resent(tmp_path: Path, first: SnapshotSandbox) -> None:
+    first.prepare()
     write(first.work, {"model": "1"})
-    first.store.release(*first.copy().packs)
-    second = CopiedTop(tmp_path / "second", first.store)
-    second.begin(first.copy().index_name)
+    first.store.release(*first.take_snapshot().packs)
+    second = SnapshotSandbox(tmp_path / "second", first.store)
+    second.prepare(first.take_snapshot().index_name)
     assert texts(second.work) == {"model": "1"}
 
 
-def test_large_files_without_a_pack_of_their_own_are_copied_too(
-    tmp_path: Path, first: CopiedTop, monkeypatch: pytest.MonkeyPatch
+def test_large_files_beyond_dedicated_pack_limit_are_snapshotted(
+    tmp_path: Path, first: SnapshotSandbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(chunks, "DEDICATED_PACK_BYTES_MIN", 100)
-    first.begin()
+    first.prepare()
     write(first.work, {f"shard-{number}": str(number) * 100 for number in range(chunks.DEDICATED_PACKS_MAX + 2)})
     write(first.work, {"log": "small"})
-    copy = first.copy()
-    assert len(copy.packs) == chunks.DEDICATED_PACKS_MAX + 1
-    second = CopiedTop(tmp_path / "second", first.store)
-    second.begin(copy.index_name)
+    snapshot = first.take_snapshot()
+    assert len(snapshot.packs) == chunks.DEDICATED_PACKS_MAX + 1
+    second = SnapshotSandbox(tmp_path / "second", first.store)
+    second.prepare(snapshot.index_name)
     assert texts(second.work) == texts(first.work)
 
 
-def test_only_packs_that_no_complete_copy_names_are_released(first: CopiedTop) -> None:
-    first.begin()
+def test_only_packs_unreferenced_by_complete_snapshots_are_released(first: SnapshotSandbox) -> None:
+    first.prepare()
     write(first.work, {"model": "1"})
-    older = first.copy()
+    older = first.take_snapshot()
     write(first.work, {"model": "22"})
     first.capture.read_ahead(first.store)
     first.chunks.store_spool(first.store)
     write(first.work, {"model": "333"})
-    newer = first.copy()
+    newer = first.take_snapshot()
     assert set(os.listdir(first.store.path)) == {older.index_name, *older.packs, newer.index_name, *newer.packs}
 
 
 @pytest.mark.parametrize("part", ["index", "pack"])
-def test_no_attempt_starts_from_a_copy_that_is_cut_off(tmp_path: Path, first: CopiedTop, part: str) -> None:
-    first.begin()
+def test_restore_from_truncated_snapshot_fails(tmp_path: Path, first: SnapshotSandbox, part: str) -> None:
+    first.prepare()
     write(first.work, {"model": "weights"})
-    copy = first.copy()
-    path = first.store.path / (copy.index_name if part == "index" else copy.packs[0])
+    snapshot = first.take_snapshot()
+    path = first.store.path / (snapshot.index_name if part == "index" else snapshot.packs[0])
     os.truncate(path, path.stat().st_size - 1)
     with pytest.raises(ProtocolError):
-        CopiedTop(tmp_path / "second", first.store).begin(copy.index_name)
+        SnapshotSandbox(tmp_path / "second", first.store).prepare(snapshot.index_name)
 
 
-def test_a_writer_that_was_not_paused_is_noticed(first: CopiedTop) -> None:
-    first.begin()
+def test_unpaused_writer_is_detected(first: SnapshotSandbox) -> None:
+    first.prepare()
     first.capture.capture()
     write(first.work, {"model": "1"})
     with pytest.raises(TaskdError, match="cannot be paused"):
         first.capture.require_unchanged()
 
 
-def test_a_small_disk_is_enough_except_in_a_pause(first: CopiedTop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_small_spool_disk_suffices_except_while_task_is_paused(
+    first: SnapshotSandbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(ChunkSet, "_free_bytes", lambda _: 4 * CHUNK_BYTES)
-    first.begin()
+    first.prepare()
     (first.work / "data").write_bytes(os.urandom(3 * CHUNK_BYTES))
     with pytest.raises(SpoolFull):
         first.capture.capture()
     assert first.store.sent_bytes == 0
-    assert len(first.copy().packs) == 3
+    assert len(first.take_snapshot().packs) == 3
 
 
 @pytest.mark.parametrize("start", ["copy", "directory"])
-def test_edits_apply_only_to_files_that_the_task_has_not_written(tmp_path: Path, first: CopiedTop, start: str) -> None:
+def test_edits_apply_only_to_files_that_task_has_not_written(
+    tmp_path: Path, first: SnapshotSandbox, start: str
+) -> None:
     sent = ("train.py", "old/module.py", "touched", "model", "config", "database", "consumed", "becomes-directory")
     write(first.sent, dict.fromkeys(sent, "first"), 1000)
     write(first.sent, {"reverted": "first"}, 1000)
-    first.begin()
+    first.prepare()
     write(first.work, {"epoch-1/weights": "1"}, 2000)
-    first.copy()
+    first.take_snapshot()
     shutil.rmtree(first.work / "epoch-1")
     (first.work / "consumed").unlink()
     write(first.work, dict.fromkeys(("touched", "model", "config", "database", "epoch-2/weights"), "task"), 3000)
     write(first.work, {"synced.out": "task", "reverted": "task"}, 3000)
     (first.work / "latest").symlink_to("epoch-2")
-    copy = first.copy()
+    snapshot = first.take_snapshot()
 
-    second = first if start == "directory" else CopiedTop(tmp_path / "second", first.store)
+    second = first if start == "directory" else SnapshotSandbox(tmp_path / "second", first.store)
     write(
         second.sent, {"train.py": "mended", "config": "mended", "new.py": "new", "becomes-directory/file": "new"}, 500
     )
     write(second.sent, {"touched": "first", "reverted": "first", "consumed": "first", "latest/weights": "1"}, 4000)
     write(second.sent, {"model": "fetched", "epoch-1/weights": "1", "synced.out": "older", "of-other-task": "x"}, 2000)
     write(second.sent, {FETCHED_LIST: '{"model": true, "epoch-1/weights": true, "of-other-task": false}'})
-    began_s = time.time()
-    laid = second.begin(copy.index_name if start == "copy" else "")
+    started_utc = time.time()
+    overlay_result = second.prepare(snapshot.index_name if start == "copy" else "")
     assert texts(second.work) == {
         "train.py": "mended",
         **dict.fromkeys(("reverted", "config"), "task"),
@@ -228,8 +232,13 @@ def test_edits_apply_only_to_files_that_the_task_has_not_written(tmp_path: Path,
         **dict.fromkeys(("touched", "model", "database", "epoch-2/weights", "synced.out"), "task"),
     }
     assert not {"old", "epoch-1"} & set(os.listdir(second.work))
-    assert (second.work / "train.py").stat().st_mtime >= began_s
-    assert sorted(laid.withheld) == [b"work/config", b"work/latest/weights", b"work/of-other-task", b"work/synced.out"]
+    assert (second.work / "train.py").stat().st_mtime >= started_utc
+    assert sorted(overlay_result.withheld) == [
+        b"work/config",
+        b"work/latest/weights",
+        b"work/of-other-task",
+        b"work/synced.out",
+    ]
 
 
 @pytest.mark.parametrize(
@@ -247,64 +256,64 @@ def test_edits_apply_only_to_files_that_the_task_has_not_written(tmp_path: Path,
         ("src/built.so", "src/new.py", True),
     ],
 )
-def test_no_file_is_added_next_to_the_output_of_the_task(
-    first: CopiedTop, of_task: str, new: str, is_added: bool
+def test_new_sent_files_are_not_added_next_to_task_output(
+    first: SnapshotSandbox, of_task: str, new: str, is_added: bool
 ) -> None:
     code = {"src/old.py": "", "src/inner/old.py": ""}
     write(first.sent, code)
-    first.begin()
+    first.prepare()
     write(first.work, {of_task: "task"})
     write(first.sent, {**code, new: "local"})
-    withheld = first.begin().withheld
+    withheld = first.prepare().withheld
     assert ((first.work / new).exists(), withheld) == (is_added, [] if is_added else [f"work/{new}".encode()])
 
 
-def test_a_withheld_file_stays_out_when_the_task_deletes_its_own(first: CopiedTop) -> None:
-    first.begin()
+def test_withheld_file_stays_excluded_after_task_deletes_its_version(first: SnapshotSandbox) -> None:
+    first.prepare()
     write(first.work, {"last": "90"})
     write(first.sent, {"last": "1"})
-    first.begin()
+    first.prepare()
     (first.work / "last").unlink()
-    first.begin()
+    first.prepare()
     assert texts(first.work) == {}
 
 
-def test_a_restore_keeps_the_order_of_change_times(tmp_path: Path, first: CopiedTop) -> None:
-    first.begin()
+def test_restore_preserves_ctime_order(tmp_path: Path, first: SnapshotSandbox) -> None:
+    first.prepare()
     models = [f"epoch-{epoch}/model" for epoch in (3, 1, 4, 2, 5)]
     for model in models:
         write(first.work, {model: "weights"}, modified_utc=1000)  # as `shutil.copy2` would
         write(first.work, {f"{model}-sample-{number}": "" for number in range(150)})
         time.sleep(0.05)
-    second = CopiedTop(tmp_path / "second", first.store)
-    second.begin(first.copy().index_name)
+    second = SnapshotSandbox(tmp_path / "second", first.store)
+    second.prepare(first.take_snapshot().index_name)
     if not first.capture._has_reliable_times:
         pytest.skip(f"{NOT_APPLICABLE}: snapshots of this file system have no change times")
     changed_ns = [(second.work / model).stat().st_ctime_ns for model in models]
     assert changed_ns == sorted(set(changed_ns))
 
 
-def test_mended_code_arrives_in_a_directory_that_the_task_has_made_read_only(first: CopiedTop) -> None:
+def test_fixed_code_is_written_to_directory_made_read_only_by_task(first: SnapshotSandbox) -> None:
     write(first.sent, {"src/train.py": "first"})
-    first.begin()
+    first.prepare()
     (first.work / "src").chmod(0o555)
     write(first.sent, {"src/train.py": "mended"})
     (first.sent / "src/empty").mkdir()
-    first.begin()
+    first.prepare()
     assert texts(first.work) == {"src/train.py": "mended"}
     assert (first.work / "src/empty").is_dir()
     assert stat.S_IMODE((first.work / "src").stat().st_mode) == 0o555
 
 
-def test_a_file_of_the_task_is_not_replaced_by_a_sent_directory(first: CopiedTop) -> None:
-    first.begin()
+def test_sent_directory_does_not_replace_task_file(first: SnapshotSandbox) -> None:
+    first.prepare()
     write(first.work, {"model": "weights"})
     write(first.sent, {"model/layers/dense.py": "code"})
-    assert first.begin().withheld == [b"work/model/layers/dense.py"]
+    assert first.prepare().withheld == [b"work/model/layers/dense.py"]
     assert texts(first.work) == {"model": "weights"}
 
 
-def test_new_data_replaces_the_old_link_but_not_a_file_of_the_task(tmp_path: Path) -> None:
+def test_new_data_replaces_old_symlink_but_not_task_file(tmp_path: Path) -> None:
     write(tmp_path, {"cache/old": "old", "cache/new": "new", "work/rewritten": "task"})
     (tmp_path / "work/linked").symlink_to(tmp_path / "cache/old")
     staging = Staging(FileTransfer(socket="", key=""), str(tmp_path / "work"), names={}, on_bytes=lambda _: None)
@@ -327,7 +336,9 @@ LINK_OUT = TreeNode(stat.S_IFLNK | 0o777, 0, 0, 3, 0, b"../../../outside")
         {b"work/out": LINK_OUT},
     ],
 )
-def test_a_hostile_copy_changes_nothing_outside(tmp_path: Path, first: CopiedTop, nodes: dict[bytes, TreeNode]) -> None:
+def test_malicious_snapshot_cannot_write_outside_sandbox(
+    tmp_path: Path, first: SnapshotSandbox, nodes: dict[bytes, TreeNode]
+) -> None:
     write(tmp_path / "outside", {"victim": "mine"})
     before = content_of_tree(tmp_path / "outside")
     victim = SentFile(FILE.mode, chunk_digest(b"mine"), 0)
@@ -335,18 +346,18 @@ def test_a_hostile_copy_changes_nothing_outside(tmp_path: Path, first: CopiedTop
     data = msgspec.msgpack.encode(SnapshotIndex("", history, {b"work": DIRECTORY} | nodes, {}))
     write(first.sent, {"out/planted": "sent"})
     with suppress(ProtocolError):
-        first.begin(first.store.put(len(data), lambda file: file.write(data)))
+        first.prepare(first.store.put(len(data), lambda file: file.write(data)))
     assert content_of_tree(tmp_path / "outside") == before
     assert not (first.work / "device").exists()
 
 
-def test_former_paths_lead_to_the_new_directory(tmp_path: Path) -> None:
+def test_former_paths_link_to_new_directory(tmp_path: Path) -> None:
     new, missing, stale = (tmp_path / root / "owner-chain" for root in ("new", "missing", "stale"))
     write(new, {"work/model": "new"})
     write(stale, {"work/model": "old"})
     former = FormerPaths(str(new), map(bytes, (missing, stale, new, tmp_path / "foreign")))
     former.link()
-    assert [(top / "work/model").read_text() for top in (missing, stale)] == ["new", "new"]
+    assert [(path / "work/model").read_text() for path in (missing, stale)] == ["new", "new"]
     shutil.rmtree(stale)
     assert (former.find_unsafe_path(), (stale / "work/model").read_text()) == ("", "new")
     shutil.rmtree(stale)
@@ -356,7 +367,7 @@ def test_former_paths_lead_to_the_new_directory(tmp_path: Path) -> None:
     assert sorted(os.listdir(tmp_path)) == ["new", "stale"]
 
 
-def test_a_directory_at_a_former_path_is_put_back(tmp_path: Path) -> None:
+def test_directory_at_former_path_is_restored(tmp_path: Path) -> None:
     new, old = (tmp_path / root / "owner-chain" for root in ("new", "old"))
     write(new, {"work/model": "new"})
     write(old, {"work/model": "old"})
@@ -367,7 +378,7 @@ def test_a_directory_at_a_former_path_is_put_back(tmp_path: Path) -> None:
 
 
 @needs_root
-def test_a_former_path_below_a_directory_that_another_user_has_squatted_is_refused(tmp_path: Path) -> None:
+def test_former_path_under_directory_squatted_by_another_user_is_rejected(tmp_path: Path) -> None:
     write(tmp_path, {"new/owner-chain/work/model": "new"})
     squatted = tmp_path / "open/state"
     squatted.mkdir(parents=True)

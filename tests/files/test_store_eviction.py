@@ -14,7 +14,7 @@ from taskd.errors import DiskFull
 from taskd.fileserver.blob_store import ArchiveStore, EvictableArchive
 from taskd.fileserver.eviction import WORKER_STEP_BYTES, WORKER_TRIES, EvictionQueue, StoreEvictor
 from taskd.fileserver.local_worker import LocalWorker, ReclaimSpaceRequest, ReclaimSpaceResponse
-from tests.support.file_nodes import named
+from tests.support.file_nodes import sha256_hex
 
 OWNERS = st.sampled_from(["ana", "bob", "cleo"])
 SIZES = st.integers(1, 100)
@@ -24,32 +24,32 @@ ARCHIVES = st.builds(
 
 
 @given(st.lists(ARCHIVES), st.dictionaries(OWNERS, SIZES))
-def test_the_owner_who_has_most_loses_the_oldest_and_states_first(
+def test_largest_owner_is_evicted_first_states_before_results_oldest_first(
     left: list[EvictableArchive], safe: dict[str, int]
 ) -> None:
     queue = EvictionQueue(left)
     while left:
-        has = Counter(safe)
+        usage = Counter(safe)
         for archive in left:
-            has[archive.owner] += archive.size_bytes
+            usage[archive.owner] += archive.size_bytes
         evicted = queue.pop(safe)
         left.remove(evicted)
-        assert all(has[other.owner] <= has[evicted.owner] for other in left)
-        own = [other for other in left if other.owner == evicted.owner]
-        assert evicted.kind == "states" or all(other.kind == "results" for other in own)
-        assert all(other.finished_utc >= evicted.finished_utc for other in own if other.kind == evicted.kind)
+        assert all(usage[other.owner] <= usage[evicted.owner] for other in left)
+        same_owner = [other for other in left if other.owner == evicted.owner]
+        assert evicted.kind == "states" or all(other.kind == "results" for other in same_owner)
+        assert all(other.finished_utc >= evicted.finished_utc for other in same_owner if other.kind == evicted.kind)
     assert not queue
 
 
-async def test_an_upload_evicts_only_for_the_bytes_that_have_arrived(tmp_path: Path) -> None:
+async def test_upload_evicts_only_for_bytes_received(tmp_path: Path) -> None:
     store = ArchiveStore(tmp_path, Config(NodeSection(files_max=1_000_000)))
-    old = named(bytes(600_000))
+    old = sha256_hex(bytes(600_000))
     store.path(old).write_bytes(bytes(600_000))
     store.renew(old, 100.0)
     store.retire(old, "results", 100.0)
     evictor = StoreEvictor(store)
     await evictor.refresh()
-    upload = store.receive(named(b"new"), 800_000)
+    upload = store.receive(sha256_hex(b"new"), 800_000)
     for is_kept in (True, False):
         await evictor.reclaim_space(300_000)
         upload.write(bytes(300_000))
@@ -57,30 +57,32 @@ async def test_an_upload_evicts_only_for_the_bytes_that_have_arrived(tmp_path: P
     upload.close()
 
 
-async def test_an_upload_asks_the_worker_for_one_step_and_ends_if_no_room_is_made(tmp_path: Path) -> None:
+async def test_upload_requests_worker_space_in_steps_and_fails_if_none_is_freed(tmp_path: Path) -> None:
     reserve_bytes = 1 << 49
-    asked_bytes = []
+    requested_bytes = []
 
-    def answer_without_deleting(request: ReclaimSpaceRequest) -> None:
-        asked_bytes.append(request.free_bytes)
+    def reply_without_evicting(request: ReclaimSpaceRequest) -> None:
+        requested_bytes.append(request.free_bytes)
         worker.on_response(ReclaimSpaceResponse(request, evictable_bytes=1 << 50))
 
-    worker = LocalWorker(answer_without_deleting)
+    worker = LocalWorker(reply_without_evicting)
     store = ArchiveStore(tmp_path, Config(scheduler=SchedulerSection(free_disk_min_bytes=reserve_bytes)))
     evictor = StoreEvictor(store, worker)
     await evictor.update_worker_evictable_bytes(store.bytes_max + 1)
-    assert not asked_bytes, "no eviction can make this upload fit"
+    assert not requested_bytes, "no eviction can make this upload fit"
     await evictor.update_worker_evictable_bytes(store.bytes_max)
     with pytest.raises(DiskFull):
         await evictor.reclaim_from_worker(1000, missing_bytes=1 << 40)
-    assert asked_bytes == [0] + [reserve_bytes + WORKER_STEP_BYTES] * WORKER_TRIES
+    assert requested_bytes == [0] + [reserve_bytes + WORKER_STEP_BYTES] * WORKER_TRIES
 
 
-def test_the_files_of_a_worker_are_promised_to_only_one_upload(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_evictable_worker_space_is_reserved_for_only_one_upload(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     store = ArchiveStore(tmp_path, Config())
     monkeypatch.setattr(store, "usable_disk_bytes", lambda: 0)
     store.worker_evictable_bytes = 1_000_000
-    first = store.receive(named(b"first"), 800_000)
+    first = store.receive(sha256_hex(b"first"), 800_000)
     with pytest.raises(DiskFull):
-        store.receive(named(b"second"), 800_000)
+        store.receive(sha256_hex(b"second"), 800_000)
     first.close()

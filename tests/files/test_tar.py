@@ -20,16 +20,16 @@ from taskd.files.tar import NS_PER_S, Header
 from tests.support.packing import write_paths
 
 FLAGS = {stat.S_IFREG: tarfile.REGTYPE, stat.S_IFDIR: tarfile.DIRTYPE, stat.S_IFLNK: tarfile.SYMTYPE}
-steps = st.one_of(
+components = st.one_of(
     st.text("ab c", min_size=1, max_size=99),
     st.text(st.characters(exclude_characters="/\0", exclude_categories=["Cs"]), min_size=1),
     st.just("caf\udce9"),
 )
-names = st.lists(steps, min_size=1, max_size=4).map("/".join)
+names = st.lists(components, min_size=1, max_size=4).map("/".join)
 
 
 @st.composite
-def some_header(draw: st.DrawFn) -> Header:
+def random_header(draw: st.DrawFn) -> Header:
     kind = draw(st.sampled_from(list(FLAGS)))
     size = draw(st.sampled_from([0, 1, 513, 8**11 - 1, 8**11, 1 << 50])) if kind == stat.S_IFREG else 0
     modified_ns = draw(st.integers(0, 8**11 - 1)) * NS_PER_S + draw(st.sampled_from([0, 1, 500_000_000]))
@@ -37,7 +37,7 @@ def some_header(draw: st.DrawFn) -> Header:
     return Header(draw(names), kind | draw(st.integers(0, 0o777)), size, modified_ns, target)
 
 
-@given(some_header())
+@given(random_header())
 def test_tarfile_reads_what_we_write(header: Header) -> None:
     assert next(tar.headers(io.BytesIO(tar.encode(header)))) == header
     with tarfile.open(fileobj=io.BytesIO(tar.encode(header)), mode="r:", encoding="utf-8") as reader:
@@ -48,7 +48,7 @@ def test_tarfile_reads_what_we_write(header: Header) -> None:
     assert info.mtime == pytest.approx(header.modified_ns / NS_PER_S, abs=1e-5)
 
 
-@given(some_header(), st.sampled_from([tarfile.PAX_FORMAT, tarfile.GNU_FORMAT, tarfile.USTAR_FORMAT]))
+@given(random_header(), st.sampled_from([tarfile.PAX_FORMAT, tarfile.GNU_FORMAT, tarfile.USTAR_FORMAT]))
 def test_we_read_what_tarfile_writes(header: Header, form: int) -> None:
     header.modified_ns -= header.modified_ns % NS_PER_S
     info = tarfile.TarInfo(header.name)
@@ -66,11 +66,13 @@ def test_we_read_what_tarfile_writes(header: Header, form: int) -> None:
     assert read == header
 
 
-@given(some_header(), st.lists(st.tuples(st.integers(0, 1535), st.integers(0, 255)), min_size=1), st.booleans())
-def test_damage_raises_only_our_error(header: Header, changes: list[tuple[int, int]], mends_checksum: bool) -> None:
+@given(random_header(), st.lists(st.tuples(st.integers(0, 1535), st.integers(0, 255)), min_size=1), st.booleans())
+def test_corrupt_header_raises_only_protocol_error(
+    header: Header, changes: list[tuple[int, int]], mends_checksum: bool
+) -> None:
     data = bytearray(tar.encode(header))
-    for place, value in changes:
-        data[place % len(data)] = value
+    for offset, value in changes:
+        data[offset % len(data)] = value
     if mends_checksum:
         data[148:156] = b"%06o\0 " % (sum(data[:148]) + 256 + sum(data[156:512]))
     with pytest.raises(ProtocolError):  # The end-of-archive marker is always missing.
@@ -78,7 +80,7 @@ def test_damage_raises_only_our_error(header: Header, changes: list[tuple[int, i
 
 
 @pytest.mark.parametrize("form", ["gnu", "oldgnu", "pax", "ustar"])
-def test_files_pass_through_gnu_tar(tmp_path: Path, form: str) -> None:
+def test_files_round_trip_through_gnu_tar(tmp_path: Path, form: str) -> None:
     contents = {f"set/{'d' * 90}/{'f' * 90}": b"deep", os.fsdecode(b"set/caf\xe9"): b"x" * 513, "set/größe": b""}
     for name, content in contents.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)

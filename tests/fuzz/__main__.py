@@ -13,46 +13,46 @@ from collections.abc import Iterable
 from random import Random
 
 from tests.fuzz.mutate import Mutator
-from tests.fuzz.targets import Tally, play_session, play_world
+from tests.fuzz.targets import FuzzCounters, fuzz_cluster, fuzz_session
 
-SESSION_FRAMES, WORLD_FRAMES = 60, 300
+SESSION_FRAMES, CLUSTER_FRAMES = 60, 300
 HANG_S = 60.0  # A run takes milliseconds, so one that takes this long has hung.
 
 
-def play(seed: int) -> Tally:
+def run_seed(seed: int) -> FuzzCounters:
     """Run one seed, which also determines whether sessions or a whole cluster are fuzzed."""
-    tally = Tally()
+    counters = FuzzCounters()
     random = Random(seed)
     faulthandler.dump_traceback_later(HANG_S, exit=True)
     try:
         if seed % 25:
             for _ in range(10):
-                play_session(Mutator(random), tally, SESSION_FRAMES)
+                fuzz_session(Mutator(random), counters, SESSION_FRAMES)
         else:
-            play_world(random, tally, WORLD_FRAMES, with_scheduler=seed % 50 == 0)
+            fuzz_cluster(random, counters, CLUSTER_FRAMES, with_scheduler=seed % 50 == 0)
     except BaseException:
         print(f"seed {seed} fails: python -m tests.fuzz --seed {seed} --count 1", file=sys.stderr, flush=True)
         raise
     finally:
         faulthandler.cancel_dump_traceback_later()
-    return tally
+    return counters
 
 
-def run(seed: int, count: int, jobs: int = 1) -> Tally:
+def run(seed: int, count: int, jobs: int = 1) -> FuzzCounters:
     """Run consecutive seeds starting at `seed` until `count` frames have been fed."""
     if jobs == 1:
-        return _gather(map(play, range(seed, seed + count)), count)
+        return _sum_counters(map(run_seed, range(seed, seed + count)), count)
     with multiprocessing.Pool(jobs) as pool:
-        return _gather(pool.imap_unordered(play, range(seed, seed + count), chunksize=4), count)
+        return _sum_counters(pool.imap_unordered(run_seed, range(seed, seed + count), chunksize=4), count)
 
 
-def _gather(tallies: Iterable[Tally], count: int) -> Tally:
-    total = Tally()
-    for tally in tallies:
-        total.frames += tally.frames
-        total.refused += tally.refused
-        for name, taken in tally.taken.items():
-            total.taken[name] = total.taken.get(name, 0) + taken
+def _sum_counters(all_counters: Iterable[FuzzCounters], count: int) -> FuzzCounters:
+    total = FuzzCounters()
+    for counters in all_counters:
+        total.frames += counters.frames
+        total.rejected += counters.rejected
+        for name, accepted in counters.accepted.items():
+            total.accepted[name] = total.accepted.get(name, 0) + accepted
         if total.frames >= count:
             break
     return total
@@ -65,11 +65,15 @@ def main() -> None:
     parser.add_argument("--jobs", type=int, default=1)
     arguments = parser.parse_args()
     print(f"seed {arguments.seed}", flush=True)
-    begun = time.perf_counter()
-    tally = run(arguments.seed, arguments.count, arguments.jobs)
-    seconds = time.perf_counter() - begun
-    print(f"{tally.frames} frames in {seconds:.0f} s, {tally.frames / seconds:.0f} per second; 0 crashes, 0 hangs")
-    print(f"{tally.refused} rejected; accepted: {', '.join(f'{name} {n}' for name, n in sorted(tally.taken.items()))}")
+    started_at = time.perf_counter()
+    counters = run(arguments.seed, arguments.count, arguments.jobs)
+    seconds = time.perf_counter() - started_at
+    print(
+        f"{counters.frames} frames in {seconds:.0f} s, {counters.frames / seconds:.0f} per second; 0 crashes, 0 hangs"
+    )
+    print(
+        f"{counters.rejected} rejected; accepted: {', '.join(f'{name} {n}' for name, n in sorted(counters.accepted.items()))}"
+    )
 
 
 if __name__ == "__main__":

@@ -31,7 +31,7 @@ class Mutator:
         self, random: Random, samples: tuple[msg.Message, ...] = ONE_OF_EACH, *, is_gentle: bool = False
     ) -> None:
         self.random = random
-        self.words: list[Any] = []
+        self.dictionary: list[Any] = []
         self._is_gentle = is_gentle
         self._trees = [msgspec.msgpack.decode(encode(message)[4:]) for message in samples]
 
@@ -40,7 +40,7 @@ class Mutator:
         random = self.random
         tree = _copy(random.choice(self._trees))
         for _ in range(random.choice((1, 1, 2, 3, 4) if self._is_gentle else (0, 1, 1, 1, 2, 2, 3, 8))):
-            tree = self._change(tree)
+            tree = self._mutate(tree)
         return tree
 
     def frame(self) -> bytes:
@@ -50,61 +50,65 @@ class Mutator:
         size = len(body)
         if not self._is_gentle and random.random() < 0.15:
             for _ in range(random.randint(1, 4)):
-                self._damage(body)
+                self._corrupt_bytes(body)
             size = len(body)
         if not self._is_gentle and random.random() < 0.03:
             size = random.choice((0, 1, size + 1, max(size - 1, 0), 16 << 20, (16 << 20) + 1, (1 << 32) - 1))
         return size.to_bytes(4, "big") + bytes(body)
 
-    def _damage(self, body: bytearray) -> None:
+    def _corrupt_bytes(self, body: bytearray) -> None:
         random = self.random
-        place = random.randrange(len(body) + 1)
+        index = random.randrange(len(body) + 1)
         kind = random.randrange(4)
         if kind == 0 and body:
-            body[place % len(body)] ^= 1 << random.randrange(8)
+            body[index % len(body)] ^= 1 << random.randrange(8)
         elif kind == 1:
-            body[place:place] = random.randbytes(random.randint(1, 6))
+            body[index:index] = random.randbytes(random.randint(1, 6))
         elif kind == 2:
-            del body[place : place + random.randint(1, 8)]
+            del body[index : index + random.randint(1, 8)]
         else:
-            body[place:place] = random.choice((b"\xdd\xff\xff\xff\xff", b"\xdf\xff\xff\xff\xff", b"\x91" * 600))
+            body[index:index] = random.choice((b"\xdd\xff\xff\xff\xff", b"\xdf\xff\xff\xff\xff", b"\x91" * 600))
 
-    def _change(self, tree: Any) -> Any:
+    def _mutate(self, tree: Any) -> Any:
         """Mutate one random node of `tree` in place and return the tree."""
         random = self.random
         path: list[tuple[list[Any], int]] = []
-        here = tree
-        while isinstance(here, list) and here and (len(path) < 1 or random.random() < 0.75):
-            place = random.randrange(len(here))
-            path.append((here, place))
-            here = here[place]
+        node = tree
+        while isinstance(node, list) and node and (len(path) < 1 or random.random() < 0.75):
+            index = random.randrange(len(node))
+            path.append((node, index))
+            node = node[index]
         if not path:
             return tree
-        parent, place = path[-1]
-        if place == 0 and len(path) == 1 and self._is_gentle:
+        parent, index = path[-1]
+        if index == 0 and len(path) == 1 and self._is_gentle:
             return tree
         kind = random.randrange(60 if self._is_gentle else 8)
         if kind <= 3 or kind >= 8:
-            parent[place] = self._other(parent[place])
+            parent[index] = self._similar_value(parent[index])
         elif kind == 4:
-            parent.insert(place, _copy(parent[place]))
+            parent.insert(index, _copy(parent[index]))
         elif kind == 5:
-            del parent[place]
+            del parent[index]
         elif kind == 6:
-            parent[place] = self._piece()
+            parent[index] = self._random_subtree()
         else:
-            parent[place] = [_copy(parent[place])] * random.choice((0, 1, 2, 50))
+            parent[index] = [_copy(parent[index])] * random.choice((0, 1, 2, 50))
         return tree
 
-    def _other(self, value: Any) -> Any:
+    def _similar_value(self, value: Any) -> Any:
         """Return another value of the same type, possibly from the dictionary."""
         random = self.random
-        if self.words and random.random() < 0.6:
-            alike = [word for word in random.sample(self.words, min(8, len(self.words))) if type(word) is type(value)]
+        if self.dictionary and random.random() < 0.6:
+            candidates = [
+                word
+                for word in random.sample(self.dictionary, min(8, len(self.dictionary)))
+                if type(word) is type(value)
+            ]
             if isinstance(value, list):
-                alike = [word for word in alike if len(word) == len(value)]
-            if alike:
-                return _copy(alike[0])
+                candidates = [word for word in candidates if len(word) == len(value)]
+            if candidates:
+                return _copy(candidates[0])
         if isinstance(value, bool) or value is None:
             return random.choice((True, False, None, 0))
         if isinstance(value, int):
@@ -116,17 +120,17 @@ class Mutator:
             return random.choice(TEXTS)
         if isinstance(value, bytes):
             return random.choice(BYTES)
-        return [] if self._is_gentle else self._piece()
+        return [] if self._is_gentle else self._random_subtree()
 
-    def _piece(self) -> Any:
+    def _random_subtree(self) -> Any:
         """Return a subtree of a random sample message, or a value of arbitrary type."""
         random = self.random
         if random.random() < 0.3:
             return random.choice((*NUMBERS[:8], *TEXTS[:3], None, [], {}, {"a": 1}, b"x", 1.5, [[[]]]))
-        here = random.choice(self._trees)
-        while isinstance(here, list) and here and random.random() < 0.8:
-            here = random.choice(here)
-        return _copy(here)
+        node = random.choice(self._trees)
+        while isinstance(node, list) and node and random.random() < 0.8:
+            node = random.choice(node)
+        return _copy(node)
 
 
 def _copy(tree: Any) -> Any:

@@ -26,7 +26,7 @@ from pathlib import Path
 from threading import Timer
 
 from tests.guest.disk import make_disk
-from tests.support.machine import debian_root, why_impossible
+from tests.support.machine import boot_skip_reason, debian_root
 
 ROOT = Path(__file__).parents[2]
 CACHE = ROOT / ".guest"
@@ -61,24 +61,26 @@ _ESCAPE = re.compile(r"\x1b(\[[0-9;?]*[a-zA-Z]|c)")  # Escape sequences with whi
 MARK = "THE TESTS OF THE GUEST ENDED WITH"
 
 
-class Impossible(Exception):
+class GuestUnavailable(Exception):
     """The guest cannot run on this machine."""
 
 
 def main() -> int:
     """Build and boot the guests. Return the tests' exit code, or SKIPPED if a guest cannot run here."""
     try:
-        qemu = _program("qemu-system-x86_64", "qemu-system-x86")
-        busybox = _program("busybox", "busybox-static")
-        kernel = _kernel()
-    except Impossible as error:
+        qemu = _require_program("qemu-system-x86_64", "qemu-system-x86")
+        busybox = _require_program("busybox", "busybox-static")
+        kernel = _find_kernel()
+    except GuestUnavailable as error:
         print(f"skipped: {error}")
         return SKIPPED
     with tempfile.TemporaryDirectory(prefix="taskd-guest-") as directory:
         arguments = " ".join(sys.argv[1:])
-        if not arguments and (code := _boot(qemu, kernel, ["-initrd", str(_archive(Path(directory), busybox))])):
+        if not arguments and (
+            code := _boot(qemu, kernel, ["-initrd", str(_build_initramfs(Path(directory), busybox))])
+        ):
             return code
-        debian = why_impossible() or debian_root()
+        debian = boot_skip_reason() or debian_root()
         if isinstance(debian, str):
             print(f"skipped the installed service tests: {debian}")
             return SKIPPED
@@ -93,35 +95,35 @@ def main() -> int:
         return _boot(qemu, kernel, disk, "root=/dev/nvme0n1 rw rootwait systemd.unit=tests.service")
 
 
-def _program(name: str, package: str) -> str:
+def _require_program(name: str, package: str) -> str:
     found = shutil.which(name)
     if found is None:
-        raise Impossible(f"{name} not found: apt install {package}")
+        raise GuestUnavailable(f"{name} not found: apt install {package}")
     return found
 
 
-def _kernel() -> Path:
+def _find_kernel() -> Path:
     """Return the guest kernel, downloading it if needed. Raises GuestUnavailable."""
     if platform.machine() != "x86_64":
-        raise Impossible(f"this machine is {platform.machine()}, the guest is x86_64")
-    wanted = os.environ.get("TASKD_GUEST_KERNEL")
-    if wanted:
-        return Path(wanted)
+        raise GuestUnavailable(f"this machine is {platform.machine()}, the guest is x86_64")
+    configured = os.environ.get("TASKD_GUEST_KERNEL")
+    if configured:
+        return Path(configured)
     found = sorted(CACHE.glob("*/boot/vmlinuz-*"))
     if found:
         return found[-1]
     CACHE.mkdir(exist_ok=True)
     try:
-        described = _output("apt-cache", "depends", "linux-image-cloud-amd64")
-        package = re.search(r"Depends: (linux-image-\S+)", described)
+        dependencies = _output("apt-cache", "depends", "linux-image-cloud-amd64")
+        package = re.search(r"Depends: (linux-image-\S+)", dependencies)
         if package is None:
-            raise Impossible("apt cannot find linux-image-cloud-amd64: specify a kernel in TASKD_GUEST_KERNEL")
+            raise GuestUnavailable("apt cannot find linux-image-cloud-amd64: specify a kernel in TASKD_GUEST_KERNEL")
         _output("apt-get", "download", package[1], directory=CACHE)
         (deb,) = CACHE.glob("linux-image-*.deb")
         _output("dpkg-deb", "-x", str(deb), str(CACHE / "kernel"))
         deb.unlink()
     except (OSError, subprocess.CalledProcessError) as error:
-        raise Impossible(f"cannot download a kernel ({error}): specify one in TASKD_GUEST_KERNEL") from None
+        raise GuestUnavailable(f"cannot download a kernel ({error}): specify one in TASKD_GUEST_KERNEL") from None
     return next(CACHE.glob("*/boot/vmlinuz-*"))
 
 
@@ -132,7 +134,7 @@ def _output(*command: str, directory: Path | None = None) -> str:
 # -- The initramfs -----------------------------------------------------------------------------------------------------
 
 
-def _archive(directory: Path, busybox: str) -> Path:
+def _build_initramfs(directory: Path, busybox: str) -> Path:
     root = directory / "root"
     for name in ("bin", "dev", "etc", "proc", "sys", "tmp", "root", "taskd"):
         (root / name).mkdir(parents=True)
@@ -157,15 +159,15 @@ def _archive(directory: Path, busybox: str) -> Path:
 def _add_python(root: Path) -> str:
     """Copy this Python and its shared libraries to the same paths under `root`, and return the interpreter's path."""
     python = Path(sys.executable).resolve()
-    standard = Path(sysconfig.get_path("stdlib"))
+    stdlib = Path(sysconfig.get_path("stdlib"))
     packages = Path(sysconfig.get_path("purelib"))
     _copy(python, root)
     shutil.copytree(
-        standard, _inside(root, standard), ignore=shutil.ignore_patterns(*UNNEEDED, "config-*", "*.a"), symlinks=True
+        stdlib, _guest_path(root, stdlib), ignore=shutil.ignore_patterns(*UNNEEDED, "config-*", "*.a"), symlinks=True
     )
     # Outside a virtual environment, Debian's Python searches dist-packages instead of site-packages.
     base_packages = _output(str(python), "-c", "import sysconfig; print(sysconfig.get_path('purelib'))").strip()
-    target = _inside(root, Path(base_packages))
+    target = _guest_path(root, Path(base_packages))
     target.mkdir(parents=True, exist_ok=True)
     for name in PACKAGES:
         source = packages / name
@@ -177,16 +179,16 @@ def _add_python(root: Path) -> str:
         if not metadata.name.startswith(("pytest_xdist", "pytest_timeout")):
             shutil.copytree(metadata, target / metadata.name)
     (target / "taskd.pth").write_text("/taskd\n")
-    libraries = {python, *_inside(root, standard).rglob("*.so*"), *target.rglob("*.so*")}
+    libraries = {python, *_guest_path(root, stdlib).rglob("*.so*"), *target.rglob("*.so*")}
     for library in libraries:
         for needed in re.findall(r"(?:=> )?(/\S+) \(0x", _output("ldd", str(library))):
-            if not _inside(root, Path(needed)).exists():
+            if not _guest_path(root, Path(needed)).exists():
                 _copy(Path(needed), root)
     return str(python)
 
 
 def _copy(path: Path, root: Path) -> None:
-    target = _inside(root, path)
+    target = _guest_path(root, path)
     target.parent.mkdir(parents=True, exist_ok=True)
     shutil.copy(path, target)
     # The task user must be able to run these programs too.
@@ -194,7 +196,7 @@ def _copy(path: Path, root: Path) -> None:
         (root / directory).chmod(0o755)
 
 
-def _inside(root: Path, path: Path) -> Path:
+def _guest_path(root: Path, path: Path) -> Path:
     return root / path.relative_to("/")
 
 
@@ -209,12 +211,12 @@ def _cpio(root: Path) -> Iterator[bytes]:
             content = path.read_bytes()
         name = os.fsencode(path.relative_to(root)) + b"\0"
         # Preserve the mtime: a .pyc file is used only if its source's mtime matches.
-        yield _padded(_head(number, status.st_mode, int(status.st_mtime), len(content), len(name)) + name)
+        yield _padded(_cpio_header(number, status.st_mode, int(status.st_mtime), len(content), len(name)) + name)
         yield _padded(content)
-    yield _padded(_head(0, 0, 0, 0, 11) + b"TRAILER!!!\0")
+    yield _padded(_cpio_header(0, 0, 0, 0, 11) + b"TRAILER!!!\0")
 
 
-def _head(number: int, mode: int, mtime_s: int, size: int, name_size: int) -> bytes:
+def _cpio_header(number: int, mode: int, mtime_s: int, size: int, name_size: int) -> bytes:
     fields = (number, mode, 0, 0, 1, mtime_s, size, 0, 0, 0, 0, name_size, 0)
     return b"070701" + b"".join(b"%08X" % field for field in fields)
 

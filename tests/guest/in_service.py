@@ -43,12 +43,14 @@ while True:
 
 
 def run(command: str) -> str:
-    done = subprocess.run(["/bin/sh", "-c", command], capture_output=True, text=True, timeout=900, check=False, cwd="/")
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout.strip()
+    process = subprocess.run(
+        ["/bin/sh", "-c", command], capture_output=True, text=True, timeout=900, check=False, cwd="/"
+    )
+    assert process.returncode == 0, process.stdout + process.stderr
+    return process.stdout.strip()
 
 
-def hold(mib: int, then: str = "time.sleep(3)") -> str:
+def allocate(mib: int, then: str = "time.sleep(3)") -> str:
     """Return a shell command that allocates `mib` MiB and then runs the Python statement `then`."""
     return f"""python3 -S -c 'import os, time; kept = b"x" * ({mib} << 20); {then}'"""
 
@@ -69,19 +71,19 @@ def client() -> Iterator[Client]:
 
 
 @pytest.fixture(autouse=True)
-def _leaves_no_task(client: Client) -> Iterator[None]:
+def _cancel_leftover_tasks(client: Client) -> Iterator[None]:
     """Cancel leftover tasks: those of a failed test would hold their memory and block the next test forever."""
     yield
-    left = [client.handle(task.id) for task in client.tasks(states=["unfinished"])]
-    client.cancel(left)
-    assert not client.wait(left, timeout=120).pending
+    leftover = [client.handle(task.id) for task in client.tasks(states=["unfinished"])]
+    client.cancel(leftover)
+    assert not client.wait(leftover, timeout=120).pending
 
 
 @pytest.fixture
 def stays_connected(client: Client) -> Iterator[None]:
-    began_s = int(time.time())
+    started_utc = int(time.time())
     yield
-    around_losses = run(f"journalctl --since @{began_s} | grep -C 15 'worker lost'; true")
+    around_losses = run(f"journalctl --since @{started_utc} | grep -C 15 'worker lost'; true")
     assert not around_losses, around_losses
 
 
@@ -93,55 +95,57 @@ def swap(request: pytest.FixtureRequest) -> Iterator[None]:
     run("swapoff -a; rm -f /swap")
 
 
-def finished(client: Client, command: str, **options: Any) -> dict[str, Any]:
+def run_to_completion(client: Client, command: str, **options: Any) -> dict[str, Any]:
     """Run a command to completion and return its last attempt."""
     handle = client.submit_command(command, **options)
     handle.wait()
     return attempts_of(handle.id)[-1]
 
 
-def test_the_daemons_have_a_minimum(client: Client) -> None:
+def test_daemons_have_memory_min_protection(client: Client) -> None:
     for group in ("taskd_daemons.slice", "taskd_daemons.slice/taskd@worker.service"):
         assert int(Path("/sys/fs/cgroup", group, "memory.min").read_text()) >= 128 * MIB
 
 
 @pytest.mark.parametrize("role", ["scheduler", "worker"])
-def test_the_code_of_the_daemons_cannot_be_evicted(client: Client, role: str) -> None:
+def test_daemon_code_is_locked_in_memory(client: Client, role: str) -> None:
     mappings = run(f"cat /proc/$(systemctl show --value -p MainPID taskd@{role})/smaps")
     code = re.findall(r" r-xp .* (/\S+)\n(?:.*\n)*?VmFlags:(.*)", mappings)
     assert code
     assert [path for path, flags in code if "lo" not in flags.split()] == []
 
 
-def test_a_sweep_that_fills_the_memory_succeeds(client: Client, swap: None, stays_connected: None) -> None:
-    fill_the_memory(client)
+def test_sweep_that_exhausts_memory_succeeds(client: Client, swap: None, stays_connected: None) -> None:
+    exhaust_memory(client)
     assert "global_oom" not in run("dmesg"), "the reserve is too small"
 
 
-def test_a_sweep_succeeds_beside_a_program_that_takes_the_reserve(client: Client) -> None:
+def test_sweep_succeeds_while_another_program_uses_memory_reserve(client: Client) -> None:
     """As on a desktop, the machine runs out of memory before the tasks reach their limit."""
-    with subprocess.Popen(hold(120, "os.read(0, 1)"), shell=True, stdin=subprocess.PIPE):
-        fill_the_memory(client)
+    with subprocess.Popen(allocate(120, "os.read(0, 1)"), shell=True, stdin=subprocess.PIPE):
+        exhaust_memory(client)
 
 
-def fill_the_memory(client: Client) -> None:
+def exhaust_memory(client: Client) -> None:
     """Run a sweep that exhausts memory, and assert that another user's task survives.
 
     That task's process is the largest, so the OOM killer would choose it by size.
     """
-    colleague = run(f"runuser -u bert -- taskd submit --memory 150MiB -- {hold(125, 'time.sleep(9999)')}").split()[0]
-    Path("/entry.sh").write_text(f"for part in 1 2 3; do {hold(TOTAL_MIB // 9)} & done; wait")
+    colleague = run(f"runuser -u bert -- taskd submit --memory 150MiB -- {allocate(125, 'time.sleep(9999)')}").split()[
+        0
+    ]
+    Path("/entry.sh").write_text(f"for part in 1 2 3; do {allocate(TOTAL_MIB // 9)} & done; wait")
     array = run("taskd submit --array 1-16 -- /bin/sh -c '. /entry.sh' {}").split()[0]
     run(f"timeout 300 taskd wait {array} || {{ taskd list; taskd explain {array}; false; }}")
-    entries = [client.find(f"{array}.{number}").info() for number in range(1, 17)]
-    killed = sum(bool(attempt.started) for entry in entries for attempt in entry.attempts[:-1])
+    tasks = [client.find(f"{array}.{number}").info() for number in range(1, 17)]
+    killed = sum(bool(attempt.started) for task in tasks for attempt in task.attempts[:-1])
     print(f"\nkilled attempts: {killed}")
     assert [attempt["outcome"] for attempt in attempts_of(colleague)] == [None]
     run(f"taskd cancel {colleague}")
     assert killed <= SLOTS
 
 
-def start_old_run(client: Client) -> tuple[str, int]:
+def start_long_running_task(client: Client) -> tuple[str, int]:
     """Start a training task, wait until 90% of its memory counts as steady, and return its ID and PID."""
     Path("/training.py").write_text(TRAINING)
     task_id = client.submit_command(["python3", "-S", "/training.py"]).id
@@ -153,61 +157,61 @@ def start_old_run(client: Client) -> tuple[str, int]:
     return task_id, int(pid)
 
 
-def kernel_kills() -> int:
+def oom_kill_count() -> int:
     return int(run("grep oom_kill /proc/vmstat").split()[1])
 
 
-def test_an_old_run_survives_new_sweeps_and_dies_when_it_grows_itself(client: Client) -> None:
+def test_long_running_task_survives_new_sweeps_but_is_killed_if_it_grows(client: Client) -> None:
     """Each process of the long-running task is the largest, so the OOM killer would choose it by size."""
-    old, pid = start_old_run(client)
+    long_running, pid = start_long_running_task(client)
     for number in range(1, COMPETING_SWEEPS + 1):
-        kills = kernel_kills()
-        entry = hold(TRAINING_MIB * 3 // 4, "time.sleep(9999)")
-        array = run(f"runuser -u bert -- taskd submit --array 1-3 -- {entry} {{}}").split()[0]
-        while kernel_kills() == kills:
+        kills = oom_kill_count()
+        command = allocate(TRAINING_MIB * 3 // 4, "time.sleep(9999)")
+        array = run(f"runuser -u bert -- taskd submit --array 1-3 -- {command} {{}}").split()[0]
+        while oom_kill_count() == kills:
             time.sleep(0.2)
         client.find(array).cancel()
         client.find(array).wait()
-        assert [attempt.outcome for attempt in client.find(old).info().attempts] == [None]
-        print(f"\nthe long-running task survived sweep {number}; kills: {kernel_kills() - kills}")
+        assert [attempt.outcome for attempt in client.find(long_running).info().attempts] == [None]
+        print(f"\nthe long-running task survived sweep {number}; kills: {oom_kill_count() - kills}")
 
-    assert_dies_alone_when_it_grows(client, old, pid)
-
-
-def test_an_old_run_that_grows_dies_first_if_another_program_takes_the_reserve(client: Client) -> None:
-    old, pid = start_old_run(client)
-    with subprocess.Popen(hold(250, "os.read(0, 1)"), shell=True, stdin=subprocess.PIPE):
-        assert_dies_alone_when_it_grows(client, old, pid)
+    assert_dies_alone_when_it_grows(client, long_running, pid)
 
 
-def assert_dies_alone_when_it_grows(client: Client, old: str, pid: int) -> None:
-    reserved = client.submit_command(hold(50, "time.sleep(9999)"), memory="70MiB")
-    small = client.submit_command(hold(10, "time.sleep(9999)"))
+def test_growing_long_running_task_is_killed_first_when_reserve_is_taken(client: Client) -> None:
+    long_running, pid = start_long_running_task(client)
+    with subprocess.Popen(allocate(250, "os.read(0, 1)"), shell=True, stdin=subprocess.PIPE):
+        assert_dies_alone_when_it_grows(client, long_running, pid)
+
+
+def assert_dies_alone_when_it_grows(client: Client, long_running: str, pid: int) -> None:
+    reserved = client.submit_command(allocate(50, "time.sleep(9999)"), memory="70MiB")
+    small = client.submit_command(allocate(10, "time.sleep(9999)"))
     while any(handle.info().state != "running" for handle in (reserved, small)):
         time.sleep(1)
     os.kill(pid, signal.SIGUSR1)
-    while (first := attempts_of(old)[0])["outcome"] is None:
+    while (first := attempts_of(long_running)[0])["outcome"] is None:
         time.sleep(1)
     assert first["error"]["type"] == "MemoryFull"
     assert [attempt.outcome for handle in (reserved, small) for attempt in handle.info().attempts] == [None, None]
 
 
-def test_a_reserved_task_that_grows_outlives_an_old_run(client: Client) -> None:
-    grows = f"while [ ! -e /grow ]; do sleep 1; done; {hold(420)}"
+def test_task_growing_within_reservation_outlives_long_running_task(client: Client) -> None:
+    grows = f"while [ ! -e /grow ]; do sleep 1; done; {allocate(420)}"
     reserved = client.submit_command(grows, memory="450MiB")
     while reserved.info().state != "running":
         time.sleep(1)
-    old, _ = start_old_run(client)
+    long_running, _ = start_long_running_task(client)
     Path("/grow").touch()
     reserved.wait()
     assert [attempt["outcome"] for attempt in attempts_of(reserved.id)] == ["ok"]
-    assert attempts_of(old)[0]["error"]["type"] == "MemoryFull"
+    assert attempts_of(long_running)[0]["error"]["type"] == "MemoryFull"
 
 
 @pytest.mark.usefixtures("stays_connected")
 @pytest.mark.parametrize("options", [{}, {"cpus": 1}])
-def test_a_pipeline_with_a_killed_process_does_not_succeed(client: Client, options: dict[str, int]) -> None:
-    last = finished(client, f"{hold(TOTAL_MIB)} | cat; sleep 5; echo survived", **options)
+def test_pipeline_with_oom_killed_process_fails(client: Client, options: dict[str, int]) -> None:
+    last = run_to_completion(client, f"{allocate(TOTAL_MIB)} | cat; sleep 5; echo survived", **options)
     print("\n", last["error"])
     assert (last["outcome"], last["error"]["type"], last["stdout_tail"]) == ("oom", "MemoryFull", "")
 
@@ -215,32 +219,32 @@ def test_a_pipeline_with_a_killed_process_does_not_succeed(client: Client, optio
 @pytest.mark.parametrize(
     "command",
     [
-        pytest.param(hold(150), id="one process"),
-        pytest.param(f"{hold(75)} & {hold(75)}; wait", id="two processes"),
-        pytest.param(hold(150, "os.fork(); os.fork(); time.sleep(3)") + " | cat", id="forks that share pages"),
+        pytest.param(allocate(150), id="one process"),
+        pytest.param(f"{allocate(75)} & {allocate(75)}; wait", id="two processes"),
+        pytest.param(allocate(150, "os.fork(); os.fork(); time.sleep(3)") + " | cat", id="forks that share pages"),
         pytest.param("head -c 150M /dev/zero >/dev/shm/part; sleep 3; rm /dev/shm/part", id="/dev/shm"),
-        pytest.param(hold(150, 'os.system("head -c 300M /dev/zero >large; sleep 2; rm large")'), id="a large file"),
+        pytest.param(allocate(150, 'os.system("head -c 300M /dev/zero >large; sleep 2; rm large")'), id="a large file"),
     ],
 )
-def test_the_reported_memory_is_the_need(client: Client, command: str) -> None:
-    peak_bytes = finished(client, command)["memory_peak_bytes"]
+def test_reported_peak_memory_matches_actual_need(client: Client, command: str) -> None:
+    peak_bytes = run_to_completion(client, command)["memory_peak_bytes"]
     print(f"\n150 MiB are reported as {peak_bytes / MIB:.1f} MiB")
     assert peak_bytes == pytest.approx(150 * MIB, rel=0.15)
-    limited = finished(client, command, memory=int(1.2 * peak_bytes))
+    limited = run_to_completion(client, command, memory=int(1.2 * peak_bytes))
     assert limited["outcome"] == "ok", limited
     assert limited["memory_peak_bytes"] == pytest.approx(150 * MIB, rel=0.15)
 
 
-def test_a_program_that_only_writes_needs_little(client: Client) -> None:
-    last = finished(client, "head -c 300M /dev/zero >large; sleep 2; rm large", cpus=1)
+def test_page_cache_does_not_count_toward_peak_memory(client: Client) -> None:
+    last = run_to_completion(client, "head -c 300M /dev/zero >large; sleep 2; rm large", cpus=1)
     assert last["memory_peak_bytes"] < 5 * MIB
 
 
-def test_the_cost_of_a_start(client: Client) -> None:
+def test_report_task_startup_time(client: Client) -> None:
     """Only prints timings, because the CPU is emulated."""
     cases: dict[str, dict[str, Any]] = {"in its shim's cgroup": {}, "in a dedicated cgroup": {"memory": "50MiB"}}
     for name, options in cases.items():
-        began = time.monotonic()
+        started_at = time.monotonic()
         for handle in [client.submit_command(["true"], **options) for _ in range(50)]:
             handle.wait()
-        print(f"\na task {name}: {(time.monotonic() - began) / 50 * 1000:.0f} ms")
+        print(f"\na task {name}: {(time.monotonic() - started_at) / 50 * 1000:.0f} ms")

@@ -26,10 +26,10 @@ from taskd.core.tasks.spec import Outcome
 from taskd.protocol.messages import AttemptKey
 from taskd.util.ipc.stream_frames import UPGRADE_RESPONSE, FrameKind
 from taskd.worker.supervisor.cgroups import CgroupTree, set_up_delegated_tree
-from tests.support.stage import USER, Stage, is_there, open_directory, until
+from tests.support.runner_harness import USER, CommandHarness, process_exists, traversable_directory, until
 
 ROOT = Path("/sys/fs/cgroup")
-PEOPLE, SLICE = ROOT / "user.slice", ROOT / "taskd.slice"
+USER_SLICE, SLICE = ROOT / "user.slice", ROOT / "taskd.slice"
 UNIT = Path("/taskd/taskd/systemd/taskd.slice")
 MIB = 1 << 20
 GROW = "x = bytearray({bytes}); print(len(x), flush=True)"
@@ -49,10 +49,10 @@ except BlockingIOError:
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
-def enter() -> None:
+def enter_delegated_cgroup() -> None:
     """Create systemd's cgroup layout and move this process into a delegated cgroup."""
     ours = SLICE / "taskd-tasks.service"
-    for group in (PEOPLE, ours):
+    for group in (USER_SLICE, ours):
         group.mkdir(parents=True)
     for parent in (ROOT, SLICE):
         (parent / "cgroup.subtree_control").write_text("+cpu +memory +pids")
@@ -70,23 +70,23 @@ def cgroups() -> None:
 
 
 @pytest.fixture(params=["", USER], ids=["root", USER])
-async def stage(request: pytest.FixtureRequest, cgroups: None) -> AsyncIterator[Stage]:
-    with open_directory() as directory:
-        async with Stage(directory, user=request.param) as stage:
+async def stage(request: pytest.FixtureRequest, cgroups: None) -> AsyncIterator[CommandHarness]:
+    with traversable_directory() as directory:
+        async with CommandHarness(directory, user=request.param) as stage:
             yield stage
         assert not list(SLICE.glob("*/tasks/attempt-*")), "cgroups must be removed with their attempts"
 
 
-async def test_memory_beyond_the_limit_ends_the_task_as_out_of_memory(stage: Stage) -> None:
+async def test_exceeding_memory_limit_kills_task_as_oom(stage: CommandHarness) -> None:
     limit = 64 * MIB
-    ended = await stage.run(
+    result = await stage.run(
         "/bin/sh", "-c", f'sleep 1000 & {sys.executable} -c "{GROW.format(bytes=4 * limit)}"; echo survived',
         resources={"memory": limit * 1000},
     )  # fmt: skip
-    assert ended.outcome is Outcome.OOM, ended.report
-    assert "raise --memory" in ended.error.message
-    assert "survived" not in ended.stdout, "the whole task must be killed, including the shell"
-    assert ended.report.memory_peak_bytes <= limit * 1.2
+    assert result.outcome is Outcome.OOM, result.report
+    assert "raise --memory" in result.error.message
+    assert "survived" not in result.stdout, "the whole task must be killed, including the shell"
+    assert result.report.memory_peak_bytes <= limit * 1.2
     within = await stage.run(sys.executable, "-c", GROW.format(bytes=limit // 4), resources={"memory": limit * 1000})
     assert (within.outcome, within.stdout) == (Outcome.OK, f"{limit // 4}\n"), within.report
 
@@ -98,20 +98,20 @@ async def group_left_by(shim: int) -> Path:
     return group
 
 
-async def test_the_kernel_kills_a_large_task_whole_and_spares_its_shim(stage: Stage) -> None:
+async def test_oom_killer_kills_whole_large_task_but_not_its_shim(stage: CommandHarness) -> None:
     """The kernel would not wait for processes that the shim kills, and could kill another task while they exit."""
     key = stage.start(shell=f"sleep 1000 & echo $PPID; {LARGE}; wait")
     group = await group_left_by(int(await stage.follow(key).line()))
     (group / "memory.max").write_text(str(48 * MIB))  # The write returns after the kill.
     assert "oom_group_kill 1" in (group / "memory.events").read_text()
-    assert (await stage.end_of(key)).outcome is Outcome.OOM
+    assert (await stage.wait_finished(key)).outcome is Outcome.OOM
 
 
-async def test_a_shim_returns_to_its_group_after_a_large_task(stage: Stage) -> None:
-    own_group = f"{SLICE}/taskd-tasks.service/tasks/shim-$PPID"
-    waits = f"until grep -q 1 {own_group}/memory.oom.group; do sleep 0.1; done"
+async def test_shim_returns_to_its_cgroup_after_large_task(stage: CommandHarness) -> None:
+    shim_group = f"{SLICE}/taskd-tasks.service/tasks/shim-$PPID"
+    waits = f"until grep -q 1 {shim_group}/memory.oom.group; do sleep 0.1; done"
     holds = f"import os; kept = b'x' * {100 * MIB}; os.system('{waits}')"
-    script = f'echo $PPID $(cat /proc/self/cgroup {own_group}/memory.oom.group); {sys.executable} -c "{holds}"'
+    script = f'echo $PPID $(cat /proc/self/cgroup {shim_group}/memory.oom.group); {sys.executable} -c "{holds}"'
     shims: list[str] = []
     while len(set(shims)) == len(shims):  # Repeat until a shim is reused.
         assert len(shims) < 10
@@ -120,57 +120,57 @@ async def test_a_shim_returns_to_its_group_after_a_large_task(stage: Stage) -> N
         shims.append(shim)
 
 
-async def test_another_failure_is_not_reported_as_out_of_memory(stage: Stage) -> None:
+async def test_other_failures_are_not_reported_as_oom(stage: CommandHarness) -> None:
     killed = await stage.run("/bin/sh", "-c", "kill -9 $$", resources={"memory": 64 * MIB * 1000})
     assert (killed.outcome, killed.report.signal) == (Outcome.SIGNAL, signal.SIGKILL)
     failed = await stage.run("/bin/sh", "-c", "exit 3", resources={"memory": 64 * MIB * 1000})
     assert failed.outcome is Outcome.EXIT_NONZERO
 
 
-async def test_a_limit_of_processes_holds_a_bomb(stage: Stage) -> None:
-    ended = await stage.run(sys.executable, "-c", FORK, resources={"pids": 8_000})
-    assert (ended.outcome, ended.stdout) == (Outcome.OK, "7\n"), ended.report
+async def test_pid_limit_contains_fork_bomb(stage: CommandHarness) -> None:
+    result = await stage.run(sys.executable, "-c", FORK, resources={"pids": 8_000})
+    assert (result.outcome, result.stdout) == (Outcome.OK, "7\n"), result.report
     assert (await stage.run("/bin/true", resources={"pids": 8_000})).outcome is Outcome.OK
 
 
-async def test_a_quota_of_cpus_holds_a_loop(stage: Stage) -> None:
+async def test_cpu_quota_throttles_busy_loops(stage: CommandHarness) -> None:
     # Two busy loops share half a CPU; their CPU time shows how much they were throttled.
     script = "import time\nend = time.monotonic() + 3\nwhile time.monotonic() < end: pass"
-    began = time.monotonic()
-    ended = await stage.run(
+    started_at = time.monotonic()
+    result = await stage.run(
         "/bin/sh", "-c", f"{sys.executable} -c '{script}' & {sys.executable} -c '{script}'; wait",
         resources={"cpus": 500},
     )  # fmt: skip
-    took_s = time.monotonic() - began
-    assert ended.outcome is Outcome.OK, ended.report
-    assert 0 < ended.report.cpu_s < 0.75 * took_s
+    elapsed_s = time.monotonic() - started_at
+    assert result.outcome is Outcome.OK, result.report
+    assert 0 < result.report.cpu_s < 0.75 * elapsed_s
 
 
-async def test_nothing_of_a_tree_gets_away(stage: Stage) -> None:
+async def test_kill_reaches_detached_descendants(stage: CommandHarness) -> None:
     # No marker in its environment, a separate session, and ignores SIGTERM, SIGHUP and SIGINT.
     stray = "env -i /bin/setsid /bin/sh -c \"trap '' TERM HUP INT; echo $$ > pid; while :; do sleep 1000; done\""
     key = stage.start("/bin/sh", "-c", f"{stray} & while [ ! -s pid ]; do sleep 0.01; done; cat pid; sleep 1000",
                       resources={"cpus": 1000})  # fmt: skip
     follower = stage.follow(key)
     pid = int(await follower.line())
-    assert is_there(pid)
-    stage.kind.kill(key)
-    assert (await stage.end_of(key)).outcome is Outcome.SIGNAL
-    await until(lambda: not is_there(pid))
+    assert process_exists(pid)
+    stage.runner.kill(key)
+    assert (await stage.wait_finished(key)).outcome is Outcome.SIGNAL
+    await until(lambda: not process_exists(pid))
     await follower.close()
 
 
-async def test_a_time_limit_and_terminate_end_a_task_in_a_group(stage: Stage) -> None:
+async def test_timeout_and_terminate_stop_task_in_cgroup(stage: CommandHarness) -> None:
     script, cpus = "trap 'exit 0' TERM; echo ready; sleep 1000 & wait", {"cpus": 1000}
     timed = await stage.run(shell="trap '' TERM; sleep 1000", resources=cpus, timeout_s=2.0, grace_s=0.5)
     assert (timed.outcome, timed.report.signal) == (Outcome.TIMEOUT, signal.SIGKILL)
     key = stage.start(shell=script, resources=cpus, grace_s=0.5)
     assert await stage.follow(key).line() == "ready"
-    stage.kind.terminate(key)
-    assert (await stage.end_of(key)).outcome is Outcome.PREEMPTED
+    stage.runner.terminate(key)
+    assert (await stage.wait_finished(key)).outcome is Outcome.PREEMPTED
 
 
-async def test_the_shim_is_outside_the_group_and_its_death_removes_the_group(stage: Stage) -> None:
+async def test_shim_runs_outside_task_cgroup_and_its_death_removes_cgroup(stage: CommandHarness) -> None:
     script = "setsid sleep 1000 & kill -9 $PPID; sleep 1000"
     outside = await stage.run(shell="cat /proc/$PPID/cgroup", resources={"pids": 8_000})
     assert "/tasks/shim-" in outside.stdout
@@ -179,7 +179,7 @@ async def test_the_shim_is_outside_the_group_and_its_death_removes_the_group(sta
 
 
 @contextlib.asynccontextmanager
-async def stage_with_exec() -> AsyncIterator[tuple[Stage, Callable[[AttemptKey, str], Awaitable[Streams]]]]:
+async def harness_with_exec() -> AsyncIterator[tuple[CommandHarness, Callable[[AttemptKey, str], Awaitable[Streams]]]]:
     """Yield a supervisor harness and a function that starts a script in one of its tasks, as `taskd exec` does."""
     streams: asyncio.Queue[Streams] = asyncio.Queue()
 
@@ -190,78 +190,78 @@ async def stage_with_exec() -> AsyncIterator[tuple[Stage, Callable[[AttemptKey, 
         writer.write(UPGRADE_RESPONSE + frame(FrameKind.OPEN, request))
         return reader, writer
 
-    with open_directory() as directory:
+    with traversable_directory() as directory:
         socket = str(directory / "files.sock")
-        file_process = await asyncio.start_unix_server(lambda *ends: streams.put_nowait(ends), socket)
-        async with asyncio.timeout(120), file_process, Stage(directory, files=(socket, "key")) as stage:
+        file_server = await asyncio.start_unix_server(lambda *ends: streams.put_nowait(ends), socket)
+        async with asyncio.timeout(120), file_server, CommandHarness(directory, files=(socket, "key")) as stage:
             yield stage, start_in
 
 
-async def test_a_command_of_exec_is_in_the_group_of_its_task_and_has_its_limits(cgroups: None) -> None:
+async def test_exec_command_shares_cgroup_and_limits_of_its_task(cgroups: None) -> None:
     limit = 64 * MIB
     script = f'cat /proc/self/cgroup; read go; {sys.executable} -c "{GROW.format(bytes=4 * limit)}"'
-    async with stage_with_exec() as (stage, start_in):
+    async with harness_with_exec() as (stage, start_in):
         key = stage.start("/bin/sh", "-c", "cat /proc/self/cgroup; sleep 1000", resources={"memory": limit * 1000})
         group = await stage.follow(key).line()
         reader, writer = await start_in(key, script)
         await reader.readuntil(group.encode())
         writer.write(frame(FrameKind.DATA, b"go\n"))
-        assert (await stage.end_of(key)).outcome is Outcome.OOM
+        assert (await stage.wait_finished(key)).outcome is Outcome.OOM
         writer.close()
 
 
-async def test_a_command_of_exec_joins_the_group_that_the_shim_has_left(cgroups: None) -> None:
-    async with stage_with_exec() as (stage, start_in):
+async def test_exec_command_joins_cgroup_that_shim_has_left(cgroups: None) -> None:
+    async with harness_with_exec() as (stage, start_in):
         key = stage.start(shell=f"echo $PPID; {LARGE}")
         group = await group_left_by(int(await stage.follow(key).line()))
         reader, writer = await start_in(key, "cat /proc/self/cgroup")
         await reader.readuntil(group.name.encode())
         writer.close()
-        stage.kind.kill(key)
-        await stage.end_of(key)
+        stage.runner.kill(key)
+        await stage.wait_finished(key)
 
 
 def frame(kind: FrameKind, content: bytes) -> bytes:
     return struct.pack("!BI", kind, len(content)) + content
 
 
-async def test_a_limited_task_is_its_user_in_its_group(stage: Stage) -> None:
+async def test_limited_task_runs_as_task_user_in_attempt_cgroup(stage: CommandHarness) -> None:
     script = "id -un; cat /proc/self/cgroup; grep CapEff /proc/self/status"
-    ended = await stage.run("/bin/sh", "-c", script, resources={"memory": 64 * MIB * 1000})
-    user, group, capabilities = ended.stdout.splitlines()
+    result = await stage.run("/bin/sh", "-c", script, resources={"memory": 64 * MIB * 1000})
+    user, group, capabilities = result.stdout.splitlines()
     assert "/attempt-" in group
     assert user == (stage.supervisor.user or "root")
     assert (int(capabilities.split()[1], 16) == 0) is (user != "root")
 
 
 @pytest.mark.parametrize("stage", [USER], indirect=True)
-async def test_people_at_the_machine_come_first(stage: Stage) -> None:
+async def test_interactive_users_get_cpu_priority_over_tasks(stage: CommandHarness) -> None:
     loop = "while :; do :; done"
     keys = [stage.start("/bin/sh", "-c", loop) for _ in range(2 * len(os.sched_getaffinity(0)))]
     await until(lambda: len(stage.started) == len(keys))
-    command = ["/bin/sh", "-c", f"echo $$ > {PEOPLE}/cgroup.procs; {loop}"]
+    command = ["/bin/sh", "-c", f"echo $$ > {USER_SLICE}/cgroup.procs; {loop}"]
     programs = [subprocess.Popen(command) for _ in os.sched_getaffinity(0)]  # noqa: ASYNC220  # quick
-    await until(lambda: len((PEOPLE / "cgroup.procs").read_text().split()) == len(programs))
-    before = used_us(PEOPLE), used_us(SLICE)
+    await until(lambda: len((USER_SLICE / "cgroup.procs").read_text().split()) == len(programs))
+    before = cpu_usage_us(USER_SLICE), cpu_usage_us(SLICE)
     await asyncio.sleep(4)
-    people_us, tasks_us = used_us(PEOPLE) - before[0], used_us(SLICE) - before[1]
+    users_us, tasks_us = cpu_usage_us(USER_SLICE) - before[0], cpu_usage_us(SLICE) - before[1]
     for program in programs:
         program.kill()
         program.wait()
     for key in keys:
-        stage.kind.kill(key)
-        await stage.end_of(key)
-    assert people_us > 0.85 * (people_us + tasks_us)
+        stage.runner.kill(key)
+        await stage.wait_finished(key)
+    assert users_us > 0.85 * (users_us + tasks_us)
 
 
-def used_us(group: Path) -> int:
+def cpu_usage_us(group: Path) -> int:
     """Return the total CPU time of a cgroup in microseconds."""
     return int((group / "cpu.stat").read_text().split()[1])
 
 
 def main() -> None:
     """Run the tests in a delegated cgroup and exit with pytest's exit code."""
-    enter()
+    enter_delegated_cgroup()
     arguments = [
         "-q",
         "-c",

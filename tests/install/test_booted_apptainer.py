@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.function_tasks import work
+from tests.support.function_tasks import work_param
 from tests.support.installed import as_user, machine_with_service
 from tests.support.machine import Machine
 from tests.support.markdown import fences
 from tests.support.package import ROOT
-from tests.support.package_index import fill
+from tests.support.package_index import write_files
 
 APPTAINER = ROOT / "build/apptainer"
 GUIDE = ROOT / "docs/how-to/conda-and-containers.md"
@@ -64,12 +64,12 @@ pytestmark = [
 ]
 
 
-def block_of_guide(words: str) -> str:
-    return next(fence.text for fence in fences(GUIDE.read_text()) if words in fence.text)
+def guide_block(text: str) -> str:
+    return next(fence.text for fence in fences(GUIDE.read_text()) if text in fence.text)
 
 
 def make_image_tree(image: Path) -> None:
-    fill(image, {"weights": "weights", "script": SCRIPT, "etc/passwd": "", "etc/group": ""})
+    write_files(image, {"weights": "weights", "script": SCRIPT, "etc/passwd": "", "etc/group": ""})
     (image / "bin").mkdir()
     shutil.copy("/bin/busybox", image / "bin")
     for name in ("sh", "cat", "mktemp", "sleep", "tee"):
@@ -80,8 +80,8 @@ def make_image_tree(image: Path) -> None:
 @pytest.fixture(scope="module")
 def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
     shared = tmp_path_factory.mktemp("machine") / "shared"
-    fill(shared, {"software.toml": block_of_guide("cfd ="), "override.conf": block_of_guide("[Service]")})
-    fill(shared, {"training.py": HANDLER})
+    write_files(shared, {"software.toml": guide_block("cfd ="), "override.conf": guide_block("[Service]")})
+    write_files(shared, {"training.py": HANDLER})
     make_image_tree(shared / "image")
     shutil.copytree(APPTAINER, shared / "apptainer", symlinks=True)
     with machine_with_service(shared) as booted:
@@ -103,27 +103,27 @@ def in_container(machine: Machine, script: str, options: str = "") -> str:
 
 
 @pytest.mark.parametrize("option", ["--send", "--data"])
-def test_files_arrive_and_return(machine: Machine, option: str) -> None:
+def test_files_are_sent_to_and_fetched_from_container(machine: Machine, option: str) -> None:
     machine.run(as_user("anna", "rm -f out && mkdir -p set && echo 7 > set/a"))
     in_container(machine, "cat set/a /weights > out", f"{option} set --fetch out")
     assert machine.run("cat /home/anna/out") == "7\nweights"
 
 
-def test_tmpdir_is_that_of_the_task(machine: Machine) -> None:
+def test_container_uses_task_tmpdir(machine: Machine) -> None:
     assert in_container(machine, "mktemp").startswith("/var/lib/taskd-tasks/")
 
 
-def test_the_home_is_the_same_as_outside(machine: Machine) -> None:
+def test_container_shares_home_with_uncontained_tasks(machine: Machine) -> None:
     in_container(machine, "echo kept > ~/note")
     assert machine.run(as_user("anna", "taskd run --shell 'cat ~/note'")) == "kept"
 
 
-def test_the_result_file_is_read(machine: Machine) -> None:
+def test_result_file_written_in_container_is_read(machine: Machine) -> None:
     in_container(machine, 'echo 7 > "$TASKD_RESULT_FILE"')
     assert json.loads(machine.run(as_user("anna", "taskd show last --json")))["result"] == 7
 
 
-def test_an_image_travels_with_its_task_and_keeps_its_own_options(machine: Machine) -> None:
+def test_image_sent_as_data_honors_apptainer_options(machine: Machine) -> None:
     machine.run(as_user("anna", "cp /nas/cfd.sif ."))
     command = "apptainer exec --home /srv cfd.sif sh -c 'test -e /nas/cfd.sif && test -w $TMPDIR && echo $HOME'"
     assert machine.run(as_user("anna", f"taskd run --data cfd.sif --env APPTAINER_BIND=/nas -- {command}")) == "/srv"
@@ -146,7 +146,7 @@ def test_an_image_travels_with_its_task_and_keeps_its_own_options(machine: Machi
         "--shell 'timeout 1h apptainer exec /nas/cfd.sif sh /script; echo next'",
     ],
 )
-def test_the_program_saves_at_term_and_no_script_goes_on(machine: Machine, task: str) -> None:
+def test_contained_program_saves_on_sigterm_and_scripts_do_not_continue(machine: Machine, task: str) -> None:
     machine.run(as_user("anna", f"rm -f saved && taskd submit --resume --grace 1h --fetch saved {task}"))
     machine.until(as_user("anna", "taskd logs last | grep ready"))
     machine.run(as_user("anna", "taskd cancel last; taskd wait last; taskd fetch last"), check=False)
@@ -167,7 +167,7 @@ def test_the_program_saves_at_term_and_no_script_goes_on(machine: Machine, task:
         "trap 'wait; exit' TERM; apptainer exec /nas/cfd.sif sh -c 'train; echo next' & wait",
     ],
 )
-def test_the_program_of_a_slurm_job_saves_at_term(machine: Machine, line: str) -> None:
+def test_contained_program_in_slurm_job_saves_on_sigterm(machine: Machine, line: str) -> None:
     script = shlex.quote(f"{line}; echo next")
     home = machine.run(as_user("anna", "taskd run --shell 'rm -f ~/log ~/saved; echo ~'"))
     machine.run(as_user("anna", f"/opt/slurm/sbatch --chdir={home} --output=log --wrap {script}"))
@@ -178,10 +178,10 @@ def test_the_program_of_a_slurm_job_saves_at_term(machine: Machine, line: str) -
 
 
 @pytest.mark.parametrize("program", ["train", "sh /script", "sh -c 'train; echo next'"])
-def test_the_program_of_a_function_saves_at_term(machine: Machine, program: str) -> None:
+def test_contained_program_in_python_task_saves_on_sigterm(machine: Machine, program: str) -> None:
     home = machine.run(as_user("anna", "taskd run --shell 'rm -f ~/log ~/saved; echo ~'"))
     line = f"cd && exec apptainer exec /nas/cfd.sif {program} > log"
-    params = {"python": "/usr/bin/python3", "work": work(f"__import__('subprocess').run({line!r}, shell=True)")}
+    params = {"python": "/usr/bin/python3", "work": work_param(f"__import__('subprocess').run({line!r}, shell=True)")}
     machine.run(as_user("anna", f"taskd submit --grace 1h --type python --params {shlex.quote(json.dumps(params))}"))
     machine.until(f"grep ready {home}/log")
     machine.run(as_user("anna", "taskd cancel last; taskd wait last"), check=False)
@@ -189,14 +189,14 @@ def test_the_program_of_a_function_saves_at_term(machine: Machine, program: str)
     assert "next" not in machine.run(f"cat {home}/log")
 
 
-def test_the_program_of_a_handler_that_passes_term_on_saves(machine: Machine) -> None:
+def test_contained_program_saves_when_handler_forwards_sigterm(machine: Machine) -> None:
     machine.run(as_user("anna", "taskd submit --grace 1h --type train"))
     machine.until("grep -q ready /proc/[0-9]*/cwd/handler.log")
     machine.run(as_user("anna", "taskd cancel last; taskd wait last"), check=False)
     assert machine.run(as_user("anna", "taskd logs last")) == "weights"
 
 
-def test_a_missing_image_is_a_problem_until_it_is_back(machine: Machine) -> None:
+def test_missing_image_is_reported_until_restored(machine: Machine) -> None:
     machine.run("mv /nas/cfd.sif /nas/away")
     machine.until("taskd status | grep /nas/cfd.sif")
     machine.run("mv /nas/away /nas/cfd.sif")

@@ -12,7 +12,7 @@ import pytest
 from tests.support.gate import NOT_APPLICABLE
 from tests.support.installed import as_user, machine_with_service
 from tests.support.machine import PACKAGES, Machine
-from tests.support.package_index import fill
+from tests.support.package_index import write_files
 
 pytestmark = pytest.mark.timeout(1200)  # The first run downloads Debian.
 
@@ -57,7 +57,7 @@ TOOLS = {
 @pytest.fixture(scope="module")
 def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
     shared = tmp_path_factory.mktemp("machine") / "shared"
-    fill(shared, FILES)
+    write_files(shared, FILES)
     with machine_with_service(shared, f"{PACKAGES},{TOOL_PACKAGES}") as booted:
         yield booted
 
@@ -68,28 +68,28 @@ def start_sleeper(machine: Machine, user: str, name: str) -> str:
     return machine.until(as_user(user, f"taskd logs {name} | grep -Ex '[0-9]+'"))
 
 
-def ways_by_hand(machine: Machine) -> list[str]:
+def access_methods_in_shell(machine: Machine) -> list[str]:
     """Return the methods by which a shell can access another process of the same user. They depend on kernel
     settings.
     """
     found = machine.run(as_user("anna", "sleep infinity & python3 /mnt/tracer.py $!; kill $!"))
-    (ways,) = json.loads(found).values()
-    return ways
+    (methods,) = json.loads(found).values()
+    return methods
 
 
 @pytest.mark.parametrize("tool", TOOLS)
-def test_a_tool_works_as_by_hand(machine: Machine, tool: str) -> None:
+def test_tool_works_in_task_as_in_shell(machine: Machine, tool: str) -> None:
     command, expected = TOOLS[tool]
     script = f"exec 2>&1; {command}; true"
-    by_hand = machine.run(as_user("anna", script))
-    if "perf_event_paranoid setting is" in by_hand:
+    shell_output = machine.run(as_user("anna", script))
+    if "perf_event_paranoid setting is" in shell_output:
         pytest.skip(NOT_APPLICABLE + "this kernel permits perf only to root")
-    assert expected in by_hand
+    assert expected in shell_output
     assert expected in machine.run(as_user("anna", f"taskd run --shell {shlex.quote(script)}"))
 
 
-def test_gdb_attaches_to_a_running_task(machine: Machine) -> None:
-    if "ptrace" not in ways_by_hand(machine):
+def test_gdb_attaches_to_running_task(machine: Machine) -> None:
+    if "ptrace" not in access_methods_in_shell(machine):
         pytest.skip(NOT_APPLICABLE + "this kernel lets a debugger trace only its own children")
     pid = start_sleeper(machine, "anna", "stuck")
     assert "#0 " in machine.run(as_user("anna", f"taskd exec stuck -- gdb -batch -ex backtrace -p {pid}"))
@@ -97,25 +97,25 @@ def test_gdb_attaches_to_a_running_task(machine: Machine) -> None:
     machine.until(f"test ! -e /proc/{pid}")
 
 
-def test_a_task_traces_only_the_tasks_of_its_owner(machine: Machine) -> None:
-    own = start_sleeper(machine, "anna", "own")
-    foreign = start_sleeper(machine, "bert", "foreign")
+def test_task_can_trace_only_tasks_of_same_owner(machine: Machine) -> None:
+    own_pid = start_sleeper(machine, "anna", "own")
+    foreign_pid = start_sleeper(machine, "bert", "foreign")
     machine.run("systemd-run python3 /mnt/silent_server.py")
     machine.run(as_user("anna", "taskd submit --retries 9 --http http://127.0.0.1:8000/"))
     machine.until("test -e /run/called")
 
     # The shell's parent is the shim of the tracer itself.
     script = "exec python3 /mnt/tracer.py $PPID $(find /sys/fs/cgroup/taskd* -name cgroup.procs | xargs cat)"
-    ways = json.loads(machine.run(as_user("anna", f"taskd run --shell {shlex.quote(script)}")))
+    methods = json.loads(machine.run(as_user("anna", f"taskd run --shell {shlex.quote(script)}")))
 
     main_pids = machine.run("systemctl show --property=MainPID --value taskd-tasks taskd@worker taskd@scheduler")
-    shims = machine.run(f"cut -d ' ' -f 4 /proc/{own}/stat /proc/{foreign}/stat")
+    shims = machine.run(f"cut -d ' ' -f 4 /proc/{own_pid}/stat /proc/{foreign_pid}/stat")
     caller = machine.run("grep -ls 'runner[.]http_program' /proc/[0-9]*/cmdline | cut -d / -f 3")
-    assert {foreign, caller, *shims.split(), *main_pids.split()} < ways.keys()
-    assert {pid: found for pid, found in ways.items() if found} == {own: ways_by_hand(machine)}
+    assert {foreign_pid, caller, *shims.split(), *main_pids.split()} < methods.keys()
+    assert {pid: found for pid, found in methods.items() if found} == {own_pid: access_methods_in_shell(machine)}
 
 
-def test_a_task_still_gains_no_rights(machine: Machine) -> None:
+def test_task_cannot_gain_privileges(machine: Machine) -> None:
     status = machine.run(as_user("anna", "taskd run -- grep -E 'CapPrm|NoNewPrivs' /proc/self/status"))
     assert status.split() == ["CapPrm:", "0" * 16, "NoNewPrivs:", "1"]
     assert "not permitted" in machine.fails(as_user("anna", "taskd run -- unshare --user true"))

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import pytest
 
 from taskd.install.deploy.program import Program
-from tests.support.machine import Machine, debian_root, why_impossible
-from tests.support.package_index import fill, wheel
+from tests.support.machine import Machine, boot_skip_reason, debian_root
+from tests.support.package_index import wheel, write_files
 
 PACKAGES = "/opt/taskd/lib/python3.11/site-packages"
 # Importing subprocess tries to import msvcrt. This fake msvcrt exits every process except handler processes.
@@ -31,7 +31,7 @@ TASKD = r"$(sed -n 's/^ExecStart=\(.*\) start --role.*/\1/p' /etc/systemd/system
 INSTALL = "install --role scheduler,worker"
 
 pytestmark = [
-    pytest.mark.skipif(bool(why_impossible()), reason=why_impossible()),
+    pytest.mark.skipif(bool(boot_skip_reason()), reason=boot_skip_reason()),
     pytest.mark.skipif(sysconfig.get_python_version() != "3.11", reason="the machine needs packages for Python 3.11"),
     pytest.mark.timeout(1200),  # The first run downloads Debian.
 ]
@@ -45,8 +45,8 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
         pytest.skip(root)
     shared = tmp_path_factory.mktemp("machine") / "shared"
     name, content = wheel("leaf", "1.0")
-    fill(shared, {**EDITABLE, "taskd.tar.gz": Program().archive()})
-    fill(shared / "project", {"requirements.txt": "leaf", f"wheelhouse/{name}": content})
+    write_files(shared, {**EDITABLE, "taskd.tar.gz": Program().archive()})
+    write_files(shared / "project", {"requirements.txt": "leaf", f"wheelhouse/{name}": content})
     booted = Machine(root, shared)
     try:
         booted.run("python3 -m venv --without-pip /opt/taskd && tar -xf /mnt/taskd.tar.gz -o -C /opt/taskd")
@@ -56,7 +56,7 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
         booted.power_off()
 
 
-def test_only_handlers_import_from_a_package_that_is_installed_later(machine: Machine) -> None:
+def test_only_handlers_import_from_package_installed_later(machine: Machine) -> None:
     machine.run(f"/opt/taskd/bin/python -m taskd {INSTALL}")
     units = machine.run("cat /etc/systemd/system/taskd*.service")
     machine.run(f"{TASKD} {INSTALL}")  # as `taskd node upgrade` does

@@ -11,19 +11,19 @@ import pytest
 
 from tests.support import nvidia_smi as said
 from tests.support.machine import PACKAGES, Machine, debian_root
-from tests.support.package import PROGRAM, ran, why_not
-from tests.support.package_index import fill
+from tests.support.package import PROGRAM, package_skip_reason, run_on_host
+from tests.support.package_index import write_files
 
 pytestmark = [
-    pytest.mark.skipif(bool(why_not()), reason=why_not()),
+    pytest.mark.skipif(bool(package_skip_reason()), reason=package_skip_reason()),
     pytest.mark.timeout(1200),  # The first run downloads Debian.
 ]
 
 # Fake kernel interfaces. The units bind-mount them from /srv, where the tests can modify them.
-PRETENDED_KERNEL = """[Service]
+FAKE_KERNEL = """[Service]
 BindReadOnlyPaths=/srv/driver:/proc/driver /srv/class:/sys/class /srv/bus:/sys/bus
 """
-PRETENDED_MODULES = "[Service]\nBindReadOnlyPaths=/srv/proc:/proc /srv/driver:/proc/driver\n"
+FAKE_MODULES = "[Service]\nBindReadOnlyPaths=/srv/proc:/proc /srv/driver:/proc/driver\n"
 MAKE_FILES = "umask 0; for name in ctl -uvm 0 1; do test -e /dev/nvidia$name || mknod /dev/nvidia$name c 1 3; done"
 INSTALL_MODPROBE = "install /mnt/nvidia-modprobe /usr/bin"
 INSTALL_SMI = "ln -sf /mnt/smi/nvidia-smi /usr/bin"
@@ -42,7 +42,7 @@ class GpuServer(NamedTuple):
     def run_task(self, options: str, script: str, user: str = "anna") -> str:
         return self.machine.run(f"timeout 90 runuser -u {user} -- taskd run {options} --shell '{script}'")
 
-    def wait_until_well(self) -> None:
+    def wait_until_healthy(self) -> None:
         self.machine.until("taskd status | grep 'healthy'")
 
 
@@ -52,18 +52,18 @@ def booted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[GpuServer]:
     if isinstance(root, str):
         pytest.skip(root)
     shared = tmp_path_factory.mktemp("machine") / "shared"
-    ran(sys.executable, "packaging/deb.py", "--program", PROGRAM, "--output", shared, "--compression=none")
+    run_on_host(sys.executable, "packaging/deb.py", "--program", PROGRAM, "--output", shared, "--compression=none")
     files = {
         "nvidia-modprobe": f"#!/bin/sh\ntest -e /proc/driver/nvidia || exit 1\n{MAKE_FILES}\n",
-        "units/taskd-tasks.service.d/kernel.conf": PRETENDED_KERNEL,
-        "units/taskd-gpus.service.d/kernel.conf": PRETENDED_MODULES,
+        "units/taskd-tasks.service.d/kernel.conf": FAKE_KERNEL,
+        "units/taskd-gpus.service.d/kernel.conf": FAKE_MODULES,
         "units/taskd@worker.service.d/slots.conf": "[Service]\nEnvironment=TASKD_WORKER_SLOTS=4\n",
         "srv/bus/pci/devices/01/vendor": "0x10de\n",
         "srv/bus/pci/devices/01/class": "0x030000\n",
         "srv/proc/modules": "nvidia_uvm 1 0 - Live 0x0\nnvidia 1 1 nvidia_uvm, Live 0x0\n",
         "srv/proc/devices": "Character devices:\n195 nvidia\n511 nvidia-uvm\n",
     }
-    fill(shared, {**files})
+    write_files(shared, {**files})
     smi = said.NvidiaSmi(shared / "smi")
     machine = Machine(root, shared)
     try:
@@ -79,12 +79,12 @@ def booted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[GpuServer]:
 @pytest.fixture
 def server(booted: GpuServer) -> GpuServer:
     """A healthy server with two GPUs."""
-    booted.smi.heal()
+    booted.smi.reset()
     booted.machine.run(f"rm -rf /dev/dxg /dev/kfd /srv/class/kfd /usr/lib/wsl; {UNLOAD_DRIVER}")
     booted.machine.run(f"{INSTALL_MODPROBE} && {INSTALL_SMI} && {LOAD_DRIVER}")
     booted.restart()
     booted.run_task("--gpus 2", "true")
-    booted.wait_until_well()
+    booted.wait_until_healthy()
     return booted
 
 
@@ -145,7 +145,7 @@ STATES = {
 
 
 @pytest.mark.parametrize("name", STATES)
-def test_what_is_offered_what_the_status_says_and_that_it_heals(server: GpuServer, name: str) -> None:
+def test_gpu_state_affects_offer_and_status_and_recovers_after_repair(server: GpuServer, name: str) -> None:
     state = STATES[name]
     machine = server.machine
     state.enter(server)
@@ -155,21 +155,21 @@ def test_what_is_offered_what_the_status_says_and_that_it_heals(server: GpuServe
         server.run_task("--gpus 1", "true")  # This waits for the first check after a restart.
         assert server.run_task("--exclusive", "echo $CUDA_VISIBLE_DEVICES") == state.offered
     opens_files = 'for file in /dev/nvidia*; do test ! -e "$file" || : <>$file; done'
-    wanted = 2 if state.offered else 1
-    waiting = machine.run(f"runuser -u bert -- taskd submit --gpus {wanted} --shell '{opens_files}'")
+    gpu_count = 2 if state.offered else 1
+    waiting = machine.run(f"runuser -u bert -- taskd submit --gpus {gpu_count} --shell '{opens_files}'")
     if state.offered != "0,1":
         assert json.loads(machine.run(f"taskd show --json {waiting}"))["attempts"] == []
         assert "waits while GPUs are" in machine.run(f"taskd explain {waiting}")
     assert server.run_task("", "echo $CUDA_VISIBLE_DEVICES") == "-1"
     machine.run(state.repair)
-    server.smi.heal()
+    server.smi.reset()
     machine.run(f"taskd wait --timeout 1m {waiting}")
-    server.wait_until_well()
+    server.wait_until_healthy()
     assert server.run_task("", "echo $CUDA_VISIBLE_DEVICES") == "-1"
     assert machine.run("systemctl show --property MainPID taskd@worker taskd-tasks") == processes
 
 
-def test_tasks_get_the_group_that_an_amd_gpu_needs_and_no_other(server: GpuServer) -> None:
+def test_tasks_get_only_group_required_by_amd_gpu(server: GpuServer) -> None:
     def groups(options: str, user: str = "anna") -> set[str]:
         return set(server.run_task(options, "id -Gn", user).split()) & {"render", "video", "disk"}
 
@@ -188,7 +188,7 @@ def test_tasks_get_the_group_that_an_amd_gpu_needs_and_no_other(server: GpuServe
     assert server.run_task("--gpus 1", script).split() == ["0", "NoNewPrivs:", "1"]
 
 
-def test_the_real_nvidia_modprobe_makes_the_files_before_the_first_task(server: GpuServer) -> None:
+def test_real_nvidia_modprobe_creates_device_files_before_first_task(server: GpuServer) -> None:
     machine = server.machine
     listing = 'cd /dev && stat -c "%n %Hr:%Lr %a" nvidiactl nvidia0 nvidia1 nvidia-uvm'
     expected = ["nvidiactl 195:255 666", "nvidia0 195:0 666", "nvidia1 195:1 666", "nvidia-uvm 511:0 666"]

@@ -8,7 +8,7 @@ import pytest
 
 from taskd.install.deploy.handler_imports import modules_missing_from_copy
 from taskd.install.deploy.program import Program
-from tests.support.package_index import fill
+from tests.support.package_index import write_files
 
 
 @pytest.mark.parametrize(
@@ -31,12 +31,14 @@ from tests.support.package_index import fill
         ({"shop/tasks.py": "no Python at all"}, []),
     ],
 )
-def test_the_imports_are_followed(tmp_path: Path, modules: set[str], files: dict[str, str], lost: list[str]) -> None:
-    fill(tmp_path, files)
+def test_missing_packages_are_found_by_following_imports(
+    tmp_path: Path, modules: set[str], files: dict[str, str], lost: list[str]
+) -> None:
+    write_files(tmp_path, files)
     assert modules_missing_from_copy(["shop.tasks"], [str(tmp_path)], modules) == lost
 
 
-def test_handlers_that_are_installed_themselves_would_be_lost(modules: set[str]) -> None:
+def test_handlers_from_an_installed_package_are_reported_missing(modules: set[str]) -> None:
     assert modules_missing_from_copy(["mypy.api"], [], modules) == ["mypy"]
 
 

@@ -16,17 +16,17 @@ from taskd.install.deploy.inventory import inventory_path
 from taskd.install.deploy.shell import MachineFailed, MachineShell
 from taskd.util.system.private_files import save_private
 
-Answer = Callable[[str], None]
+FakeSsh = Callable[[str], None]
 FACTS = "time_s=1 host=ws9 system=Linux architecture=x86_64 user_directory=/home/anna sudo=password"
 
 
-class Administrator:
+class FakeAdministrator:
     """Records password prompts and supplies a fixed password."""
 
     is_interactive = True
 
     def __init__(self) -> None:
-        self.questions: list[str] = []
+        self.prompts: list[str] = []
 
     def info(self, line: str) -> None: ...
 
@@ -38,12 +38,12 @@ class Administrator:
         return True
 
     def prompt_password(self, prompt: str) -> str:
-        self.questions.append(prompt)
+        self.prompts.append(prompt)
         return "secret"
 
 
 @pytest.fixture
-def answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Answer:
+def fake_ssh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeSsh:
     """Return a function that installs a shell script as the `ssh` executable."""
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setattr("taskd.util.system.paths.client_settings_file", lambda: str(tmp_path / "client.toml"))
@@ -65,33 +65,33 @@ def answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Answer:
         ("system", "scope=user roles=worker", False, True),
     ],
 )
-def test_only_a_machine_that_was_added_with_sudo_gets_the_password(
-    answer: Answer, added_as: str, claims: str, is_asked: bool, is_refused: bool
+def test_sudo_password_is_requested_only_for_machines_added_with_sudo(
+    fake_ssh: FakeSsh, added_as: str, claims: str, is_asked: bool, is_refused: bool
 ) -> None:
-    answer(f"printf 'taskd-fact %s\\n' {FACTS} {claims}")
+    fake_ssh(f"printf 'taskd-fact %s\\n' {FACTS} {claims}")
     save_private(inventory_path(), json.dumps({"ws9": {"name": "ws9", "scope": added_as}}), force=True)
-    administrator = Administrator()
+    administrator = FakeAdministrator()
     with open_fleet(administrator) as fleet:
         fleet.connect(["ws9"])
-    assert ("Password for sudo on ws9" in administrator.questions, "ws9" in fleet.failures) == (is_asked, is_refused)
+    assert ("Password for sudo on ws9" in administrator.prompts, "ws9" in fleet.failures) == (is_asked, is_refused)
 
 
 @pytest.mark.parametrize("redirection", ["", ">&2"])
-def test_a_machine_cannot_answer_without_end(answer: Answer, redirection: str) -> None:
-    answer(f"exec head -c 30000000 /dev/zero {redirection}")
+def test_remote_output_size_is_limited(fake_ssh: FakeSsh, redirection: str) -> None:
+    fake_ssh(f"exec head -c 30000000 /dev/zero {redirection}")
     with pytest.raises(MachineFailed, match="more than 1MiB"):
         MachineShell("ws9").run("true")
 
 
-def test_a_large_input_arrives_while_the_machine_answers(answer: Answer) -> None:
-    answer("head -c 500000 /dev/zero >&2; wc -c")
+def test_large_input_does_not_deadlock_with_remote_output(fake_ssh: FakeSsh) -> None:
+    fake_ssh("head -c 500000 /dev/zero >&2; wc -c")
     assert MachineShell("ws9").run("true", bytes(3_000_000)).strip() == "3000000"
-    answer("echo it reads nothing")
+    fake_ssh("echo it reads nothing")
     assert MachineShell("ws9").run("true", bytes(3_000_000)) == "it reads nothing\n"
 
 
 @pytest.mark.parametrize("script", ["exec sleep 600", "exec sleep 600 <&- >&- 2>&-"])
-def test_a_silent_machine_is_given_up(answer: Answer, script: str) -> None:
-    answer(script)
+def test_hung_remote_command_times_out(fake_ssh: FakeSsh, script: str) -> None:
+    fake_ssh(script)
     with pytest.raises(MachineFailed, match="did not finish"):
         MachineShell("ws9").run("true", timeout_s=0.1)

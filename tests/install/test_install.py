@@ -26,13 +26,13 @@ needs_systemd = pytest.mark.skipif(
 )
 
 
-def taskd(*words: str, code: int = 0) -> list[str]:
+def taskd(*args: str, code: int = 0) -> list[str]:
     """Run taskd, check its exit code, and return its output lines."""
-    done = subprocess.run(
-        [sys.executable, "-m", "taskd", *words], capture_output=True, text=True, timeout=60, check=False
+    result = subprocess.run(
+        [sys.executable, "-m", "taskd", *args], capture_output=True, text=True, timeout=60, check=False
     )
-    assert done.returncode == code, done.stdout + done.stderr
-    return (done.stdout + done.stderr).splitlines()
+    assert result.returncode == code, result.stdout + result.stderr
+    return (result.stdout + result.stderr).splitlines()
 
 
 def tree(root: Path) -> dict[str, str]:
@@ -55,10 +55,10 @@ def image(tmp_path: Path) -> Path:
     return root
 
 
-def test_a_dry_run_says_every_step_and_does_none(image: Path) -> None:
+def test_dry_run_prints_steps_without_executing_them(image: Path) -> None:
     before = tree(image)
-    said = taskd("install", "--role", "worker", "--now", "--dry-run", "--root", str(image), "--program", PROGRAM)
-    assert said == [
+    output = taskd("install", "--role", "worker", "--now", "--dry-run", "--root", str(image), "--program", PROGRAM)
+    assert output == [
         "write    /etc/sysusers.d/taskd.conf",
         "write    /etc/tmpfiles.d/taskd.conf",
         "write    /etc/needrestart/conf.d/taskd.conf",
@@ -81,7 +81,7 @@ def test_a_dry_run_says_every_step_and_does_none(image: Path) -> None:
 
 @needs_root
 @needs_systemd
-def test_no_user_of_tasks_has_a_home_that_its_tasks_can_write(image: Path) -> None:
+def test_task_users_have_no_writable_home(image: Path) -> None:
     passwd = image / "etc/passwd"
     taskd("install", "--role", "worker", "--root", str(image), "--program", PROGRAM)
     homes = {line.split(":")[0]: line.split(":")[5] for line in passwd.read_text().splitlines()}
@@ -91,15 +91,15 @@ def test_no_user_of_tasks_has_a_home_that_its_tasks_can_write(image: Path) -> No
 
 @needs_root
 @needs_systemd
-def test_removal_after_two_installations_leaves_the_files_of_the_user(image: Path) -> None:
+def test_uninstall_after_two_installs_keeps_user_files(image: Path) -> None:
     before = tree(image)
     options = ("--root", str(image), "--program", PROGRAM)
     taskd("install", "--role", "scheduler", *options)
     taskd("install", "--role", "worker", *options)
     installed = tree(image)
     assert f"ExecStart={PROGRAM} start --role %i\n" in installed["etc/systemd/system/taskd@.service"]
-    wanted = "etc/systemd/system/multi-user.target.wants/"
-    assert installed[wanted + "taskd@scheduler.service"] == installed[wanted + "taskd@worker.service"]
+    wants = "etc/systemd/system/multi-user.target.wants/"
+    assert installed[wants + "taskd@scheduler.service"] == installed[wants + "taskd@worker.service"]
     assert {"taskd", "taskd-task"} <= {line.split(":")[0] for line in installed["etc/passwd"].splitlines()}
     assert {"taskd", "taskd-admin"} <= {line.split(":")[0] for line in installed["etc/group"].splitlines()}
     for private in ("var/lib/taskd", "etc/taskd/secrets"):
@@ -108,21 +108,21 @@ def test_removal_after_two_installations_leaves_the_files_of_the_user(image: Pat
 
     (image / "etc/taskd/taskd.toml").write_text("# mine\n")
     taskd("install", "--role", "worker", *options)
-    mine = (image / "etc/taskd/taskd.toml").read_text()
-    assert mine.split() == ["#", "mine", "[node]", "key_file", "=", '"/var/lib/taskd/cluster.key"']
+    edited_config = (image / "etc/taskd/taskd.toml").read_text()
+    assert edited_config.split() == ["#", "mine", "[node]", "key_file", "=", '"/var/lib/taskd/cluster.key"']
     (image / "etc/systemd/system/taskd@.service").write_text("# of an older version\n")
-    said = taskd("install", "--role", "worker", "--verbose", *options)
-    assert [line for line in said if not line.startswith(("keep", "run"))] == [
+    output = taskd("install", "--role", "worker", "--verbose", *options)
+    assert [line for line in output if not line.startswith(("keep", "run"))] == [
         "replace  /etc/systemd/system/taskd@.service",
         f"installed: taskd starts when {image} is booted",
     ]
-    assert tree(image) == {**installed, "etc/taskd/taskd.toml": mine}
+    assert tree(image) == {**installed, "etc/taskd/taskd.toml": edited_config}
 
     assert any("still" in line or "also installed or running" in line for line in taskd(
         "uninstall", "--role", "worker", "--purge", "--root", str(image), code=1
     ))  # fmt: skip
     taskd("uninstall", "--role", "worker", "--root", str(image))
-    assert wanted + "taskd@worker.service" not in tree(image)
+    assert wants + "taskd@worker.service" not in tree(image)
     assert "etc/systemd/system/taskd@.service" in tree(image), "the scheduler needs it"
     taskd("uninstall", "--role", "scheduler", "--root", str(image))
     assert tree(image).keys() - before.keys() <= {
@@ -138,13 +138,13 @@ def test_removal_after_two_installations_leaves_the_files_of_the_user(image: Pat
 
 @needs_root
 @needs_systemd
-def test_both_roles_are_installed_and_removed_together(image: Path) -> None:
+def test_both_roles_install_and_uninstall_together(image: Path) -> None:
     both = ("--role", "scheduler,worker", "--root", str(image))
-    said = taskd("install", *both, "--verbose", "--program", PROGRAM)
-    assert len(set(said)) == len(said), "each step must run only once"
-    assert taskd("install", *both, "--program", PROGRAM) == said[-1:]
-    wanted = image / "etc/systemd/system/multi-user.target.wants"
-    assert {path.name for path in wanted.iterdir()} == {"taskd@scheduler.service", "taskd@worker.service"}
+    output = taskd("install", *both, "--verbose", "--program", PROGRAM)
+    assert len(set(output)) == len(output), "each step must run only once"
+    assert taskd("install", *both, "--program", PROGRAM) == output[-1:]
+    wants = image / "etc/systemd/system/multi-user.target.wants"
+    assert {path.name for path in wants.iterdir()} == {"taskd@scheduler.service", "taskd@worker.service"}
     subprocess.run(["systemctl", f"--root={image}", "enable", "--quiet", "taskd-forward@shop"], check=True)
     taskd("uninstall", *both, "--purge")
     assert not any((image / name).exists() for name in ("etc/taskd", "var/lib/taskd"))
@@ -152,16 +152,16 @@ def test_both_roles_are_installed_and_removed_together(image: Path) -> None:
 
 
 @needs_root
-def test_an_upgrade_restarts_both_roles(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_upgrade_restarts_both_roles(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(steps, "_BOOTED", tmp_path)
     monkeypatch.setattr(
         system_service, "service_files", lambda program, is_package: [ServiceFile("etc/none/taskd.conf", "new")]
     )
-    said: list[str] = []
-    SystemService(InstallSteps(Path("/"), True, said.append)).install(
+    output: list[str] = []
+    SystemService(InstallSteps(Path("/"), True, output.append)).install(
         InstallRequest(["scheduler", "worker"], [PROGRAM], True)
     )
-    assert said[-4:] == [
+    assert output[-4:] == [
         "run      systemctl enable --quiet taskd@scheduler.service taskd@worker.service",
         "run      systemctl try-restart --no-block taskd-forward@*.service",
         "run      systemctl restart taskd@scheduler.service",
@@ -171,15 +171,15 @@ def test_an_upgrade_restarts_both_roles(tmp_path: Path, monkeypatch: pytest.Monk
 
 @needs_root
 @needs_systemd
-def test_a_purge_of_one_role_keeps_what_the_other_has(image: Path) -> None:
+def test_purging_one_role_keeps_state_of_the_other(image: Path) -> None:
     taskd("install", "--role", "worker", "--root", str(image), "--program", PROGRAM)
     state = image / "var/lib/taskd"
     for role in ("scheduler", "worker"):
         (state / role).mkdir()
     (state / "cluster.key").write_text("key")
-    said = taskd("uninstall", "--role", "worker", "--purge", "--root", str(image))
-    assert "remove   /var/lib/taskd/worker" in said
-    assert any("with the state of a scheduler: purge that role" in line for line in said)
+    output = taskd("uninstall", "--role", "worker", "--purge", "--root", str(image))
+    assert "remove   /var/lib/taskd/worker" in output
+    assert any("with the state of a scheduler: purge that role" in line for line in output)
     assert sorted(path.name for path in state.iterdir()) == ["cluster.key", "scheduler"]
     assert (image / "etc/taskd/taskd.toml").exists()
     taskd("uninstall", "--role", "scheduler", "--purge", "--root", str(image))
@@ -189,7 +189,7 @@ def test_a_purge_of_one_role_keeps_what_the_other_has(image: Path) -> None:
 
 @needs_root
 @pytest.mark.parametrize(("state", "is_kept"), [("active", True), ("activating", True), ("inactive", False)])
-def test_a_running_service_that_is_not_enabled_is_not_purged(
+def test_purge_is_rejected_while_a_disabled_service_is_running(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, state: str, is_kept: bool
 ) -> None:
     """Simulates a scheduler started with `systemctl start`. Uses --dry-run because it targets the real host."""
@@ -197,37 +197,37 @@ def test_a_running_service_that_is_not_enabled_is_not_purged(
     systemctl.write_text(f"#!/bin/sh\necho {state}\n")
     systemctl.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    said = taskd("uninstall", "--role", "worker", "--purge", "--dry-run", code=1 if is_kept else 0)
-    assert any("taskd@scheduler.service is also installed or running" in line for line in said) is is_kept
+    output = taskd("uninstall", "--role", "worker", "--purge", "--dry-run", code=1 if is_kept else 0)
+    assert any("taskd@scheduler.service is also installed or running" in line for line in output) is is_kept
 
 
 @needs_root
 @needs_systemd
-def test_files_of_the_system_package_are_not_written_again(image: Path) -> None:
+def test_install_does_not_duplicate_system_package_files(image: Path) -> None:
     from taskd.install.unit_files import service_files
 
     for file in service_files(["/usr/bin/taskd"], is_package=True):
         path = image / file.path
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(file.text)
-    said = taskd("install", "--role", "scheduler", "--root", str(image), "--program", "/usr/bin/taskd", "--verbose")
+    output = taskd("install", "--role", "scheduler", "--root", str(image), "--program", "/usr/bin/taskd", "--verbose")
     assert not (image / "etc/systemd/system/taskd@.service").exists()
-    assert sum("belongs to the system's package" in line for line in said) == 11
+    assert sum("belongs to the system's package" in line for line in output) == 11
 
 
 @needs_root
-def test_the_state_of_an_earlier_build_is_refused_before_anything_changes(image: Path) -> None:
+def test_install_rejects_state_of_earlier_build_without_changes(image: Path) -> None:
     (image / "var/lib/taskd/worker").mkdir(parents=True)
     (image / "var/lib/taskd/worker/node.json").write_text('{"node_id": 1, "first_start": "", "store_id": ""}')
     before = tree(image)
-    said = taskd("install", "--role", "worker", "--root", str(image), "--program", PROGRAM, code=1)
-    assert "earlier development build" in " ".join(said)
+    output = taskd("install", "--role", "worker", "--root", str(image), "--program", PROGRAM, code=1)
+    assert "earlier development build" in " ".join(output)
     assert tree(image) == before
 
 
 @needs_root
 @needs_systemd
-def test_the_state_of_another_cluster_is_refused_before_anything_changes(image: Path) -> None:
+def test_install_rejects_state_of_another_cluster_without_changes(image: Path) -> None:
     (image / "var/lib/taskd/worker").mkdir(parents=True)
     (image / "var/lib/taskd/worker/cluster-name").write_text("lab\n")
     install = ("install", "--role", "worker", "--root", str(image), "--program", PROGRAM)
@@ -241,13 +241,13 @@ def test_the_state_of_another_cluster_is_refused_before_anything_changes(image: 
     taskd(*install, "--cluster", "test")
 
 
-def test_a_program_without_its_path_is_a_wrong_call(image: Path) -> None:
-    (said,) = taskd("install", "--role", "worker", "--dry-run", "--root", str(image), "--program", "taskd", code=1)
-    assert "specify an absolute path" in said
+def test_install_rejects_program_without_absolute_path(image: Path) -> None:
+    (output,) = taskd("install", "--role", "worker", "--dry-run", "--root", str(image), "--program", "taskd", code=1)
+    assert "specify an absolute path" in output
 
 
 @needs_root
-def test_without_a_running_systemd_nothing_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_install_writes_nothing_without_running_systemd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(steps, "_BOOTED", tmp_path / "none")
     monkeypatch.setattr(InstallSteps, "write", lambda self, name, text: pytest.fail(f"{name} was written"))
     with pytest.raises(ConfigError, match="systemd does not manage this machine"):
@@ -255,6 +255,6 @@ def test_without_a_running_systemd_nothing_is_written(tmp_path: Path, monkeypatc
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason=NOT_APPLICABLE + "root has this permission")
-def test_a_user_other_than_root_gets_an_error(image: Path) -> None:
-    said = taskd("install", "--role", "worker", "--root", str(image), "--program", PROGRAM, code=1)
-    assert "requires root" in said[-1]
+def test_install_requires_root(image: Path) -> None:
+    output = taskd("install", "--role", "worker", "--root", str(image), "--program", PROGRAM, code=1)
+    assert "requires root" in output[-1]

@@ -13,16 +13,16 @@ from taskd.errors import TaskdError
 from taskd.install.steps import InstallSteps
 from taskd.install.takeover import move_worker_identity
 from taskd.util.system.private_files import save_private
-from tests.support.stage import USER, needs_root, open_directory
+from tests.support.runner_harness import USER, needs_root, traversable_directory
 
 pytestmark = needs_root
 SERVICE_USER = "daemon"
 
 
 @pytest.fixture
-def top() -> Iterator[Path]:
+def base_directory() -> Iterator[Path]:
     """Contains the state directories of a user, the service, and a root-owned worker."""
-    with open_directory() as directory:
+    with traversable_directory() as directory:
         for name, user in (("user", USER), ("user/worker", USER), ("service", SERVICE_USER), ("private", "root")):
             (directory / name).mkdir(mode=0o700)
             os.chown(directory / name, pwd.getpwnam(user).pw_uid, -1)
@@ -31,29 +31,31 @@ def top() -> Iterator[Path]:
         yield directory
 
 
-def move(top: Path) -> None:
+def move_identity(base_directory: Path) -> None:
     users = (pwd.getpwnam(USER), pwd.getpwnam(SERVICE_USER))
-    move_worker_identity(InstallSteps(Path("/"), False, lambda line: None), top / "user", top / "service", users)
+    move_worker_identity(
+        InstallSteps(Path("/"), False, lambda line: None), base_directory / "user", base_directory / "service", users
+    )
 
 
-def test_the_service_gets_the_id_and_the_user_keeps_none(top: Path) -> None:
-    move(top)
-    moved = top / "service/worker/node.json"
+def test_identity_moves_from_user_to_service(base_directory: Path) -> None:
+    move_identity(base_directory)
+    moved = base_directory / "service/worker/node.json"
     assert (moved.read_text(), moved.owner()) == ("of the user\n", SERVICE_USER)
-    assert not (top / "user/worker/node.json").exists()
+    assert not (base_directory / "user/worker/node.json").exists()
 
 
-def test_a_link_of_the_user_takes_nothing_from_root(top: Path) -> None:
-    (top / "user/worker").rename(top / "user/unused")
-    (top / "user/worker").symlink_to(top / "private")
+def test_user_symlink_cannot_steal_root_files(base_directory: Path) -> None:
+    (base_directory / "user/worker").rename(base_directory / "user/unused")
+    (base_directory / "user/worker").symlink_to(base_directory / "private")
     with pytest.raises(TaskdError):
-        move(top)
-    assert (top / "private/node.json").read_text() == "of root\n"
+        move_identity(base_directory)
+    assert (base_directory / "private/node.json").read_text() == "of root\n"
 
 
-def test_a_link_of_the_service_lets_root_write_nothing(top: Path) -> None:
-    (top / "private/node.json").unlink()
-    (top / "service/worker").symlink_to(top / "private")
+def test_service_symlink_cannot_redirect_root_writes(base_directory: Path) -> None:
+    (base_directory / "private/node.json").unlink()
+    (base_directory / "service/worker").symlink_to(base_directory / "private")
     with pytest.raises(TaskdError):
-        move(top)
-    assert (list((top / "private").iterdir()), os.geteuid()) == ([], 0)
+        move_identity(base_directory)
+    assert (list((base_directory / "private").iterdir()), os.geteuid()) == ([], 0)

@@ -35,12 +35,12 @@ def units(tmp_path: Path) -> Path:
     return tmp_path / "usr/lib/systemd/system"
 
 
-def ran(*command: str) -> subprocess.CompletedProcess[str]:
+def run_command(*command: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=60, check=False)
 
 
 @needs_systemd
-def test_systemd_knows_every_directive(units: Path) -> None:
+def test_units_pass_systemd_verify(units: Path) -> None:
     names = [
         *EXPOSURE_MAX,
         "taskd-tasks.socket",
@@ -49,32 +49,34 @@ def test_systemd_knows_every_directive(units: Path) -> None:
         "taskd-gpus.path",
         "taskd-gpus.service",
     ]
-    done = ran("systemd-analyze", "verify", "--man=no", *(str(units / name) for name in names))
-    ours = [line for line in done.stdout.splitlines() if "taskd" in line]
-    assert ours == []
-    assert done.returncode == 0, done.stdout
+    result = run_command("systemd-analyze", "verify", "--man=no", *(str(units / name) for name in names))
+    taskd_lines = [line for line in result.stdout.splitlines() if "taskd" in line]
+    assert taskd_lines == []
+    assert result.returncode == 0, result.stdout
 
 
 @needs_systemd
-def test_a_wrong_directive_is_found(units: Path) -> None:
+def test_systemd_verify_detects_unknown_directive(units: Path) -> None:
     path = units / "taskd@.service"
     path.write_text(path.read_text().replace("[Install]", "KeepsBees=yes\n[Install]"))
-    assert "KeepsBees" in ran("systemd-analyze", "verify", "--man=no", str(units / "taskd@worker.service")).stdout
+    assert (
+        "KeepsBees" in run_command("systemd-analyze", "verify", "--man=no", str(units / "taskd@worker.service")).stdout
+    )
 
 
 @needs_systemd
 @pytest.mark.parametrize(("name", "most"), EXPOSURE_MAX.items())
 def test_exposure_scores_stay_within_their_limits(units: Path, tmp_path: Path, name: str, most: float) -> None:
     command = ["systemd-analyze", f"--root={tmp_path}", "security", "--offline=true", "--no-pager"]
-    done = ran(*command, f"--threshold={most * 10:.0f}", name)
-    assert done.returncode == 0, done.stdout
-    exposure = re.search(r"exposure level for \S+: ([\d.]+)", done.stdout)
-    assert exposure is not None, done.stdout
+    result = run_command(*command, f"--threshold={most * 10:.0f}", name)
+    assert result.returncode == 0, result.stdout
+    exposure = re.search(r"exposure level for \S+: ([\d.]+)", result.stdout)
+    assert exposure is not None, result.stdout
     assert 0 < float(exposure[1]) <= most
-    assert ran(*command, "--threshold=1", name).returncode != 0, "systemd-analyze ignores --threshold"
+    assert run_command(*command, "--threshold=1", name).returncode != 0, "systemd-analyze ignores --threshold"
 
 
-def test_the_settings_of_a_service_differ_where_they_must_and_nowhere_else(tmp_path: Path) -> None:
+def test_service_settings_override_only_key_file(tmp_path: Path) -> None:
     path = tmp_path / "taskd.toml"
     path.write_text(settings_file().text)
     loaded = config.load(path, {}, {})
@@ -86,7 +88,7 @@ def test_the_settings_of_a_service_differ_where_they_must_and_nowhere_else(tmp_p
 
 
 @pytest.mark.skipif(shutil.which("perl") is None, reason="requires perl")
-def test_needrestart_leaves_tasks_alone(tmp_path: Path) -> None:
+def test_needrestart_skips_task_service(tmp_path: Path) -> None:
     (text,) = (file.text for file in service_files([PROGRAM], is_package=True) if file.path == NEEDRESTART)
     script = (
         f"our %nrconf = (override_rc => {{}});\n{text}"
@@ -96,10 +98,10 @@ def test_needrestart_leaves_tasks_alone(tmp_path: Path) -> None:
         "    }"
         "}"
     )
-    assert ran("perl", "-we", script).stdout == "taskd-tasks.service"
+    assert run_command("perl", "-we", script).stdout == "taskd-tasks.service"
 
 
-def test_every_unit_starts_the_program_that_is_named() -> None:
+def test_units_run_the_specified_program() -> None:
     for file in service_files(["/opt/my tools/100%/python", "-m", "taskd"], is_package=False):
         assert PROGRAM not in file.text
         if file.path.endswith("taskd-gpus.service"):  # It runs only NVIDIA's program.
@@ -110,7 +112,7 @@ def test_every_unit_starts_the_program_that_is_named() -> None:
 
 
 @pytest.mark.parametrize("path", ["/root/bin/taskd", "/home/anna/venv/bin/python", "/tmp/taskd", "/run/user/0/taskd"])
-def test_a_program_that_the_units_hide_is_refused(path: str) -> None:
+def test_program_hidden_by_unit_sandbox_is_rejected(path: str) -> None:
     with pytest.raises(ConfigError, match="cannot reach"):
         check_reachable([path, "-m", "taskd"])
 
@@ -121,7 +123,7 @@ def test_programs_outside_hidden_directories_are_accepted() -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="chown requires root")
-def test_a_program_that_somebody_else_could_replace_is_refused(tmp_path: Path) -> None:
+def test_program_replaceable_by_non_root_user_is_rejected(tmp_path: Path) -> None:
     program = tmp_path / "venv" / "bin" / "taskd"
     program.parent.mkdir(parents=True, mode=0o755)
     program.touch(0o755)

@@ -21,7 +21,7 @@ TASK_CLOCK = struct.pack("=IIQ24xQ16x", 1, 64, 1, 0b1100000)
 libc = ctypes.CDLL(None, use_errno=True)
 
 
-def open_ways(pid: int) -> list[str]:
+def permitted_methods(pid: int) -> list[str]:
     # An iovec for one byte at address 0. The kernel checks permissions first, so EFAULT means that access is permitted.
     byte = struct.pack("PN", 0, 1)
     calls = {
@@ -33,17 +33,17 @@ def open_ways(pid: int) -> list[str]:
         "environ": (libc.open, f"/proc/{pid}/environ".encode(), os.O_RDONLY),
         "perf": (libc.syscall, PERF_EVENT_OPEN, TASK_CLOCK, pid, -1, -1, 0),
     }
-    ways = []
+    permitted = []
     for name, (function, *arguments) in calls.items():
-        returned = function(*(ctypes.c_long(value) if isinstance(value, int) else value for value in arguments))
-        if returned >= 0 or ctypes.get_errno() == errno.EFAULT:
-            ways.append(name)
-    return ways
+        result = function(*(ctypes.c_long(value) if isinstance(value, int) else value for value in arguments))
+        if result >= 0 or ctypes.get_errno() == errno.EFAULT:
+            permitted.append(name)
+    return permitted
 
 
 if __name__ == "__main__":
-    found = {}
+    methods_by_pid = {}
     for target in set(map(int, sys.argv[1:])) - {os.getpid()}:
         with contextlib.suppress(ProcessLookupError):
-            found[target] = open_ways(target)
-    json.dump(found, sys.stdout)
+            methods_by_pid[target] = permitted_methods(target)
+    json.dump(methods_by_pid, sys.stdout)

@@ -36,8 +36,8 @@ def commands(command: click.Command = cli, path: str = "taskd") -> Iterator[str]
     if isinstance(command, click.Group):
         context = click.Context(command)
         for name in command.list_commands(context):
-            if (below := command.get_command(context, name)) and not below.hidden:
-                yield from commands(below, f"{path} {name}")
+            if (subcommand := command.get_command(context, name)) and not subcommand.hidden:
+                yield from commands(subcommand, f"{path} {name}")
 
 
 def http_api() -> Iterator[str]:
@@ -72,9 +72,9 @@ def python_api() -> Iterator[str]:
     for name in re.findall(r"^\.\. auto\w+:: (\S+)$", (REFERENCE / "python-api.md").read_text(), re.MULTILINE):
         public = resolve_name(name)
         yield from _with_parameters(name, public)
-        owners = public.__mro__ if inspect.isclass(public) else ()
-        for owner in (owner for owner in owners if owner.__module__.startswith("taskd")):
-            for member, value in (vars(owner) | inspect.get_annotations(owner)).items():
+        classes = public.__mro__ if inspect.isclass(public) else ()
+        for cls in (cls for cls in classes if cls.__module__.startswith("taskd")):
+            for member, value in (vars(cls) | inspect.get_annotations(cls)).items():
                 if not member.startswith("_") or (member == "__init__" and inspect.isfunction(value)):
                     yield from _with_parameters(f"{name}.{member}", value)
 
@@ -82,11 +82,11 @@ def python_api() -> Iterator[str]:
 def _with_parameters(name: str, value: object) -> Iterator[str]:
     yield name
     parameters = inspect.signature(value).parameters.values() if inspect.isfunction(value) else ()
-    for place, parameter in enumerate(parameters):
+    for position, parameter in enumerate(parameters):
         if parameter.kind is parameter.KEYWORD_ONLY:
             yield f"{name} takes {parameter.name}"
         elif parameter.name != "self" and parameter.kind is not parameter.VAR_KEYWORD:
-            yield f"{name} takes {parameter.name} at place {place}"
+            yield f"{name} takes {parameter.name} at place {position}"
 
 
 def settings() -> Iterator[str]:

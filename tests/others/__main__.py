@@ -32,7 +32,7 @@ class Suite(NamedTuple):
     module: str
     run: tuple[str, ...]
     changes: dict[str, str]
-    left_out: dict[str, str]
+    skipped: dict[str, str]
 
 
 PYTEST = ("pytest", "-q", "-r", "sEf", "-p", "no:cacheprovider", "-o", "addopts=", "--timeout", "120")
@@ -111,7 +111,7 @@ SUITES = {
 }
 
 
-def source_of(module: str, directory: Path) -> str:
+def read_source(module: str, directory: Path) -> str:
     """Return the source of a test module. Debian ships CPython's tests in a separate package."""
     package, _, name = module.rpartition(".")
     spec = importlib.util.find_spec(package)
@@ -126,40 +126,43 @@ def source_of(module: str, directory: Path) -> str:
     return path.read_text()
 
 
-def adapted(text: str, suite: Suite) -> str:
+def patch_source(text: str, suite: Suite) -> str:
     """Apply the suite's replacements and skips to its source."""
     for old, new in suite.changes.items():
         assert old in text, f"{suite.module} has changed: it no longer contains {old!r}"
         text = text.replace(old, new)
-    for name, reason in suite.left_out.items():
+    for name, reason in suite.skipped.items():
         skip = f'__import__("unittest").skip({reason!r})'
         text, count = re.subn(rf"(?m)^( *)(def {name}\()", rf"\1@{skip}\n\1\2", text)
         assert count, f"{suite.module} has changed: there is no {name}"
     return text
 
 
-def passes(suite: Suite, project: Path, environment: dict[str, str]) -> bool:
+def run_suite(suite: Suite, project: Path, environment: dict[str, str]) -> bool:
     """Run the patched suite in a directory visible only to its process tree, and return whether it passed."""
-    text = adapted(source_of(suite.module, project), suite)
+    text = patch_source(read_source(suite.module, project), suite)
     script = 'mount -t tmpfs project . && mkdir "$PWD/own" && cd "$PWD/own" && cat > "$0" && exec "$@"'
-    hidden = ["unshare", "--mount", *(["--map-root-user"] if os.geteuid() else []), "sh", "-c", script]
-    command = [*hidden, f"{suite.module.rpartition('.')[2]}.py", sys.executable, "-m", *suite.run]
+    unshare_prefix = ["unshare", "--mount", *(["--map-root-user"] if os.geteuid() else []), "sh", "-c", script]
+    command = [*unshare_prefix, f"{suite.module.rpartition('.')[2]}.py", sys.executable, "-m", *suite.run]
     return subprocess.run(command, input=text, text=True, cwd=project, env=environment, check=False).returncode == 0
 
 
-def main(wanted: list[str]) -> int:
+def main(keywords: list[str]) -> int:
     """Run all suites, or those whose title contains one of the keywords. Return the number of failed suites."""
     failed = []
     os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"  # The workers use this environment too.
-    with tempfile.TemporaryDirectory() as directory, cluster(Path(directory), env={"TASKD_WORKER_SLOTS": "2"}) as made:
-        environment = {**os.environ, "TASKD_SOCKET": str(made.head.socket), "PYTHONSAFEPATH": ""}
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        cluster(Path(directory), env={"TASKD_WORKER_SLOTS": "2"}) as local_cluster,
+    ):
+        environment = {**os.environ, "TASKD_SOCKET": str(local_cluster.head.socket), "PYTHONSAFEPATH": ""}
         for title, suite in SUITES.items():
-            if wanted and not any(word in title for word in wanted):
+            if keywords and not any(keyword in title for keyword in keywords):
                 continue
-            print(f"\n{title}: {len(suite.left_out)} tests skipped", flush=True)
+            print(f"\n{title}: {len(suite.skipped)} tests skipped", flush=True)
             project = Path(directory, suite.module)
             project.mkdir()
-            if not passes(suite, project, environment):
+            if not run_suite(suite, project, environment):
                 failed.append(title)
     print(f"\nfailed: {', '.join(failed)}" if failed else "\nall suites passed")
     return len(failed)

@@ -20,7 +20,7 @@ import pytest
 
 from tests.support.cluster import eventually
 from tests.support.machine import debian_root
-from tests.support.stage import descendants
+from tests.support.runner_harness import descendants
 
 ROOT = Path(__file__).parents[2]
 CERTIFICATES = "/etc/ssl/certs/ca-certificates.crt"
@@ -64,9 +64,9 @@ def image(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Image]:
         pytest.skip(base)
     storage = tmp_path_factory.mktemp("images")
 
-    def buildah(*words: str) -> str:
+    def buildah(*args: str) -> str:
         options = ["--storage-driver=vfs", f"--root={storage}/root", f"--runroot={storage}/run"]
-        return subprocess.check_output(["buildah", *options, *words], text=True).strip()
+        return subprocess.check_output(["buildah", *options, *args], text=True).strip()
 
     empty = buildah("from", "scratch")
     buildah("add", empty, str(base), "/")
@@ -74,8 +74,8 @@ def image(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Image]:
     buildah("add", empty, CERTIFICATES, "/etc/ssl/host.crt")
     buildah("config", "--env=PIP_CERT=/etc/ssl/host.crt", "--env=PATH=/usr/sbin:/usr/bin", empty)
     buildah("commit", "--rm", empty, "base")
-    recipe = f"--file={ROOT}/packaging/Containerfile"
-    buildah("build", "--isolation=chroot", "--build-arg=BASE=localhost/base", recipe, "--tag=taskd", str(ROOT))
+    file_option = f"--file={ROOT}/packaging/Containerfile"
+    buildah("build", "--isolation=chroot", "--build-arg=BASE=localhost/base", file_option, "--tag=taskd", str(ROOT))
     config = json.loads(buildah("inspect", "--type=image", "taskd"))["OCIv1"]["config"]
     root = Path(buildah("mount", buildah("from", "taskd")))
     (root / "app/app.py").write_text(APPLICATION)
@@ -94,15 +94,15 @@ def running(image: Image, *options: str) -> Iterator[None]:
         try:
             eventually(lambda: "where" in image.output("taskd", "node", "list", "--json"))
             yield
-            first = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text()
-            os.kill(int(first), signal.SIGTERM)
+            init_pid = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text()
+            os.kill(int(init_pid), signal.SIGTERM)
             assert process.wait(30) == 0
         finally:
             for pid in descendants(process.pid)[:1]:
                 os.kill(pid, signal.SIGKILL)
 
 
-def test_the_daemon_of_the_image_runs_tasks_as_process_1_and_keeps_them(image: Image) -> None:
+def test_daemon_runs_tasks_as_pid_1_and_persists_them_across_restart(image: Image) -> None:
     with running(image):
         program = "import app; print(app.where.submit().result())"
         assert image.output("python", "-c", program) == "['secret', 1000, True]\n"
@@ -111,7 +111,7 @@ def test_the_daemon_of_the_image_runs_tasks_as_process_1_and_keeps_them(image: I
         assert "first" in image.output("taskd", "list", "--all")
 
 
-def test_the_key_may_be_made_in_advance_and_be_a_read_only_file_of_root(image: Image) -> None:
+def test_daemon_accepts_pregenerated_read_only_root_owned_key(image: Image) -> None:
     shutil.rmtree(image.root / "var/lib/taskd")
     (image.root / "var/lib/taskd").mkdir()
     os.chown(image.root / "var/lib/taskd", 1000, 1000)

@@ -72,14 +72,16 @@ srun -n1 sh -c 'exit 4' 2>/dev/null
 }
 
 
-def outcome(name: str, directory: Path, environment: dict[str, str], ends: Callable[[str], str]) -> dict[str, object]:
+def run_job_script(
+    name: str, directory: Path, environment: dict[str, str], states_command: Callable[[str], str]
+) -> dict[str, object]:
     """Run a job script and return its final states and the files it wrote. `states_command` builds the shell command
     that prints a job's states.
     """
-    typed, script = SCRIPTS[name]
+    submit_command, script = SCRIPTS[name]
     (directory / "job.sh").write_text(f"#!/bin/bash\n{script}")
     run = partial(subprocess.check_output, cwd=directory, env=environment, text=True, timeout=60)
-    job = run(["bash", "-ec", typed]).strip()
+    job = run(["bash", "-ec", submit_command]).strip()
     eventually(lambda: not run(["squeue", "-h"]), 200)
     (directory / "job.sh").unlink()
     files = {
@@ -88,19 +90,19 @@ def outcome(name: str, directory: Path, environment: dict[str, str], ends: Calla
         for path in sorted(directory.rglob("*"))
         if path.is_file()
     }
-    return {"ends": sorted(run(["bash", "-ec", ends(job)]).split()), "files": files}
+    return {"ends": sorted(run(["bash", "-ec", states_command(job)]).split()), "files": files}
 
 
 @pytest.fixture(scope="module")
 def environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
-    with cluster(tmp_path_factory.mktemp("lab")) as made:
-        yield environment_at(made.head)
+    with cluster(tmp_path_factory.mktemp("lab")) as local_cluster:
+        yield environment_at(local_cluster.head)
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_a_script_ends_as_on_slurm(name: str, tmp_path: Path, environment: dict[str, str]) -> None:
-    found = outcome(name, tmp_path, environment, "sacct -nP -o State,ExitCode -j {}".format)
-    assert found == json.loads(RECORDED.read_text())[name]
+def test_job_script_outcome_matches_recorded_slurm(name: str, tmp_path: Path, environment: dict[str, str]) -> None:
+    actual = run_job_script(name, tmp_path, environment, "sacct -nP -o State,ExitCode -j {}".format)
+    assert actual == json.loads(RECORDED.read_text())[name]
 
 
 def record() -> None:
@@ -108,12 +110,12 @@ def record() -> None:
 
     Uses scontrol because sacct needs a database. Job IDs must exceed 1,000 so that they are unambiguous in file names.
     """
-    ends = r"scontrol -o show job {} | sed -E 's/.*JobState=(\S+).* ExitCode=(\S+).*/\1|\2/'".format
-    found: dict[str, object] = {"version": subprocess.check_output(["sbatch", "--version"], text=True).strip()}
+    states_command = r"scontrol -o show job {} | sed -E 's/.*JobState=(\S+).* ExitCode=(\S+).*/\1|\2/'".format
+    outcomes: dict[str, object] = {"version": subprocess.check_output(["sbatch", "--version"], text=True).strip()}
     for name in SCRIPTS:
         with tempfile.TemporaryDirectory() as directory:
-            found[name] = outcome(name, Path(directory), {**os.environ}, ends)
-    RECORDED.write_text(json.dumps(found, indent=2) + "\n")
+            outcomes[name] = run_job_script(name, Path(directory), {**os.environ}, states_command)
+    RECORDED.write_text(json.dumps(outcomes, indent=2) + "\n")
 
 
 if __name__ == "__main__":

@@ -16,7 +16,7 @@ playwright = pytest.importorskip("playwright.sync_api")
 pytestmark = pytest.mark.skipif(not shutil.which("chromium"), reason="requires chromium")
 
 
-def test_a_cell_runs_inside_the_task(tmp_path: Path) -> None:
+def test_notebook_cell_runs_inside_the_task(tmp_path: Path) -> None:
     jupyter = [
         sys.executable,
         "-m",
@@ -30,9 +30,9 @@ def test_a_cell_runs_inside_the_task(tmp_path: Path) -> None:
     with (
         replicas(tmp_path, 2, 1) as lab,
         forwarded(lab, tmp_path, "env", f"HOME={tmp_path}", *jupyter) as address,
-        playwright.sync_playwright() as started,
+        playwright.sync_playwright() as driver,
     ):
-        page = started.chromium.launch(executable_path=shutil.which("chromium")).new_page()
+        page = driver.chromium.launch(executable_path=shutil.which("chromium")).new_page()
         page.set_default_timeout(60_000)
         page.goto(f"{address}lab?token=secret")
         page.locator(".jp-LauncherCard[data-category=Notebook]").first.click()

@@ -24,7 +24,7 @@ VARIABLES = {
 class LongProgram:
     """A program that resumes from its checkpoint files. Its slowed steps take at least four minutes in total."""
 
-    line: str
+    command_line: str
     fetch: str
     summary: str = ""  # shell command whose output must match between two runs; defaults to a hash of `fetch`
     step_s: float = 5
@@ -33,24 +33,24 @@ class LongProgram:
         """Return the argv that runs the program. Its steps are slowed down while the file `slow` exists."""
         variables = VARIABLES | {"SLOW": str(slow), "STEP_S": str(self.step_s)}
         assignments = shlex.join(f"{name}={value}" for name, value in variables.items())
-        return ["bash", "-c", f"export {assignments} START=$(date +%s%N); set -o pipefail; {self.line}; exit"]
+        return ["bash", "-c", f"export {assignments} START=$(date +%s%N); set -o pipefail; {self.command_line}; exit"]
 
     @property
-    def summary_line(self) -> str:
+    def summary_command(self) -> str:
         return self.summary or f"sha256sum {self.fetch}"
 
     def result_in(self, directory: Path) -> str:
         variables = os.environ | VARIABLES | {"YOLO_CONFIG_DIR": str(directory), "YOLO_VERBOSE": "false"}
-        output = subprocess.check_output(self.summary_line, shell=True, cwd=directory, env=variables, text=True)
+        output = subprocess.check_output(self.summary_command, shell=True, cwd=directory, env=variables, text=True)
         return output.strip()
 
 
-def steps_by_start(output: str) -> list[list[int]]:
+def steps_by_run(output: str) -> list[list[int]]:
     """Return the step numbers that each run of the program reported, omitting runs that reported none."""
-    starts: dict[str, list[int]] = {}
-    for step, start in re.findall(r"step (\d+) of start (\d+)\.", output):
-        starts.setdefault(start, []).append(int(step))
-    return list(starts.values())
+    runs: dict[str, list[int]] = {}
+    for step, run_id in re.findall(r"step (\d+) of start (\d+)\.", output):
+        runs.setdefault(run_id, []).append(int(step))
+    return list(runs.values())
 
 
 def _with_log(line: str) -> LongProgram:

@@ -26,9 +26,9 @@ import pytest
 from tests.support.cluster import cluster, eventually, free_port
 from tests.support.slurm_users import environment_at
 
-PATIENCE_S = 300  # PSI/J polls its jobs every 30 s, Snakemake every 40 s and Parsl every 60 s.
+TIMEOUT_S = 300  # PSI/J polls its jobs every 30 s, Snakemake every 40 s and Parsl every 60 s.
 
-pytestmark = pytest.mark.timeout(2 * PATIENCE_S)
+pytestmark = pytest.mark.timeout(2 * TIMEOUT_S)
 
 PARSL = """
 import json, parsl
@@ -194,7 +194,7 @@ class User:
     def run(self, *arguments: str) -> str:
         """Run Python, assert that it succeeds, and return its output."""
         with self.start(*arguments) as process:
-            output, _ = process.communicate(timeout=PATIENCE_S)
+            output, _ = process.communicate(timeout=TIMEOUT_S)
             assert process.returncode == 0, output
             return output
 
@@ -213,16 +213,16 @@ def user(tmp_path: Path) -> Iterator[User]:
     directory = tmp_path / "shared"
     directory.mkdir()
     # JupyterHub connects to the node by the name that squeue prints.
-    with cluster(tmp_path, 1, "--name", "localhost", env={"TASKD_WORKER_SLOTS": "4"}) as made:
-        yield User(directory, {**environment_at(made.head), "HOME": str(directory)})
+    with cluster(tmp_path, 1, "--name", "localhost", env={"TASKD_WORKER_SLOTS": "4"}) as local_cluster:
+        yield User(directory, {**environment_at(local_cluster.head), "HOME": str(directory)})
 
 
-def test_parsl_computes_in_a_job_and_cancels_the_job(user: User) -> None:
+def test_parsl_computes_in_job_and_cancels_it(user: User) -> None:
     assert user.result_of(PARSL) == {"squares": [it * it for it in range(20)], "states": ["RUNNING"]}
-    eventually(lambda: not user.queue(), PATIENCE_S)
+    eventually(lambda: not user.queue(), TIMEOUT_S)
 
 
-def test_psij_reports_how_each_job_ended(user: User) -> None:
+def test_psij_reports_final_state_of_each_job(user: User) -> None:
     assert user.result_of(PSIJ) == {
         "succeeds": ["COMPLETED", 0],
         "fails": ["FAILED", 3],
@@ -230,13 +230,13 @@ def test_psij_reports_how_each_job_ended(user: User) -> None:
     }
 
 
-def test_dask_computes_in_two_jobs_and_cancels_the_jobs(user: User) -> None:
+def test_dask_computes_in_two_jobs_and_cancels_them(user: User) -> None:
     assert user.result_of(DASK) == [it * it for it in range(20)]
-    eventually(lambda: not user.queue(), PATIENCE_S)
+    eventually(lambda: not user.queue(), TIMEOUT_S)
 
 
 @pytest.mark.parametrize("cause", ["time limit", "signal", "preemption"])
-def test_submitit_continues_from_its_checkpoint(user: User, cause: str) -> None:
+def test_submitit_resumes_from_checkpoint(user: User, cause: str) -> None:
     assert user.result_of(SUBMITIT, cause) == [None, "1"]
 
 
@@ -262,33 +262,33 @@ def test_jupyterhub_starts_and_stops_a_server(user: User) -> None:
     (user.directory / "note.txt").write_text("hello")
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
-    def ask(method: str, path: str, body: Any = None) -> Any:
+    def hub_request(method: str, path: str, body: Any = None) -> Any:
         data = None if body is None else json.dumps(body).encode()
         headers = {"Authorization": f"token {token}"}
         request = urllib.request.Request(f"http://127.0.0.1:{port}{path}", data, headers, method=method)
-        with opener.open(request, timeout=PATIENCE_S) as response:
+        with opener.open(request, timeout=TIMEOUT_S) as response:
             return json.loads(response.read() or "null")
 
-    def hub_answers() -> bool:
+    def is_hub_ready() -> bool:
         assert hub.poll() is None
         with suppress(OSError):
-            return "version" in ask("GET", "/hub/api/")
+            return "version" in hub_request("GET", "/hub/api/")
         return False
 
     def settled_servers() -> Any:
-        eventually(lambda: not ask("GET", f"/hub/api/users/{name}")["pending"], PATIENCE_S)
-        return ask("GET", f"/hub/api/users/{name}")["servers"]
+        eventually(lambda: not hub_request("GET", f"/hub/api/users/{name}")["pending"], TIMEOUT_S)
+        return hub_request("GET", f"/hub/api/users/{name}")["servers"]
 
     with user.start("-m", "jupyterhub") as hub:
         try:
-            eventually(hub_answers, PATIENCE_S)
-            ask("POST", f"/hub/api/users/{name}/server", {"homedir": str(user.directory)})
+            eventually(is_hub_ready, TIMEOUT_S)
+            hub_request("POST", f"/hub/api/users/{name}/server", {"homedir": str(user.directory)})
             assert [server["ready"] for server in settled_servers().values()] == [True]
             assert user.queue() == ["RUNNING"]
-            assert ask("GET", f"/user/{name}/api/contents/note.txt")["content"] == "hello"
-            ask("DELETE", f"/hub/api/users/{name}/server")
+            assert hub_request("GET", f"/user/{name}/api/contents/note.txt")["content"] == "hello"
+            hub_request("DELETE", f"/hub/api/users/{name}/server")
             assert settled_servers() == {}
-            eventually(lambda: not user.queue(), PATIENCE_S)
+            eventually(lambda: not user.queue(), TIMEOUT_S)
         finally:
             hub.terminate()  # Only the hub can stop its proxy, which runs in a separate session.
-            hub.wait(PATIENCE_S)
+            hub.wait(TIMEOUT_S)

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster import cluster, end_supervisor, eventually
+from tests.support.cluster import cluster, eventually, stop_supervisor
 from tests.support.gate import weekly_except
 from tests.support.slurm_users import environment_at
 
 JOBS = 200
-PATIENCE_S = 1200
+TIMEOUT_S = 1200
 
 SUBMITIT = f"""
 import pathlib, submitit
@@ -71,22 +71,22 @@ TOOLS = {
 }
 
 
-@pytest.mark.timeout(2 * PATIENCE_S)
+@pytest.mark.timeout(2 * TIMEOUT_S)
 @pytest.mark.parametrize("tool", weekly_except(("submitit",), TOOLS))
-def test_all_results_are_there_although_a_machine_fails(tool: str, tmp_path: Path) -> None:
+def test_workflow_completes_despite_worker_failure(tool: str, tmp_path: Path) -> None:
     text, arguments = TOOLS[tool]
     out = tmp_path / "shared/out"
     out.mkdir(parents=True)
     (out.parent / "workflow").write_text(text)
     with (
-        cluster(tmp_path, 2, env={"TASKD_WORKER_SLOTS": "2"}) as made,
-        subprocess.Popen([sys.executable, *arguments], cwd=out.parent, env=environment_at(made.head)) as run,
+        cluster(tmp_path, 2, env={"TASKD_WORKER_SLOTS": "2"}) as local_cluster,
+        subprocess.Popen([sys.executable, *arguments], cwd=out.parent, env=environment_at(local_cluster.head)) as run,
     ):
         try:
-            eventually(lambda: run.poll() is not None or len([*out.iterdir()]) >= JOBS // 2, PATIENCE_S)
-            made.daemons[1].kill()
-            end_supervisor(made.daemons[1].home)
-            assert run.wait(PATIENCE_S) == 0
+            eventually(lambda: run.poll() is not None or len([*out.iterdir()]) >= JOBS // 2, TIMEOUT_S)
+            local_cluster.daemons[1].kill()
+            stop_supervisor(local_cluster.daemons[1].home)
+            assert run.wait(TIMEOUT_S) == 0
         finally:
             run.kill()
     assert {int(path.name): int(path.read_text()) for path in out.iterdir()} == {it: it * it for it in range(JOBS)}

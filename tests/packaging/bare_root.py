@@ -24,18 +24,20 @@ class BareRoot:
         for name in ("tmp", "proc", "dev/shm", "work", "lib64", "usr/bin"):
             (path / name).mkdir(parents=True)
         (path / "tmp").chmod(0o1777)
-        for number, name in ((3, "null"), (9, "urandom")):
-            os.mknod(path / "dev" / name, 0o20666, os.makedev(1, number))
+        for minor, name in ((3, "null"), (9, "urandom")):
+            os.mknod(path / "dev" / name, 0o20666, os.makedev(1, minor))
         for loader in filter(os.path.exists, LOADERS):
             self._add(Path(loader).resolve(), loader)
-        listed = subprocess.run(["ldconfig", "-p"], capture_output=True, text=True, check=True).stdout.splitlines()
+        ldconfig_lines = subprocess.run(
+            ["ldconfig", "-p"], capture_output=True, text=True, check=True
+        ).stdout.splitlines()
         for name in LIBRARIES:
-            found = next(line.split(" => ")[1] for line in listed if line.split()[0] == name)
-            self._add(Path(found).resolve(), found)
+            library_path = next(line.split(" => ")[1] for line in ldconfig_lines if line.split()[0] == name)
+            self._add(Path(library_path).resolve(), library_path)
         subprocess.run(["mount", "-t", "proc", "proc", path / "proc"], check=True)
 
-    def _add(self, source: Path, inside: str) -> None:
-        target = self.path / inside.lstrip("/")
+    def _add(self, source: Path, path_in_root: str) -> None:
+        target = self.path / path_in_root.lstrip("/")
         target.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy2(source, target)
 

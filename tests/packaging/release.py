@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from taskd.version import VERSION
-from tests.support.machine import Machine, debian_root, why_impossible
+from tests.support.machine import Machine, boot_skip_reason, debian_root
 from tests.support.pins import PIP_PINS
 
 RELEASE = Path(__file__).parents[2] / "build/release"
@@ -58,9 +58,9 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def machine(shared: Path) -> Iterator[Machine]:
-    root = why_impossible() or debian_root()
+    root = boot_skip_reason() or debian_root()
     if isinstance(root, str):
-        pytest.fail(f"the release cannot be tried here: {root}")
+        pytest.fail(f"the release cannot be tested here: {root}")
     booted = Machine(root, shared, "taskd-release")
     yield booted
     booted.power_off()
@@ -73,7 +73,7 @@ def assert_works(machine: Machine, taskd: str) -> None:
     assert machine.run(f"{taskd} run -- expr 6 + 36") == "42"
 
 
-def test_each_file_has_its_checksum() -> None:
+def test_every_artifact_has_a_valid_checksum() -> None:
     checked = subprocess.check_output(["sha256sum", "--check", "--strict", "SHA256SUMS"], cwd=RELEASE, text=True)
     files = sorted(path.name for path in RELEASE.iterdir() if path.name != "SHA256SUMS")
     assert checked.splitlines() == [f"{name}: OK" for name in files]
@@ -81,14 +81,14 @@ def test_each_file_has_its_checksum() -> None:
 
 
 @pytest.mark.parametrize("kind", INSTALLATIONS)
-def test_an_ordinary_user_starts_a_daemon_and_runs_a_task(machine: Machine, kind: str) -> None:
+def test_unprivileged_user_can_start_daemon_and_run_task(machine: Machine, kind: str) -> None:
     machine.run(f"set -e\n{INSTALLATIONS[kind]}")
     machine.run("useradd --create-home anna")
     machine.run("systemd-run --uid=anna --working-directory=/home/anna taskd start --role scheduler,worker")
     assert_works(machine, "cd /home/anna && runuser --user anna -- taskd")
 
 
-def test_the_debian_package_runs_a_task_as_a_service(machine: Machine) -> None:
+def test_debian_package_service_runs_a_task(machine: Machine) -> None:
     machine.run("apt-get install --yes --no-install-recommends /mnt/release/taskd-cluster_*.deb")
     machine.run("rm /usr/bin/python3*")
     machine.run("systemctl enable --now taskd@scheduler taskd@worker")

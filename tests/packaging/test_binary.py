@@ -46,7 +46,7 @@ def squares(numbers: list[int]) -> list[int]:
 TASKS_UID = 4242
 
 
-def with_handlers(root: BareRoot) -> dict[str, str]:
+def install_handlers(root: BareRoot) -> dict[str, str]:
     """Write HANDLERS into the chroot and return the worker settings that load them."""
     modules = root.path / "work" / "modules"
     modules.mkdir()
@@ -54,7 +54,7 @@ def with_handlers(root: BareRoot) -> dict[str, str]:
     return {"TASKD_WORKER_HANDLERS": "mine", "TASKD_WORKER_HANDLER_PATH": "/work/modules"}
 
 
-def why_not() -> str:
+def skip_reason() -> str:
     """Return why the tests cannot run here, or an empty string if they can."""
     if not (FILE.exists() and FOLDER.exists()):
         return "dist/taskd is missing: run make binary"
@@ -66,7 +66,7 @@ def why_not() -> str:
     return ""
 
 
-pytestmark = pytest.mark.skipif(bool(why_not()), reason=why_not())
+pytestmark = pytest.mark.skipif(bool(skip_reason()), reason=skip_reason())
 
 
 @pytest.fixture(params=["file", "folder"])
@@ -85,9 +85,9 @@ def root(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[BareRoot]:
         bare.close()
 
 
-def test_the_binary_works_without_python(root):
+def test_binary_works_without_python(root):
     assert root.taskd("--version").stdout == f"taskd {VERSION}\n"
-    daemon = BareDaemon(root, with_handlers(root))
+    daemon = BareDaemon(root, install_handlers(root))
     try:
         daemon.start()
         unpacked = sorted(os.listdir(root.path / "tmp"))
@@ -97,8 +97,8 @@ def test_the_binary_works_without_python(root):
         submitted = root.taskd("submit", "-q", "--", "/usr/bin/taskd", "--version")
         assert submitted.returncode == 0, submitted.stderr
         assert daemon.wait([submitted.stdout.strip()])[submitted.stdout.strip()]["state"] == "succeeded"
-        ran = root.taskd("run", "--", "/usr/bin/taskd", "--version")
-        assert (ran.returncode, ran.stdout) == (0, f"taskd {VERSION}\n"), ran.stderr
+        run_result = root.taskd("run", "--", "/usr/bin/taskd", "--version")
+        assert (run_result.returncode, run_result.stdout) == (0, f"taskd {VERSION}\n"), run_result.stderr
         assert root.taskd("run", "--", "/usr/bin/taskd", "nonsense").returncode == 2
 
         described = root.taskd("submit", "--type", "describe", "--params", '{"name": "Ada"}', "--wait", "--json")
@@ -116,14 +116,14 @@ def test_the_binary_works_without_python(root):
 
 
 @pytest.mark.parametrize("root", ["file"], indirect=True)
-def test_another_users_handlers_run_and_a_killed_loader_takes_its_daemon_along(root):
+def test_handlers_run_as_other_user_and_killing_loader_stops_daemon(root):
     """The task user cannot read the files that root unpacked, so its processes unpack their own under a separate
     loader.
     """
     (root.path / "etc").mkdir()
     (root.path / "etc/passwd").write_text(f"root:x:0:0::/:/bin/sh\ntasks:x:{TASKS_UID}:{TASKS_UID}::/tmp:/bin/sh\n")
     (root.path / "etc/group").write_text(f"root:x:0:\ntasks:x:{TASKS_UID}:\n")
-    daemon = BareDaemon(root, {**with_handlers(root), "TASKD_WORKER_TASK_USER": "tasks"})
+    daemon = BareDaemon(root, {**install_handlers(root), "TASKD_WORKER_TASK_USER": "tasks"})
     daemon.start()
     described = root.taskd("submit", "--type", "describe", "--params", '{"name": "Ada"}', "--wait", "--json")
     assert described.returncode == 0, described.stderr + daemon.log.read_text()

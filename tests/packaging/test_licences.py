@@ -31,12 +31,12 @@ def licence_text(file: str | Path) -> str:
     return runpy.run_path(str(ROOT / "packaging/binary/licences.py"))["licence_text"]([file])
 
 
-def test_a_file_of_unknown_origin_stops_the_build(tmp_path: Path) -> None:
+def test_file_of_unknown_origin_fails_the_build(tmp_path: Path) -> None:
     with pytest.raises(SystemExit, match=r"no licence is known for .*libstray\.so"):
         licence_text(tmp_path / "libstray.so")
 
 
-def test_a_package_without_a_licence_stops_the_build(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_package_without_license_fails_the_build(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     metadata = tmp_path / "bare-1.0.dist-info"
     metadata.mkdir()
     (metadata / "METADATA").write_text("Name: bare\nVersion: 1.0\n")
@@ -48,29 +48,29 @@ def test_a_package_without_a_licence_stops_the_build(tmp_path: Path, monkeypatch
 
 
 @needs_debian
-def test_a_file_of_debian_brings_the_licence_that_its_package_refers_to() -> None:
+def test_debian_file_includes_the_common_license_it_references() -> None:
     text = licence_text("/bin/bash")
     assert "\n- bash " in text
     assert Path("/usr/share/common-licenses/GPL-3").read_text() in text
 
 
 @needs_executable
-def test_the_folder_has_the_licences_of_each_kind_of_component() -> None:
+def test_directory_build_has_licenses_for_each_component_kind() -> None:
     text = LICENCES.read_text()
     for name in ("Python", "pyinstaller", "uv", "zeroconf", "certifi", "tzdata"):
         assert f"\n- {name} " in text
-    for words in (LGPL, "PYTHON SOFTWARE FOUNDATION LICENSE", "Bootloader Exception", "lit-html"):
-        assert words in text
+    for phrase in (LGPL, "PYTHON SOFTWARE FOUNDATION LICENSE", "Bootloader Exception", "lit-html"):
+        assert phrase in text
 
 
 @needs_executable
-def test_the_single_file_has_the_same_licences() -> None:
+def test_single_file_build_has_the_same_licenses() -> None:
     readers = pytest.importorskip("PyInstaller.archive.readers")
     assert readers.CArchiveReader(str(ROOT / "dist/taskd")).extract(LICENCES.name) == LICENCES.read_bytes()
 
 
 @needs_executable
-def test_a_user_can_replace_zeroconf(tmp_path: Path) -> None:
+def test_user_can_replace_bundled_zeroconf(tmp_path: Path) -> None:
     copy = shutil.copytree(FOLDER, tmp_path / "folder", symlinks=True)
     (copy / "_internal/zeroconf/__init__.py").write_text("import os; os._exit(42)")
     start = [copy / "taskd", "start", "--role=scheduler", f"--state-dir={tmp_path}/state", f"--key-file={tmp_path}/key"]
@@ -79,14 +79,14 @@ def test_a_user_can_replace_zeroconf(tmp_path: Path) -> None:
 
 @needs_executable
 @needs_debian
-def test_the_copyright_file_of_the_debian_package_has_all_licences(tmp_path: Path) -> None:
+def test_debian_copyright_file_has_all_licenses(tmp_path: Path) -> None:
     options = ["--program", FOLDER, "--output", tmp_path, "--compression=none"]
     package = subprocess.check_output([sys.executable, ROOT / "packaging/deb.py", *options], text=True).strip()
     subprocess.run(["dpkg-deb", "--extract", package, tmp_path / "root"], check=True)
     assert LICENCES.read_text() in (tmp_path / "root/usr/share/doc/taskd-cluster/copyright").read_text()
 
 
-def test_each_package_in_a_copy_for_another_machine_has_its_licence() -> None:
+def test_installation_archive_has_license_for_every_package() -> None:
     with tarfile.open(fileobj=io.BytesIO(Program().archive())) as archive:
         names = "\n".join(archive.getnames())
     packages = set(re.findall(r"([^/]+)\.dist-info/METADATA", names))

@@ -10,23 +10,23 @@ from pathlib import Path
 SCRIPT = Path(__file__).parents[2] / "packaging/binary/python.py"
 
 
-def test_an_optimised_python_of_the_same_version_is_preferred(tmp_path: Path) -> None:
+def test_optimized_python_of_same_version_is_preferred(tmp_path: Path) -> None:
     """One interpreter plays both builds, using different sysconfig data."""
-    known = {"LIBDIR": str(tmp_path), "INSTSONAME": "libpython.so", "Py_ENABLE_SHARED": 1}
+    overrides = {"LIBDIR": str(tmp_path), "INSTSONAME": "libpython.so", "Py_ENABLE_SHARED": 1}
     (tmp_path / "libpython.so").touch()
     for name, options in (("plain", "'--enable-shared'"), ("fast", "'--enable-shared' '--enable-optimizations'")):
-        build = {**sysconfig.get_config_vars(), **known, "CONFIG_ARGS": options}
+        build = {**sysconfig.get_config_vars(), **overrides, "CONFIG_ARGS": options}
         (tmp_path / f"{name}.py").write_text(f"build_time_vars = {build!r}\n")
-    better = tmp_path / f"python{sys.version_info.major}.{sys.version_info.minor}"
-    better.write_text(f'#!/bin/sh\n_PYTHON_SYSCONFIGDATA_NAME=fast exec "{sys.executable}" "$@"\n')
-    better.chmod(0o755)
+    optimized_python = tmp_path / f"python{sys.version_info.major}.{sys.version_info.minor}"
+    optimized_python.write_text(f'#!/bin/sh\n_PYTHON_SYSCONFIGDATA_NAME=fast exec "{sys.executable}" "$@"\n')
+    optimized_python.chmod(0o755)
 
-    def chosen(build: str) -> str:
+    def run_selection(build: str) -> str:
         env = {"PATH": str(tmp_path), "HOME": str(tmp_path), "PYTHONPATH": str(tmp_path)}
         env["_PYTHON_SYSCONFIGDATA_NAME"] = build
         return subprocess.run([sys.executable, SCRIPT], env=env, capture_output=True, text=True, check=True).stdout
 
-    assert chosen("plain") == f"PYTHON={better} VENV=build/python\n"
-    assert chosen("fast") == ""
-    better.unlink()
-    assert chosen("plain") == ""
+    assert run_selection("plain") == f"PYTHON={optimized_python} VENV=build/python\n"
+    assert run_selection("fast") == ""
+    optimized_python.unlink()
+    assert run_selection("plain") == ""

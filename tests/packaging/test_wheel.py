@@ -20,8 +20,8 @@ DATA_SUFFIXES = {".sql", ".typed", ".service", ".conf", ".toml", ".socket", ".ti
 
 
 def run(*command: object) -> None:
-    done = subprocess.run([*map(str, command)], capture_output=True, text=True, timeout=100, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    result = subprocess.run([*map(str, command)], capture_output=True, text=True, timeout=100, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 @pytest.fixture(scope="module")
@@ -29,14 +29,14 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
     """The wheel and the sdist it was built from. Like a release, they are built from the files that git lists."""
     directory = tmp_path_factory.mktemp("built")
     source = directory / "source"
-    listed = subprocess.run(
+    git_files = subprocess.run(
         ["git", "ls-files", "--cached", "--others", "--exclude-standard"],
         cwd=ROOT,
         capture_output=True,
         text=True,
         check=True,
     ).stdout.split("\n")
-    for name in filter(None, listed):
+    for name in filter(None, git_files):
         if not (ROOT / name).exists() and not (ROOT / name).is_symlink():
             continue  # Deleted in the working tree, but not yet committed.
         target = source / name
@@ -57,42 +57,42 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
     return next(directory.glob("*.whl")), sdist
 
 
-def packaged() -> set[str]:
+def package_files() -> set[str]:
     """Return the paths of all code and data files in the package."""
-    found = (path for path in (ROOT / "taskd").rglob("*") if path.is_file() and "__pycache__" not in path.parts)
+    paths = (path for path in (ROOT / "taskd").rglob("*") if path.is_file() and "__pycache__" not in path.parts)
     suffixes = DATA_SUFFIXES | {".py"}
-    return {str(path.relative_to(ROOT)) for path in found if path.suffix in suffixes or "ui" in path.parts}
+    return {str(path.relative_to(ROOT)) for path in paths if path.suffix in suffixes or "ui" in path.parts}
 
 
 @pytest.mark.skipif(not (ROOT / ".git").exists(), reason="requires a git checkout")
-def test_nothing_is_missing_and_it_runs(built: tuple[Path, Path], tmp_path: Path) -> None:
+def test_distributions_are_complete_and_installed_wheel_runs(built: tuple[Path, Path], tmp_path: Path) -> None:
     wheel, sdist = built
     assert wheel.name == f"taskd_cluster-{VERSION}-py3-none-any.whl"
     with zipfile.ZipFile(wheel) as archive:
-        assert packaged() - set(archive.namelist()) == set()
+        assert package_files() - set(archive.namelist()) == set()
         assert b"Redistribution and use" in archive.read("taskd/dashboard/ui/lib/LICENSES")
         assert f"taskd_cluster-{VERSION}.dist-info/licenses/LICENSE" in archive.namelist()
-        assert not any(archive.getinfo(name).file_size == 0 for name in packaged() if name.endswith(".toml"))
+        assert not any(archive.getinfo(name).file_size == 0 for name in package_files() if name.endswith(".toml"))
     with tarfile.open(sdist) as archive:
         names = {name.partition("/")[2] for name in archive.getnames()}
-    assert packaged() | {"LICENSE", "README.md", "pyproject.toml"} <= names
+    assert package_files() | {"LICENSE", "README.md", "pyproject.toml"} <= names
 
     # Dependencies come from this interpreter; taskd itself comes only from the wheel.
-    place = tmp_path / "venv"
-    run(sys.executable, "-m", "venv", "--without-pip", place)
-    packages = Path(sysconfig.get_path("purelib", vars={"base": str(place), "platbase": str(place)}))
+    venv = tmp_path / "venv"
+    run(sys.executable, "-m", "venv", "--without-pip", venv)
+    packages = Path(sysconfig.get_path("purelib", vars={"base": str(venv), "platbase": str(venv)}))
     with zipfile.ZipFile(wheel) as archive:
         archive.extractall(packages)
     (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib") + "\n")
-    python = place / "bin" / "python"
-    where = subprocess.run(
+    python = venv / "bin" / "python"
+    import_result = subprocess.run(
         [python, "-P", "-c", "import taskd; print(taskd.__file__)"],
         cwd=tmp_path,
         capture_output=True,
         text=True,
         check=True,
     )
-    assert where.stdout.startswith(str(packages))
+    assert import_result.stdout.startswith(str(packages))
 
     node = Daemon(tmp_path / "node", tmp_path / "key", "scheduler,worker", env={**LOOPBACK, "TASKD_NETWORK_MDNS": "0"})
     node.is_forked = False

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tests.support import php_guide
 from tests.support.cluster import Daemon, accepts_connections, eventually, free_port, is_listening
-from tests.support.package_index import fill
+from tests.support.package_index import write_files
 
 NGINX = shutil.which("nginx", path=f"{os.environ['PATH']}:/usr/sbin")
 FPM = max(glob.glob("/usr/sbin/php-fpm*"), default=None)
@@ -33,7 +33,7 @@ def create_project(home: Path) -> Path:
     files["service.php"] = files["service.php"].replace(
         "tasks: [", "tasks: ['shop.eval' => Acme\\Shop\\EvalTask::class,"
     )
-    return fill(home / "shop", files)
+    return write_files(home / "shop", files)
 
 
 def run_php(project: Path, daemon: Daemon, code: str, stdin: str = "") -> str:
@@ -41,9 +41,9 @@ def run_php(project: Path, daemon: Daemon, code: str, stdin: str = "") -> str:
     prelude = "use Taskd\\Submission; require 'vendor/autoload.php'; $client = new Taskd\\Client();"
     command = ["php", "-d", "display_errors=1", "-d", "log_errors=0", "-r", f"{prelude} {code}"]
     env = {**os.environ, "TASKD_SOCKET": str(daemon.socket)}
-    done = subprocess.run(command, cwd=project, env=env, input=stdin, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    result = subprocess.run(command, cwd=project, env=env, input=stdin, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
 
 
 class Site:
@@ -57,13 +57,13 @@ class Site:
         shutil.copytree(project, directory)
         self.write("service.php", (project / "service.php").read_text())
         site = self._localized(PRODUCTION["/etc/nginx/conf.d/shop-tasks.conf"])
-        temporary = "".join(f"{kind}_temp_path .;" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
+        temp_paths = "".join(f"{kind}_temp_path .;" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
         log = "log_format ids '$http_x_taskd_task_id'; access_log calls ids;"
         user = "user root;" if os.geteuid() == 0 else ""
-        self.write("nginx.conf", f"daemon off; pid nginx.pid; {user} events {{}} http {{ {temporary} {log} {site} }}")
+        self.write("nginx.conf", f"daemon off; pid nginx.pid; {user} events {{}} http {{ {temp_paths} {log} {site} }}")
 
     def write(self, path: str, text: str) -> None:
-        fill(self.directory, {path: self._localized(text)})
+        write_files(self.directory, {path: self._localized(text)})
 
     def start_nginx(self) -> None:
         self._start("nginx", [f"{NGINX}", "-p", str(self.directory), "-c", "nginx.conf", "-e", "nginx.log"])
@@ -98,8 +98,8 @@ class Site:
         return subprocess.run(command, cwd=self.directory, env=env, capture_output=True, text=True, check=False)
 
     def register(self) -> None:
-        done = self.taskd_service("register")
-        assert (done.returncode, done.stderr) == (0, "")
+        result = self.taskd_service("register")
+        assert (result.returncode, result.stderr) == (0, "")
 
     def calls(self) -> list[str]:
         return (self.directory / "calls").read_text().splitlines()

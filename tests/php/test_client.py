@@ -20,18 +20,18 @@ UPSTREAM = """
 
 
 @pytest.fixture
-def php(made: Cluster, start_site: Callable[..., Site], project: Path) -> Callable[[str], str]:
+def php(php_cluster: Cluster, start_site: Callable[..., Site], project: Path) -> Callable[[str], str]:
     start_site()
-    return partial(run_php, project, made.head)
+    return partial(run_php, project, php_cluster.head)
 
 
-def test_every_option_reaches_the_task(made: Cluster, php: Callable[[str], str]) -> None:
+def test_every_option_reaches_the_task(php_cluster: Cluster, php: Callable[[str], str]) -> None:
     task_id = php("""echo $client->submit(new Submission(
         'shop.mail', name: 'hello', priority: -3, queue: 'default', delay: '1h', deadline: 7200, timeout: 1.5,
         retries: 0, backoff: ['initial' => '2s'], onLost: 'fail', labels: ['a'],
         limits: ['smtp:5'], constraints: ['node=web0'],
     ));""")
-    task = made.head.ok("GET", f"/v1/tasks/{task_id}")
+    task = php_cluster.head.ok("GET", f"/v1/tasks/{task_id}")
     expected = {
         "params": {},
         "name": "hello",
@@ -48,13 +48,13 @@ def test_every_option_reaches_the_task(made: Cluster, php: Callable[[str], str])
     assert (task["backoff"]["initial"], round(task["deadline"] - task["not_before"])) == (2, 3600)
 
 
-def test_the_context_has_the_declared_timeout(php: Callable[[str], str]) -> None:
-    printed = php("""
+def test_context_has_task_metadata_and_declared_timeout(php: Callable[[str], str]) -> None:
+    output = php("""
         $code = 'return get_object_vars(Taskd\\Context::current());';
         $id = $client->submit(new Submission('shop.eval', ['code' => $code], labels: ['traceparent' => '00-1-2-01']));
         echo json_encode([$id, $client->wait($id, 30)->value()]);
     """)
-    task_id, context = json.loads(printed)
+    task_id, context = json.loads(output)
     assert context.pop("fence")
     assert context == {
         "taskId": task_id,
@@ -67,19 +67,21 @@ def test_the_context_has_the_declared_timeout(php: Callable[[str], str]) -> None
 
 
 @pytest.mark.parametrize("count", [0, 3, 150])
-def test_upstream_results_are_in_the_order_of_after(made: Cluster, php: Callable[[str], str], count: int) -> None:
-    ids = [made.head.submit({"type": "shop.eval", "params": {"code": f"return {it};"}})[0] for it in range(count)]
-    (failed,) = made.head.submit({"type": "shop.price"})
+def test_upstream_results_are_in_dependency_order(php_cluster: Cluster, php: Callable[[str], str], count: int) -> None:
+    ids = [
+        php_cluster.head.submit({"type": "shop.eval", "params": {"code": f"return {it};"}})[0] for it in range(count)
+    ]
+    (failed,) = php_cluster.head.submit({"type": "shop.price"})
     items = [{"code": "return 'a';"}, {"code": "return 'b';"}]
-    (array,) = made.head.submit({"type": "shop.eval", "array": {"items": items}})
+    (array,) = php_cluster.head.submit({"type": "shop.eval", "array": {"items": items}})
     after = [f"failed:{failed}", *reversed(ids), f"any:{array}"]
-    (collector,) = made.head.submit({"type": "shop.eval", "params": {"code": UPSTREAM}, "after": after})
+    (collector,) = php_cluster.head.submit({"type": "shop.eval", "params": {"code": UPSTREAM}, "after": after})
     values = json.loads(php(f"echo json_encode($client->wait('{collector}', 60)->value());"))
     assert values == ["failed", *reversed(range(count)), "a", "b"]
 
 
-def test_a_chain_with_repeated_types_and_a_key_is_submitted_once(php: Callable[[str], str]) -> None:
-    printed = php("""
+def test_chain_submission_with_key_is_idempotent(php: Callable[[str], str]) -> None:
+    output = php("""
         $double = new Submission('shop.eval', ['code' => 'return 2 * Taskd\\Context::current()->upstreamValue();']);
         $steps = [new Submission('shop.eval', ['code' => 'return 1;']), $double, $double, $double];
         $ids = $client->submitChain($steps, 'order 17');
@@ -91,11 +93,11 @@ def test_a_chain_with_repeated_types_and_a_key_is_submitted_once(php: Callable[[
             echo " $error->status";
         }
     """)
-    assert printed == "true 8 409"
+    assert output == "true 8 409"
 
 
-def test_a_wait_that_times_out_names_the_pending_tasks_and_a_cancel_ends_their_chain(php: Callable[[str], str]) -> None:
-    printed = php("""
+def test_wait_timeout_lists_pending_tasks_and_cancel_propagates_down_chain(php: Callable[[str], str]) -> None:
+    output = php("""
         $done = $client->submit(new Submission('shop.price', ['quantity' => 1]));
         $client->wait($done, 30);
         $ids = $client->submitChain([new Submission('shop.price', delay: '1h'), new Submission('shop.mail')]);
@@ -109,9 +111,9 @@ def test_a_wait_that_times_out_names_the_pending_tasks_and_a_cancel_ends_their_c
         $client->cancel($ids[0]);
         echo ' ', $client->wait($ids[1], 30)->state, ' ', $client->get($done)->state;
     """)
-    assert printed == "true scheduled cancelled succeeded"
+    assert output == "true scheduled cancelled succeeded"
 
 
-def test_the_value_of_a_failed_task_throws_its_error(php: Callable[[str], str]) -> None:
+def test_value_of_failed_task_throws_its_error(php: Callable[[str], str]) -> None:
     with pytest.raises(AssertionError, match=r"TaskFailedException.*\(failed\).*quantity must be an integer"):
         php("$client->wait($client->submit(new Submission('shop.price')), 30)->value();")

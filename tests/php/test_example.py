@@ -19,7 +19,7 @@ pytestmark = pytest.mark.skipif(
 )
 
 
-def test_an_order_passes_through_php_node_and_python(tmp_path: Path) -> None:
+def test_order_passes_through_php_node_and_python(tmp_path: Path) -> None:
     for directory in ("examples/microservices", "clients/php"):
         shutil.copytree(ROOT / directory, tmp_path / directory, ignore=shutil.ignore_patterns("vendor"))
     env = {
@@ -27,15 +27,15 @@ def test_an_order_passes_through_php_node_and_python(tmp_path: Path) -> None:
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         "COMPOSER_HOME": str(tmp_path / "composer"),
     }
-    for _day in range(2):
+    for _run in range(2):
         with subprocess.Popen(
             ["examples/microservices/run"], cwd=tmp_path, env=env, stdout=subprocess.PIPE, text=True
         ) as run:
             assert run.stdout is not None
             try:
-                printed = "".join(takewhile(lambda line: "Ctrl-C" not in line, run.stdout))
+                output = "".join(takewhile(lambda line: "Ctrl-C" not in line, run.stdout))
             finally:
                 run.send_signal(signal.SIGINT)
-        assert 'receipt\tsucceeded\t"Order 17: Anna paid 11.25 EUR"' in printed
-        socket = Path(printed.partition("TASKD_SOCKET=")[2].split()[0])
+        assert 'receipt\tsucceeded\t"Order 17: Anna paid 11.25 EUR"' in output
+        socket = Path(output.partition("TASKD_SOCKET=")[2].split()[0])
         assert not socket.parent.exists()

@@ -70,87 +70,85 @@ def run(made: Cluster, codes: list[str], **options: Any) -> dict[str, dict[str, 
 
 
 @pytest.mark.parametrize("pool", POOLS.values(), ids=POOLS)
-def test_no_combination_of_output_and_failure_succeeds(
-    made: Cluster, start_site: Callable[..., Site], pool: tuple[str, ...]
+def test_failure_is_reported_regardless_of_task_output(
+    php_cluster: Cluster, start_site: Callable[..., Site], pool: tuple[str, ...]
 ) -> None:
     start_site(*pool)
-    succeeded = run(made, [f"{noise} return [7];" for noise in NOISE])
+    succeeded = run(php_cluster, [f"{noise} return [7];" for noise in NOISE])
     assert {code: result["error"] for code, result in succeeded.items() if result["result"] != [7]} == {}
 
     expected = {noise + code: text for noise, (code, text) in product(NOISE, FAILURES.items())}
     expected |= {early + code: "" for early, code in product(EARLY_RESPONSES, FAILURES)}
-    wrong = {
+    mismatches = {
         code: (result["state"], str(result["error"])[:200])
-        for code, result in run(made, list(expected)).items()
+        for code, result in run(php_cluster, list(expected)).items()
         if result["state"] != "failed"
         or expected[code] not in f"{result['error']['type']} {result['error']['message']}"
     }
-    assert wrong == {}
+    assert mismatches == {}
 
 
-def test_the_pool_of_the_guide_keeps_a_task_from_displaying_errors(
-    made: Cluster, start_site: Callable[..., Site]
+def test_documented_pool_prevents_task_from_enabling_display_errors(
+    php_cluster: Cluster, start_site: Callable[..., Site]
 ) -> None:
     start_site()
     code = f"ini_set('display_errors', '1'); http_response_code(200); {LOW_MEMORY} str_repeat('x', 1 << 30);"
-    assert run(made, [code])[code]["error"]["type"] == "FatalError"
+    assert run(php_cluster, [code])[code]["error"]["type"] == "FatalError"
 
 
-def test_output_before_the_front_controller_hides_no_failure(
-    made: Cluster, start_site: Callable[..., Site], tmp_path: Path
+def test_output_before_front_controller_does_not_hide_failure(
+    php_cluster: Cluster, start_site: Callable[..., Site], tmp_path: Path
 ) -> None:
     (tmp_path / "prepend.php").write_text("x" * 9000)
     prepend = f"php_admin_value[auto_prepend_file] = {tmp_path}/prepend.php"
     start_site(prepend, "php_admin_value[disable_functions] = ini_set")
-    assert [result["state"] for result in run(made, ["return 1;", "exit;"]).values()] == ["succeeded", "failed"]
+    assert [result["state"] for result in run(php_cluster, ["return 1;", "exit;"]).values()] == ["succeeded", "failed"]
 
 
-def test_an_incomplete_package_fails_the_call(made: Cluster, start_site: Callable[..., Site]) -> None:
+def test_incomplete_package_fails_the_call(php_cluster: Cluster, start_site: Callable[..., Site]) -> None:
     site = start_site(*POOLS["development"])
     (site.directory / "vendor/taskd/taskd/src/Internal/Responder.php").unlink()
-    assert run(made, ["return 1;"])["return 1;"]["state"] == "failed"
+    assert run(php_cluster, ["return 1;"])["return 1;"]["state"] == "failed"
 
 
-def test_an_error_after_an_early_response_is_logged(made: Cluster, start_site: Callable[..., Site]) -> None:
+def test_error_after_early_response_is_logged(php_cluster: Cluster, start_site: Callable[..., Site]) -> None:
     site = start_site()
-    run(made, [EARLY_RESPONSES[1] + "throw new Exception('boom');"])
+    run(php_cluster, [EARLY_RESPONSES[1] + "throw new Exception('boom');"])
     eventually(lambda: "Exception: boom in" in (site.directory / "php.log").read_text())
 
 
 @pytest.mark.parametrize("code", ["die('no database');", "set_exception_handler(fn () => 0); throw new Exception();"])
-def test_a_drain_fails_if_the_application_exits(start_site: Callable[..., Site], code: str) -> None:
+def test_drain_fails_if_application_exits(start_site: Callable[..., Site], code: str) -> None:
     site = start_site()
     site.write("service.php", f"<?php {code}")
     assert site.taskd_service("deregister").returncode == 1
 
 
-def test_a_task_that_flushes_is_told_why_it_failed(made: Cluster, start_site: Callable[..., Site]) -> None:
+def test_flushing_task_fails_with_explanation(php_cluster: Cluster, start_site: Callable[..., Site]) -> None:
     start_site()
-    (result,) = run(made, ["while (ob_get_level()) ob_end_flush(); echo 'x'; return 1;"]).values()
+    (result,) = run(php_cluster, ["while (ob_get_level()) ob_end_flush(); echo 'x'; return 1;"]).values()
     assert "Remove calls such as flush()" in result["error"]["message"]
 
 
-def test_taskd_show_prints_the_stack_trace(made: Cluster, start_site: Callable[..., Site]) -> None:
+def test_taskd_show_prints_the_stack_trace(php_cluster: Cluster, start_site: Callable[..., Site]) -> None:
     site = start_site()
-    (result,) = run(made, ["(new Acme\\Shop\\Invoice())->execute([]);"]).values()
-    command = [sys.executable, "-m", "taskd", "show", "--socket", str(made.head.socket), result["id"]]
+    (result,) = run(php_cluster, ["(new Acme\\Shop\\Invoice())->execute([]);"]).values()
+    command = [sys.executable, "-m", "taskd", "show", "--socket", str(php_cluster.head.socket), result["id"]]
     shown = "".join(subprocess.check_output(command, text=True).split())
     assert f"{site.directory}/src/Invoice.php(12):Taskd\\Context->upstreamValue()" in shown
 
 
-def test_only_failures_that_may_be_transient_use_the_declared_retries(
-    made: Cluster, start_site: Callable[..., Site]
-) -> None:
+def test_only_possibly_transient_failures_are_retried(php_cluster: Cluster, start_site: Callable[..., Site]) -> None:
     start_site()
     codes = ["throw new Taskd\\Exception\\InvalidParamsException('no');", "return NAN;", "exit;"]
-    ids = made.head.submit(
+    ids = php_cluster.head.submit(
         *({"type": "shop.eval", "params": {"code": code}, "backoff": {"initial": 0.001, "factor": 1}} for code in codes)
     )
-    results = made.head.wait(ids)
+    results = php_cluster.head.wait(ids)
     assert [results[task_id]["attempts"] for task_id in ids] == [1, 1, 11]
 
 
-def test_php_fpm_kills_a_job_that_hangs(made: Cluster, start_site: Callable[..., Site]) -> None:
+def test_php_fpm_kills_hung_job(php_cluster: Cluster, start_site: Callable[..., Site]) -> None:
     start_site("request_terminate_timeout = 1s")
-    (result,) = run(made, ["sleep(600);"]).values()
+    (result,) = run(php_cluster, ["sleep(600);"]).values()
     assert "502" in result["error"]["message"]

@@ -36,29 +36,31 @@ LARAVEL_SKELETON = {
 }
 
 
-def test_a_remote_client_is_restricted_like_its_user(
-    made: Cluster, start_site: Callable[..., Site], project: Path
+def test_remote_client_inherits_restrictions_of_its_user(
+    php_cluster: Cluster, start_site: Callable[..., Site], project: Path
 ) -> None:
     start_site()
     _sudo, _taskd, *arguments = php_guide.listing("token create").split()
-    subprocess.run([sys.executable, "-m", "taskd", *arguments, "--config", "head.toml"], cwd=made.directory, check=True)
-    access = tomllib.loads((made.directory / "shop.access").read_text())
-    connect = f"chdir('{made.directory}'); $url = '{access['url']}'; $token = '{access['token']}';"
+    subprocess.run(
+        [sys.executable, "-m", "taskd", *arguments, "--config", "head.toml"], cwd=php_cluster.directory, check=True
+    )
+    access = tomllib.loads((php_cluster.directory / "shop.access").read_text())
+    connect = f"chdir('{php_cluster.directory}'); $url = '{access['url']}'; $token = '{access['token']}';"
     connect += php_guide.listing("Connection::https")
     submit = (
         "echo $client->wait($client->submit(new Submission('shop.price', ['quantity' => 2])), 30)->value()['cents'];"
     )
-    assert run_php(project, made.head, connect + submit) == "500"
+    assert run_php(project, php_cluster.head, connect + submit) == "500"
     with pytest.raises(AssertionError, match="www-data may not submit"):
-        run_php(project, made.head, connect + submit.replace("shop.price", "other"))
+        run_php(project, php_cluster.head, connect + submit.replace("shop.price", "other"))
 
 
-def test_the_package_has_the_version_of_taskd() -> None:
+def test_package_version_matches_taskd() -> None:
     assert json.loads((php_guide.ROOT / "clients/php/composer.json").read_text())["version"] == VERSION
 
 
 @pytest.mark.skipif(not LARAVEL.exists(), reason="apt install php-laravel-framework")
-def test_laravel_injects_the_dependencies_of_a_task(made: Cluster, start_site: Callable[..., Site]) -> None:
+def test_laravel_injects_task_dependencies(php_cluster: Cluster, start_site: Callable[..., Site]) -> None:
     site = start_site()
     for path, text in (LARAVEL_SKELETON | php_guide.files("Use Laravel's container")).items():
         site.write(path, text)
@@ -69,7 +71,7 @@ def test_laravel_injects_the_dependencies_of_a_task(made: Cluster, start_site: C
 
     def run(**params: Any) -> dict[str, Any]:
         task = {"type": "shop.link", "params": params, "retries": 0}
-        return made.head.ok("POST", "/v1/tasks?wait=30", task)["results"][0]
+        return php_cluster.head.ok("POST", "/v1/tasks?wait=30", task)["results"][0]
 
     assert run(order=17)["result"] == "https://shop.example.org/orders/17"
     error = run()["error"]  # Laravel turns the warning into an exception.
@@ -96,37 +98,43 @@ def running_job(made: Cluster, directory: Path) -> Iterator[str]:
         (directory / "release").touch()
 
 
-def test_a_plain_reload_kills_a_running_job(made: Cluster, start_site: Callable[..., Site], tmp_path: Path) -> None:
+def test_reload_without_drain_kills_running_job(
+    php_cluster: Cluster, start_site: Callable[..., Site], tmp_path: Path
+) -> None:
     site = start_site()
-    with running_job(made, tmp_path) as task_id:
+    with running_job(php_cluster, tmp_path) as task_id:
         site.reload_fpm()
-        assert "502" in made.head.wait([task_id])[task_id]["error"]["message"]
+        assert "502" in php_cluster.head.wait([task_id])[task_id]["error"]["message"]
 
 
-def test_deregistration_waits_for_a_running_job(made: Cluster, start_site: Callable[..., Site], tmp_path: Path) -> None:
+def test_deregistration_waits_for_a_running_job(
+    php_cluster: Cluster, start_site: Callable[..., Site], tmp_path: Path
+) -> None:
     site = start_site()
-    with ThreadPoolExecutor(1) as thread, running_job(made, tmp_path) as running:
+    with ThreadPoolExecutor(1) as thread, running_job(php_cluster, tmp_path) as running:
         drain = thread.submit(site.taskd_service, "deregister")
-        eventually(lambda: [it["health"] for it in made.head.ok("GET", "/v1/services")["instances"]] == ["draining"])
-        (later,) = made.head.submit({"type": "shop.price", "params": {"quantity": 1}, "retries": 0})
+        eventually(
+            lambda: [it["health"] for it in php_cluster.head.ok("GET", "/v1/services")["instances"]] == ["draining"]
+        )
+        (later,) = php_cluster.head.submit({"type": "shop.price", "params": {"quantity": 1}, "retries": 0})
         assert not drain.done()
     assert drain.result().returncode == 0
     site.stop("php-fpm")
     site.start_fpm()
     site.register()
-    results = made.head.wait([running, later])
+    results = php_cluster.head.wait([running, later])
     assert [results[task_id]["result"] for task_id in (running, later)] == ["done", {"cents": 250}]
 
 
-def test_a_changed_password_takes_effect_at_the_next_registration(
-    made: Cluster, start_site: Callable[..., Site]
+def test_changed_password_takes_effect_on_next_registration(
+    php_cluster: Cluster, start_site: Callable[..., Site]
 ) -> None:
     site = start_site()
     site.write("password", "p@ss:w/rd %41#?+")
     task = {"type": "shop.price", "params": {"quantity": 1}, "retries": 0}
-    assert "register again" in made.head.ok("POST", "/v1/tasks?wait=30", task)["results"][0]["error"]["message"]
+    assert "register again" in php_cluster.head.ok("POST", "/v1/tasks?wait=30", task)["results"][0]["error"]["message"]
     site.register()
-    assert made.head.ok("POST", "/v1/tasks?wait=30", task)["results"][0]["state"] == "succeeded"
+    assert php_cluster.head.ok("POST", "/v1/tasks?wait=30", task)["results"][0]["state"] == "succeeded"
 
 
 def submit_many(made: Cluster, count: int, retries: int) -> dict[str, int]:
@@ -148,15 +156,15 @@ def problems(made: Cluster) -> set[str]:
 
 
 @pytest.mark.parametrize(("stopped", "retries"), [("nginx", 0), ("php-fpm", 1)])
-def test_the_other_workers_share_the_load_while_a_server_is_down(
-    made: Cluster, start_site: Callable[..., Site], stopped: str, retries: int
+def test_remaining_workers_share_load_while_a_server_is_down(
+    php_cluster: Cluster, start_site: Callable[..., Site], stopped: str, retries: int
 ) -> None:
     broken, *others = [start_site() for _ in range(3)]
-    expected = submit_many(made, 2000, retries)
+    expected = submit_many(php_cluster, 2000, retries)
     eventually(lambda: len(broken.calls()) > 100)
     broken.stop(stopped)
-    eventually(lambda: problems(made) - {"web0 failing_worker"} == {"web0 service"})
-    results = made.head.wait(list(expected), 120)
+    eventually(lambda: problems(php_cluster) - {"web0 failing_worker"} == {"web0 service"})
+    results = php_cluster.head.wait(list(expected), 120)
 
     failed = [result for task_id, result in results.items() if result["result"] != expected[task_id]]
     assert len(failed) <= (0 if retries else CAPACITY), "only calls that nginx had already accepted may fail"
@@ -165,10 +173,10 @@ def test_the_other_workers_share_the_load_while_a_server_is_down(
     assert all(expected[task_id] % 10 == 0 for task_id in others[0].calls()[:20]), "urgent tasks come first"
 
     def has_recovered() -> bool:
-        made.head.wait(list(submit_many(made, 30, 0)))
-        return not problems(made)
+        php_cluster.head.wait(list(submit_many(php_cluster, 30, 0)))
+        return not problems(php_cluster)
 
     restart = broken.start_nginx if stopped == "nginx" else broken.start_fpm
     restart()
-    made.head.ok("POST", "/v1/nodes/web0/resume")  # The probe backoff grew during the outage.
+    php_cluster.head.ok("POST", "/v1/nodes/web0/resume")  # The probe backoff grew during the outage.
     eventually(has_recovered)

@@ -50,26 +50,26 @@ echo json_encode($values, JSON_PRESERVE_ZERO_FRACTION);
 """
 
 
-def generate(chance: random.Random, depth: int = 0) -> Any:
-    size = chance.choice((0, 0, 1, 2, 4))
-    match chance.randrange(9 if depth < 4 else 6):
+def random_value(rng: random.Random, depth: int = 0) -> Any:
+    size = rng.choice((0, 0, 1, 2, 4))
+    match rng.randrange(9 if depth < 4 else 6):
         case 0:
-            return chance.choice((None, True, False))
+            return rng.choice((None, True, False))
         case 1:
-            return chance.choice((*INTEGERS, chance.randrange(-(2**63), 2**63)))
+            return rng.choice((*INTEGERS, rng.randrange(-(2**63), 2**63)))
         case 2:
-            return chance.choice(FLOATS)
+            return rng.choice(FLOATS)
         case 3:
-            return chance.uniform(-1, 1) * 10.0 ** chance.randrange(-320, 308)
+            return rng.uniform(-1, 1) * 10.0 ** rng.randrange(-320, 308)
         case 4:
-            return chance.choice(STRINGS)
+            return rng.choice(STRINGS)
         case 5:
-            return "".join(chr(chance.randrange(0xD800)) for _ in range(size))
+            return "".join(chr(rng.randrange(0xD800)) for _ in range(size))
         case 6:
-            return [generate(chance, depth + 1) for _ in range(size)]
+            return [random_value(rng, depth + 1) for _ in range(size)]
         case 7:
-            return {str(index): generate(chance, depth + 1) for index in range(size)}
-    return {chance.choice(STRINGS): generate(chance, depth + 1) for _ in range(size)}
+            return {str(index): random_value(rng, depth + 1) for index in range(size)}
+    return {rng.choice(STRINGS): random_value(rng, depth + 1) for _ in range(size)}
 
 
 def php_expression(value: Any) -> str:
@@ -87,28 +87,30 @@ def php_expression(value: Any) -> str:
     return f"(object) [{', '.join(f'{php_expression(key)} => {php_expression(it)}' for key, it in value.items())}]"
 
 
-def test_generated_values_arrive_unchanged(made: Cluster, start_site: Callable[..., Site], project: Path) -> None:
+def test_random_values_round_trip(php_cluster: Cluster, start_site: Callable[..., Site], project: Path) -> None:
     start_site("php_value[serialize_precision] = 5")
-    chance = random.Random(0)
-    values = [generate(chance) for _ in range(VALUE_COUNT)]
-    seen_by_php = json.loads(run_php(project, made.head, ROUND_TRIP, "\n".join(map(php_expression, values))))
-    stored = made.head.wait(list(seen_by_php))
+    rng = random.Random(0)
+    values = [random_value(rng) for _ in range(VALUE_COUNT)]
+    seen_by_php = json.loads(run_php(project, php_cluster.head, ROUND_TRIP, "\n".join(map(php_expression, values))))
+    stored = php_cluster.head.wait(list(seen_by_php))
     # Unlike ==, repr distinguishes 1, 1.0 and True, and 0.0 from -0.0.
     assert list(map(repr, seen_by_php.values())) == list(map(repr, values))
     assert [repr(stored[task_id]["result"]) for task_id in seen_by_php] == list(map(repr, values))
 
 
-def test_the_deepest_value_that_the_client_accepts_arrives(
-    made: Cluster, start_site: Callable[..., Site], project: Path
+def test_value_at_nesting_limit_round_trips(
+    php_cluster: Cluster, start_site: Callable[..., Site], project: Path
 ) -> None:
     start_site()
     nested = "[" * 126 + "]" * 126
-    assert nested in run_php(project, made.head, ROUND_TRIP, nested)
+    assert nested in run_php(project, php_cluster.head, ROUND_TRIP, nested)
     with pytest.raises(AssertionError, match="nested more than 128 levels"):
-        run_php(project, made.head, ROUND_TRIP, f"[[{nested}]]")
+        run_php(project, php_cluster.head, ROUND_TRIP, f"[[{nested}]]")
 
 
-def test_values_that_php_cannot_represent_fail_without_a_retry(made: Cluster, start_site: Callable[..., Site]) -> None:
+def test_values_that_php_cannot_represent_fail_without_a_retry(
+    php_cluster: Cluster, start_site: Callable[..., Site]
+) -> None:
     start_site()
     expected = [
         ({"code": ECHO, "value": 2**63}, "64 bits"),
@@ -118,6 +120,6 @@ def test_values_that_php_cannot_represent_fail_without_a_retry(made: Cluster, st
         ({"code": "return INF;"}, "Inf and NaN"),
     ]
     for params, text in expected:
-        (result,) = made.head.ok("POST", "/v1/tasks?wait=30", {"type": "shop.eval", "params": params})["results"]
+        (result,) = php_cluster.head.ok("POST", "/v1/tasks?wait=30", {"type": "shop.eval", "params": params})["results"]
         assert (result["state"], result["attempts"]) == ("failed", 1)
         assert text in result["error"]["message"]

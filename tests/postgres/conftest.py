@@ -10,14 +10,14 @@ import pytest
 
 from tests.support.cluster import HANDLERS, Cluster, cluster
 from tests.support.postgres_forwarding import Forwarding
-from tests.support.postgres_server import Server, programs
+from tests.support.postgres_server import Server, find_postgres_bin
 
 Forward = Callable[..., Forwarding]
 
 
 @pytest.fixture(scope="package")
 def server() -> Iterator[Server]:
-    if programs() is None:
+    if find_postgres_bin() is None:
         pytest.skip("requires a PostgreSQL server: apt install postgresql")
     server = Server()
     try:
@@ -36,8 +36,8 @@ def database(server: Server) -> Server:
 
 @pytest.fixture(scope="package")
 def taskd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with cluster(tmp_path_factory.mktemp("taskd"), env=HANDLERS) as made:
-        yield made
+    with cluster(tmp_path_factory.mktemp("taskd"), env=HANDLERS) as started_cluster:
+        yield started_cluster
 
 
 @pytest.fixture
@@ -47,15 +47,15 @@ def forward(database: Server, taskd: Cluster, tmp_path: Path) -> Iterator[Forwar
 
         def start(*options: str) -> Forwarding:
             log = tmp_path / f"forward-{len(list(tmp_path.iterdir()))}"
-            made = Forwarding(database.url(), taskd.head.socket, *(options or ("--type", "add")), log=log)
-            return stack.enter_context(made)
+            forwarding = Forwarding(database.url(), taskd.head.socket, *(options or ("--type", "add")), log=log)
+            return stack.enter_context(forwarding)
 
         yield start
 
 
 @pytest.fixture
 def durable() -> Iterator[Server]:
-    if programs() is None:
+    if find_postgres_bin() is None:
         pytest.skip("requires a PostgreSQL server: apt install postgresql")
     server = Server(is_durable=True)
     try:

@@ -21,12 +21,12 @@ PROGRAMS = {
 
 
 @pytest.mark.parametrize("language", PROGRAMS)
-def test_an_application_submits_a_task(database: Server, language: str) -> None:
+def test_example_program_submits_a_task(database: Server, language: str) -> None:
     program = PROGRAMS[language]
     if shutil.which(program[0]) is None or subprocess.run(program, capture_output=True, check=False).returncode:
         pytest.skip(f"requires {language} with a PostgreSQL driver")
     (text,) = (text for name, text, _ in fences(PAGE.read_text()) if name == language and "taskd_outbox" in text)
     env = {**os.environ, "PGHOST": str(database.directory)}
     subprocess.run([program[0], program[1][:2], text], env=env, check=True, timeout=60)
-    found = database.psql("SELECT number, customer, tasks.task->'params', made_by FROM orders, taskd_outbox.tasks")
-    assert found == '42|anna|{"order": 42}|shop'
+    rows = database.psql("SELECT number, customer, tasks.task->'params', made_by FROM orders, taskd_outbox.tasks")
+    assert rows == '42|anna|{"order": 42}|shop'

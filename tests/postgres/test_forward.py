@@ -12,7 +12,7 @@ import pytest
 
 from tests.postgres.conftest import Forward
 from tests.support.cluster import Cluster, eventually
-from tests.support.postgres_server import ADMIN, APPLICATION, FORWARDER, STRANGER, Server
+from tests.support.postgres_server import ADMIN, APPLICATION, FORWARDER, OUTSIDER, Server
 
 ADD = {"type": "add", "params": {"left": 1}}
 
@@ -29,24 +29,24 @@ def rows(database: Server) -> dict[str, str]:
     return dict(line.split("|", 1) for line in lines)
 
 
-def refusals(database: Server, count: int) -> dict[str, str]:
+def wait_for_rejections(database: Server, count: int) -> dict[str, str]:
     """Wait until only `count` rows remain, all rejected, and return them."""
     eventually(lambda: len(rows(database)) == count and all(rows(database).values()))
     return rows(database)
 
 
-def test_a_committed_task_runs_and_its_row_is_deleted(database: Server, taskd: Cluster, forward: Forward) -> None:
+def test_committed_task_runs_and_its_row_is_deleted(database: Server, taskd: Cluster, forward: Forward) -> None:
     ids = submit(database, ADD, {"type": "add", "params": {"left": 2}})
-    running = forward()
+    forwarder = forward()
     later = submit(database, ADD)
     results = taskd.head.wait([*ids, *later])
     assert [results[task]["result"] for task in (*ids, *later)] == [2, 3, 2]
     eventually(lambda: rows(database) == {})
-    assert running.stop() == 0
-    assert "submitted tasks: " in running.said
+    assert forwarder.stop() == 0
+    assert "submitted tasks: " in forwarder.output
 
 
-def test_a_task_can_wait_for_one_of_the_same_transaction(database: Server, taskd: Cluster, forward: Forward) -> None:
+def test_task_can_depend_on_task_from_same_transaction(database: Server, taskd: Cluster, forward: Forward) -> None:
     forward()
     first = f"SELECT taskd_outbox.submit('{json.dumps(ADD)}') AS first \\gset\n"
     after = """SELECT taskd_outbox.submit(jsonb_build_object('type', 'add', 'params', '{"left": 5}'::jsonb,
@@ -55,65 +55,67 @@ def test_a_task_can_wait_for_one_of_the_same_transaction(database: Server, taskd
     assert taskd.head.wait([last])[last]["state"] == "succeeded"
 
 
-def test_commands_and_other_types_are_refused_unless_named(database: Server, taskd: Cluster, forward: Forward) -> None:
+def test_command_and_http_types_are_rejected_unless_explicitly_allowed(
+    database: Server, taskd: Cluster, forward: Forward
+) -> None:
     """A wildcard does not allow them either: SQL injection in an application must not lead to running programs."""
-    running = forward("--type", "*")
-    command, http, surrounded, notifying = submit(
+    forwarder = forward("--type", "*")
+    command, http, with_env, notifying = submit(
         database,
         {"type": "command", "shell": "echo injected"},
         {"type": "http", "http": {"url": "http://10.0.0.1/"}},
         {**ADD, "env": {"PATH": "/tmp/evil"}},
         {**ADD, "notify": "json://10.0.0.1/"},
     )
-    reasons = refusals(database, 4)
+    reasons = wait_for_rejections(database, 4)
     assert "notify is not forwarded" in reasons[notifying]
     assert "--type command" in reasons[command]
     assert "--type http" in reasons[http]
-    assert "only for commands" in reasons[surrounded]
-    assert taskd.head.ask("GET", f"/v1/tasks/{command}")[0] == 404
-    running.stop()
+    assert "only for commands" in reasons[with_env]
+    assert taskd.head.request("GET", f"/v1/tasks/{command}")[0] == 404
+    forwarder.stop()
 
     forward("--type", "command", "--type", "ad?")
     database.psql("UPDATE taskd_outbox.tasks SET refused = NULL")
-    refusals(database, 3)
+    wait_for_rejections(database, 3)
     assert taskd.head.wait([command])[command]["state"] == "succeeded"
 
 
 @pytest.mark.parametrize("type", ["", None, ["command"]])
-def test_a_task_is_judged_by_the_type_that_the_api_gives_it(
+def test_type_filter_uses_the_type_derived_by_the_api(
     database: Server, taskd: Cluster, forward: Forward, type: object
 ) -> None:
     forward("--type", "*")
     ids = submit(database, {"type": type, "argv": ["true"]}, {"type": type, "http": {"url": "http://127.0.0.1:9/"}})
-    reasons = refusals(database, 2)
+    reasons = wait_for_rejections(database, 2)
     for task_id, derived in zip(ids, ("command", "http"), strict=True):
         assert (f"--type {derived}" if type == "" else "type: ") in reasons[task_id]
-        assert taskd.head.ask("GET", f"/v1/tasks/{task_id}")[0] == 404
+        assert taskd.head.request("GET", f"/v1/tasks/{task_id}")[0] == 404
 
 
-def test_one_bad_task_does_not_stop_the_others(database: Server, taskd: Cluster, forward: Forward) -> None:
+def test_invalid_task_does_not_block_others(database: Server, taskd: Cluster, forward: Forward) -> None:
     tasks: list[dict[str, Any]] = [dict(ADD) for _ in range(40)]
     tasks[7] = {"type": "add", "params": {"wrong": 1}}
     tasks[8] = {"type": "add", "priority": "high"}
     tasks[30] = {**ADD, "after": ["00000000-0000-7000-8000-000000000000"]}
     ids = submit(database, *tasks)
     forward()
-    reasons = refusals(database, 3)
+    reasons = wait_for_rejections(database, 3)
     assert {*reasons} == {ids[7], ids[8], ids[30]}
     assert reasons[ids[8]].startswith("priority: ")
     assert "there is no task" in reasons[ids[30]]
     assert len(taskd.head.wait([task for task in ids if task not in reasons])) == 37
 
 
-def test_old_tasks_stay_with_the_reason(database: Server, taskd: Cluster, forward: Forward) -> None:
+def test_rows_older_than_max_age_are_rejected_and_kept(database: Server, taskd: Cluster, forward: Forward) -> None:
     old = "01900000-0000-7000-8000-000000000001"
     database.psql(f"INSERT INTO taskd_outbox.tasks (id, task) VALUES ('{old}', '{json.dumps(ADD)}')")
     forward()
-    assert "older than --max-age" in refusals(database, 1)[old]
-    assert taskd.head.ask("GET", f"/v1/tasks/{old}")[0] == 404
+    assert "older than --max-age" in wait_for_rejections(database, 1)[old]
+    assert taskd.head.request("GET", f"/v1/tasks/{old}")[0] == 404
 
 
-def test_two_forwarders_make_one_task_of_each_row(database: Server, taskd: Cluster, forward: Forward) -> None:
+def test_concurrent_forwarders_create_one_task_per_row(database: Server, taskd: Cluster, forward: Forward) -> None:
     submit(database, *[{**ADD, "name": "twice"}] * 500)
     forward()
     forward()
@@ -122,7 +124,7 @@ def test_two_forwarders_make_one_task_of_each_row(database: Server, taskd: Clust
     assert len(taskd.head.ok("GET", "/v1/tasks?name=twice&limit=1000")["tasks"]) == 1000
 
 
-async def test_a_row_that_is_sent_twice_makes_one_task(database: Server, taskd: Cluster, forward: Forward) -> None:
+async def test_row_forwarded_twice_creates_one_task(database: Server, taskd: Cluster, forward: Forward) -> None:
     """The forwarder dies after taskd has accepted the task, and before the row is deleted."""
     (one,) = submit(database, {**ADD, "name": "sent-twice"})
     admin = await database.connect(ADMIN)
@@ -142,11 +144,11 @@ async def test_a_row_that_is_sent_twice_makes_one_task(database: Server, taskd: 
     assert [task["id"] for task in taskd.head.ok("GET", "/v1/tasks?name=sent-twice")["tasks"]] == [one]
 
 
-def test_it_survives_a_restart_of_the_database_and_of_taskd(database: Server, taskd: Cluster, forward: Forward) -> None:
-    running = forward()
-    running.wait_for("forwarding tasks")
+def test_forwarder_survives_database_and_daemon_restarts(database: Server, taskd: Cluster, forward: Forward) -> None:
+    forwarder = forward()
+    forwarder.wait_for("forwarding tasks")
     database.stop()
-    running.wait_for("the database is not responding")
+    forwarder.wait_for("the database is not responding")
     database.start()
     (one,) = submit(database, ADD)
     taskd.head.wait([one])
@@ -156,17 +158,19 @@ def test_it_survives_a_restart_of_the_database_and_of_taskd(database: Server, ta
     taskd.head.start()
     assert taskd.head.wait([other])[other]["state"] == "succeeded"
     eventually(lambda: rows(database) == {})
-    assert running.stop(signal.SIGINT) == 0
-    assert "Traceback" not in running.said
+    assert forwarder.stop(signal.SIGINT) == 0
+    assert "Traceback" not in forwarder.output
 
 
-def test_rows_can_wait_for_a_second_copy(database: Server, taskd: Cluster, forward: Forward) -> None:
+def test_replicated_option_keeps_rows_until_tasks_are_replicated(
+    database: Server, taskd: Cluster, forward: Forward
+) -> None:
     """With a single scheduler, the tasks run but their rows remain."""
     ids = submit(database, *[ADD] * 600)
-    running = forward("--type", "add", "--replicated")
+    forwarder = forward("--type", "add", "--replicated")
     assert len(taskd.head.wait(ids)) == 600
-    running.wait_for("tasks are on one disk only")
-    running.stop()
+    forwarder.wait_for("tasks are on one disk only")
+    forwarder.stop()
     assert rows(database) == dict.fromkeys(ids, "")
     assert len(taskd.head.wait(ids)) == 600
 
@@ -174,35 +178,35 @@ def test_rows_can_wait_for_a_second_copy(database: Server, taskd: Cluster, forwa
 # -- User-facing output ------------------------------------------------------------------------------------------------
 
 
-def said(*words: str, code: int) -> str:
+def run_forward(*args: str, code: int) -> str:
     """Run `taskd forward` to completion, check its exit code, and return its output."""
-    command = [sys.executable, "-m", "taskd", "forward", *words]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-    assert done.returncode == code, done.stdout + done.stderr
-    return done.stdout + done.stderr
+    command = [sys.executable, "-m", "taskd", "forward", *args]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert result.returncode == code, result.stdout + result.stderr
+    return result.stdout + result.stderr
 
 
-def test_errors_say_what_to_do(database: Server) -> None:
+def test_errors_include_advice(database: Server) -> None:
     add = ("--type", "add")
-    assert "taskd forward --sql APPLICATION_ROLE postgresql://YOUR_ROLE@ | psql postgres" in said(
+    assert "taskd forward --sql APPLICATION_ROLE postgresql://YOUR_ROLE@ | psql postgres" in run_forward(
         database.url(ADMIN, "postgres"), *add, code=1
     )
-    assert "connect as the role taskd-forward" in said(database.url(STRANGER), *add, code=1)
-    assert "psql --list" in said(database.url(database="none"), *add, code=1)
-    assert 'role "nobody-at-all" does not exist: run `taskd forward --sql' in said(
+    assert "connect as the role taskd-forward" in run_forward(database.url(OUTSIDER), *add, code=1)
+    assert "psql --list" in run_forward(database.url(database="none"), *add, code=1)
+    assert 'role "nobody-at-all" does not exist: run `taskd forward --sql' in run_forward(
         database.url("nobody-at-all"), *add, code=1
     )
-    assert "postgresql://taskd-forward@" in said("mysql://shop", *add, code=1)
+    assert "postgresql://taskd-forward@" in run_forward("mysql://shop", *add, code=1)
 
 
-def test_status_shows_reasons(database: Server) -> None:
-    assert said(database.url(), "--status", code=0) == "no tasks are waiting, and none were rejected\n"
+def test_status_shows_counts_and_rejection_reasons(database: Server) -> None:
+    assert run_forward(database.url(), "--status", code=0) == "no tasks are waiting, and none were rejected\n"
     submit(database, ADD, ADD, ADD)
     database.psql(
         "UPDATE taskd_outbox.tasks SET refused = 'no' WHERE id = (SELECT max(id::text)::uuid FROM taskd_outbox.tasks)"
     )
-    waiting, refused = said(database.url(), "--status", code=0).splitlines()
+    waiting, rejected = run_forward(database.url(), "--status", code=0).splitlines()
     assert waiting.startswith("2 tasks waiting")
-    assert refused.startswith("1 task rejected: no")
-    lines = said(database.url(), "--status", "--json", code=0).splitlines()
+    assert rejected.startswith("1 task rejected: no")
+    lines = run_forward(database.url(), "--status", "--json", code=0).splitlines()
     assert [json.loads(line)["count"] for line in lines] == [2, 1]

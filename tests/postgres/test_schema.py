@@ -10,13 +10,13 @@ import pytest
 
 from taskd.api.ids import parse_client_id
 from taskd.integrations.forwarder.schema import outbox_sql
-from tests.support.postgres_server import APPLICATION, FORWARDER, STRANGER, Server
+from tests.support.postgres_server import APPLICATION, FORWARDER, OUTSIDER, Server
 
 ADD = '{"type": "add", "params": {"left": 1}}'
 SUBMIT = f"SELECT taskd_outbox.submit('{ADD}')"
 
 
-async def test_ids_are_valid_for_taskd_and_in_order(database: Server) -> None:
+async def test_generated_ids_are_valid_and_ordered(database: Server) -> None:
     application = await database.connect(APPLICATION)
     async with application.transaction():
         ids = [str(await application.fetchval(SUBMIT)) for _ in range(200)]
@@ -26,7 +26,7 @@ async def test_ids_are_valid_for_taskd_and_in_order(database: Server) -> None:
     await application.close()
 
 
-def test_a_rollback_leaves_no_task(database: Server) -> None:
+def test_rollback_discards_submitted_task(database: Server) -> None:
     database.psql(f"BEGIN; {SUBMIT}; ROLLBACK;", APPLICATION)
     assert database.psql("SELECT count(*) FROM taskd_outbox.tasks") == "0"
     kept = database.psql(f"BEGIN; {SUBMIT}; SAVEPOINT a; {SUBMIT}; ROLLBACK TO a; COMMIT;", APPLICATION).split()[0]
@@ -40,15 +40,15 @@ def test_a_rollback_leaves_no_task(database: Server) -> None:
         (APPLICATION, "DELETE FROM taskd_outbox.tasks"),
         (APPLICATION, "UPDATE taskd_outbox.tasks SET refused = NULL"),
         (APPLICATION, f"INSERT INTO taskd_outbox.tasks (id, task) VALUES (gen_random_uuid(), '{ADD}')"),
-        (STRANGER, SUBMIT),
-        (STRANGER, "SELECT * FROM taskd_outbox.tasks"),
+        (OUTSIDER, SUBMIT),
+        (OUTSIDER, "SELECT * FROM taskd_outbox.tasks"),
         (FORWARDER, SUBMIT),
         (FORWARDER, f"INSERT INTO taskd_outbox.tasks (id, task) VALUES (gen_random_uuid(), '{ADD}')"),
         (FORWARDER, "UPDATE taskd_outbox.tasks SET task = '{}'"),
         (FORWARDER, "SELECT * FROM orders"),
     ],
 )
-async def test_other_rights_are_denied(database: Server, role: str, sql: str) -> None:
+async def test_roles_have_no_extra_privileges(database: Server, role: str, sql: str) -> None:
     connection = await database.connect(role)
     with pytest.raises(asyncpg.InsufficientPrivilegeError):
         await connection.execute(sql)
@@ -59,7 +59,7 @@ async def test_other_rights_are_denied(database: Server, role: str, sql: str) ->
     "task",
     ["[]", "null", "{}", '{"type": "add", "id": "x"}', '{"type": "add", "array": {"numbers": "1-9"}}', None],
 )
-async def test_an_invalid_task_fails_in_the_application(database: Server, task: str | None) -> None:
+async def test_invalid_task_raises_in_the_application(database: Server, task: str | None) -> None:
     application = await database.connect(APPLICATION)
     with pytest.raises(asyncpg.RaiseError, match='a task is an object with a "type"'):
         await application.execute("SELECT taskd_outbox.submit($1)", task)
@@ -68,7 +68,7 @@ async def test_an_invalid_task_fails_in_the_application(database: Server, task: 
     await application.close()
 
 
-def test_the_schema_can_be_installed_again_for_another_application(database: Server) -> None:
+def test_schema_can_be_reinstalled_for_another_application(database: Server) -> None:
     database.psql(SUBMIT, APPLICATION)
     database.psql('CREATE ROLE "the ""web"" shop" LOGIN')
     database.psql(outbox_sql('the "web" shop', FORWARDER))

@@ -20,23 +20,23 @@ from taskd.errors import StoreError
 from taskd.store.base import StoreUnavailable
 from taskd.store.postgres import connection_watch
 from taskd.store.postgres.store import PostgresStore
+from tests.support.clock_skew import check_retention_with_clock_jump
 from tests.support.cluster import Daemon, cluster, eventually
 from tests.support.postgres_server import ADMIN, Server
 from tests.support.problems import assert_healthy, problems_of
 from tests.support.replicas import Replicas, replicas
-from tests.support.usage_story import WORKER, check_sums_across_a_change_of_leaders
-from tests.support.wrong_clock import check_deletion_with_a_wrong_clock
+from tests.support.usage_scenario import WORKER_ENV, check_usage_across_failover
 
 FAILOVER_S = 30.0  # Guaranteed by docs/how-to/shared-database.md.
 
 
 @pytest.fixture
 def shared(durable: Server, tmp_path: Path) -> Iterator[Replicas]:
-    with replicas(tmp_path, 2, 1, env={"TASKD_STORE_URL": durable.url(ADMIN)}) as made:
-        yield made
+    with replicas(tmp_path, 2, 1, env={"TASKD_STORE_URL": durable.url(ADMIN)}) as lab:
+        yield lab
 
 
-def test_tasks_go_on_when_the_leader_dies_and_the_database_restarts(shared: Replicas, durable: Server) -> None:
+def test_tasks_survive_leader_crash_and_database_restart(shared: Replicas, durable: Server) -> None:
     first, second = shared.schedulers
     ids = first.submit(*({"type": "add", "params": {"left": number, "right": 1}} for number in range(100)))
     assert {it["state"] for it in second.wait(ids).values()} == {"succeeded"}
@@ -47,12 +47,12 @@ def test_tasks_go_on_when_the_leader_dies_and_the_database_restarts(shared: Repl
     durable.start()
     assert {it["state"] for it in second.wait(ids).values()} == {"succeeded"}
     first.start()
-    shared.wait_until_whole()
+    shared.wait_until_converged()
     assert {it["state"] for it in first.wait(ids).values()} == {"succeeded"}
     assert durable.psql("SELECT count(*), count(DISTINCT id) FROM taskd.tasks") == "200|200"
 
 
-def test_schedulers_that_share_one_database_are_one_disk(shared: Replicas, capfd: pytest.CaptureFixture[str]) -> None:
+def test_schedulers_sharing_a_database_count_as_one_disk(shared: Replicas, capfd: pytest.CaptureFixture[str]) -> None:
     socket = ["--socket", str(shared.schedulers[0].socket)]
     assert run_taskd(["submit", *socket, "--", "true"]) == 0
     assert "standby" not in capfd.readouterr().err
@@ -60,70 +60,72 @@ def test_schedulers_that_share_one_database_are_one_disk(shared: Replicas, capfd
     assert '"disks": 1,' in capfd.readouterr().out
 
 
-def test_the_leader_rewrites_commits_that_a_promoted_copy_lacks(durable: Server, tmp_path: Path) -> None:
-    copy = Server(is_durable=True, copy_of=durable)
-    hosts = f"postgresql://{ADMIN}@/shop?host={durable.directory},{copy.directory}"
+def test_leader_replays_commits_missing_from_promoted_replica(durable: Server, tmp_path: Path) -> None:
+    replica = Server(is_durable=True, standby_of=durable)
+    hosts = f"postgresql://{ADMIN}@/shop?host={durable.directory},{replica.directory}"
     try:
-        with replicas(tmp_path, 1, 1, env={"TASKD_STORE_URL": hosts}) as made:
-            (leader,) = made.schedulers
-            eventually(lambda: copy.psql("SELECT count(*) FROM taskd.metadata WHERE kind = 'node'") == "2")
-            copy.psql("SELECT pg_wal_replay_pause()")
+        with replicas(tmp_path, 1, 1, env={"TASKD_STORE_URL": hosts}) as lab:
+            (leader,) = lab.schedulers
+            eventually(lambda: replica.psql("SELECT count(*) FROM taskd.metadata WHERE kind = 'node'") == "2")
+            replica.psql("SELECT pg_wal_replay_pause()")
             # Later commits are not replicated.
             durable.psql("SELECT pg_terminate_backend(pid) FROM pg_stat_replication")
-            copy.psql("ALTER SYSTEM SET primary_conninfo = ''; SELECT pg_reload_conf(); SELECT pg_wal_replay_resume()")
+            replica.psql(
+                "ALTER SYSTEM SET primary_conninfo = ''; SELECT pg_reload_conf(); SELECT pg_wal_replay_resume()"
+            )
             eventually(lambda: durable.psql("SELECT count(*) FROM pg_stat_replication") == "0")
             ids = leader.submit(*({"type": "add", "params": {"left": it, "right": 1}} for it in range(50)))
             leader.wait(ids)
-            assert copy.psql("SELECT count(*) FROM taskd.tasks") == "0"
+            assert replica.psql("SELECT count(*) FROM taskd.tasks") == "0"
             durable.stop()
-            copy.psql("SELECT pg_promote()")
+            replica.psql("SELECT pg_promote()")
             ids += eventually(lambda: submit_one(leader))
             assert {it["state"] for it in leader.wait(ids).values()} == {"succeeded"}
-            assert copy.psql("SELECT count(*) FROM taskd.tasks") == "51"
+            assert replica.psql("SELECT count(*) FROM taskd.tasks") == "51"
     finally:
-        copy.close()
+        replica.close()
 
 
 @pytest.fixture
-def synchronous_copy(durable: Server) -> Iterator[Server]:
-    copy = Server(is_durable=True, copy_of=durable)
+def synchronous_replica(durable: Server) -> Iterator[Server]:
+    replica = Server(is_durable=True, standby_of=durable)
     try:
         durable.psql("ALTER SYSTEM SET synchronous_standby_names = '*'; SELECT pg_reload_conf()")
         eventually(lambda: durable.psql("SELECT sync_state FROM pg_stat_replication") == "sync")
-        yield copy
+        yield replica
     finally:
-        copy.close()
+        replica.close()
 
 
-def test_tasks_are_accepted_again_after_a_failover_from_a_frozen_primary(
-    durable: Server, synchronous_copy: Server, tmp_path: Path
+def test_submissions_resume_after_failover_from_frozen_primary(
+    durable: Server, synchronous_replica: Server, tmp_path: Path
 ) -> None:
-    hosts = f"postgresql://{ADMIN}@/shop?host={durable.directory},{synchronous_copy.directory}"
-    with replicas(tmp_path, 2, 1, env={"TASKD_STORE_URL": hosts}) as made:
-        leader, standby = made.schedulers
+    hosts = f"postgresql://{ADMIN}@/shop?host={durable.directory},{synchronous_replica.directory}"
+    with replicas(tmp_path, 2, 1, env={"TASKD_STORE_URL": hosts}) as lab:
+        leader, standby = lab.schedulers
         ids = leader.submit(*({"type": "add", "params": {"left": it, "right": 1}} for it in range(50)))
         with durable.frozen():
             frozen_at = time.monotonic()
-            synchronous_copy.psql("SELECT pg_promote()")
+            synchronous_replica.psql("SELECT pg_promote()")
             ids += eventually(lambda: submit_one(leader), FAILOVER_S)
             print(f"accepted again {time.monotonic() - frozen_at:.1f} s after the primary froze")
             assert {it["state"] for it in leader.wait(ids).values()} == {"succeeded"}
-            assert synchronous_copy.psql("SELECT count(*) FROM taskd.tasks") == "51"
+            assert synchronous_replica.psql("SELECT count(*) FROM taskd.tasks") == "51"
             assert_healthy(leader)
             leader.kill()
-            made.wait_leader(2)  # The standby has found the new primary too.
+            lab.wait_leader(2)  # The standby has found the new primary too.
             standby.wait(eventually(lambda: submit_one(standby)))
 
 
-def test_a_frozen_database_is_a_problem_of_each_scheduler_also_without_tasks(shared: Replicas, durable: Server) -> None:
+def test_idle_schedulers_all_report_frozen_database(shared: Replicas, durable: Server) -> None:
     leader = shared.schedulers[0]
     with durable.frozen():
         eventually(lambda: {it["node"] for it in problems_of(leader, "database")} >= {"scheduler1", "scheduler2"})
     assert_healthy(leader)
 
 
-async def test_only_a_commit_for_which_the_server_does_not_work_is_given_up(
-    durable: Server, synchronous_copy: Server, monkeypatch: pytest.MonkeyPatch
+async def test_commit_is_aborted_if_backend_hangs_but_not_if_replica_is_slow(
+    durable: Server, synchronous_replica: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_watch, "CHECK_S", 0.1)
     monkeypatch.setattr(connection_watch, "PROBE_AFTER_S", 0.2)
@@ -136,10 +138,12 @@ async def test_only_a_commit_for_which_the_server_does_not_work_is_given_up(
             async with store.writing() as connection:
                 await connection.execute(f"CREATE TABLE {table} ()")
 
-        with synchronous_copy.frozen():
+        with synchronous_replica.frozen():
             waiting = asyncio.create_task(write("waits_for_the_copy"))
-            asked_often = int(durable.psql(sessions)) + 5
-            await asyncio.to_thread(eventually, lambda: waiting.done() or int(durable.psql(sessions)) >= asked_often)
+            sessions_after_polling = int(durable.psql(sessions)) + 5
+            await asyncio.to_thread(
+                eventually, lambda: waiting.done() or int(durable.psql(sessions)) >= sessions_after_polling
+            )
             assert not waiting.done()
         await waiting
 
@@ -156,26 +160,26 @@ async def test_only_a_commit_for_which_the_server_does_not_work_is_given_up(
         await asyncio.wait([watching])
 
 
-def test_tasks_do_not_move_back_while_schedulers_use_them(shared: Replicas, durable: Server, tmp_path: Path) -> None:
+def test_move_back_is_rejected_while_schedulers_run(shared: Replicas, durable: Server, tmp_path: Path) -> None:
     leader = shared.schedulers[0]
     assert leader.ok("GET", "/v1/cluster")["health"] == "ok"
     assert "in PostgreSQL, on one server" in run_cli("cluster", "status", "--socket", str(leader.socket)).stdout
-    done = run_cli("store", "move", "--back", durable.url(ADMIN), "--state-dir", str(tmp_path / "other"))
-    assert (done.returncode, done.stdout) == (1, "")
-    assert "systemctl stop" in done.stderr
+    result = run_cli("store", "move", "--back", durable.url(ADMIN), "--state-dir", str(tmp_path / "other"))
+    assert (result.returncode, result.stdout) == (1, "")
+    assert "systemctl stop" in result.stderr
 
 
-def test_a_scheduler_that_waits_for_a_database_can_be_stopped(durable: Server, tmp_path: Path) -> None:
+def test_scheduler_waiting_for_database_can_be_stopped(durable: Server, tmp_path: Path) -> None:
     asyncio.run(check(durable.url(ADMIN)))  # This creates the tables.
     durable.psql("ALTER DATABASE shop SET default_transaction_read_only = on")
-    with cluster(tmp_path) as made:
-        made.head.stop()
-        made.head.start(wait=False, env={"TASKD_STORE_URL": durable.url(ADMIN)})
-        eventually(lambda: "waiting for the database" in made.head.log.read_text())
-        assert made.head.stop() == 0
+    with cluster(tmp_path) as lab:
+        lab.head.stop()
+        lab.head.start(wait=False, env={"TASKD_STORE_URL": durable.url(ADMIN)})
+        eventually(lambda: "waiting for the database" in lab.head.log.read_text())
+        assert lab.head.stop() == 0
 
 
-def test_a_database_that_cannot_hold_every_text_is_refused(durable: Server) -> None:
+def test_non_utf8_database_is_rejected(durable: Server) -> None:
     durable.psql("CREATE DATABASE latin ENCODING LATIN1 LOCALE 'C' TEMPLATE template0")
     with pytest.raises(StoreError, match="--encoding UTF8"):
         asyncio.run(check(durable.url(ADMIN, "latin")))
@@ -187,14 +191,14 @@ def run_cli(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 def submit_one(leader: Daemon) -> list[str]:
     """Submit a task and return its ID in a list, or an empty list while the database is unavailable."""
-    status, answer = leader.ask("POST", "/v1/tasks", {"type": "add", "params": {"left": 1, "right": 1}})
-    return answer["ids"] if status == 200 else []
+    status, response = leader.request("POST", "/v1/tasks", {"type": "add", "params": {"left": 1, "right": 1}})
+    return response["ids"] if status == 200 else []
 
 
-def test_usage_agrees_with_the_tasks_after_a_change_of_leaders(durable: Server, tmp_path: Path) -> None:
-    with replicas(tmp_path, 2, 1, env={"TASKD_STORE_URL": durable.url(ADMIN), **WORKER}) as lab:
-        check_sums_across_a_change_of_leaders(lab, tmp_path)
+def test_usage_matches_tasks_after_failover(durable: Server, tmp_path: Path) -> None:
+    with replicas(tmp_path, 2, 1, env={"TASKD_STORE_URL": durable.url(ADMIN), **WORKER_ENV}) as lab:
+        check_usage_across_failover(lab, tmp_path)
 
 
-def test_a_leader_with_a_wrong_clock_deletes_nothing_early(durable: Server, tmp_path: Path) -> None:
-    check_deletion_with_a_wrong_clock(tmp_path, {"TASKD_STORE_URL": durable.url(ADMIN)})
+def test_leader_with_wrong_clock_deletes_nothing_early(durable: Server, tmp_path: Path) -> None:
+    check_retention_with_clock_jump(tmp_path, {"TASKD_STORE_URL": durable.url(ADMIN)})

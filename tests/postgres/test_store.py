@@ -23,25 +23,26 @@ from tests.support.cluster import eventually
 from tests.support.postgres_server import ADMIN, Server
 from tests.support.store_samples import commit, numbers, task_id, task_row
 from tests.support.store_suite import *  # noqa: F403  # the same tests, with the fixtures of this file
-from tests.support.store_suite_entries import *  # noqa: F403  # the same
+from tests.support.store_suite_arrays import *  # noqa: F403  # the same
 from tests.support.store_suite_usage import *  # noqa: F403  # the same
 
 # Drop the tests that apply only to a file-based database: its size, its specific errors, and use from several event
 # loops.
 for _name in (
-    "test_size_and_free_space_are_reported", "test_a_closed_store_refuses",
-    "test_a_number_too_large_for_the_database_fails",
-    "test_any_query_is_answered_and_none_ends_the_store", "test_any_end_of_an_id_is_looked_for_and_none_ends_the_store",
+    "test_size_and_free_space_are_reported", "test_closed_store_rejects_reads_and_writes",
+    "test_integer_overflow_fails_commit",
+    "test_arbitrary_query_matches_model_and_never_breaks_store",
+    "test_arbitrary_id_suffix_matches_model_and_never_breaks_store",
     # Here the stored term is the current leader's, and rows are written in full so that a commit can be retried.
-    "test_a_restart_loads_unfinished_tasks_nodes_and_the_term", "test_changing_a_task_that_is_not_there_fails",
-    "test_a_failed_commit_leaves_nothing_and_the_next_one_works",
+    "test_restart_loads_unfinished_tasks_nodes_and_term", "test_updating_missing_task_fails",
+    "test_failed_commit_rolls_back_and_store_remains_usable",
 ):  # fmt: skip
     del globals()[_name]
 
 SCHEMA = "".join(MIGRATIONS.steps.values())
 
 
-class Leading(PostgresStore):
+class LeaderPostgresStore(PostgresStore):
     """A store whose node becomes the leader at its first commit."""
 
     terms = count(1, 2)  # Odd epochs only: the store uses the next epoch to end a term.
@@ -61,7 +62,7 @@ async def open_store(server: Server) -> AsyncIterator[Callable[[], PostgresStore
     opened: list[PostgresStore] = []
 
     def open_one() -> PostgresStore:
-        opened.append(Leading(server.url(ADMIN), bytes(16)))
+        opened.append(LeaderPostgresStore(server.url(ADMIN), bytes(16)))
         return opened[-1]
 
     yield open_one
@@ -74,7 +75,7 @@ def store(open_store: Callable[[], PostgresStore]) -> PostgresStore:
     return open_store()
 
 
-async def test_a_leader_that_was_deposed_writes_nothing(open_store: Callable[[], PostgresStore]) -> None:
+async def test_deposed_leader_cannot_write(open_store: Callable[[], PostgresStore]) -> None:
     first, second = open_store(), open_store()
     await first.commit(commit([task_row(1)]))
     await second.commit(commit([task_row(2)]))
@@ -84,36 +85,38 @@ async def test_a_leader_that_was_deposed_writes_nothing(open_store: Callable[[],
     assert numbers(await first.list(Query())) == [2, 1]
 
 
-async def test_a_leader_that_was_deposed_reads_after_a_restart_of_the_database(
+async def test_deposed_leader_can_read_after_reconnecting(
     server: Server, open_store: Callable[[], PostgresStore]
 ) -> None:
     """Every new connection checks whether the database has lost any of the store's commits."""
     first, second = open_store(), open_store()
     await first.commit(commit([task_row(1)]))
     await second.commit(commit([task_row(2)]))
-    end_all = "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE application_name = 'taskd'"
-    await asyncio.to_thread(server.psql, end_all)
+    terminate_connections = (
+        "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE application_name = 'taskd'"
+    )
+    await asyncio.to_thread(server.psql, terminate_connections)
     assert await asyncio.gather(*(first.existing([task_id(2)]) for _ in range(8))) == [{task_id(2)}] * 8
 
 
-async def test_a_commit_is_written_once_however_often_it_is_sent(store: PostgresStore) -> None:
+async def test_commit_is_idempotent(store: PostgresStore) -> None:
     await store.commit(commit([task_row(1)]))
-    again = commit([task_row(2)], commit_id=CommitId(store.commit_id.term, store.commit_id.lsn + 1))
+    retried = commit([task_row(2)], commit_id=CommitId(store.commit_id.term, store.commit_id.lsn + 1))
     for _ in range(3):
-        await PostgresStore.commit(store, again)
-        assert (await store.exchange_heartbeat(None)).lsn == again.commit_id.lsn
+        await PostgresStore.commit(store, retried)
+        assert (await store.exchange_heartbeat(None)).lsn == retried.commit_id.lsn
     assert numbers(await store.list(Query())) == [2, 1]
 
 
-async def test_a_commit_that_a_deadlock_broke_can_be_sent_again(server: Server, store: PostgresStore) -> None:
+async def test_commit_can_be_retried_after_deadlock(server: Server, store: PostgresStore) -> None:
     """An administrator holds a lock on a task, then requests the row that the commit has locked."""
     await store.commit(commit([task_row(1)]))
     changed = commit([], [task_row(1, S.RUNNING)], commit_id=CommitId(store.commit_id.term, store.commit_id.lsn + 1))
     admin = await server.connect(ADMIN)
     await admin.execute("SET deadlock_timeout = '1min'; BEGIN; SELECT FROM taskd.tasks FOR UPDATE")
     writing = asyncio.create_task(PostgresStore.commit(store, changed))
-    waits = "SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted)"
-    await asyncio.to_thread(eventually, lambda: server.psql(waits) == "t")
+    has_lock_waiters = "SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted)"
+    await asyncio.to_thread(eventually, lambda: server.psql(has_lock_waiters) == "t")
     await admin.execute("SELECT FROM taskd.leadership FOR UPDATE; COMMIT")
     with pytest.raises(StoreUnavailable):
         await writing
@@ -122,7 +125,7 @@ async def test_a_commit_that_a_deadlock_broke_can_be_sent_again(server: Server, 
     await admin.close()
 
 
-async def test_reads_are_answered_while_a_commit_waits_for_a_copy(server: Server, store: PostgresStore) -> None:
+async def test_reads_proceed_while_commit_waits_for_replica(server: Server, store: PostgresStore) -> None:
     await store.commit(commit([task_row(1)]))
     server.psql("ALTER SYSTEM SET synchronous_standby_names = 'gone'")
     server.psql("SELECT pg_reload_conf()")
@@ -142,7 +145,7 @@ async def test_reads_are_answered_while_a_commit_waits_for_a_copy(server: Server
     await writing
 
 
-async def test_commits_that_the_database_has_lost_are_written_again(server: Server, store: PostgresStore) -> None:
+async def test_commits_lost_by_database_are_replayed(server: Server, store: PostgresStore) -> None:
     await store.commit(commit([task_row(1)]))
     server.psql("CREATE TABLE taskd.old AS SELECT * FROM taskd.leadership")
     await store.commit(commit([task_row(2)]))
@@ -155,7 +158,7 @@ async def test_commits_that_the_database_has_lost_are_written_again(server: Serv
     ]  # fmt: skip
 
 
-async def test_a_database_that_has_lost_too_much_gets_what_is_still_in_memory(
+async def test_loss_beyond_replay_buffer_replays_the_rest_and_deposes_leader(
     server: Server, store: PostgresStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await store.commit(commit([task_row(1)]))
@@ -175,7 +178,7 @@ async def test_a_database_that_has_lost_too_much_gets_what_is_still_in_memory(
 
 
 @pytest.mark.parametrize("is_older_task_lost", [False, True])
-async def test_a_leader_begins_again_if_commits_of_the_one_before_are_lost(
+async def test_leader_term_ends_if_commits_of_previous_leader_are_lost(
     server: Server, open_store: Callable[[], PostgresStore], is_older_task_lost: bool
 ) -> None:
     """Otherwise a task would remain running in the database without the leader knowing about it."""
@@ -193,10 +196,10 @@ async def test_a_leader_begins_again_if_commits_of_the_one_before_are_lost(
     assert numbers(await second.list(Query())) == [2, 1]
 
 
-async def test_no_table_of_tasks_is_read_whole_before_it_was_analysed(server: Server, store: PostgresStore) -> None:
-    for part in range(5):
-        await store.commit(commit([task_row(part * 1000 + number) for number in range(1000)]))
-        await store.commit(commit([], [task_row(part * 1000 + number, S.RUNNING) for number in range(0, 1000, 10)]))
+async def test_unanalyzed_task_table_is_not_scanned_sequentially(server: Server, store: PostgresStore) -> None:
+    for batch in range(5):
+        await store.commit(commit([task_row(batch * 1000 + number) for number in range(1000)]))
+        await store.commit(commit([], [task_row(batch * 1000 + number, S.RUNNING) for number in range(0, 1000, 10)]))
         await store.rows([task_id(number) for number in range(100)])
         await store.backlog(b"")
     store.close()  # Closing flushes the statistics.
@@ -205,7 +208,7 @@ async def test_no_table_of_tasks_is_read_whole_before_it_was_analysed(server: Se
     assert server.psql(scans) == "t|0"
 
 
-async def test_a_server_that_does_not_answer_does_not_hide_the_next_one(
+async def test_unresponsive_host_falls_back_to_next_host(
     server: Server, open_store: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("taskd.store.postgres.servers.CONNECT_TIMEOUT_S", 2.0)
@@ -225,37 +228,37 @@ async def test_a_server_that_does_not_answer_does_not_hide_the_next_one(
         ("postgresql://admin@localhost/shop?sslmode=x", "Correct the URL"),
     ],
 )
-async def test_a_wrong_setting_is_not_waited_for(server: Server, url: str, advice: str) -> None:
+async def test_invalid_url_fails_fast_with_advice(server: Server, url: str, advice: str) -> None:
     store = PostgresStore(url.replace("DIRECTORY", str(server.directory)), bytes(16))
     with pytest.raises(StoreError, match=advice):
         await store.open()
     store.close()
 
 
-async def test_a_role_that_is_locked_out_for_a_while_does_not_end_the_leader(
-    server: Server, open_store: Callable[[], PostgresStore]
-) -> None:
+async def test_temporary_login_lockout_is_retryable(server: Server, open_store: Callable[[], PostgresStore]) -> None:
     server.psql("CREATE ROLE late SUPERUSER LOGIN")
-    store = Leading(server.url("late"), bytes(16))
+    store = LeaderPostgresStore(server.url("late"), bytes(16))
     try:
         await store.commit(commit([task_row(1)]))
         server.psql("ALTER ROLE late NOLOGIN")
         server.psql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'late'")
-        again = commit([task_row(2)], commit_id=CommitId(store.commit_id.term, store.commit_id.lsn + 1))
+        retried = commit([task_row(2)], commit_id=CommitId(store.commit_id.term, store.commit_id.lsn + 1))
         for _ in range(2):  # The first try may only discover the broken connection.
             with pytest.raises(StoreUnavailable):
-                await PostgresStore.commit(store, again)
+                await PostgresStore.commit(store, retried)
         server.psql("ALTER ROLE late LOGIN")
-        await PostgresStore.commit(store, again)
+        await PostgresStore.commit(store, retried)
         assert numbers(await store.list(Query())) == [2, 1]
     finally:
         store.close()
         server.psql("DROP ROLE late")
 
 
-async def test_limits_of_a_role_do_not_stop_commits(server: Server, open_store: Callable[[], PostgresStore]) -> None:
+async def test_role_statement_timeout_does_not_abort_commits(
+    server: Server, open_store: Callable[[], PostgresStore]
+) -> None:
     server.psql("CREATE ROLE hurried SUPERUSER LOGIN; ALTER ROLE hurried SET statement_timeout = 1")
-    store = Leading(server.url("hurried"), bytes(16))
+    store = LeaderPostgresStore(server.url("hurried"), bytes(16))
     try:
         await store.commit(commit([task_row(number) for number in range(3000)]))
     finally:
@@ -263,7 +266,7 @@ async def test_limits_of_a_role_do_not_stop_commits(server: Server, open_store: 
         server.psql("DROP ROLE hurried")
 
 
-async def test_a_commit_that_broke_while_it_was_copied_waits_for_the_copy(server: Server, store: PostgresStore) -> None:
+async def test_retried_commit_still_waits_for_synchronous_replica(server: Server, store: PostgresStore) -> None:
     waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
     server.psql("ALTER SYSTEM SET synchronous_standby_names = 'copy'")
     try:

@@ -14,7 +14,7 @@ from taskd.store.base import Query
 from taskd.store.migrations import ObsoleteFormat
 from taskd.store.postgres.schema import MIGRATIONS
 from taskd.store.postgres.store import PostgresStore
-from tests.support.postgres_server import ADMIN, Server, programs
+from tests.support.postgres_server import ADMIN, Server, find_postgres_bin
 from tests.support.store_samples import commit, task_id, task_row
 
 LAST_OBSOLETE_VERSION = 7
@@ -23,7 +23,7 @@ LAST_OBSOLETE_VERSION = 7
 @pytest.fixture(scope="module")
 def server() -> Iterator[Server]:
     """A server with fsync enabled, which schedulers require."""
-    if programs() is None:
+    if find_postgres_bin() is None:
         pytest.skip("requires a PostgreSQL server: apt install postgresql")
     server = Server(is_durable=True)
     try:
@@ -37,13 +37,13 @@ def server() -> Iterator[Server]:
 async def stores(server: Server) -> AsyncIterator[list[PostgresStore]]:
     """The stores of four schedulers that share an empty database."""
     server.psql("DROP SCHEMA IF EXISTS taskd CASCADE")
-    made = [PostgresStore(server.url(ADMIN), bytes(16)) for _ in range(4)]
-    yield made
-    for store in made:
+    created = [PostgresStore(server.url(ADMIN), bytes(16)) for _ in range(4)]
+    yield created
+    for store in created:
         store.close()
 
 
-async def test_schedulers_that_start_at_once_run_each_step_once(
+async def test_concurrent_startup_runs_each_migration_once(
     server: Server, stores: list[PostgresStore], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old, *upgraded = stores
@@ -59,20 +59,18 @@ async def test_schedulers_that_start_at_once_run_each_step_once(
     assert server.psql("SELECT number FROM taskd.version") == str(MIGRATIONS.latest_version)
 
 
-async def test_a_newer_database_is_refused(server: Server, stores: list[PostgresStore]) -> None:
+async def test_newer_schema_version_is_rejected(server: Server, stores: list[PostgresStore]) -> None:
     await asyncio.gather(*(store.open() for store in stores))
     server.psql("UPDATE taskd.version SET number = number + 1")
     with pytest.raises(StoreError, match="upgrade taskd on this machine"):
         await stores[0].open()
 
 
-async def test_an_obsolete_database_is_refused_with_a_statement_that_helps(
-    server: Server, stores: list[PostgresStore]
-) -> None:
+async def test_obsolete_schema_is_rejected_with_working_sql_advice(server: Server, stores: list[PostgresStore]) -> None:
     await stores[0].open()
     server.psql(f"UPDATE taskd.version SET number = {LAST_OBSOLETE_VERSION}")
-    with pytest.raises(ObsoleteFormat) as refused:
+    with pytest.raises(ObsoleteFormat) as caught:
         await stores[1].open()
-    server.psql(refused.value.advice.splitlines()[-1])
+    server.psql(caught.value.advice.splitlines()[-1])
     await stores[2].open()
     assert server.psql("SELECT number FROM taskd_obsolete.version") == str(LAST_OBSOLETE_VERSION)

@@ -14,7 +14,7 @@ import pytest
 
 from taskd.client import Client
 from tests.support.cluster import Cluster, cluster
-from tests.support.package_index import Index, Taskd, fill, running_index, wheel
+from tests.support.package_index import Index, Taskd, running_index, wheel, write_files
 
 
 @pytest.fixture(scope="module")
@@ -55,10 +55,10 @@ def full_home(tmp_path_factory: pytest.TempPathFactory) -> Path:
         _, content = wheel(name, "99.0")
         with zipfile.ZipFile(io.BytesIO(content)) as archive:
             archive.extractall(home / f".local/lib/python3.{minor}/site-packages")
-    usual = [f"R/{platform.machine()}-conda-linux-gnu-library/4.{minor}" for minor in range(10)]
-    for library in (*usual, "R/first", "R/second"):
+    default_libraries = [f"R/{platform.machine()}-conda-linux-gnu-library/4.{minor}" for minor in range(10)]
+    for library in (*default_libraries, "R/first", "R/second"):
         (home / library).mkdir(parents=True)
-    return fill(home, {".Renviron": f"R_LIBS={home}/R/first\n", ".Rprofile": f".libPaths('{home}/R/second')\n"})
+    return write_files(home, {".Renviron": f"R_LIBS={home}/R/first\n", ".Rprofile": f".libPaths('{home}/R/second')\n"})
 
 
 @pytest.fixture(scope="module")
@@ -69,8 +69,8 @@ def lab(tmp_path_factory: pytest.TempPathFactory, index: Index) -> Iterator[Clus
         "TASKD_WORKER_SLOTS": "16",
         "PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin",
     }
-    with cluster(tmp_path_factory.mktemp("lab"), 2, env=settings) as made:
-        yield made
+    with cluster(tmp_path_factory.mktemp("lab"), 2, env=settings) as started_cluster:
+        yield started_cluster
 
 
 @pytest.fixture(autouse=True)
@@ -81,8 +81,8 @@ def open_index(index: Index) -> None:
 
 @pytest.fixture
 def client(lab: Cluster, root: Path) -> Iterator[Client]:
-    with Client(lab.head.socket, project=True) as made:
-        yield made
+    with Client(lab.head.socket, project=True) as project_client:
+        yield project_client
 
 
 @pytest.fixture

@@ -46,7 +46,7 @@ class Sample(NamedTuple):
     install: str = ""  # arguments to `pip install` for the manual run; if empty, `uv run` is used
     command: str = "python tools/observe.py"
     directory: str = ""  # working directory of the command
-    refusal: str = ""  # substring of taskd's error, if it rejects the project
+    rejection: str = ""  # substring of taskd's error, if it rejects the project
     is_listed: bool = True  # False if taskd needs the environment or lock file of the manual run
 
 
@@ -68,24 +68,26 @@ SETUP_EXTENSION = "from setuptools import *\nsetup(name='fast', ext_modules=[Ext
 INDEX = "[[tool.uv.index]]\nname = 'private'\nurl = 'PRIVATE'\n"
 FROM_PRIVATE = "explicit = true\n[tool.uv.sources]\ntwin = { index = 'private' }\n"
 WORKSPACE = "[tool.uv.workspace]\nmembers = ['libs/*']\n[tool.uv.sources]\ninner = { workspace = true }\n"
-INNER: Files = {"libs/inner/pyproject.toml": pyproject("inner", "beta", more=FLIT), "libs/inner/inner.py": OWN}
+INNER: Files = {"libs/inner/pyproject.toml": pyproject("inner", "beta", extra=FLIT), "libs/inner/inner.py": OWN}
 
 
-def uv(more: str, files: Files, modules: str, expected: str, *needs: str) -> Sample:
-    return Sample({"pyproject.toml": pyproject("own", *needs or ["alpha"], more=more), **files}, modules, expected)
+def uv(extra_toml: str, files: Files, modules: str, expected: str, *dependencies: str) -> Sample:
+    return Sample(
+        {"pyproject.toml": pyproject("own", *dependencies or ["alpha"], extra=extra_toml), **files}, modules, expected
+    )
 
 
 def pip(lines: str, files: Files, modules: str, expected: str) -> Sample:
     return Sample({"requirements.txt": lines, **files}, modules, expected, LISTED)
 
 
-def from_git(more: str, files: Files = SRC, *, is_pip: bool = False) -> Sample:
+def from_git(extra_toml: str, files: Files = SRC, *, is_pip: bool = False) -> Sample:
     """Return a sample whose version comes from git. Every sample's repository has the tag v3.4."""
-    table = f"[project]\nname = 'own'\ndynamic = ['version']\ndependencies = ['alpha']\n{more}"
+    table = f"[project]\nname = 'own'\ndynamic = ['version']\ndependencies = ['alpha']\n{extra_toml}"
     return Sample({"pyproject.toml": table, **files}, "own own._version", "('own', '3.4')", "-e ." if is_pip else "")
 
 
-def below(directory: str, files: dict[str, str]) -> Files:
+def under_directory(directory: str, files: dict[str, str]) -> Files:
     return {f"{directory}/{name}": content for name, content in files.items()}
 
 
@@ -135,7 +137,7 @@ BACKENDS = {
     "no-backend": uv("", {**SRC, "top.py": ""}, "own top", "own is missing"),
     "not-a-package": uv(f"{HATCHLING}[tool.uv]\npackage = false", SRC, "own", "own is missing"),
     "package-without-backend": uv("[tool.uv]\npackage = true", SRC, "own", "project/src/own"),
-    "backend-but-requirements": pip("alpha", {"pyproject.toml": pyproject("own", more=FLIT), **SRC}, "own", "missing"),
+    "backend-but-requirements": pip("alpha", {"pyproject.toml": pyproject("own", extra=FLIT), **SRC}, "own", "missing"),
     "command": uv(f"scripts.observe = 'own:main'\n{HATCHLING}", SCRIPTS, "own", "own")._replace(command="observe"),
 }
 
@@ -159,7 +161,7 @@ EXTENSIONS = {
     ),
     "extension-in-a-path": pip(
         "./native",
-        below("native", {"setup.py": SETUP_EXTENSION, "fast.c": EXTENSION}),
+        under_directory("native", {"setup.py": SETUP_EXTENSION, "fast.c": EXTENSION}),
         "fast",
         "compiled site-packages",
     ),
@@ -189,7 +191,7 @@ DEPENDENCIES = {
     ),
     "extra-in-requirements": pip(
         "-e .[gpu]",
-        {"pyproject.toml": pyproject("own", more=f"optional-dependencies.gpu = ['beta']\n{FLIT}"), **SRC},
+        {"pyproject.toml": pyproject("own", extra=f"optional-dependencies.gpu = ['beta']\n{FLIT}"), **SRC},
         "own beta",
         "beta 1.0",
     ),
@@ -226,14 +228,14 @@ DEPENDENCIES = {
         "[tool.uv.sources]\ninner = { path = 'libs/inner', editable = true }", INNER, "inner", "project/libs", "inner"
     ),
     "ignored-path": pip("-e libs/inner", {**INNER, ".gitignore": "libs\n.venv"}, "inner", "project/libs/inner"),
-    "path-with-spaces": pip("./a b/é", below("a b/é", source_files("odd", "'built'")), "odd", "odd built"),
-    "path-outside": pip("../outside", below("../outside", source_files("far", "1")), "far", "far 1")._replace(
-        refusal="which is outside of"
+    "path-with-spaces": pip("./a b/é", under_directory("a b/é", source_files("odd", "'built'")), "odd", "odd built"),
+    "path-outside": pip("../outside", under_directory("../outside", source_files("far", "1")), "far", "far 1")._replace(
+        rejection="which is outside of"
     ),
     "wheel-file": pip("./kept-1.0-py3-none-any.whl", dict([wheel("kept", "1.0")]), "kept", "kept 1.0"),
     "source-file": pip("./kept-1.0.tar.gz", dict([source_archive("kept", "'built'")]), "kept", "kept built"),
     "script": Sample(
-        {**script("dependencies = ['beta']"), "pyproject.toml": pyproject("own", "alpha", more=FLIT), **SRC},
+        {**script("dependencies = ['beta']"), "pyproject.toml": pyproject("own", "alpha", extra=FLIT), **SRC},
         "alpha beta own",
         "own is missing",
         command="main.py",
@@ -250,7 +252,7 @@ BUILD_SETTINGS = {
     "build-matches-runtime": uv(
         "[tool.uv.sources]\nnear.path = 'near'\n"
         "[tool.uv.extra-build-dependencies]\nnear = [{ requirement = 'alpha', match-runtime = true }]",
-        below("near", source_files("near", "__import__('alpha').VERSION")),
+        under_directory("near", source_files("near", "__import__('alpha').VERSION")),
         "near",
         "near 1.0",
         "near",
@@ -266,7 +268,7 @@ BUILD_SETTINGS = {
     "symbolic-links": uv(
         f"{FLIT}[tool.uv]\nlink-mode = 'symlink'\npip.require-hashes = true", SRC, "own alpha", "own own"
     ),
-    "other-target": uv("[tool.uv.pip]\ntarget = 'vendor'", {}, "alpha", "alpha 2.0")._replace(refusal="`pip.target`"),
+    "other-target": uv("[tool.uv.pip]\ntarget = 'vendor'", {}, "alpha", "alpha 2.0")._replace(rejection="`pip.target`"),
     "extra-build-variables": uv(
         "[tool.uv.extra-build-variables]\nsolver.WITH_GPU = 'yes'", {}, "solver", "solver yes", "solver"
     ),
@@ -280,20 +282,20 @@ INDEXES = {
     "index-url": pip("-i PRIVATE\ntwin", {}, "twin", "twin private"),
     "index-url-for-a-build": pip(
         "-i PRIVATE\n./near",
-        below("near", source_files("near", "__import__('alpha').VERSION", "alpha")),
+        under_directory("near", source_files("near", "__import__('alpha').VERSION", "alpha")),
         "near",
         "near 1.5",
     ),
     "find-links": pip("-f PRIVATE/secret/\nsecret", {}, "secret", "secret 1.0"),
     "find-links-directory": pip(
         "-f vendor\nkept", {f"vendor/{name}": it for name, it in [wheel("kept", "1.0")]}, "", "kept"
-    )._replace(refusal="wheelhouse/"),
+    )._replace(rejection="wheelhouse/"),
     "index": uv(INDEX, {}, "twin alpha", "alpha 1.5", "twin", "alpha"),
     "explicit-index": uv(INDEX + FROM_PRIVATE, {}, "twin alpha", "twin private", "twin", "alpha==1.0"),
     "index-in-uv-toml": uv("", {"uv.toml": "[[index]]\nurl = 'PRIVATE'"}, "secret", "secret 1.0", "secret"),
     "index-of-a-member": uv(
         WORKSPACE,
-        {**INNER, "libs/inner/pyproject.toml": pyproject("inner", "twin", more=FLIT + INDEX + FROM_PRIVATE)},
+        {**INNER, "libs/inner/pyproject.toml": pyproject("inner", "twin", extra=FLIT + INDEX + FROM_PRIVATE)},
         "twin",
         "twin private",
         "inner",
@@ -315,16 +317,16 @@ COLLISIONS = {
     "module-beside-the-script": pip("alpha", {"tools/alpha.py": OWN}, "alpha", "alpha own"),
     "installed-src-has-a-dependencys-name": uv(SETUPTOOLS, {**SRC, "src/alpha/__init__.py": OWN}, "alpha", "alpha 2.0"),
     "own-name-is-on-the-index": Sample(
-        {"pyproject.toml": pyproject("alpha", "strict", more=FLIT), "alpha.py": OWN}, "alpha", "alpha own"
+        {"pyproject.toml": pyproject("alpha", "strict", extra=FLIT), "alpha.py": OWN}, "alpha", "alpha own"
     ),
 }
 
 
-def in_subdirectory(sample: Sample, rest: Files | None = None) -> Sample:
+def in_subdirectory(sample: Sample, other_files: Files | None = None) -> Sample:
     """Move a sample into the `code` subdirectory of a repository that also contains `other_files`."""
     files = {f"code/{name}": content for name, content in sample.files.items()}
     return sample._replace(
-        files=files | (rest or {}),
+        files=files | (other_files or {}),
         directory=f"code/{sample.directory}",
         command=sample.command.replace("python ", "python ../"),
         expected=sample.expected.replace("project/", "project/code/"),
@@ -339,11 +341,11 @@ SUBDIRECTORIES = {
     "below-own-settings": in_subdirectory(BUILD_SETTINGS["uv-toml"], {"uv.toml": "config-settings.mode = 'slow'"}),
     "below-settings-above": in_subdirectory(uv("", {}, "solver", "solver quick", "solver"), QUICK),
     "below-index-above": in_subdirectory(
-        uv("", {}, "secret", "secret 1.0", "secret"), {"pyproject.toml": pyproject("top", "beta", more=INDEX)}
+        uv("", {}, "secret", "secret 1.0", "secret"), {"pyproject.toml": pyproject("top", "beta", extra=INDEX)}
     ),
     "below-sibling": in_subdirectory(uv(SIBLING, {}, "inner", "libs/inner", "inner"), INNER),
     "below-pip": in_subdirectory(
-        pip("-e .\n-e ../libs/inner", {"pyproject.toml": pyproject("own", more=FLIT), **SRC}, "own inner", "own own"),
+        pip("-e .\n-e ../libs/inner", {"pyproject.toml": pyproject("own", extra=FLIT), **SRC}, "own inner", "own own"),
         INNER,
     ),
 }

@@ -22,7 +22,7 @@ from taskd.worker.supervisor.users import TaskIdentity
 DATA_BYTES_MAX = 100
 
 
-def wanted(name: str, kind: Any, size_bytes: int) -> dict[CacheKey, dict[str, int]]:
+def cache_request(name: str, kind: Any, size_bytes: int) -> dict[CacheKey, dict[str, int]]:
     return {CacheKey(kind, name): dict.fromkeys(name.split(), size_bytes) if kind == "data" else {}}
 
 
@@ -32,7 +32,7 @@ def shim_of(owner: str, origin: str = "scheduler") -> ShimKey:
     )
 
 
-class Machine:
+class CacheHarness:
     """Wraps a WorkerCache and removes discarded directories immediately."""
 
     being_removed = frozenset[str]()
@@ -46,96 +46,96 @@ class Machine:
 
     def start(self, name: str, kind: Any, size_bytes: int, owner: str = "ada", origin: str = "scheduler") -> Path:
         """Acquire a cache directory. For data, each word of `name` is a part of `size_bytes`."""
-        (path,) = self.cache.acquire(name, wanted(name, kind, size_bytes), shim_of(owner, origin)).values()
+        (path,) = self.cache.acquire(name, cache_request(name, kind, size_bytes), shim_of(owner, origin)).values()
         self.paths[name] = Path(path)
         Path(path, MARKER).write_text(str(size_bytes))
         return Path(path)
 
-    def used(self, name: str, kind: str, size_bytes: int, ago_s: float) -> None:
+    def add_unused(self, name: str, kind: str, size_bytes: int, ago_s: float) -> None:
         path = self.start(name, kind, size_bytes)
         self.cache.release(name)
         os.utime(path, (time.time() - ago_s,) * 2)
 
-    def kept(self) -> list[str]:
+    def trim_and_list(self) -> list[str]:
         self.cache.trim(DATA_BYTES_MAX)
         return [name for name, path in self.paths.items() if path.exists()]
 
 
 @pytest.fixture
-def machine(tmp_path: Path) -> Machine:
-    return Machine(tmp_path)
+def harness(tmp_path: Path) -> CacheHarness:
+    return CacheHarness(tmp_path)
 
 
-def test_owners_and_origins_never_share_a_directory(machine: Machine) -> None:
-    senders = [("ada", "scheduler"), ("bob", "scheduler"), ("ada", "worker"), ("ada", "scheduler")]
-    paths = [machine.start("same", "environment", 1, owner, origin) for owner, origin in senders]
+def test_owners_and_origins_never_share_a_directory(harness: CacheHarness) -> None:
+    submitters = [("ada", "scheduler"), ("bob", "scheduler"), ("ada", "worker"), ("ada", "scheduler")]
+    paths = [harness.start("same", "environment", 1, owner, origin) for owner, origin in submitters]
     assert [paths.index(path) for path in paths] == [0, 1, 2, 0]
     assert paths[0].stat().st_mode & 0o777 == 0o700
 
 
-def test_new_data_replaces_the_data_that_was_unused_for_longest(machine: Machine) -> None:
-    machine.used("packages", "environment", 500, ago_s=9)
-    machine.start("running", "data", 30)
-    machine.used("newer", "data", 30, ago_s=1)
-    machine.used("older", "data", 30, ago_s=2)
-    machine.start("coming", "data", 30)
-    assert machine.kept() == ["packages", "running", "newer", "coming"]
+def test_new_data_evicts_least_recently_used_data(harness: CacheHarness) -> None:
+    harness.add_unused("packages", "environment", 500, ago_s=9)
+    harness.start("running", "data", 30)
+    harness.add_unused("newer", "data", 30, ago_s=1)
+    harness.add_unused("older", "data", 30, ago_s=2)
+    harness.start("coming", "data", 30)
+    assert harness.trim_and_list() == ["packages", "running", "newer", "coming"]
 
 
-def test_parts_that_versions_share_count_once(machine: Machine) -> None:
-    machine.used("a b c", "data", 20, ago_s=3)
-    machine.used("a b d", "data", 20, ago_s=2)
-    machine.used("a b e", "data", 20, ago_s=1)
-    assert len(machine.kept()) == 3
-    machine.start("a b f", "data", 20)
-    assert machine.kept() == ["a b d", "a b e", "a b f"]
-    machine.start("a b f", "data", 20, owner="bob")
-    assert machine.kept() == ["a b f"]
+def test_parts_shared_between_versions_count_once(harness: CacheHarness) -> None:
+    harness.add_unused("a b c", "data", 20, ago_s=3)
+    harness.add_unused("a b d", "data", 20, ago_s=2)
+    harness.add_unused("a b e", "data", 20, ago_s=1)
+    assert len(harness.trim_and_list()) == 3
+    harness.start("a b f", "data", 20)
+    assert harness.trim_and_list() == ["a b d", "a b e", "a b f"]
+    harness.start("a b f", "data", 20, owner="bob")
+    assert harness.trim_and_list() == ["a b f"]
 
 
-def test_parts_are_only_taken_from_complete_versions_of_the_same_owner(machine: Machine) -> None:
-    machine.used("a b", "data", 1, ago_s=2)
-    machine.used("b c", "data", 1, ago_s=1)
-    (machine.start("d", "data", 1) / MARKER).unlink()
-    machine.start("e", "data", 1, owner="bob")
-    machine.start("f", "data", 1, origin="worker")
-    found = machine.cache.find_parts(wanted("a b d e f", "data", 1), shim_of("ada"))
-    assert found == {"a": str(machine.paths["a b"]), "b": str(machine.paths["b c"])}
+def test_parts_are_reused_only_from_complete_versions_of_same_owner(harness: CacheHarness) -> None:
+    harness.add_unused("a b", "data", 1, ago_s=2)
+    harness.add_unused("b c", "data", 1, ago_s=1)
+    (harness.start("d", "data", 1) / MARKER).unlink()
+    harness.start("e", "data", 1, owner="bob")
+    harness.start("f", "data", 1, origin="worker")
+    found = harness.cache.find_parts(cache_request("a b d e f", "data", 1), shim_of("ada"))
+    assert found == {"a": str(harness.paths["a b"]), "b": str(harness.paths["b c"])}
 
 
-def test_directories_of_running_and_assigned_tasks_are_in_use_and_have_the_shared_parts(machine: Machine) -> None:
-    machine.start("running", "environment", 5)
-    machine.used("a b", "data", 20, ago_s=9)
-    machine.used("a c", "data", 20, ago_s=1)
-    items = machine.cache.list_items([TaskNeeds("ada", "scheduler", "", needed_keys({"set": ("a", "b")}, None))])
+def test_items_of_running_and_assigned_tasks_are_in_use_and_own_shared_parts(harness: CacheHarness) -> None:
+    harness.start("running", "environment", 5)
+    harness.add_unused("a b", "data", 20, ago_s=9)
+    harness.add_unused("a c", "data", 20, ago_s=1)
+    items = harness.cache.list_items([TaskNeeds("ada", "scheduler", "", needed_keys({"set": ("a", "b")}, None))])
     assert [(item.usage.size_bytes, item.is_in_use) for item in items] == [(5, True), (40, True), (20, False)]
-    machine.cache.evict(items)
-    assert machine.kept() == ["running"]
+    harness.cache.evict(items)
+    assert harness.trim_and_list() == ["running"]
 
 
-def test_directories_expire(machine: Machine) -> None:
-    machine.used("recent", "environment", 1, ago_s=cache.UNUSED_S_MAX - 1000)
-    machine.used("old", "environment", 1, ago_s=cache.UNUSED_S_MAX + 1000)
-    assert machine.kept() == ["recent"]
+def test_unused_directories_expire(harness: CacheHarness) -> None:
+    harness.add_unused("recent", "environment", 1, ago_s=cache.UNUSED_S_MAX - 1000)
+    harness.add_unused("old", "environment", 1, ago_s=cache.UNUSED_S_MAX + 1000)
+    assert harness.trim_and_list() == ["recent"]
 
 
-def test_a_task_cannot_evict_the_data_of_others_by_lying(machine: Machine) -> None:
-    machine.used("honest", "data", 30, ago_s=1)
-    (machine.start("liar", "data", 30, owner="eve") / MARKER).write_text("9" * 19)
-    assert machine.kept() == ["honest", "liar"]
+def test_forged_size_marker_does_not_evict_other_users_data(harness: CacheHarness) -> None:
+    harness.add_unused("honest", "data", 30, ago_s=1)
+    (harness.start("liar", "data", 30, owner="eve") / MARKER).write_text("9" * 19)
+    assert harness.trim_and_list() == ["honest", "liar"]
 
 
-def test_the_number_of_directories_is_limited(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unused_directory_count_is_limited(harness: CacheHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cache, "UNUSED_MAX", 2)
     for ago_s in (3, 2, 1):
-        machine.used(str(ago_s), "data", 1, ago_s)
-    assert machine.kept() == ["2", "1"]
+        harness.add_unused(str(ago_s), "data", 1, ago_s)
+    assert harness.trim_and_list() == ["2", "1"]
 
 
-def test_a_forged_size_in_a_view_does_not_evict_data(tmp_path: Path) -> None:
-    machine = Machine(tmp_path)
-    machine.used("images", "data", 10, ago_s=60)
-    machine.start("texts", "data", 10, owner="mallory")
-    view = machine.cache.make_view("texts", "chain", shim_of("mallory"))
+def test_forged_size_in_view_does_not_evict_data(tmp_path: Path) -> None:
+    harness = CacheHarness(tmp_path)
+    harness.add_unused("images", "data", 10, ago_s=60)
+    harness.start("texts", "data", 10, owner="mallory")
+    view = harness.cache.make_view("texts", "chain", shim_of("mallory"))
     Path(view, MARKER).write_text(str(1 << 60))
-    assert machine.kept() == ["images", "texts"]
+    assert harness.trim_and_list() == ["images", "texts"]

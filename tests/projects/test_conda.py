@@ -19,14 +19,14 @@ from taskd.client import Client
 from taskd.worker.supervisor.shim.conda_environment import Mirrors
 from tests.projects.samples import OBSERVER, SETUPTOOLS
 from tests.support.cluster import Cluster, cluster
-from tests.support.conda import why_no_conda
+from tests.support.conda import conda_skip_reason
 from tests.support.conda_channel import Channel, running_channel
 from tests.support.gate import weekly_except
-from tests.support.machine import cache
-from tests.support.package_index import Index, Taskd, fill, installed_wheels, pyproject
+from tests.support.machine import cache_directory
+from tests.support.package_index import Index, Taskd, installed_wheels, pyproject, write_files
 
-pytestmark = pytest.mark.skipif(bool(why_no_conda()), reason=why_no_conda())
-PACKAGE_CACHE = cache() / "mamba"
+pytestmark = pytest.mark.skipif(bool(conda_skip_reason()), reason=conda_skip_reason())
+PACKAGE_CACHE = cache_directory() / "mamba"
 
 
 @pytest.fixture(scope="module")
@@ -49,8 +49,8 @@ def lab(tmp_path_factory: pytest.TempPathFactory, index: Index, channel: Channel
         "HOME": "/proc",
         "PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin",
     }
-    with cluster(directory, env=settings) as made:
-        yield made
+    with cluster(directory, env=settings) as started_cluster:
+        yield started_cluster
 
 
 @pytest.fixture
@@ -64,12 +64,12 @@ class CondaSample(NamedTuple):
     packages: str
     command: str
     expected: str  # substring of the command's output
-    by_hand: str = "true"  # shell command that the user runs in the active environment beforehand
+    setup_command: str = "true"  # shell command that the user runs in the active environment beforehand
     files: dict[str, str | bytes] = {}  # noqa: RUF012
 
 
 PYTHON = "python=3.12 pip"
-OWN_PACKAGE: dict[str, str | bytes] = {"pyproject.toml": pyproject("own", "six", more=SETUPTOOLS), "src/own.py": ""}
+OWN_PACKAGE: dict[str, str | bytes] = {"pyproject.toml": pyproject("own", "six", extra=SETUPTOOLS), "src/own.py": ""}
 OWN_ACTIVATION = """cd $CONDA_PREFIX; mkdir -p etc/conda/activate.d
 echo "echo hello; export FROM_SCRIPT=$PWD/lib" > etc/conda/activate.d/own.sh
 echo '{"env_vars": {"FROM_STATE": "a b"}}' > conda-meta/state"""
@@ -104,7 +104,7 @@ eval "$1"; } | sed "s|$CONDA_PREFIX|PREFIX|g"
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", weekly_except(("pip-packages", "own-activation"), SAMPLES))
-def test_a_task_sees_what_the_same_command_sees_by_hand(
+def test_task_conda_environment_matches_manual_run(
     root: Path, prefix: Path, index: Index, taskd: Taskd, full_home: Path, name: str
 ) -> None:
     sample = SAMPLES[name]
@@ -114,24 +114,26 @@ def test_a_task_sees_what_the_same_command_sees_by_hand(
         variables = {name: value for name, value in os.environ.items() if name != "CONDA_PREFIX"}
         return subprocess.check_output(command, text=True, env=variables | {"PIP_INDEX_URL": index.url})
 
-    fill(root, {"ROOT": "", "observe.py": OBSERVER, "observe.sh": OBSERVE, ".gitignore": "*.egg-info", **sample.files})
+    write_files(
+        root, {"ROOT": "", "observe.py": OBSERVER, "observe.sh": OBSERVE, ".gitignore": "*.egg-info", **sample.files}
+    )
     mamba("create", "--yes", "--no-pyc", "--channel", "conda-forge", *sample.packages.split())
-    mamba("run", "sh", "-c", sample.by_hand)
-    by_hand = mamba("run", "sh", "observe.sh", sample.command).removeprefix("hello\n")
-    assert sample.expected in by_hand
+    mamba("run", "sh", "-c", sample.setup_command)
+    manual_output = mamba("run", "sh", "observe.sh", sample.command).removeprefix("hello\n")
+    assert sample.expected in manual_output
     for home in ([], ["--env", f"HOME={full_home}"]):
-        ran = taskd("run", "--project", *home, "--", "sh", "observe.sh", sample.command)
-        assert (ran.returncode, ran.stdout) == (0, by_hand), ran.stderr
-        assert "packages differ" not in ran.stderr
-    assert "installs" not in ran.stderr
+        result = taskd("run", "--project", *home, "--", "sh", "observe.sh", sample.command)
+        assert (result.returncode, result.stdout) == (0, manual_output), result.stderr
+        assert "packages differ" not in result.stderr
+    assert "installs" not in result.stderr
 
 
-def test_sixteen_entries_download_once_from_the_mirror_and_no_token_is_stored(
+def test_array_downloads_once_from_mirror_and_stores_no_token(
     prefix: Path, channel: Channel, lab: Cluster, taskd: Taskd
 ) -> None:
     channel.record(prefix, "aligner")
-    ran = taskd("submit", "--project", "--array", "1-16", "--wait", "--", "aligner")
-    assert (ran.returncode, channel.worker_downloads["aligner"]) == (0, 1), ran.stderr
+    result = taskd("submit", "--project", "--array", "1-16", "--wait", "--", "aligner")
+    assert (result.returncode, channel.worker_downloads["aligner"]) == (0, 1), result.stderr
     assert subprocess.run(["grep", "-rlD", "skip", "hunter[23]", lab.head.home], check=False).returncode == 1
 
 
@@ -145,7 +147,7 @@ def test_sixteen_entries_download_once_from_the_mirror_and_no_token_is_stored(
         "cp $tool ${tool%/*}/ls",
     ],
 )
-def test_a_task_that_changes_its_environment_harms_no_later_one(
+def test_task_that_modifies_environment_does_not_affect_later_tasks(
     prefix: Path, channel: Channel, client: Client, change: str
 ) -> None:
     channel.record(prefix, "victim")
@@ -155,46 +157,46 @@ def test_a_task_that_changes_its_environment_harms_no_later_one(
     assert later.output() == b"victim\n.\n"
 
 
-def test_a_retry_keeps_the_environment_and_a_list_adds_python(
+def test_requirements_add_python_and_retry_keeps_conda_environment(
     root: Path, prefix: Path, channel: Channel, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     channel.record(prefix, "kept")
-    fill(root, {"requirements.txt": "beta"})
+    write_files(root, {"requirements.txt": "beta"})
     task = client.submit_command("kept && python -c 'import beta'")
     task.result()
     monkeypatch.delenv("CONDA_PREFIX")
     task.retry().result()
 
 
-def test_base_counts_only_if_the_project_declares_nothing(
+def test_base_environment_is_used_only_if_project_declares_none(
     root: Path, prefix: Path, channel: Channel, taskd: Taskd
 ) -> None:
     channel.record(prefix, "basic")
     (prefix / "condabin").mkdir()
     assert taskd("run", "--project", "--", "basic").stdout == "basic\n"
-    fill(root, {"env.yml": "name: reads\ndependencies: [samtools]"})
-    ran = taskd("run", "--project", "--", "basic")
-    assert ran.returncode == 127
-    assert "`conda env create -n reads -f env.yml` and `conda activate reads`" in ran.stderr
+    write_files(root, {"env.yml": "name: reads\ndependencies: [samtools]"})
+    result = taskd("run", "--project", "--", "basic")
+    assert result.returncode == 127
+    assert "`conda env create -n reads -f env.yml` and `conda activate reads`" in result.stderr
 
 
-def test_a_worker_with_an_old_c_library_is_not_chosen(prefix: Path, channel: Channel, taskd: Taskd) -> None:
+def test_worker_with_old_glibc_is_not_selected(prefix: Path, channel: Channel, taskd: Taskd) -> None:
     channel.record(prefix, "future", "__glibc >=2.199,<3.0.a0")
     assert taskd("submit", "--project", "--", "future").returncode == 0
     assert "glibc>=2.199" in taskd("explain", "last").stdout
 
 
-def test_an_environment_of_another_system_and_conda_run_are_refused(root: Path, prefix: Path, taskd: Taskd) -> None:
+def test_foreign_platform_environment_and_conda_run_are_rejected(root: Path, prefix: Path, taskd: Taskd) -> None:
     assert "activate that environment" in taskd("run", "--project", "--", "conda", "run", "-n", "a", "ls").stderr
-    fill(prefix, {"conda-meta/a-1-0.json": json.dumps({"name": "a", "subdir": "osx-arm64"})})
+    write_files(prefix, {"conda-meta/a-1-0.json": json.dumps({"name": "a", "subdir": "osx-arm64"})})
     assert "is for osx-arm64" in taskd("run", "--project", "--", "true").stderr
 
 
-def test_other_bytes_than_the_user_has_are_not_installed(prefix: Path, channel: Channel, taskd: Taskd) -> None:
+def test_package_with_wrong_checksum_is_not_installed(prefix: Path, channel: Channel, taskd: Taskd) -> None:
     channel.record(prefix, "swapped")
-    channel.add("swapped", says="forged")
-    ran = taskd("run", "--project", "--", "swapped")
-    assert (ran.returncode, "SHA256" in ran.stderr) == (125, True), ran.stderr
+    channel.add("swapped", output="forged")
+    result = taskd("run", "--project", "--", "swapped")
+    assert (result.returncode, "SHA256" in result.stderr) == (125, True), result.stderr
 
 
 @pytest.mark.parametrize(
@@ -207,7 +209,7 @@ def test_other_bytes_than_the_user_has_are_not_installed(prefix: Path, channel: 
         ("https://private.example/ours", "https://private.example/ours"),
     ],
 )
-def test_each_setting_for_a_mirror_counts(channel_url: str, expected: str) -> None:
+def test_every_mirror_setting_is_honored(channel_url: str, expected: str) -> None:
     mirrors = Mirrors(
         "http://alias/",
         {"nvidia": "http://custom"},

@@ -19,10 +19,10 @@ from taskd.worker.supervisor import process_tree
 from tests.projects.samples import UV_BUILD
 from tests.support.cluster import Cluster, eventually
 from tests.support.inbox import running_inbox
-from tests.support.package_index import Index, Taskd, fill, pyproject, wheel
+from tests.support.package_index import Index, Taskd, pyproject, wheel, write_files
 
 
-def test_a_project_runs_as_in_its_own_environment(root: Path, index: Index, taskd: Taskd, monkeypatch) -> None:
+def test_project_runs_with_its_packages_scripts_and_data(root: Path, index: Index, taskd: Taskd, monkeypatch) -> None:
     index.add("first", "1.0")
     main = """
 import first, importlib.metadata, os
@@ -30,14 +30,16 @@ def main():
     print(first.VERSION, importlib.metadata.version("own"), open("../data/table").read(), os.path.exists("../.env"))
     open("result", "w").write("done")
 """
-    table = pyproject("own", "first", more=f"scripts.train = 'own:main'\n{UV_BUILD}")
-    fill(root, {"pyproject.toml": table, "src/own/__init__.py": main})
-    fill(root, {".gitignore": ".env\ndata", ".env": "", "data/table": "rows", "runs/result": "old", "runs/kept": "1"})
+    table = pyproject("own", "first", extra=f"scripts.train = 'own:main'\n{UV_BUILD}")
+    write_files(root, {"pyproject.toml": table, "src/own/__init__.py": main})
+    write_files(
+        root, {".gitignore": ".env\ndata", ".env": "", "data/table": "rows", "runs/result": "old", "runs/kept": "1"}
+    )
     monkeypatch.chdir("runs")
     kept = os.stat("kept")
-    ran = taskd("run", "--project", "--data", "../data", "--fetch", "*", "--", "train")
-    assert (ran.returncode, ran.stdout) == (0, "1.0 1.2 rows False\n"), ran.stderr
-    assert "of data; 2 packages from pyproject.toml; left out 1 ignored: .env\n" in ran.stderr
+    run = taskd("run", "--project", "--data", "../data", "--fetch", "*", "--", "train")
+    assert (run.returncode, run.stdout) == (0, "1.0 1.2 rows False\n"), run.stderr
+    assert "of data; 2 packages from pyproject.toml; left out 1 ignored: .env\n" in run.stderr
     assert (Path("result").read_text(), os.stat("kept").st_ino) == ("done", kept.st_ino)
 
 
@@ -53,20 +55,18 @@ def main():
         ("pinned[extra]@{index}/pinned/{file} ; os_name == 'posix'", "elsewhere"),
     ],
 )
-def test_only_a_file_with_the_pinned_hash_is_installed(
-    root: Path, index: Index, taskd: Taskd, line: str, directory: str
-) -> None:
+def test_pinned_hash_is_enforced(root: Path, index: Index, taskd: Taskd, line: str, directory: str) -> None:
     file, content = wheel("pinned", "1.0")
     index.wheels[file] = content
-    fill(root, {f"{directory}/{file}": content, "requirements.txt": "--require-hashes\n-r pins.txt"})
+    write_files(root, {f"{directory}/{file}": content, "requirements.txt": "--require-hashes\n-r pins.txt"})
     line = line.format(index=index.url, file=file)
 
     def run_with(options: str) -> subprocess.CompletedProcess[str]:
-        fill(root, {"pins.txt": f"{line} {options}"})
+        write_files(root, {"pins.txt": f"{line} {options}"})
         return taskd("run", "--project", "--", "python", "-c", "import pinned")
 
-    ran = run_with(f"\\\n  --hash sha256:{sha256(content).hexdigest()}")
-    assert ran.returncode == 0, ran.stderr
+    run = run_with(f"\\\n  --hash sha256:{sha256(content).hexdigest()}")
+    assert run.returncode == 0, run.stderr
     assert "Hash mismatch" in run_with(f"--hash=sha256:{'0' * 64}").stderr
     assert "no hash for pinned" in run_with("").stderr
 
@@ -74,34 +74,38 @@ def test_only_a_file_with_the_pinned_hash_is_installed(
 @pytest.mark.parametrize(
     "options", [("--fetch", "out"), ("--fetch", "*/*/key"), ("--fetch", "out", "--resume", "--send", "secret")]
 )
-def test_returned_files_are_as_private_as_by_hand(root: Path, taskd: Taskd, options: tuple[str, ...]) -> None:
+def test_fetched_files_have_same_modes_as_in_manual_run(root: Path, taskd: Taskd, options: tuple[str, ...]) -> None:
     script = "umask 022; mkdir out; mkdir -m 700 out/own; echo new | tee out/own/key secret shared; chmod +x shared"
-    places = (root, root.with_name("by-hand"))
-    for place in places:
-        fill(place, {"secret": "old", "shared": "old"})
-        (place / "secret").chmod(0o600)
-        (place / "shared").chmod(0o664)
-    subprocess.run(["sh", "-c", script], cwd=places[1], check=True)
-    ran = taskd("run", "--send", "shared", "--fetch", "s*", *options, "--shell", script)
-    assert (ran.returncode, Path("out/own/key").read_text()) == (0, "new\n"), ran.stderr
-    ours, by_hand = ([(place / name).stat().st_mode for name in ("out/own", "secret", "shared")] for place in places)
-    assert ours == by_hand
+    directories = (root, root.with_name("by-hand"))
+    for directory in directories:
+        write_files(directory, {"secret": "old", "shared": "old"})
+        (directory / "secret").chmod(0o600)
+        (directory / "shared").chmod(0o664)
+    subprocess.run(["sh", "-c", script], cwd=directories[1], check=True)
+    run = taskd("run", "--send", "shared", "--fetch", "s*", *options, "--shell", script)
+    assert (run.returncode, Path("out/own/key").read_text()) == (0, "new\n"), run.stderr
+    task_modes, manual_modes = (
+        [(directory / name).stat().st_mode for name in ("out/own", "secret", "shared")] for directory in directories
+    )
+    assert task_modes == manual_modes
 
 
 @pytest.mark.parametrize("manifest", ["pyproject.toml", "requirements.txt"])
-def test_variables_in_the_paths_of_packages_are_expanded(root: Path, taskd: Taskd, manifest: str) -> None:
+def test_variables_in_package_paths_are_expanded(root: Path, taskd: Taskd, manifest: str) -> None:
     file, content = wheel("packed", "1.0")
     lines = ["lib @ file:///${PROJECT_ROOT}/lib", "packed @ file://${PROJECT_ROOT}/" + file]
-    fill(root, {file: content, "lib/pyproject.toml": pyproject("lib", more=UV_BUILD), "lib/src/lib/__init__.py": "A=1"})
-    fill(root, {manifest: pyproject("own", *lines) if manifest == "pyproject.toml" else "\n".join(lines)})
-    ran = taskd("run", "--project", "--", "python", "-c", "import lib, packed; print(lib.A, packed.VERSION)")
-    assert ran.stdout == "1 1.0\n", ran.stderr
-    assert "PROJECT_ROOT" not in ran.stderr
+    write_files(
+        root, {file: content, "lib/pyproject.toml": pyproject("lib", extra=UV_BUILD), "lib/src/lib/__init__.py": "A=1"}
+    )
+    write_files(root, {manifest: pyproject("own", *lines) if manifest == "pyproject.toml" else "\n".join(lines)})
+    run = taskd("run", "--project", "--", "python", "-c", "import lib, packed; print(lib.A, packed.VERSION)")
+    assert run.stdout == "1 1.0\n", run.stderr
+    assert "PROJECT_ROOT" not in run.stderr
 
 
-def test_the_build_is_explained_and_is_not_a_part_of_the_time_limit(root: Path, index: Index, client: Client) -> None:
+def test_build_shows_in_explain_and_does_not_count_toward_timeout(root: Path, index: Index, client: Client) -> None:
     index.add("slow", "1.0")
-    fill(root, {"requirements.txt": "slow"})
+    write_files(root, {"requirements.txt": "slow"})
     index.is_open_to_workers.clear()
     task = client.submit_command(["sleep", "1000"], timeout=0.2, constraints=["node=worker1"])
     eventually(lambda: re.fullmatch(r"worker1 installs 1 package: [.0-9]+ s of CPU time", task.explain().text))
@@ -111,9 +115,9 @@ def test_the_build_is_explained_and_is_not_a_part_of_the_time_limit(root: Path, 
     assert task.outcome().state == "timed_out"
 
 
-def test_a_sweep_shows_its_build_and_the_way_to_its_files(root: Path, index: Index, lab: Cluster, taskd: Taskd) -> None:
+def test_sweep_shows_build_progress_and_fetch_hint(root: Path, index: Index, lab: Cluster, taskd: Taskd) -> None:
     index.add("large", "1.0")
-    fill(root, {"requirements.txt": "large"})
+    write_files(root, {"requirements.txt": "large"})
     index.is_open_to_workers.clear()
     sweep = taskd("submit", "--project", "--array", "1-2", "--fetch", "out*", "--", "touch", "out{}").stdout.strip()
     command = [sys.executable, "-m", "taskd", "wait", "--socket", str(lab.head.socket), "--timeout", "100", sweep]
@@ -128,11 +132,11 @@ def test_a_sweep_shows_its_build_and_the_way_to_its_files(root: Path, index: Ind
 
 
 @pytest.mark.parametrize("victim", ["shim", "task", "uv"])
-def test_an_interrupted_build_leaves_nothing_broken(
+def test_interrupted_build_does_not_break_later_tasks(
     root: Path, index: Index, lab: Cluster, client: Client, victim: str
 ) -> None:
     index.add(name := f"killed{victim}", "1.0")
-    fill(root, {"requirements.txt": name})
+    write_files(root, {"requirements.txt": name})
     command = ["python", "-c", f"import {name}"]
     index.is_open_to_workers.clear()
     first = client.submit_command(command, constraints=["node=worker1"], on_lost="fail")
@@ -158,40 +162,40 @@ def _is_uv_of(pid: int, lab: Cluster) -> bool:
         return False
 
 
-def test_a_failed_build_is_made_once_and_shown_once(root: Path, index: Index, taskd: Taskd) -> None:
+def test_failed_build_is_not_repeated_or_reported_per_array_task(root: Path, index: Index, taskd: Taskd) -> None:
     index.add("private", "1.0")
     index.hidden_from_workers.add("private")
-    fill(root, {"requirements.txt": "private"})
+    write_files(root, {"requirements.txt": "private"})
     options = ("--project", "--constraint", "node=worker1")
-    ran = taskd("submit", *options, "--array", "1-6", "--max-concurrent", "2", "--wait", "--", "true")
-    assert (ran.returncode, (ran.stdout + ran.stderr).count("private was not found")) == (1, 1), ran.stderr
+    run = taskd("submit", *options, "--array", "1-6", "--max-concurrent", "2", "--wait", "--", "true")
+    assert (run.returncode, (run.stdout + run.stderr).count("private was not found")) == (1, 1), run.stderr
     assert index.worker_requests["private"] <= 2  # The second try has an empty cache.
     index.hidden_from_workers.clear()
     assert taskd("run", *options, "--", "true").returncode == 0
 
 
-def test_a_wheelhouse_and_own_wheels_need_no_index(root: Path, index: Index, client: Client) -> None:
-    own_name, own_content = wheel("vendored", "1.0")
-    fill(root, {".gitignore": "wheelhouse\n*.whl", "requirements.txt": f"offline\n./a/{own_name}"})
-    fill(root, {f"a/{own_name}": own_content})
-    fill(root / "wheelhouse", dict([wheel("offline", "1.0")]))
+def test_wheelhouse_and_local_wheels_need_no_index(root: Path, index: Index, client: Client) -> None:
+    vendored_name, vendored_content = wheel("vendored", "1.0")
+    write_files(root, {".gitignore": "wheelhouse\n*.whl", "requirements.txt": f"offline\n./a/{vendored_name}"})
+    write_files(root, {f"a/{vendored_name}": vendored_content})
+    write_files(root / "wheelhouse", dict([wheel("offline", "1.0")]))
     result = client.submit_command(["python", "-c", "import offline, vendored"]).outcome()
     assert (result.state, result.reason, index.worker_requests["offline"]) == ("succeeded", "", 0)
 
 
-def test_a_find_links_directory_that_is_not_sent_fails_with_advice(root: Path, taskd: Taskd) -> None:
-    fill(root, {".gitignore": "wheels", "requirements.txt": "offline", "uv.toml": "find-links = ['wheels']"})
+def test_unsent_find_links_directory_fails_with_advice(root: Path, taskd: Taskd) -> None:
+    write_files(root, {".gitignore": "wheels", "requirements.txt": "offline", "uv.toml": "find-links = ['wheels']"})
     for directory in ("wheels", "wheelhouse"):
-        fill(root / directory, dict([wheel("offline", "1.0")]))
+        write_files(root / directory, dict([wheel("offline", "1.0")]))
     command = ("run", "--project", "--", "python", "-c", "import offline")
-    ran = taskd(*command)
-    assert (ran.returncode, "Remove it from `find-links`" in ran.stderr) == (125, True), ran.stderr
-    fill(root, {"uv.toml": "find-links = []"})
+    run = taskd(*command)
+    assert (run.returncode, "Remove it from `find-links`" in run.stderr) == (125, True), run.stderr
+    write_files(root, {"uv.toml": "find-links = []"})
     assert taskd(*command).returncode == 0
 
 
-def test_data_is_shared_without_write_bits_and_is_never_fetched(root: Path, lab: Cluster) -> None:
-    fill(root, {"data/table": "rows"})
+def test_data_is_shared_read_only_and_never_fetched(root: Path, lab: Cluster) -> None:
+    write_files(root, {"data/table": "rows"})
     line = "stat -Lc '%i %A' data/table > seen-$TASKD_INDEX"
     with Client(lab.head.socket, data=["data"], fetch=["*"], constraints=["node=worker2"]) as client:
         sweep = client.array(["sh", "-c", line], numbers="1-3")
@@ -202,7 +206,7 @@ def test_data_is_shared_without_write_bits_and_is_never_fetched(root: Path, lab:
     assert "w" not in seen
 
 
-def test_an_executor_imports_the_projects_modules_and_packages(root: Path, index: Index, lab: Cluster) -> None:
+def test_executor_imports_project_modules_and_packages(root: Path, index: Index, lab: Cluster) -> None:
     index.add("pooled", "1.0")
     model = """
 from pathlib import Path
@@ -216,28 +220,28 @@ import model, taskd
 with taskd.Executor(project=True, data=["data"]) as pool:
     print(*pool.map(model.train, [1]))
 """
-    fill(root, {"pyproject.toml": pyproject("shop", "pooled", more=UV_BUILD), "data/table": "rows"})
-    fill(root / "src/shop", {"__init__.py": "", "__main__.py": ""})
-    fill(root / "scripts", {"model.py": model, "settings": "fast", "main.py": main})
+    write_files(root, {"pyproject.toml": pyproject("shop", "pooled", extra=UV_BUILD), "data/table": "rows"})
+    write_files(root / "src/shop", {"__init__.py": "", "__main__.py": ""})
+    write_files(root / "scripts", {"model.py": model, "settings": "fast", "main.py": main})
     variables = {**os.environ, "TASKD_SOCKET": str(lab.head.socket)}
-    ran = subprocess.run(
+    run = subprocess.run(
         [sys.executable, "scripts/main.py"], env=variables, capture_output=True, text=True, check=False
     )
-    assert (ran.stdout, ran.stderr) == ("('1.0', 'fast', 'rows')\n", "")
+    assert (run.stdout, run.stderr) == ("('1.0', 'fast', 'rows')\n", "")
 
 
-def test_a_note_ends_when_its_advice_is_followed(root: Path, taskd: Taskd, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_note_disappears_once_advice_is_followed(root: Path, taskd: Taskd, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", "lib")
-    fill(root, {"requirements.txt": "", "lib/own.py": ""})
+    write_files(root, {"requirements.txt": "", "lib/own.py": ""})
     command = ("--", "python", "-B", "-c", "import own")
     assert "add --env PYTHONPATH=lib" in taskd("run", "--project", *command).stderr
-    ran = taskd("run", "--project", "--env", "PYTHONPATH=lib", *command)
-    assert (ran.returncode, "PYTHONPATH" in ran.stderr) == (0, False), ran.stderr
+    run = taskd("run", "--project", "--env", "PYTHONPATH=lib", *command)
+    assert (run.returncode, "PYTHONPATH" in run.stderr) == (0, False), run.stderr
 
 
-def test_a_missing_module_ends_with_the_hint_to_add_project(taskd: Taskd) -> None:
-    ran = taskd("run", "--", "python3", "-c", "import not_installed")
-    assert ran.stderr.endswith("To send your project with its packages, add --project\n")
+def test_missing_module_error_suggests_project_option(taskd: Taskd) -> None:
+    run = taskd("run", "--", "python3", "-c", "import not_installed")
+    assert run.stderr.endswith("To send your project with its packages, add --project\n")
 
 
 @pytest.mark.parametrize(
@@ -248,22 +252,22 @@ def test_a_missing_module_ends_with_the_hint_to_add_project(taskd: Taskd) -> Non
         ([".venv/bin/python", "main.py"], "already runs in the project's environment: -- python main.py"),
     ],
 )
-def test_commands_that_cannot_work_are_refused(root: Path, taskd: Taskd, command: list[str], message: str) -> None:
-    fill(root, {"requirements.txt": "", ".gitignore": "scratch.py", "scratch.py": "", "main.py": ""})
-    fill(root / ".venv", {"pyvenv.cfg": "", "bin/python": ""})
-    ran = taskd("run", "--project", "--", *command)
-    assert (ran.returncode, message in ran.stderr) == (2, True), ran.stderr
+def test_unworkable_commands_are_rejected(root: Path, taskd: Taskd, command: list[str], message: str) -> None:
+    write_files(root, {"requirements.txt": "", ".gitignore": "scratch.py", "scratch.py": "", "main.py": ""})
+    write_files(root / ".venv", {"pyvenv.cfg": "", "bin/python": ""})
+    run = taskd("run", "--project", "--", *command)
+    assert (run.returncode, message in run.stderr) == (2, True), run.stderr
 
 
-def test_explain_names_the_python_that_a_worker_lacks(lab: Cluster, root: Path) -> None:
+def test_explain_reports_missing_python_version(lab: Cluster, root: Path) -> None:
     with Client(lab.head.socket) as client:
         task = client.submit_command(["true"], constraints=["python.3.1|python.3.2"])
         assert task.explain().text.endswith("does not have Python 3.1 or 3.2")
         task.cancel()
 
 
-def test_files_that_are_missing_or_lost_are_named(root: Path, taskd: Taskd) -> None:
-    fill(root, {".gitignore": "inputs/\ncheckpoints/", "inputs/table": "", "checkpoints/last": "900"})
+def test_unsent_inputs_and_unfetched_outputs_are_reported(root: Path, taskd: Taskd) -> None:
+    write_files(root, {".gitignore": "inputs/\ncheckpoints/", "inputs/table": "", "checkpoints/last": "900"})
     assert (
         "inputs/table is not sent, because it is ignored"
         in taskd("run", "--project", "--shell", "cat in'puts/table'").stderr
@@ -271,20 +275,20 @@ def test_files_that_are_missing_or_lost_are_named(root: Path, taskd: Taskd) -> N
     assert re.search(r"taskd fetch \S+ model.pt", taskd("run", "--project", "--", "touch", "model.pt").stderr)
 
 
-def test_a_command_that_needs_the_repository_is_told_how_to_send_it(root: Path, taskd: Taskd) -> None:
+def test_failing_git_command_suggests_sending_git_directory(root: Path, taskd: Taskd) -> None:
     subprocess.run(["git", "init", "--quiet"], check=True)
     assert "add --send .git" in taskd("run", "--project", "--", "git", "--git-dir=.git", "status").stderr
     assert taskd("run", "--project", "--send", ".git", "--", "git", "status").returncode == 0
 
 
-def test_a_file_that_is_edited_while_the_task_runs_is_kept(root: Path, taskd: Taskd) -> None:
-    fill(root, {"notes": "old"})
+def test_fetch_keeps_file_edited_locally_during_task(root: Path, taskd: Taskd) -> None:
+    write_files(root, {"notes": "old"})
     with_same_size_and_time = f"echo task > notes; echo mine > {root}/notes; touch -r notes {root}/notes"
-    ran = taskd("run", "--project", "--fetch", "notes", "--shell", with_same_size_and_time)
-    assert (ran.returncode, Path("notes").read_text()) == (125, "mine\n"), ran.stderr
+    run = taskd("run", "--project", "--fetch", "notes", "--shell", with_same_size_and_time)
+    assert (run.returncode, Path("notes").read_text()) == (125, "mine\n"), run.stderr
 
 
-def test_the_sweep_of_the_readme_ends_with_a_message_and_a_table(
+def test_readme_sweep_sends_notification_and_produces_results_table(
     root: Path, index: Index, taskd: Taskd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     index.add("model", "1.0")
@@ -293,7 +297,7 @@ import json, sys, model
 lr, seed = float(sys.argv[2]), int(sys.argv[4])
 print(json.dumps({"loss": lr * seed}))
 """
-    fill(root, {"requirements.txt": "model", "train.py": train})
+    write_files(root, {"requirements.txt": "model", "train.py": train})
     options = "--project --each lr=0.1,0.01,0.001 --each seed=1-4 --notify"
     line = f"submit {options} -- python train.py --lr {{lr}} --seed {{seed}}"
     with running_inbox() as inbox:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.advice import Case, bash_at, cure
+from tests.support.advice import Case, assert_advice_fixes, bash_at
 from tests.support.cluster import Cluster
 from tests.support.package_index import Index, installed_wheels, pyproject, running_index
 
@@ -148,6 +148,6 @@ def other_index(index: Index) -> Iterator[Index]:
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_the_advice_works(lab: Cluster, root: Path, other_index: Index, name: str) -> None:
+def test_following_project_advice_fixes_the_problem(lab: Cluster, root: Path, other_index: Index, name: str) -> None:
     bash = bash_at(lab, root, PYPROJECT=pyproject("own"), OTHER_INDEX=other_index.url)
-    cure(CASES[name], lambda line: bash(FUNCTIONS + line))
+    assert_advice_fixes(CASES[name], lambda line: bash(FUNCTIONS + line))

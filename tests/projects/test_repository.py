@@ -18,13 +18,13 @@ from taskd.client.project.choice import WorkerSystems
 from taskd.errors import InvalidRequest
 from tests.support.cluster import Cluster
 from tests.support.gate import NOT_APPLICABLE
-from tests.support.package_index import Index, Taskd, fill, pyproject, wheel
+from tests.support.package_index import Index, Taskd, pyproject, wheel, write_files
 
 
 @pytest.fixture(autouse=True)
 def in_code(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     subprocess.run(["git", "init", "-q"], check=True)
-    fill(root, {"code/requirements.txt": "", "data/in.txt": "7"})
+    write_files(root, {"code/requirements.txt": "", "data/in.txt": "7"})
     monkeypatch.chdir(root / "code")
 
 
@@ -33,62 +33,62 @@ def inputs(**options: Any) -> TaskInputs:
     return gather(task, "", (), Archives(), lambda: WorkerSystems(["3.11", "3.12"]))
 
 
-def assert_sent_alone(reason: str) -> None:
-    found = inputs()
-    (note,) = found.notes.take_due()
-    assert ([file.name for file in found.sent.files], reason in note) == (["requirements.txt"], True), note
+def assert_only_subdirectory_is_sent(reason: str) -> None:
+    task_inputs = inputs()
+    (note,) = task_inputs.notes.take_due()
+    assert ([file.name for file in task_inputs.sent.files], reason in note) == (["requirements.txt"], True), note
 
 
-def test_a_sweep_reads_and_returns_files_beside_its_directory(root: Path, taskd: Taskd) -> None:
-    fill(root, {".gitignore": "results", "results/old": ""})
-    fill(root / "code/wheelhouse", dict([wheel("housed", "1.0")]))
-    fill(root, {"code/requirements.txt": "housed"})
+def test_sweep_reads_and_fetches_files_in_sibling_directories(root: Path, taskd: Taskd) -> None:
+    write_files(root, {".gitignore": "results", "results/old": ""})
+    write_files(root / "code/wheelhouse", dict([wheel("housed", "1.0")]))
+    write_files(root, {"code/requirements.txt": "housed"})
     line = 'python -c "import housed" && tee ../results/$n.a $n.a $n.b $n.c < ../data/in.txt'
     pattern = "{../results/{n}.a,{n}.{a..b}}"
-    ran = taskd("submit", "--wait", "--project", "--each", "n=x,y", "--fetch", pattern, "--shell", line)
+    result = taskd("submit", "--wait", "--project", "--each", "n=x,y", "--fetch", pattern, "--shell", line)
     returned = {str(path.relative_to(root)) for path in root.glob("*/?.?")}
-    assert returned == {"results/x.a", "results/y.a", "code/x.a", "code/x.b", "code/y.a", "code/y.b"}, ran.stderr
+    assert returned == {"results/x.a", "results/y.a", "code/x.a", "code/x.b", "code/y.a", "code/y.b"}, result.stderr
     taskd("fetch", "last", "{x,y}.b", "--to", "again")
     assert sorted(os.listdir("again")) == ["x.b", "y.b"]
 
 
-def test_a_function_reads_a_file_beside_its_directory(root: Path, lab: Cluster) -> None:
+def test_executor_function_reads_file_in_sibling_directory(root: Path, lab: Cluster) -> None:
     main = "import model, taskd\nwith taskd.Executor(project=True) as pool: print(pool.submit(model.read).result())"
-    fill(root / "code", {"main.py": main, "model.py": "def read(): return open('../data/in.txt').read()"})
+    write_files(root / "code", {"main.py": main, "model.py": "def read(): return open('../data/in.txt').read()"})
     variables = {**os.environ, "TASKD_SOCKET": str(lab.head.socket)}
     assert subprocess.check_output([sys.executable, "main.py"], env=variables, text=True) == "7\n"
 
 
-def test_the_environment_and_the_python_beside_the_list_count(root: Path, index: Index) -> None:
+def test_venv_and_python_version_next_to_package_list_are_used(root: Path, index: Index) -> None:
     index.add("unlisted", "1.0")
-    fill(root, {".python-version": "3.12", "lib/pyproject.toml": pyproject("lib")})
-    fill(root / "code", {".python-version": "3.11", ".venv/pyvenv.cfg": "version = 3.11.1"})
+    write_files(root, {".python-version": "3.12", "lib/pyproject.toml": pyproject("lib")})
+    write_files(root / "code", {".python-version": "3.11", ".venv/pyvenv.cfg": "version = 3.11.1"})
     origin = f'{{"url": "{root.as_uri()}/lib"}}'
     installed = {"unlisted-1.0.dist-info/METADATA": "", "lib-1.0.dist-info/direct_url.json": origin}
-    fill(root / "code/.venv/lib/python3.11/site-packages", installed)
+    write_files(root / "code/.venv/lib/python3.11/site-packages", installed)
     project = inputs().fields["project"]
     assert (project["pythons"], project["packages"], project["local_packages"][0]["path"]) == (["3.11"], 2, "lib")
 
 
-def test_a_large_rest_stays_unless_it_is_named_or_ignored(root: Path) -> None:
+def test_large_repository_is_not_sent_unless_bulk_is_data_or_ignored(root: Path) -> None:
     os.truncate(root / "data/in.txt", repository.EXTRA_BYTES_MAX + 1)
-    assert_sent_alone("more than 100 MB")
+    assert_only_subdirectory_is_sent("more than 100 MB")
     assert inputs().notes.take_due() == []
     assert all(inputs(fetch=["../results"]).notes.take_due() for _ in range(2))
     assert inputs(data=["../data"]).start == "code"
-    fill(root, {".taskdignore": "data"})
+    write_files(root, {".taskdignore": "data"})
     assert inputs().start == "code"
 
 
-def test_the_search_ends_at_its_limit(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repository_with_too_many_files_is_not_sent(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(repository, "EXTRA_NAMES_MAX", 3)
     (root / "last").symlink_to("/etc")
-    assert_sent_alone("more than 3 files")
+    assert_only_subdirectory_is_sent("more than 3 files")
 
 
-def test_the_home_directory_stays(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repository_at_home_directory_is_not_sent(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(root))
-    assert_sent_alone("your home directory")
+    assert_only_subdirectory_is_sent("your home directory")
 
 
 @pytest.mark.parametrize(
@@ -99,23 +99,25 @@ def test_the_home_directory_stays(root: Path, monkeypatch: pytest.MonkeyPatch) -
         ("uv.toml", "find-links = ['data']", "which the workers do not have"),
     ],
 )
-def test_settings_of_the_repository_refuse_nothing(root: Path, name: str, content: str, reason: str) -> None:
-    fill(root, {name: content})
-    assert_sent_alone(reason)
+def test_conflicting_repository_settings_fall_back_to_subdirectory(
+    root: Path, name: str, content: str, reason: str
+) -> None:
+    write_files(root, {name: content})
+    assert_only_subdirectory_is_sent(reason)
 
 
 @pytest.mark.parametrize("name", ["data", "data/in.txt"])
-def test_an_unreadable_rest_stays(root: Path, name: str) -> None:
+def test_repository_with_unreadable_files_is_not_sent(root: Path, name: str) -> None:
     (root / name).chmod(0)
     if os.access(root / name, os.R_OK):
         pytest.skip(NOT_APPLICABLE + "this user can read everything")
-    assert_sent_alone("cannot be read")
+    assert_only_subdirectory_is_sent("cannot be read")
     (root / name).chmod(0o700)
 
 
-def test_a_link_that_leads_out_is_named_again_with_the_error_that_it_causes(root: Path) -> None:
+def test_escaping_symlink_is_mentioned_in_the_error_it_causes(root: Path) -> None:
     (root / "data/all").symlink_to("/etc")
-    assert_sent_alone("data/all leads out")
-    fill(root, {"code/requirements.txt": "-e ../lib", "lib/pyproject.toml": pyproject("lib")})
+    assert_only_subdirectory_is_sent("data/all leads out")
+    write_files(root, {"code/requirements.txt": "-e ../lib", "lib/pyproject.toml": pyproject("lib")})
     with pytest.raises(InvalidRequest, match=r"(?s)is outside of.*data/all leads out"):
         inputs()

@@ -18,8 +18,8 @@ from taskd.client.project.requirements import path_of_url
 from taskd.client.project.uv_commands import downloadable_pythons
 from taskd.errors import InvalidRequest
 from taskd.util.system.uv_program import find_uv
-from tests.support.package_index import Index, fill, pyproject, wheel
-from tests.support.stage import needs_root
+from tests.support.package_index import Index, pyproject, wheel, write_files
+from tests.support.runner_harness import needs_root
 
 SITE = ".venv/lib/python3.11/site-packages"
 HEADER = '# /// script\n# requires-python = ">=3.10"\n#\n# dependencies = ["leaf<2"]\n# ///\n'
@@ -34,26 +34,26 @@ def packages(index: Index) -> None:
     index.add("modern", "1.0", "Requires-Python: >=3.11")
 
 
-def environment(*words: str, pythons: tuple[str, ...] = ("3.11",)) -> ProjectEnvironment:
+def environment(*argv: str, pythons: tuple[str, ...] = ("3.11",)) -> ProjectEnvironment:
     wheelhouse = str(Path("wheelhouse").absolute()) if Path("wheelhouse").exists() else ""
-    found, _ = describe_environment(find_project(str(Path.cwd()), words), wheelhouse, WorkerSystems(pythons))
-    assert found is not None
-    return found
+    resolved, _ = describe_environment(find_project(str(Path.cwd()), argv), wheelhouse, WorkerSystems(pythons))
+    assert resolved is not None
+    return resolved
 
 
 def notes(*variables: str) -> list[str]:
-    _, found = describe_environment(find_project(str(Path.cwd()), ()), "", WorkerSystems(["3.11"]), variables)
-    return [note.text for note in found]
+    _, all_notes = describe_environment(find_project(str(Path.cwd()), ()), "", WorkerSystems(["3.11"]), variables)
+    return [note.text for note in all_notes]
 
 
-def package_list(found: ProjectEnvironment) -> list[str]:
-    content = found.contents["environment/packages.txt"]
+def package_list(resolved: ProjectEnvironment) -> list[str]:
+    content = resolved.contents["environment/packages.txt"]
     assert isinstance(content, bytes)
     return content.decode().splitlines()[1:]
 
 
-def pins(found: ProjectEnvironment) -> list[str]:
-    return [line.split()[0] for line in package_list(found)]
+def pins(resolved: ProjectEnvironment) -> list[str]:
+    return [line.split()[0] for line in package_list(resolved)]
 
 
 def lock() -> None:
@@ -78,20 +78,20 @@ def lock() -> None:
         ({"../requirements.txt": ""}, "", None),
     ],
 )
-def test_the_project_is_found_from_a_subdirectory(root: Path, files, found_root: str, manifest: str | None) -> None:
-    fill(root, {"a/b/main.py": "", **files})
+def test_project_is_found_from_subdirectory(root: Path, files, found_root: str, manifest: str | None) -> None:
+    write_files(root, {"a/b/main.py": "", **files})
     project = find_project(str(root / "a/b"), ["python", "-u", "main.py"])
     assert (Path(project.root), project.manifest) == (root / found_root, manifest and root / manifest)
 
 
-def test_the_home_directory_is_not_a_project(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_home_directory_is_not_a_project(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(root))
     with pytest.raises(InvalidRequest, match="would send all of"):
         find_project(str(root))
 
 
-def test_a_project_in_a_directory_that_others_can_write_to_is_not_taken(root: Path) -> None:
-    fill(root, {"scratch/requirements.txt": "./planted", "scratch/own/main.py": ""})
+def test_manifest_in_world_writable_directory_is_ignored(root: Path) -> None:
+    write_files(root, {"scratch/requirements.txt": "./planted", "scratch/own/main.py": ""})
     (root / "scratch").chmod(0o1777)
     assert find_project(str(root / "scratch/own"))[:2] == (str(root / "scratch/own"), None)
 
@@ -104,44 +104,44 @@ def test_a_project_in_a_directory_that_others_can_write_to_is_not_taken(root: Pa
         "[project]\nname = 'own'\nversion = '1'",
     ],
 )
-def test_packages_that_only_poetry_would_find_are_refused_and_the_advice_works(root: Path, head: str) -> None:
-    fill(root, {"pyproject.toml": f"{head}\n[tool.poetry.dependencies]\nleaf = '*'"})
+def test_poetry_only_dependencies_are_rejected_with_working_advice(root: Path, head: str) -> None:
+    write_files(root, {"pyproject.toml": f"{head}\n[tool.poetry.dependencies]\nleaf = '*'"})
     with pytest.raises(InvalidRequest, match=r"or in a requirements\.txt"):
         environment()
-    fill(root, {"requirements.txt": "leaf==1.0"})
+    write_files(root, {"requirements.txt": "leaf==1.0"})
     assert pins(environment()) == ["leaf==1.0"]
 
 
-def test_the_default_groups_and_the_versions_of_other_tools_count(root: Path) -> None:
+def test_default_groups_and_poetry_lock_are_honored(root: Path) -> None:
     groups = "[dependency-groups]\ndev = ['modern']\ntrain = ['leaf']\n[tool.uv]\ndefault-groups = ['train']"
-    fill(root, {"pyproject.toml": pyproject("own", "windows", more=groups)})
-    fill(root, {"poetry.lock": '[[package]]\nname = "leaf"\nversion = "1.0"\n'})
+    write_files(root, {"pyproject.toml": pyproject("own", "windows", extra=groups)})
+    write_files(root, {"poetry.lock": '[[package]]\nname = "leaf"\nversion = "1.0"\n'})
     assert pins(environment()) == ["leaf==1.0", "windows==1.0"]
 
 
 @pytest.mark.parametrize(("version", "is_told"), [("1.0", False), ("0.9", True)])
-def test_a_locked_version_that_the_index_lacks_is_named(root: Path, version: str, is_told: bool) -> None:
-    fill(root, {"pyproject.toml": pyproject("own", "leaf")})
-    fill(root, {"pdm.lock": f'[[package]]\nname = "leaf"\nversion = "{version}"\n'})
+def test_locked_version_missing_from_index_is_reported(root: Path, version: str, is_told: bool) -> None:
+    write_files(root, {"pyproject.toml": pyproject("own", "leaf")})
+    write_files(root, {"pdm.lock": f'[[package]]\nname = "leaf"\nversion = "{version}"\n'})
     assert any(f"instead of {version}" in note for note in notes()) == is_told
 
 
 @pytest.mark.parametrize("dev", ["own[gpu]", "plugin"])
-def test_the_project_itself_never_comes_from_the_index(root: Path, index: Index, dev: str) -> None:
+def test_project_itself_is_never_resolved_from_index(root: Path, index: Index, dev: str) -> None:
     index.add("own", "9.0")
     index.add("plugin", "1.0", "Requires-Dist: own[gpu]")
-    more = f"[project.optional-dependencies]\ngpu = ['leaf']\n[dependency-groups]\ndev = ['{dev}']"
-    fill(root, {"pyproject.toml": pyproject("own", "windows", more=more)})
+    extra_toml = f"[project.optional-dependencies]\ngpu = ['leaf']\n[dependency-groups]\ndev = ['{dev}']"
+    write_files(root, {"pyproject.toml": pyproject("own", "windows", extra=extra_toml)})
     assert set(pins(environment())) - {"plugin==1.0"} == {"leaf==2.0", "windows==1.0"}
 
 
-def test_the_constraints_of_the_user_count(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    fill(root, {"pyproject.toml": pyproject("own", "leaf"), "limits.txt": "leaf<2"})
+def test_uv_constraint_variable_is_honored(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write_files(root, {"pyproject.toml": pyproject("own", "leaf"), "limits.txt": "leaf<2"})
     monkeypatch.setenv("UV_CONSTRAINT", str(root / "limits.txt"))
     assert pins(environment()) == ["leaf==1.0"]
 
 
-def test_dependencies_that_a_build_backend_reads_from_a_file_are_read_again(root: Path) -> None:
+def test_dynamic_dependencies_are_reread_after_change(root: Path) -> None:
     backend = """
 import os
 def prepare_metadata_for_build_wheel(directory, config_settings=None):
@@ -154,95 +154,95 @@ prepare_metadata_for_build_editable = prepare_metadata_for_build_wheel
 """
     build = "[build-system]\nrequires = []\nbuild-backend = 'backend'\nbackend-path = ['.']\n"
     table = "[project]\nname = 'own'\nversion = '1'\ndynamic = ['dependencies']\n[tool.own]\nfile = 'needs.cfg'"
-    fill(root, {"pyproject.toml": build + table, "backend.py": backend})
-    for wanted in ("leaf==1.0", "leaf==2.0"):
-        fill(root, {"needs.cfg": wanted})
-        assert pins(environment()) == [wanted]
+    write_files(root, {"pyproject.toml": build + table, "backend.py": backend})
+    for requirement in ("leaf==1.0", "leaf==2.0"):
+        write_files(root, {"needs.cfg": requirement})
+        assert pins(environment()) == [requirement]
 
 
-def test_the_dependencies_of_a_wheel_that_is_built_again_are_read_again(root: Path) -> None:
-    fill(root, {"requirements.txt": "./mine-1.0-py3-none-any.whl"})
-    for wanted in ("leaf==1.0", "leaf==2.0"):
-        fill(root, dict([wheel("mine", "1.0", f"Requires-Dist: {wanted}")]))
-        assert wanted in pins(environment())
+def test_dependencies_of_rebuilt_wheel_are_reread(root: Path) -> None:
+    write_files(root, {"requirements.txt": "./mine-1.0-py3-none-any.whl"})
+    for requirement in ("leaf==1.0", "leaf==2.0"):
+        write_files(root, dict([wheel("mine", "1.0", f"Requires-Dist: {requirement}")]))
+        assert requirement in pins(environment())
 
 
-def test_another_commit_than_the_installed_one_is_named(root: Path) -> None:
-    upstream = fill(root.parent / "upstream", {"pyproject.toml": pyproject("moved")})
+def test_commit_differing_from_installed_one_is_reported(root: Path) -> None:
+    upstream = write_files(root.parent / "upstream", {"pyproject.toml": pyproject("moved")})
     commit = "git init -q; git add .; git -c user.name=A -c user.email=a@b commit -qm a"
     subprocess.run(commit, cwd=upstream, shell=True, check=True)
     origin = '{"url": "https://example.org", "vcs_info": {"commit_id": "0123456789"}}'
-    fill(root, {"requirements.txt": f"moved @ git+{upstream.as_uri()}", ".venv/pyvenv.cfg": "version = 3.11.1"})
-    fill(root / SITE, {"moved-1.2.dist-info/direct_url.json": origin})
+    write_files(root, {"requirements.txt": f"moved @ git+{upstream.as_uri()}", ".venv/pyvenv.cfg": "version = 3.11.1"})
+    write_files(root / SITE, {"moved-1.2.dist-info/direct_url.json": origin})
     assert "instead of 01234567" in notes()[0]
 
 
 def test_versions_are_resolved_once_and_for_linux(root: Path, index: Index) -> None:
     index.add("moving", "1.0")
-    fill(root, {"requirements.txt": "-r more.txt", "more.txt": "tree\nmoving  # a comment"})
+    write_files(root, {"requirements.txt": "-r more.txt", "more.txt": "tree\nmoving  # a comment"})
     first = environment()
     assert (pins(first), first.packages) == (["leaf==2.0", "moving==1.0", "tree==1.0"], 3)
     index.add("moving", "2.0")
-    fill(root, {"main.py": "an edit"})
+    write_files(root, {"main.py": "an edit"})
     assert environment() == first
-    fill(root, {"more.txt": "leaf<2\nmoving"})
+    write_files(root, {"more.txt": "leaf<2\nmoving"})
     assert pins(environment()) == ["leaf==1.0", "moving==1.0"], "other packages keep their versions"
 
 
-def test_the_versions_of_the_users_own_environment_are_preferred(root: Path) -> None:
-    fill(root, {"requirements.txt": "leaf", ".venv/pyvenv.cfg": "version = 3.12.1"})
-    fill(root, {".venv/lib/python3.12/site-packages/leaf-1.0.dist-info/METADATA": ""})
+def test_versions_in_user_environment_are_preferred(root: Path) -> None:
+    write_files(root, {"requirements.txt": "leaf", ".venv/pyvenv.cfg": "version = 3.12.1"})
+    write_files(root, {".venv/lib/python3.12/site-packages/leaf-1.0.dist-info/METADATA": ""})
     found = environment(pythons=("3.11", "3.12"))
     assert (pins(found), found.pythons) == (["leaf==1.0"], ["3.12", "3.11"])
 
 
-def test_a_lock_file_gives_its_versions_until_it_is_stale(root: Path) -> None:
-    fill(root, {"pyproject.toml": pyproject("own", "leaf<2")})
+def test_lock_file_is_used_unless_stale(root: Path) -> None:
+    write_files(root, {"pyproject.toml": pyproject("own", "leaf<2")})
     lock()
-    fill(root, {"pyproject.toml": pyproject("own", "leaf")})
+    write_files(root, {"pyproject.toml": pyproject("own", "leaf")})
     with pytest.raises(InvalidRequest, match=r"(?s)uv.lock cannot be used.*run `uv lock`"):
         environment()
     lock()
     assert (pins(environment()), environment().listed_in) == (["leaf==1.0"], "uv.lock")
 
 
-def test_the_header_of_a_script_replaces_the_projects_packages(root: Path) -> None:
-    fill(root, {"requirements.txt": "tree", "main.py": HEADER})
+def test_script_header_overrides_project_packages(root: Path) -> None:
+    write_files(root, {"requirements.txt": "tree", "main.py": HEADER})
     found = environment("python", "main.py", pythons=("3.9", "3.10", "3.12"))
     assert (pins(found), found.pythons) == (["leaf==1.0"], ["3.10", "3.12"])
 
 
-def test_own_packages_are_named_apart_from_the_list(root: Path) -> None:
+def test_local_packages_are_listed_separately_from_pins(root: Path) -> None:
     sources = "[tool.uv.sources]\ninner = { path = 'libs/inner' }"
-    fill(root, {"pyproject.toml": pyproject("own", "inner", more=sources), "src/own.py": ""})
-    fill(root, {"libs/inner/pyproject.toml": pyproject("inner", "leaf")})
+    write_files(root, {"pyproject.toml": pyproject("own", "inner", extra=sources), "src/own.py": ""})
+    write_files(root, {"libs/inner/pyproject.toml": pyproject("inner", "leaf")})
     found = environment()
     assert pins(found) == ["leaf==2.0"]
     assert found.local_packages == [{"path": "libs/inner", "is_editable": False, "name": "inner", "version": ""}]
-    fill(root, {"libs/inner/pyproject.toml": pyproject("inner", "leaf<2")})
+    write_files(root, {"libs/inner/pyproject.toml": pyproject("inner", "leaf<2")})
     assert pins(environment()) == ["leaf==1.0"]
 
 
-def test_a_dependency_outside_the_project_is_refused(root: Path) -> None:
-    fill(root, {"requirements.txt": "-e ../other", "../other/pyproject.toml": pyproject("other")})
+def test_dependency_outside_project_is_rejected(root: Path) -> None:
+    write_files(root, {"requirements.txt": "-e ../other", "../other/pyproject.toml": pyproject("other")})
     with pytest.raises(InvalidRequest, match=f"depends on {root.parent}/other, which is outside"):
         environment()
 
 
-def test_workers_whose_python_is_too_old_for_a_package_are_left_out(root: Path) -> None:
-    fill(root, {"requirements.txt": "modern"})
+def test_pythons_too_old_for_a_package_are_excluded(root: Path) -> None:
+    write_files(root, {"requirements.txt": "modern"})
     assert environment(pythons=("3.9", "3.11", "3.12")).pythons == ["3.11", "3.12"]
 
 
-def test_a_python_that_no_worker_has_is_downloaded_replaced_or_refused(root: Path, monkeypatch) -> None:
-    fill(root, {"requirements.txt": "leaf", ".python-version": "3.12.4\n"})
+def test_unavailable_python_is_downloaded_substituted_or_rejected(root: Path, monkeypatch) -> None:
+    write_files(root, {"requirements.txt": "leaf", ".python-version": "3.12.4\n"})
     monkeypatch.setenv("UV_PYTHON_INSTALL_MIRROR", (root / "mirror").as_uri())
     assert (environment().pythons, environment().may_download_python) == (["3.11"], False)
     assert "gets Python 3.11, because no worker has your Python 3.12" in notes()[0]
     url = downloadable_pythons(find_project(str(root)))["3.12"]
-    fill(root, {str(path_of_url(url)): "", "requirements.txt": "tree"})
+    write_files(root, {str(path_of_url(url)): "", "requirements.txt": "tree"})
     assert (environment().pythons, environment().may_download_python) == (["3.12"], True)
-    fill(root, {".python-version": "", "pyproject.toml": pyproject("own", "leaf", python=">=3.77")})
+    write_files(root, {".python-version": "", "pyproject.toml": pyproject("own", "leaf", python=">=3.77")})
     with pytest.raises(InvalidRequest, match=r"needs Python >=3.77. The workers have 3.11, and uv"):
         environment()
 
@@ -250,36 +250,40 @@ def test_a_python_that_no_worker_has_is_downloaded_replaced_or_refused(root: Pat
 @pytest.mark.parametrize(
     ("constraint", "python"), [("^3.9, <3.11", "3.10"), ("~3.11", "3.11"), ("3.7.* || >3.11.50", "3.12")]
 )
-def test_poetrys_python_counts(root: Path, constraint: str, python: str) -> None:
-    fill(root, {"requirements.txt": "leaf", "pyproject.toml": f"[tool.poetry.dependencies]\npython = '{constraint}'"})
+def test_poetry_python_constraint_is_honored(root: Path, constraint: str, python: str) -> None:
+    write_files(
+        root, {"requirements.txt": "leaf", "pyproject.toml": f"[tool.poetry.dependencies]\npython = '{constraint}'"}
+    )
     assert environment(pythons=("3.8", "3.10", "3.11", "3.12")).pythons == [python]
 
 
 @pytest.mark.parametrize("is_locked", [False, True])
-def test_a_wheelhouse_has_to_be_complete_for_linux(root: Path, is_locked: bool) -> None:
-    fill(root, {"pyproject.toml": pyproject("own", "tree")})
+def test_wheelhouse_must_be_complete_for_linux(root: Path, is_locked: bool) -> None:
+    write_files(root, {"pyproject.toml": pyproject("own", "tree")})
     if is_locked:
         lock()
-    needs = ("Requires-Dist: leaf", "Requires-Dist: windows ; sys_platform == 'win32'")
-    fill(root / "wheelhouse", dict([wheel("tree", "1.0", *needs)]))
+    metadata = ("Requires-Dist: leaf", "Requires-Dist: windows ; sys_platform == 'win32'")
+    write_files(root / "wheelhouse", dict([wheel("tree", "1.0", *metadata)]))
     with pytest.raises(InvalidRequest, match=r"(?s)wheelhouse is missing packages for Python 3.11.*leaf"):
         environment()
-    fill(root / "wheelhouse", dict([wheel("leaf", "2.0")]))
+    write_files(root / "wheelhouse", dict([wheel("leaf", "2.0")]))
     assert pins(environment()) == ["leaf==2.0", "tree==1.0"]
 
 
-def test_a_wheelhouse_has_to_have_what_builds_the_project(root: Path) -> None:
+def test_wheelhouse_must_include_build_requirements(root: Path) -> None:
     build = "[build-system]\nrequires = ['builder']\nbuild-backend = 'builder'"
-    fill(root, {"pyproject.toml": pyproject("own", "leaf", more=build)})
-    fill(root / "wheelhouse", dict([wheel("leaf", "2.0")]))
+    write_files(root, {"pyproject.toml": pyproject("own", "leaf", extra=build)})
+    write_files(root / "wheelhouse", dict([wheel("leaf", "2.0")]))
     with pytest.raises(InvalidRequest, match=r"wheelhouse is missing the project's build tools \(builder\)"):
         environment()
-    fill(root / "wheelhouse", dict([wheel("builder", "1.0")]))
+    write_files(root / "wheelhouse", dict([wheel("builder", "1.0")]))
     assert pins(environment()) == ["leaf==2.0"]
 
 
-def test_a_workspace_without_a_project_needs_a_lock_file(root: Path) -> None:
-    fill(root, {"pyproject.toml": "tool.uv.workspace.members = ['a']", "a/pyproject.toml": pyproject("a", "leaf")})
+def test_workspace_without_root_project_requires_lock_file(root: Path) -> None:
+    write_files(
+        root, {"pyproject.toml": "tool.uv.workspace.members = ['a']", "a/pyproject.toml": pyproject("a", "leaf")}
+    )
     with pytest.raises(InvalidRequest, match="run `uv lock`"):
         environment()
     lock()
@@ -323,56 +327,56 @@ def test_a_workspace_without_a_project_needs_a_lock_file(root: Path) -> None:
         ),
     ],
 )
-def test_what_does_not_reach_the_worker_is_named_in_one_line(
+def test_difference_on_workers_is_reported_in_one_line_note(
     root: Path, index: Index, monkeypatch: pytest.MonkeyPatch, files, variables: dict[str, str], note: str
 ) -> None:
-    fill(root, {"requirements.txt": "leaf"})
+    write_files(root, {"requirements.txt": "leaf"})
     assert notes() == []
-    fill(root, files)
+    write_files(root, files)
     for name, value in variables.items():
         monkeypatch.setenv(name, value.replace("INDEX", index.url))
     line = notes()[0]
     assert (note in line, "\n" in line, "ann:" in line) == (True, False, False), line
 
 
-def test_an_environment_outside_a_project_with_a_list_gives_only_versions(root: Path, monkeypatch) -> None:
-    fill(root, {"requirements.txt": "leaf>=2"})
+def test_external_environment_supplies_only_versions_of_listed_packages(root: Path, monkeypatch) -> None:
+    write_files(root, {"requirements.txt": "leaf>=2"})
     venv.create(root / ".venv", symlinks=True)
-    fill(root / SITE, {"leaf-1.0.dist-info/METADATA": "", "windows-1.0.dist-info/METADATA": ""})
+    write_files(root / SITE, {"leaf-1.0.dist-info/METADATA": "", "windows-1.0.dist-info/METADATA": ""})
     found = environment()
     assert (pins(found), found.listed_in) == (["leaf==1.0", "windows==1.0"], "requirements.txt and .venv")
     monkeypatch.setenv("VIRTUAL_ENV", str((root / ".venv").rename(root.parent / "for-everything")))
     assert pins(environment()) == ["leaf==1.0"]
     assert any("not windows, which the project does not list" in note for note in notes())
-    fill(root, {"requirements.txt": "-e git+https://example.invalid/leaf#egg=leaf"})
+    write_files(root, {"requirements.txt": "-e git+https://example.invalid/leaf#egg=leaf"})
     assert pins(environment()) == ["leaf==1.0", "windows==1.0"]
 
 
-def test_a_project_that_setup_py_has_installed_is_recognised(root: Path) -> None:
-    fill(root, {"setup.py": "", "src/own_code.egg-info/PKG-INFO": "", ".venv/pyvenv.cfg": "version = 3.11.1"})
-    fill(root / SITE, {"own_code-1.0-py3.11.egg": ""})
+def test_project_installed_by_setup_py_is_recognized(root: Path) -> None:
+    write_files(root, {"setup.py": "", "src/own_code.egg-info/PKG-INFO": "", ".venv/pyvenv.cfg": "version = 3.11.1"})
+    write_files(root / SITE, {"own_code-1.0-py3.11.egg": ""})
     assert list(find_environment(find_project(str(root), ()), "", ()).directories) == [root]
 
 
-def test_a_variable_that_the_task_has_needs_no_note(root: Path, index: Index, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_variable_passed_to_task_produces_no_note(root: Path, index: Index, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OURS", index.url)
     monkeypatch.setenv("PYTHONPATH", "src")
-    fill(root, {"requirements.txt": "--index-url ${OURS}\nleaf"})
+    write_files(root, {"requirements.txt": "--index-url ${OURS}\nleaf"})
     assert notes("OURS", "PYTHONPATH") == []
     assert package_list(environment())[0] == "--extra-index-url ${OURS}"
 
 
-def test_only_the_projects_own_indexes_reach_the_workers(root: Path, index: Index) -> None:
-    fill(root, {"requirements.txt": f"--extra-index-url {index.url}/\nleaf"})
+def test_project_index_urls_reach_workers_but_local_find_links_are_rejected(root: Path, index: Index) -> None:
+    write_files(root, {"requirements.txt": f"--extra-index-url {index.url}/\nleaf"})
     assert package_list(environment())[0] == f"--extra-index-url {index.url}/"
-    fill(root, {"requirements.txt": "--find-links vendor\nleaf"})
+    write_files(root, {"requirements.txt": "--find-links vendor\nleaf"})
     with pytest.raises(InvalidRequest, match="from vendor, which the workers do not have"):
         environment()
 
 
-def test_a_user_without_a_home_directory_can_resolve(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resolution_works_without_writable_cache_directory(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", "/dev/null/cache")
-    fill(root, {"requirements.txt": "leaf"})
+    write_files(root, {"requirements.txt": "leaf"})
     assert pins(environment()) == ["leaf==2.0"]
 
 
@@ -389,11 +393,11 @@ def test_a_user_without_a_home_directory_can_resolve(root: Path, monkeypatch: py
         ("project/requirements.txt", "leaf"),
     ],
 )
-def test_uv_is_not_started_where_it_would_read_a_file_of_another_user(root: Path, planted: str, content: str) -> None:
+def test_uv_is_not_run_if_it_would_read_another_users_file(root: Path, planted: str, content: str) -> None:
     program = root.parent / (".venv" if ".venv" in planted else "") / "bin/python"
-    fill(program.parent, {"python": f"#!/bin/sh\ntouch {root}/has-run"})
+    write_files(program.parent, {"python": f"#!/bin/sh\ntouch {root}/has-run"})
     program.chmod(0o755)
-    fill(root.parent, {"project/requirements.txt": "leaf", planted: content.format(program=program)})
+    write_files(root.parent, {"project/requirements.txt": "leaf", planted: content.format(program=program)})
     foreign = root.parent / planted.replace(".venv/pyvenv.cfg", ".venv")
     os.chown(foreign, 4242, 4242)
 
@@ -403,34 +407,34 @@ def test_uv_is_not_started_where_it_would_read_a_file_of_another_user(root: Path
 
 
 @needs_root
-def test_the_settings_of_the_projects_owner_are_accepted(root: Path) -> None:
-    fill(root, {"requirements.txt": "leaf", "../uv.toml": ""})
+def test_settings_owned_by_project_owner_are_accepted(root: Path) -> None:
+    write_files(root, {"requirements.txt": "leaf", "../uv.toml": ""})
     for path in (root, root / "requirements.txt", root.parent / "uv.toml"):
         os.chown(path, 4242, 4242)
     assert pins(environment()) == ["leaf==2.0"]
 
 
 @pytest.mark.parametrize("table", ["pdm.dev-dependencies", "rye.dev-dependencies", "pixi.pypi-dependencies"])
-def test_packages_in_the_table_of_another_tool_are_named(root: Path, table: str) -> None:
-    fill(root, {"pyproject.toml": pyproject("own", "leaf", more=f"[tool.{table}]\ndev = ['tree']")})
+def test_dependency_table_of_another_tool_is_reported(root: Path, table: str) -> None:
+    write_files(root, {"pyproject.toml": pyproject("own", "leaf", extra=f"[tool.{table}]\ndev = ['tree']")})
     assert any(f"[tool.{table}] is not read" in note for note in notes())
 
 
-def test_a_pinned_hash_is_only_for_its_version(root: Path) -> None:
+def test_pinned_hash_applies_only_to_its_version(root: Path) -> None:
     pinned = f"--hash=sha256:{'0' * 64}"
-    fill(root, {"requirements.txt": f"leaf==1 ; os_name == 'nt' {pinned}\nleaf==2.0 ; os_name != 'nt'"})
+    write_files(root, {"requirements.txt": f"leaf==1 ; os_name == 'nt' {pinned}\nleaf==2.0 ; os_name != 'nt'"})
     assert [line.endswith(pinned) for line in package_list(environment())] == [False]
 
 
 @needs_root
-def test_an_environment_that_another_user_has_put_into_the_project_is_refused(root: Path) -> None:
-    fill(root, {"requirements.txt": "leaf", "venv/pyvenv.cfg": "version = 3.11.2"})
+def test_venv_owned_by_another_user_is_rejected(root: Path) -> None:
+    write_files(root, {"requirements.txt": "leaf", "venv/pyvenv.cfg": "version = 3.11.2"})
     os.chown(root / "venv", 65534, 65534)
     with pytest.raises(InvalidRequest, match="venv belongs to another user"):
         environment()
 
 
-def test_the_remains_of_an_older_version_do_not_count(root: Path) -> None:
-    fill(root, {".venv/pyvenv.cfg": "version = 3.11.2", f"{SITE}/leaf-1.0.dist-info/METADATA": ""})
+def test_leftover_empty_dist_info_is_ignored(root: Path) -> None:
+    write_files(root, {".venv/pyvenv.cfg": "version = 3.11.2", f"{SITE}/leaf-1.0.dist-info/METADATA": ""})
     (root / SITE / "leaf-2.0.dist-info").mkdir()
     assert pins(environment()) == ["leaf==1.0"]

@@ -25,41 +25,41 @@ def packed(*fields: object) -> bytes:
     return framed(msgspec.msgpack.encode(fields))
 
 
-def pieces(data: bytes, cuts: list[int]) -> list[bytes]:
+def split_at(data: bytes, cuts: list[int]) -> list[bytes]:
     """Split `data` at the given offsets, taken modulo its length plus one."""
-    places = sorted({0, len(data), *(cut % (len(data) + 1) for cut in cuts)})
-    return [data[start:stop] for start, stop in pairwise(places)]
+    offsets = sorted({0, len(data), *(cut % (len(data) + 1) for cut in cuts)})
+    return [data[start:stop] for start, stop in pairwise(offsets)]
 
 
-def test_the_samples_are_of_every_kind() -> None:
+def test_samples_cover_every_message_kind() -> None:
     kinds = set(typing.get_args(msg.Any))
     assert set(BY_KIND) == {type(message) for message in ONE_OF_EACH} == set(msg.MAY_SEND) == kinds
 
 
 @given(st.lists(messages, max_size=6), st.lists(st.integers(0, 1 << 20), max_size=12))
-def test_messages_survive_any_cutting(sent: list[msg.Message], cuts: list[int]) -> None:
+def test_messages_survive_arbitrary_fragmentation(sent: list[msg.Message], cuts: list[int]) -> None:
     reader = FrameReader()
     data = b"".join(map(encode, sent))
-    assert [message for piece in pieces(data, cuts) for message in reader.feed(piece)] == sent
+    assert [message for chunk in split_at(data, cuts) for message in reader.feed(chunk)] == sent
 
 
 @pytest.mark.parametrize("message", ONE_OF_EACH, ids=lambda message: type(message).__name__)
-def test_messages_survive_byte_by_byte(message: msg.Message) -> None:
+def test_messages_survive_byte_by_byte_delivery(message: msg.Message) -> None:
     reader = FrameReader()
     received = [reader.feed(bytes([byte])) for byte in encode(message)]
     assert received == [[]] * (len(received) - 1) + [[message]]
 
 
 @given(st.binary(max_size=300), st.lists(st.integers(0, 300), max_size=6))
-def test_any_bytes_are_messages_or_a_protocol_error(data: bytes, cuts: list[int]) -> None:
+def test_random_bytes_decode_or_raise_protocol_error(data: bytes, cuts: list[int]) -> None:
     reader = FrameReader()
     with contextlib.suppress(ProtocolError):
-        for piece in pieces(data, cuts):
-            assert all(isinstance(message, msg.Message) for message in reader.feed(piece))
+        for chunk in split_at(data, cuts):
+            assert all(isinstance(message, msg.Message) for message in reader.feed(chunk))
 
 
 @given(messages, st.integers(0), st.integers(1, 255))
-def test_a_flipped_byte_is_a_message_or_a_protocol_error(message: msg.Message, place: int, flip: int) -> None:
+def test_corrupted_frame_decodes_or_raises_protocol_error(message: msg.Message, place: int, flip: int) -> None:
     data = bytearray(encode(message))
     data[place % len(data)] ^= flip
     try:
@@ -70,7 +70,7 @@ def test_a_flipped_byte_is_a_message_or_a_protocol_error(message: msg.Message, p
 
 
 @pytest.mark.parametrize("name", ["a\x1b[2J", "a\n", "\x00", "a\x9b2J", "a\u202eb"], ids=ascii)
-def test_unprintable_names_of_nodes_labels_and_users_are_refused(name: str) -> None:
+def test_unprintable_node_label_and_user_names_are_rejected(name: str) -> None:
     def with_name(name: str) -> list[msg.Message]:
         offers = [
             msg.Offer(1, {name: 1}, {}, ()),
@@ -95,12 +95,12 @@ def test_unprintable_names_of_nodes_labels_and_users_are_refused(name: str) -> N
 
 
 @pytest.mark.parametrize("size", [0, FRAME_BYTES_MAX + 1, 0x47455420, 0xFFFFFFFF])  # The third is "GET ".
-def test_a_wrong_length_is_refused_at_once(size: int) -> None:
+def test_invalid_length_is_rejected_immediately(size: int) -> None:
     with pytest.raises(ProtocolError, match=f"frame of {size} bytes"):
         FrameReader().feed(size.to_bytes(4, "big"))
 
 
-def test_the_largest_frame_is_taken_and_one_byte_more_is_not_sent() -> None:
+def test_frame_size_limit_is_exact() -> None:
     message = msg.RequestPart(1, b"x" * (FRAME_BYTES_MAX - 100), False)
     padding = FRAME_BYTES_MAX + 4 - len(encode(message))
     largest = msg.RequestPart(1, b"x" * (FRAME_BYTES_MAX - 100 + padding), False)
@@ -131,7 +131,7 @@ def test_the_largest_frame_is_taken_and_one_byte_more_is_not_sent() -> None:
         (framed(encode(msg.Ping(1, 2.0))[4:] + b"\x00"), "trailing"),
     ],
 )
-def test_an_invalid_message_is_refused_with_a_reason(frame: bytes, complaint: str) -> None:
+def test_invalid_message_is_rejected_with_reason(frame: bytes, complaint: str) -> None:
     with pytest.raises(ProtocolError, match=complaint):
         FrameReader().feed(frame)
 
@@ -147,11 +147,11 @@ def test_an_invalid_message_is_refused_with_a_reason(frame: bytes, complaint: st
     ],
     ids=["nested", "nested in a field", "array", "map", "string"],
 )
-def test_bombs_do_not_go_off(body: bytes) -> None:
+def test_msgpack_bombs_are_rejected(body: bytes) -> None:
     with pytest.raises(ProtocolError):
         FrameReader().feed(framed(body))
 
 
-def test_good_messages_before_a_bad_one_do_not_make_it_good() -> None:
+def test_invalid_frame_after_valid_one_is_rejected() -> None:
     with pytest.raises(ProtocolError):
         FrameReader().feed(encode(msg.Ping(1, 2.0)) + framed(b"\xc1"))

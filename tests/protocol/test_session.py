@@ -21,7 +21,7 @@ from taskd.protocol.messages import (
     Term,
 )
 from taskd.protocol.session import HELLO_TIMEOUT_S, LATE_HEARTBEATS, MEASURE_HEARTBEATS, PeerSession, State
-from tests.protocol.sessions import HEARTBEAT_S, THEY, TIMEOUT_S, WE, hello, opened, session
+from tests.protocol.sessions import HEARTBEAT_S, LOCAL_NODE, PEER_NODE, TIMEOUT_S, hello, open_session, session
 from tests.support.message_samples import ONE_OF_EACH
 
 
@@ -32,26 +32,26 @@ def sent(session: PeerSession) -> list[Message]:
 # -- Handshake ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_session_says_hello_first_and_opens_with_the_answer() -> None:
-    made = session()
-    assert sent(made) == [Hello(PROTOCOL_VERSION, "home", WE)]
-    assert made.state is State.GREETING
-    assert made.peer is None
-    made.receive(hello(), 1.0)
-    assert made.state is State.OPEN
-    assert made.peer == THEY
-    assert sent(made) == [Ping(1, 1000.0)]
+def test_session_sends_hello_and_opens_on_peer_hello() -> None:
+    peer_session = session()
+    assert sent(peer_session) == [Hello(PROTOCOL_VERSION, "home", LOCAL_NODE)]
+    assert peer_session.state is State.GREETING
+    assert peer_session.peer is None
+    peer_session.receive(hello(), 1.0)
+    assert peer_session.state is State.OPEN
+    assert peer_session.peer == PEER_NODE
+    assert sent(peer_session) == [Ping(1, 1000.0)]
 
 
 @pytest.mark.parametrize(
     "message", [it for it in ONE_OF_EACH if type(it) not in (Hello, Goodbye)], ids=lambda it: type(it).__name__
 )
-def test_nothing_counts_before_hello(message: Message) -> None:
+def test_messages_before_hello_are_rejected(message: Message) -> None:
     with pytest.raises(ProtocolError, match=f"must be Hello, not {type(message).__name__}"):
         session(certified_roles=("scheduler", "worker")).receive(encode(message), 0.0)
 
 
-def test_a_refusal_is_accepted_before_hello() -> None:
+def test_goodbye_before_hello_is_reported_as_rejection() -> None:
     with pytest.raises(Refused, match="refuses this node: refused: no"):
         session().receive(encode(Goodbye("refused: no")), 0.0)
 
@@ -65,41 +65,41 @@ def test_a_refusal_is_accepted_before_hello() -> None:
         (hello(node_id=3), "claims to be node 3, but its certificate is for node 2"),
         (hello(roles=("scheduler",)), "certificate"),
         (hello(roles=("scheduler", "worker")), "certificate"),
-        (hello(store_id=WE.store_id, boot=WE.boot), "this node itself"),
-        (hello(store_id=WE.store_id), "copy of this node's disk"),
+        (hello(store_id=LOCAL_NODE.store_id, boot=LOCAL_NODE.boot), "this node itself"),
+        (hello(store_id=LOCAL_NODE.store_id), "copy of this node's disk"),
     ],
 )
-def test_unacceptable_peers_are_refused(greeting: bytes, complaint: str) -> None:
-    made = session()
+def test_incompatible_peers_are_rejected(greeting: bytes, complaint: str) -> None:
+    peer_session = session()
     with pytest.raises(Refused, match=complaint):
-        made.receive(greeting, 0.0)
-    assert made.peer is None
+        peer_session.receive(greeting, 0.0)
+    assert peer_session.peer is None
 
 
-def test_another_node_with_our_id_may_not_come_in() -> None:
-    made = session(certified_id=WE.node_id)
+def test_peer_with_duplicate_node_id_is_rejected() -> None:
+    peer_session = session(certified_id=LOCAL_NODE.node_id)
     with pytest.raises(Refused, match="has our node id 1 but a different store"):
-        made.receive(hello(node_id=WE.node_id), 0.0)
+        peer_session.receive(hello(node_id=LOCAL_NODE.node_id), 0.0)
 
 
-def test_a_node_may_claim_less_than_its_certificate_says() -> None:
-    made = session(certified_roles=("scheduler", "worker"))
-    made.receive(hello(), 0.0)
-    assert made.peer == THEY
+def test_node_may_claim_fewer_roles_than_certified() -> None:
+    peer_session = session(certified_roles=("scheduler", "worker"))
+    peer_session.receive(hello(), 0.0)
+    assert peer_session.peer == PEER_NODE
 
 
-def test_a_second_hello_breaks_the_rules() -> None:
+def test_second_hello_is_a_protocol_error() -> None:
     with pytest.raises(ProtocolError, match="second Hello"):
-        opened().receive(hello(), 0.0)
+        open_session().receive(hello(), 0.0)
 
 
-def test_hello_must_come_in_time() -> None:
-    made = session()
-    assert made.next_deadline() == HELLO_TIMEOUT_S
-    made.on_deadline(HELLO_TIMEOUT_S - 0.1)
-    made.receive(b"\x00", HELLO_TIMEOUT_S - 0.05)  # Trickling bytes does not extend the deadline.
+def test_handshake_times_out() -> None:
+    peer_session = session()
+    assert peer_session.next_deadline() == HELLO_TIMEOUT_S
+    peer_session.on_deadline(HELLO_TIMEOUT_S - 0.1)
+    peer_session.receive(b"\x00", HELLO_TIMEOUT_S - 0.05)  # Trickling bytes does not extend the deadline.
     with pytest.raises(ProtocolError, match="no hello within"):
-        made.on_deadline(HELLO_TIMEOUT_S)
+        peer_session.on_deadline(HELLO_TIMEOUT_S)
 
 
 # -- Roles -------------------------------------------------------------------------------------------------------------
@@ -108,132 +108,132 @@ def test_hello_must_come_in_time() -> None:
 @pytest.mark.parametrize("roles", [("scheduler",), ("worker",), ("scheduler", "worker")], ids=",".join)
 @pytest.mark.parametrize("message", ONE_OF_EACH, ids=lambda message: type(message).__name__)
 def test_each_role_may_send_only_its_allowed_messages(message: Message, roles: tuple[Role, ...]) -> None:
-    made = opened(roles)
+    peer_session = open_session(roles)
     kind = type(message)
     if kind is Hello:
         return  # Allowed for every role, but only once. Tested above.
     if MAY_SEND[kind] & frozenset(roles):
-        received = made.receive(encode(message), 0.0)
+        received = peer_session.receive(encode(message), 0.0)
         assert received == ([] if kind in (Ping, Pong, Goodbye) else [message])
     else:
         with pytest.raises(ProtocolError, match=f"may not send {kind.__name__}"):
-            made.receive(encode(message), 0.0)
+            peer_session.receive(encode(message), 0.0)
 
 
 def test_claimed_roles_do_not_allow_more_messages() -> None:
-    made = session(certified_roles=("worker",))
-    made.receive(hello(roles=("worker", "worker")), 0.0)
+    peer_session = session(certified_roles=("worker",))
+    peer_session.receive(hello(roles=("worker", "worker")), 0.0)
     with pytest.raises(ProtocolError, match="a worker may not send HandOver"):
-        made.receive(encode(HandOver(Term(1, 1, 1), 1)), 0.0)
+        peer_session.receive(encode(HandOver(Term(1, 1, 1), 1)), 0.0)
 
 
-def test_messages_behind_hello_in_the_same_bytes_count() -> None:
-    made = session(certified_roles=("scheduler",))
-    assert made.receive(hello(roles=("scheduler",)) + encode(Leading(None)), 0.0) == [Leading(None)]
+def test_messages_in_same_read_as_hello_are_delivered() -> None:
+    peer_session = session(certified_roles=("scheduler",))
+    assert peer_session.receive(hello(roles=("scheduler",)) + encode(Leading(None)), 0.0) == [Leading(None)]
 
 
 # -- Heartbeats --------------------------------------------------------------------------------------------------------
 
 
-def test_a_ping_is_answered_by_its_number_and_our_clock() -> None:
-    made = opened()
-    made.receive(encode(Ping(77, 5.0)), 0.1)
-    assert sent(made) == [Pong(77, 1000.0)]
+def test_pong_echoes_ping_number_with_local_time() -> None:
+    peer_session = open_session()
+    peer_session.receive(encode(Ping(77, 5.0)), 0.1)
+    assert sent(peer_session) == [Pong(77, 1000.0)]
 
 
-def test_pings_go_out_at_every_heartbeat() -> None:
-    made = opened()
-    assert made.next_deadline() == HEARTBEAT_S
-    made.on_deadline(HEARTBEAT_S - 0.01)
-    assert sent(made) == []
-    made.on_deadline(HEARTBEAT_S)
-    assert sent(made) == [Ping(2, 1000.0)]
-    assert made.next_deadline() == 2 * HEARTBEAT_S
+def test_ping_is_sent_every_heartbeat() -> None:
+    peer_session = open_session()
+    assert peer_session.next_deadline() == HEARTBEAT_S
+    peer_session.on_deadline(HEARTBEAT_S - 0.01)
+    assert sent(peer_session) == []
+    peer_session.on_deadline(HEARTBEAT_S)
+    assert sent(peer_session) == [Ping(2, 1000.0)]
+    assert peer_session.next_deadline() == 2 * HEARTBEAT_S
 
 
-def test_the_node_with_the_greater_id_rarely_pings() -> None:
-    made = session(we=msgspec.structs.replace(WE, node_id=3))
-    made.receive(hello(), 0.0)
-    made.take_outgoing()
+def test_node_with_higher_id_rarely_pings() -> None:
+    peer_session = session(local_node=msgspec.structs.replace(LOCAL_NODE, node_id=3))
+    peer_session.receive(hello(), 0.0)
+    peer_session.take_outgoing()
     now = 0.0
-    asked = 0
+    pings_sent = 0
     for number in range(1, 4 * MEASURE_HEARTBEATS + 1):
         now = number * HEARTBEAT_S
-        made.receive(encode(Ping(number, 1.0)), now - 0.01)
-        made.on_deadline(now)
-        messages = sent(made)
+        peer_session.receive(encode(Ping(number, 1.0)), now - 0.01)
+        peer_session.on_deadline(now)
+        messages = sent(peer_session)
         assert Pong(number, 1000.0) in messages
-        asked += len(messages) - 1
-    assert asked == 3  # Only to measure the round trip.
-    made.on_deadline(now + LATE_HEARTBEATS * HEARTBEAT_S - 0.02)
-    assert sent(made) == []
-    made.on_deadline(now + LATE_HEARTBEATS * HEARTBEAT_S)  # The peer's ping is overdue.
-    assert len(sent(made)) == 1
+        pings_sent += len(messages) - 1
+    assert pings_sent == 3  # Only to measure the round trip.
+    peer_session.on_deadline(now + LATE_HEARTBEATS * HEARTBEAT_S - 0.02)
+    assert sent(peer_session) == []
+    peer_session.on_deadline(now + LATE_HEARTBEATS * HEARTBEAT_S)  # The peer's ping is overdue.
+    assert len(sent(peer_session)) == 1
 
 
-def test_the_node_with_the_lesser_id_always_pings() -> None:
-    made = opened()
+def test_node_with_lower_id_always_pings() -> None:
+    peer_session = open_session()
     for number in range(1, 10):
-        made.receive(encode(Ping(number, 1.0)), number * HEARTBEAT_S - 0.01)
-        made.on_deadline(number * HEARTBEAT_S)
-        assert [type(message) for message in sent(made)] == [Pong, Ping]
+        peer_session.receive(encode(Ping(number, 1.0)), number * HEARTBEAT_S - 0.01)
+        peer_session.on_deadline(number * HEARTBEAT_S)
+        assert [type(message) for message in sent(peer_session)] == [Pong, Ping]
 
 
-def test_round_trip_and_offset_are_those_of_the_quickest_answer() -> None:
-    made = opened()
+def test_round_trip_and_clock_offset_come_from_fastest_pong() -> None:
+    peer_session = open_session()
     # The ping was sent at local time 1000. The pong reports 1010.2 and arrives 0.4 s later, so the peer is 10 s ahead.
-    made.receive(encode(Pong(1, 1010.2)), 0.4)
-    assert made.round_trip_s == pytest.approx(0.4)
-    assert made.clock_offset_s == pytest.approx(10.0)
-    made.on_deadline(0.5)
-    made.receive(encode(Pong(2, 1013.0)), 0.6)
-    assert made.round_trip_s == pytest.approx(0.1)
-    assert made.clock_offset_s == pytest.approx(12.95)
-    made.on_deadline(1.0)
-    made.receive(encode(Pong(3, 1099.0)), 1.9)  # A slower sample does not replace the estimate.
-    assert made.clock_offset_s == pytest.approx(12.95)
+    peer_session.receive(encode(Pong(1, 1010.2)), 0.4)
+    assert peer_session.round_trip_s == pytest.approx(0.4)
+    assert peer_session.clock_offset_s == pytest.approx(10.0)
+    peer_session.on_deadline(0.5)
+    peer_session.receive(encode(Pong(2, 1013.0)), 0.6)
+    assert peer_session.round_trip_s == pytest.approx(0.1)
+    assert peer_session.clock_offset_s == pytest.approx(12.95)
+    peer_session.on_deadline(1.0)
+    peer_session.receive(encode(Pong(3, 1099.0)), 1.9)  # A slower sample does not replace the estimate.
+    assert peer_session.clock_offset_s == pytest.approx(12.95)
 
 
 def test_unsolicited_pongs_are_ignored() -> None:
-    made = opened()
-    made.receive(encode(Pong(5, 9999.0)), 0.1)
-    assert made.round_trip_s is None
-    made.receive(encode(Pong(1, 1000.0)), 0.2)
-    made.receive(encode(Pong(1, 9999.0)), 0.2)
-    assert made.clock_offset_s == pytest.approx(-0.1)
+    peer_session = open_session()
+    peer_session.receive(encode(Pong(5, 9999.0)), 0.1)
+    assert peer_session.round_trip_s is None
+    peer_session.receive(encode(Pong(1, 1000.0)), 0.2)
+    peer_session.receive(encode(Pong(1, 9999.0)), 0.2)
+    assert peer_session.clock_offset_s == pytest.approx(-0.1)
 
 
-def test_an_old_quick_answer_is_forgotten_in_time() -> None:
-    made = opened()
-    made.receive(encode(Pong(1, 1000.0)), 0.001)
+def test_old_round_trip_samples_expire() -> None:
+    peer_session = open_session()
+    peer_session.receive(encode(Pong(1, 1000.0)), 0.001)
     now = 0.0
     for number in range(2, 12):
         now += HEARTBEAT_S
-        made.on_deadline(now)
-        made.receive(encode(Pong(number, 1000.0)), now + 0.1)
-    assert made.round_trip_s == pytest.approx(0.1)
+        peer_session.on_deadline(now)
+        peer_session.receive(encode(Pong(number, 1000.0)), now + 0.1)
+    assert peer_session.round_trip_s == pytest.approx(0.1)
 
 
-def test_a_silent_peer_is_given_up_and_any_message_resets_the_timer() -> None:
-    made = opened()
+def test_silent_peer_times_out_and_any_data_resets_timer() -> None:
+    peer_session = open_session()
     now = 0.0
     while now < TIMEOUT_S - HEARTBEAT_S:
-        now = made.next_deadline()
-        made.on_deadline(now)
-    made.receive(encode(Pong(1, 0.0))[:3], 2.0)  # A partial frame also resets the timer.
-    made.on_deadline(TIMEOUT_S)
+        now = peer_session.next_deadline()
+        peer_session.on_deadline(now)
+    peer_session.receive(encode(Pong(1, 0.0))[:3], 2.0)  # A partial frame also resets the timer.
+    peer_session.on_deadline(TIMEOUT_S)
     with pytest.raises(ProtocolError, match=r"silent for 2\.5 s"):
-        made.on_deadline(2.0 + TIMEOUT_S)
+        peer_session.on_deadline(2.0 + TIMEOUT_S)
 
 
 # -- Goodbye -----------------------------------------------------------------------------------------------------------
 
 
-def test_goodbye_ends_the_session_and_later_messages_are_ignored() -> None:
-    made = opened(("scheduler",))
-    assert made.receive(encode(Leading(None)) + encode(Goodbye("stopping")) + encode(Leading(None)), 0.0) == [
+def test_goodbye_closes_session_and_later_messages_are_ignored() -> None:
+    peer_session = open_session(("scheduler",))
+    assert peer_session.receive(encode(Leading(None)) + encode(Goodbye("stopping")) + encode(Leading(None)), 0.0) == [
         Leading(None)
     ]
-    assert made.state is State.CLOSED
-    assert made.goodbye == "stopping"
-    made.on_deadline(100.0)
+    assert peer_session.state is State.CLOSED
+    assert peer_session.goodbye == "stopping"
+    peer_session.on_deadline(100.0)

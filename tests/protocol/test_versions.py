@@ -39,7 +39,7 @@ def leader() -> PeerSession:
     )
 
 
-def test_the_bytes_that_another_version_gets_never_change() -> None:
+def test_version_rejection_wire_format_is_frozen() -> None:
     session = leader()
     assert session.receive(FUTURE_HELLO, 0.0) == []
     hello, refusal = session.take_outgoing()
@@ -48,7 +48,7 @@ def test_the_bytes_that_another_version_gets_never_change() -> None:
 
 
 @pytest.mark.parametrize("piece_bytes", [1, 7, 1000])
-def test_a_refusal_is_read_whatever_else_has_changed(piece_bytes: int) -> None:
+def test_version_rejection_from_future_protocol_is_parsed(piece_bytes: int) -> None:
     data = FUTURE_HELLO + frame("refusal", 99, "7.0", "home", "lab2", True, False, "a new field") + b"\xff" * 9
     session = leader()
 
@@ -71,14 +71,14 @@ def test_a_refusal_is_read_whatever_else_has_changed(piece_bytes: int) -> None:
         (frame("refusal", 99, "7.0", "elsewhere", "lab2", True, True), "other_cluster"),
     ],
 )
-def test_an_invalid_refusal_and_one_of_another_cluster_do_not_count(answer: bytes, mismatch: str) -> None:
+def test_invalid_or_foreign_version_rejection_is_ignored(answer: bytes, mismatch: str) -> None:
     session = leader()
     with pytest.raises(Refused):
         session.receive(FUTURE_HELLO + answer, 0.0)
     assert (session.refusal, session.mismatch) == (None, mismatch)
 
 
-def test_a_refusal_is_not_awaited_for_ever() -> None:
+def test_waiting_for_version_rejection_times_out() -> None:
     session = leader()
     session.receive(FUTURE_HELLO, 0.0)
     assert session.next_deadline() == HELLO_TIMEOUT_S

@@ -7,21 +7,23 @@ from typing import Any
 from taskd.core import events as ev
 from taskd.core.tasks.arrays import array_id, array_index_of, is_array_task
 from taskd.core.tasks.spec import ArraySpec, TaskSpec, TaskState, encode
-from tests.support.core_world import World
+from tests.support.core_simulation import CoreSimulation
 
 
 def submit(
-    world: World, count: int, max_concurrent: int = 0, max_failures: int | None = None, **options: Any
+    simulation: CoreSimulation, count: int, max_concurrent: int = 0, max_failures: int | None = None, **options: Any
 ) -> bytes:  # fmt: skip
     """Submit an array with indexes 1 to `count` and return its ID."""
     spec = TaskSpec(
-        "command", argv=("run", "{}"), submitted_s=world.utc,
+        "command", argv=("run", "{}"), submitted_s=simulation.utc,
         array=ArraySpec(((1, count),), max_concurrent, max_failures), **options,
     )  # fmt: skip
-    array = array_id(world.fresh_id(), world.fresh_id())
-    world.ask(lambda call: ev.Submitted(call, [ev.NewTask(array, spec, encode(spec))]))
+    array = array_id(simulation.fresh_id(), simulation.fresh_id())
+    simulation.request(lambda call: ev.Submitted(call, [ev.NewTask(array, spec, encode(spec))]))
     return array
 
 
-def entries(world: World) -> dict[int, TaskState]:
-    return {array_index_of(id): TaskState(row.state) for id, row in world.hosts[1].rows.items() if is_array_task(id)}
+def array_task_states(simulation: CoreSimulation) -> dict[int, TaskState]:
+    return {
+        array_index_of(id): TaskState(row.state) for id, row in simulation.hosts[1].rows.items() if is_array_task(id)
+    }

@@ -22,7 +22,7 @@ from taskd.scheduler.leader.rejections import GATEWAY_ERRORS_MAX
 from taskd.scheduler.leader.start_backoff import FIRST_PAUSE_S, PAUSE_S_MAX
 from tests.scheduler.arrays import submit
 from tests.scheduler.lab import Lab
-from tests.support.core_world import Host, offer
+from tests.support.core_simulation import Host, offer
 
 
 class ServiceLab(Lab):
@@ -35,29 +35,29 @@ class ServiceLab(Lab):
         self.retry_after_s: float | None = None
         super().__init__(workers, slots=slots)
 
-    def _begin(self, node_id: int, host: Host, begin: fx.LaunchRequest) -> None:
-        if begin.spec.type == "command":
-            super()._begin(node_id, host, begin)
+    def _launch(self, node_id: int, host: Host, launch_request: fx.LaunchRequest) -> None:
+        if launch_request.spec.type == "command":
+            super()._launch(node_id, host, launch_request)
             return
-        self.started.append((node_id, begin))
-        status = int(begin.spec.name) if begin.spec.name else self.status.get(node_id, 200)
+        self.started.append((node_id, launch_request))
+        status = int(launch_request.spec.name) if launch_request.spec.name else self.status.get(node_id, 200)
         outcome = {200: Outcome.OK, 503: Outcome.UNAVAILABLE}.get(status, Outcome.EXCEPTION)
         report = encode(Report(is_unavailable=status in (502, 503), retry_after_s=self.retry_after_s))
-        self.post(node_id, ev.Progressed([], [AttemptEnded(begin.key, outcome, self.utc, self.utc, report)]))
+        self.post(node_id, ev.Progressed([], [AttemptEnded(launch_request.key, outcome, self.utc, self.utc, report)]))
 
     def call(self, count: int = 1, **options: object) -> list[bytes]:
         ids = self.submit(count, "http", **options)
         self.run(0.1)
         return ids
 
-    def failed(self, ids: list[bytes]) -> int:
+    def failed_count(self, ids: list[bytes]) -> int:
         return sum(self.state(task) is TaskState.FAILED for task in ids)
 
-    def have_succeeded(self, ids: list[bytes]) -> bool:
+    def all_succeeded(self, ids: list[bytes]) -> bool:
         return all(self.state(task) is TaskState.SUCCEEDED for task in ids)
 
 
-def lab_whose_first_service_has_broken() -> ServiceLab:
+def lab_with_broken_first_service() -> ServiceLab:
     lab = ServiceLab(2)
     lab.call(20)
     lab.status[11] = 500
@@ -71,64 +71,64 @@ def lab_whose_first_service_has_broken() -> ServiceLab:
 
 
 @pytest.mark.parametrize(("retries", "failed_max"), [(0, 6), (1, 0)])
-def test_a_service_that_breaks_fails_few_of_the_calls_that_were_sent_ahead(retries: int, failed_max: int) -> None:
+def test_broken_service_fails_few_prefetched_calls(retries: int, failed_max: int) -> None:
     lab = ServiceLab(3)
     lab.call(30)
     lab.status[11] = 500
     calls = lab.call(300, retries=retries)
     lab.run(3.0)
     assert all(lab.state(task).is_final for task in calls)
-    assert lab.failed(calls) <= failed_max
+    assert lab.failed_count(calls) <= failed_max
     assert lab.failing() == [11]
 
 
-def test_sequential_calls_of_each_owner_rotate_over_the_workers() -> None:
+def test_sequential_calls_round_robin_over_workers_per_owner() -> None:
     lab = ServiceLab(2)
-    workers = [lab.where(*lab.call(owner=owner))[0] for owner in ("ann", "bob") * 3]
+    workers = [lab.workers_of(*lab.call(owner=owner))[0] for owner in ("ann", "bob") * 3]
     assert workers == [11, 11, 12, 12, 11, 11]
 
 
-def test_rare_calls_are_not_all_probes() -> None:
-    lab = lab_whose_first_service_has_broken()
+def test_infrequent_calls_are_not_all_used_as_probes() -> None:
+    lab = lab_with_broken_first_service()
     calls = []
     for _ in range(SUCCESSES_PER_PROBE):
         lab.run(60.0)
         calls += lab.call()
-    assert lab.failed(calls) == 1
+    assert lab.failed_count(calls) == 1
 
 
-def test_resuming_a_repaired_worker_allows_a_probe_at_once() -> None:
-    lab = lab_whose_first_service_has_broken()
+def test_resuming_worker_allows_immediate_probe() -> None:
+    lab = lab_with_broken_first_service()
     lab.status.clear()
-    lab.ask(lambda call: ev.DrainRequested(call, 11, None))
-    assert (lab.where(*lab.call()), lab.failing()) == ([11], [])
+    lab.request(lambda call: ev.DrainRequested(call, 11, None))
+    assert (lab.workers_of(*lab.call()), lab.failing()) == ([11], [])
 
 
-def test_a_breaker_of_calls_that_are_over_is_not_listed() -> None:
-    lab = lab_whose_first_service_has_broken()
+def test_idle_call_breaker_is_no_longer_listed() -> None:
+    lab = lab_with_broken_first_service()
     lab.run(CALLS_LISTED_S + 1)
     assert lab.failing() == []
 
 
 @pytest.mark.parametrize("status", [500, 502, 503])
-def test_the_calls_of_one_owner_open_no_breaker_for_another(status: int) -> None:
+def test_breakers_are_per_owner(status: int) -> None:
     lab = ServiceLab(2)
     lab.status[11] = status
     for _ in range(FAILURE_THRESHOLD):
         lab.call(owner="ann")
     lab.status.clear()
-    assert [lab.where(*lab.call(owner=owner)) for owner in ("ann", "bob")] == [[12], [11]]
+    assert [lab.workers_of(*lab.call(owner=owner)) for owner in ("ann", "bob")] == [[12], [11]]
 
 
-def test_calls_that_fail_everywhere_are_not_delayed_and_blame_no_worker() -> None:
+def test_calls_failing_everywhere_are_not_delayed_and_eject_no_worker() -> None:
     lab = ServiceLab(3)
     lab.call(30)
-    assert (lab.failed(lab.call(300, name="500")), lab.failing()) == (300, [])
+    assert (lab.failed_count(lab.call(300, name="500")), lab.failing()) == (300, [])
     lab.call()
-    assert {lab.where(task)[0] for task in lab.call(6)} == {11, 12, 13}
+    assert {lab.workers_of(task)[0] for task in lab.call(6)} == {11, 12, 13}
 
 
-def test_a_few_bad_calls_do_not_get_a_healthy_worker_listed() -> None:
+def test_few_bad_calls_do_not_mark_healthy_worker_as_failing() -> None:
     lab = ServiceLab(2)
     for status in ("500", "500", "500", "200", "200"):
         lab.call(name=status)
@@ -136,25 +136,25 @@ def test_a_few_bad_calls_do_not_get_a_healthy_worker_listed() -> None:
     assert not lab.leader.rules.breakers.tripped
 
 
-def test_a_broken_worker_is_ejected_again_after_a_run_of_bad_inputs() -> None:
-    lab = lab_whose_first_service_has_broken()
+def test_broken_worker_is_ejected_again_after_streak_of_bad_inputs() -> None:
+    lab = lab_with_broken_first_service()
     lab.call(50, name="500")
-    assert lab.failed(lab.call(100)) <= FAILURE_THRESHOLD + 1
+    assert lab.failed_count(lab.call(100)) <= FAILURE_THRESHOLD + 1
 
 
-def test_calls_move_to_a_repaired_worker_when_the_other_one_breaks() -> None:
-    lab = lab_whose_first_service_has_broken()
+def test_calls_move_to_repaired_worker_when_the_other_breaks() -> None:
+    lab = lab_with_broken_first_service()
     lab.status = {12: 500}
     calls = [task for _ in range(100) for task in lab.call()]
-    assert lab.failed(calls) <= 10
+    assert lab.failed_count(calls) <= 10
 
 
 @pytest.mark.parametrize("status", ["422", "500", "502"])
 def test_bad_inputs_do_not_delay_calls_while_one_worker_is_full(status: str) -> None:
     lab = ServiceLab(3)
     lab.submit(resources={"cpus": to_milli_units(2)})
-    assert lab.failed(lab.call(40, name=status)) == 40
-    assert lab.have_succeeded(lab.call())
+    assert lab.failed_count(lab.call(40, name=status)) == 40
+    assert lab.all_succeeded(lab.call())
     assert lab.failing() == []
 
 
@@ -165,18 +165,18 @@ def test_bad_inputs_do_not_wait_for_a_reserved_worker() -> None:
     lab.submit(constraints=("node=large",), resources={"cpus": to_milli_units(2)})
     lab.run(1.0)
     assert lab.leader.rules.reservations.by_worker
-    assert lab.failed(lab.call(40, name="500")) == 40
+    assert lab.failed_count(lab.call(40, name="500")) == 40
 
 
 def test_bad_inputs_do_not_wait_for_a_paused_worker() -> None:
     lab = ServiceLab(2)
     lab.status[11] = 503
     lab.call(2)
-    assert lab.failed(lab.call(40, name="500")) == 40
+    assert lab.failed_count(lab.call(40, name="500")) == 40
 
 
 @pytest.mark.parametrize("bad_inputs", range(9, 16))
-def test_a_success_after_a_shared_streak_ejects_no_worker(bad_inputs: int) -> None:
+def test_success_after_shared_failure_streak_ejects_no_worker(bad_inputs: int) -> None:
     lab = ServiceLab(3, slots=1)
     for _ in range(bad_inputs):
         lab.call(name="500")
@@ -184,33 +184,35 @@ def test_a_success_after_a_shared_streak_ejects_no_worker(bad_inputs: int) -> No
     assert not lab.leader.rules.breakers.tripped
 
 
-def test_a_worker_that_joins_a_shared_streak_soon_catches_up() -> None:
+def test_worker_joining_shared_failure_streak_gets_its_share_of_calls() -> None:
     lab = ServiceLab(2, slots=1)
     (training,) = lab.submit()
     lab.call(200, name="500")
-    lab.end(training)
+    lab.exit_task(training)
     before = lab.starts_on(12)
     lab.call(40, name="500")
     assert lab.starts_on(12) - before >= 15
 
 
-def test_a_failing_function_does_not_wait_for_a_worker_that_runs_another_function() -> None:
+def test_failing_function_does_not_wait_for_worker_busy_with_another() -> None:
     lab = Lab(2, slots=1)
     for node_id in (11, 12):
         lab.post(node_id, ev.OfferChanged(replace(offer(1), types=("python",))))
-    lab.work = lambda begin: Outcome.EXCEPTION if begin.spec.name == "typo" else None
+    lab.work = lambda launch_request: Outcome.EXCEPTION if launch_request.spec.name == "typo" else None
     lab.submit(1, "python", name="train")
     typos = lab.submit(20, "python", name="typo")
     lab.run(RECALL_WAITED_S + 1)
     assert {lab.state(task) for task in typos} == {TaskState.FAILED}
-    assert lab.where(*lab.submit(1, "python", name="train")) == [12]
+    assert lab.workers_of(*lab.submit(1, "python", name="train")) == [12]
 
 
-def test_a_function_passes_another_one_from_which_its_worker_is_ejected() -> None:
+def test_worker_ejected_for_one_function_still_runs_another() -> None:
     lab = Lab(2, slots=1)
     for node_id in (11, 12):
         lab.post(node_id, ev.OfferChanged(replace(offer(1), types=("python",))))
-    lab.work = lambda begin: Outcome.EXCEPTION if (lab.started[-1][0], begin.spec.name) == (12, "train") else None
+    lab.work = lambda launch_request: (
+        Outcome.EXCEPTION if (lab.started[-1][0], launch_request.spec.name) == (12, "train") else None
+    )
     lab.submit(20, "python", name="train")
     other = lab.submit(1, "python", name="plot")
     lab.run(0.1)
@@ -220,39 +222,43 @@ def test_a_function_passes_another_one_from_which_its_worker_is_ejected() -> Non
 # -- Sweeps ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_worker_that_breaks_in_a_sweep_is_not_excused_by_the_tasks_that_started_before() -> None:
+def test_earlier_tasks_succeeding_do_not_reset_breaker_of_broken_worker() -> None:
     lab = Lab(2, slots=4)
     array = submit(lab, 60)
-    lab.end_round(took_s=3600.0)
+    lab.finish_round(duration_s=3600.0)
     lab.broken.add(12)
-    lab.finish(array, took_s=3600.0)
+    lab.finish(array, duration_s=3600.0)
     assert lab.record(array).reason == "54 succeeded, 6 failed", "three failures, plus one probe per other running task"
 
 
-def test_failed_probes_do_not_hide_that_long_tasks_succeed_elsewhere() -> None:
+def test_long_tasks_succeeding_elsewhere_are_reported_despite_failed_probes() -> None:
     lab = Lab(2, slots=1)
     submit(lab, 60)
     lab.broken.add(12)
     for _ in range(3):
         lab.run(200.0)
-        lab.end_round(took_s=200.0)
+        lab.finish_round(duration_s=200.0)
     assert [it.succeeds_elsewhere for it in lab.leader.failing_workers.reportable()] == [True]
 
 
 @pytest.mark.parametrize("row", [1, 4, 10, 40])
-def test_a_third_of_bad_inputs_keeps_healthy_workers_busy(row: int) -> None:
+def test_sweep_with_one_third_bad_inputs_keeps_workers_busy(row: int) -> None:
     lab = Lab(2)
-    lab.work = lambda begin: Outcome.EXIT_NONZERO if (array_index_of(begin.key.task_id) - 1) // row % 3 == 1 else None
+    lab.work = lambda launch_request: (
+        Outcome.EXIT_NONZERO if (array_index_of(launch_request.key.task_id) - 1) // row % 3 == 1 else None
+    )
     array = submit(lab, 120)
     for _ in range(22):  # 80 good tasks take 20 rounds.
         lab.run(200.0)
-        lab.end_round(took_s=200.0)
+        lab.finish_round(duration_s=200.0)
     assert lab.record(array).reason == "80 succeeded, 40 failed"
 
 
 def test_bad_inputs_idle_a_worker_for_at_most_a_minute_while_long_tasks_run() -> None:
     lab = Lab(2, slots=1)
-    lab.work = lambda begin: Outcome.EXIT_NONZERO if array_index_of(begin.key.task_id) in (2, 3, 4) else None
+    lab.work = lambda launch_request: (
+        Outcome.EXIT_NONZERO if array_index_of(launch_request.key.task_id) in (2, 3, 4) else None
+    )
     submit(lab, 12)
     lab.run(1.0)
     assert (lab.running(12), lab.failing()) == ([], [12])
@@ -263,22 +269,22 @@ def test_bad_inputs_idle_a_worker_for_at_most_a_minute_while_long_tasks_run() ->
 def test_bad_inputs_delay_a_sweep_only_linearly_while_the_other_worker_is_busy() -> None:
     lab = Lab(2, slots=1)
     lab.submit()
-    lab.work = lambda begin: Outcome.EXIT_NONZERO if array_index_of(begin.key.task_id) <= 9 else None
+    lab.work = lambda launch_request: Outcome.EXIT_NONZERO if array_index_of(launch_request.key.task_id) <= 9 else None
     submit(lab, 12)
     lab.run(6 * PROBE_PAUSE_S_MAX)
     assert lab.running(12)
 
 
-def test_a_worker_that_fails_new_tasks_gets_a_probe_for_each_earlier_task_that_succeeds() -> None:
+def test_broken_worker_gets_one_probe_per_earlier_task_that_succeeds() -> None:
     lab = Lab(2, slots=4)
     submit(lab, 60)
     lab.run(100.0)
     lab.broken.add(12)
     for _ in range(2):
-        lab.end(lab.running(12)[0], took_s=100.0)
+        lab.exit_task(lab.running(12)[0], took_s=100.0)
         lab.run(1.0)
     lab.broken.clear()
-    lab.end(lab.running(12)[0], took_s=100.0)
+    lab.exit_task(lab.running(12)[0], took_s=100.0)
     lab.run(1.0)
     assert len(lab.running(12)) == 2
 
@@ -286,7 +292,7 @@ def test_a_worker_that_fails_new_tasks_gets_a_probe_for_each_earlier_task_that_s
 # -- Unavailable services ----------------------------------------------------------------------------------------------
 
 
-def test_nine_minutes_of_503_fail_no_call_and_make_few_requests() -> None:
+def test_nine_minutes_of_503_fail_no_call_and_are_rate_limited() -> None:
     lab = ServiceLab(2)
     lab.call(20)
     lab.status = {11: 503, 12: 503}
@@ -295,10 +301,10 @@ def test_nine_minutes_of_503_fail_no_call_and_make_few_requests() -> None:
     assert len(lab.started) < 1.5 * UNAVAILABLE_S_MAX, "expected about one request per second"
     lab.status.clear()
     lab.run(2 * PAUSE_S_MAX)
-    assert lab.have_succeeded(calls)
+    assert lab.all_succeeded(calls)
 
 
-def test_a_503_is_a_failure_after_ten_minutes_also_under_a_new_leader() -> None:
+def test_503_becomes_failure_after_ten_minutes_across_leader_restart() -> None:
     lab = ServiceLab(1)
     lab.status[11] = 503
     (call,) = lab.call()
@@ -311,13 +317,13 @@ def test_a_503_is_a_failure_after_ten_minutes_also_under_a_new_leader() -> None:
     assert len(lab.outcomes(call)) < 30
 
 
-def test_a_503_fails_a_call_that_must_not_run_twice() -> None:
+def test_503_fails_call_that_must_not_run_twice() -> None:
     lab = ServiceLab(2)
     lab.status[11] = 503
     assert lab.outcomes(*lab.call(on_lost="fail")) == [Outcome.EXCEPTION]
 
 
-def test_retry_after_delays_only_its_own_call() -> None:
+def test_retry_after_delays_only_the_affected_call() -> None:
     lab = ServiceLab(1)
     lab.status[11] = 503
     lab.retry_after_s = 100.0
@@ -325,38 +331,38 @@ def test_retry_after_delays_only_its_own_call() -> None:
     lab.status.clear()
     others = lab.call(10)
     lab.run(FIRST_PAUSE_S + 1)
-    assert lab.have_succeeded(others)
+    assert lab.all_succeeded(others)
     lab.run(95.0)
-    assert lab.why(delayed).text == "attempt 1 got a 503 response, which uses no retry; it will be tried again"
+    assert lab.wait_reason(delayed).text == "attempt 1 got a 503 response, which uses no retry; it will be tried again"
     lab.run(5.0)
-    assert lab.have_succeeded([delayed])
+    assert lab.all_succeeded([delayed])
 
 
-def test_a_call_returns_to_its_worker_soon_after_a_brief_503() -> None:
+def test_call_is_retried_on_same_worker_soon_after_brief_503() -> None:
     lab = ServiceLab(2, slots=1)
     lab.submit()  # keeps the other worker busy
     lab.status[12] = 503
     calls = lab.call()
     lab.status.clear()
     lab.run(FIRST_PAUSE_S + 1)
-    assert lab.have_succeeded(calls)
+    assert lab.all_succeeded(calls)
 
 
-def test_retry_after_ends_with_the_ten_minutes() -> None:
+def test_retry_after_is_capped_at_ten_minutes() -> None:
     lab = ServiceLab(2)
     lab.status[11] = 503
     lab.retry_after_s = 86_400.0
     calls = lab.call()
     lab.run(UNAVAILABLE_S_MAX)
-    assert lab.have_succeeded(calls)
+    assert lab.all_succeeded(calls)
 
 
-def test_inputs_that_always_get_503_do_not_take_all_probes() -> None:
+def test_inputs_that_always_get_503_do_not_starve_other_calls() -> None:
     lab = ServiceLab(1)
     lab.call(3, name="503")
     calls = lab.call(5)
     lab.run(10.0)
-    assert lab.have_succeeded(calls)
+    assert lab.all_succeeded(calls)
 
 
 def test_502_from_the_only_service_does_not_fail_the_whole_queue() -> None:
@@ -368,11 +374,11 @@ def test_502_from_the_only_service_does_not_fail_the_whole_queue() -> None:
     lab.status.clear()
     lab.run(PAUSE_S_MAX + 1)
     assert all(lab.state(task).is_final for task in calls)
-    assert lab.failed(calls) <= GATEWAY_ERRORS_MAX + 7
+    assert lab.failed_count(calls) <= GATEWAY_ERRORS_MAX + 7
 
 
-def test_occasional_502s_pause_no_instance() -> None:
+def test_occasional_502s_do_not_pause_instance() -> None:
     lab = ServiceLab(1)
     for _ in range(3):
-        assert lab.failed(lab.call(GATEWAY_ERRORS_MAX - 1, name="502")) == GATEWAY_ERRORS_MAX - 1
-        assert lab.have_succeeded(lab.call())
+        assert lab.failed_count(lab.call(GATEWAY_ERRORS_MAX - 1, name="502")) == GATEWAY_ERRORS_MAX - 1
+        assert lab.all_succeeded(lab.call())

@@ -58,7 +58,7 @@ def test_counts_are_exact_and_quantiles_within_five_percent(calls: list[tuple[fl
         assert summary.p95_s == pytest.approx(durations_s[ceil(0.95 * len(recent)) - 1], rel=0.05)
 
 
-def test_failures_and_types_leave_the_window() -> None:
+def test_failures_and_types_expire_from_window() -> None:
     recorder = CallRecorder()
     recorder.record(0.0, outcome=Outcome.TIMEOUT)
     for now, count in ((WINDOW_S - 1, 1), (WINDOW_S, 0)):
@@ -67,20 +67,20 @@ def test_failures_and_types_leave_the_window() -> None:
         assert len(summary.failed_tasks) == len(recorder.history.types(now)) == count
 
 
-def test_an_interrupted_attempt_is_no_call() -> None:
+def test_preempted_attempt_is_not_counted() -> None:
     recorder = CallRecorder()
     recorder.record(0.0, outcome=Outcome.PREEMPTED)
     assert recorder.count("mail", 0.0) == 0
 
 
-def test_the_last_call_of_a_deregistered_instance_counts_for_it() -> None:
+def test_last_call_is_attributed_to_deregistered_instance() -> None:
     recorder = CallRecorder()
     recorder.offer()
     recorder.record(0.0)
     assert (recorder.count((11, "shop"), 0.0), recorder.count((11, ""), 0.0)) == (1, 0)
 
 
-def test_series_beyond_the_bound_are_unknown_until_others_expire(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_series_over_limit_are_not_tracked_until_others_expire(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(call_history, "SERIES_MAX", 2)
     recorder = CallRecorder()
     recorder.record(0.0)

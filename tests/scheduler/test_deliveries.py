@@ -26,76 +26,76 @@ class FileLab(Lab):
         self.report(task_id, AttemptProgress(None, "sends", "sending_results", is_store_full=is_store_full))
 
     def sweep(self, count: int, max_concurrent: int = 0) -> list[bytes]:
-        archives = {f"{number:064x}": {str(number): 0} for number in range(1, count + 1)}
-        entries = ArraySpec(((1, count),), max_concurrent, send=("{#}",), archives=archives)
-        spec = TaskSpec("command", owner="ann", argv=("true",), submitted_s=self.utc, array=entries, files=FETCH)
+        archives = {f"{index:064x}": {str(index): 0} for index in range(1, count + 1)}
+        array_spec = ArraySpec(((1, count),), max_concurrent, send=("{#}",), archives=archives)
+        spec = TaskSpec("command", owner="ann", argv=("true",), submitted_s=self.utc, array=array_spec, files=FETCH)
         array = array_id(self.fresh_id(), bytes(range(16)))
-        self.ask(lambda call: ev.Submitted(call, [ev.NewTask(array, spec, encode(spec))]))
+        self.request(lambda call: ev.Submitted(call, [ev.NewTask(array, spec, encode(spec))]))
         self.run(1.0)
-        return [array_task_id(array, number) for number in range(1, count + 1)]
+        return [array_task_id(array, index) for index in range(1, count + 1)]
 
 
 @pytest.mark.parametrize("options", [{}, {"resources": {"cpus": to_milli_units(1)}}, {"exclusive": True}])
-def test_a_delivery_frees_its_slot_up_to_the_bound_of_its_owner(options: dict[str, Any]) -> None:
+def test_delivery_frees_slot_up_to_per_owner_limit(options: dict[str, Any]) -> None:
     lab = FileLab(1, slots=1)
     first, second, third, _ = lab.submit(4, files=FETCH, **options)
     lab.deliver(first)
     lab.deliver(second)
-    assert (lab.running(11), lab.why(third).reason) == ([first, second], "Deliveries")
-    lab.end(first, took_s=5.0)
-    lab.end(second, took_s=5.0)
+    assert (lab.running(11), lab.wait_reason(third).reason) == ([first, second], "Deliveries")
+    lab.exit_task(first, took_s=5.0)
+    lab.exit_task(second, took_s=5.0)
     assert lab.running(11) == [third]
 
 
-def test_limits_and_dependencies_wait_until_the_files_are_stored() -> None:
+def test_limits_and_dependents_wait_until_results_are_stored() -> None:
     lab = FileLab(1, slots=4)
     first, _ = lab.submit(2, files=FETCH, limits={"licence": 1})
     lab.submit(after=(Condition(first),))
-    entry, _ = lab.sweep(2, max_concurrent=1)
+    array_task, _ = lab.sweep(2, max_concurrent=1)
     lab.deliver(first)
-    lab.deliver(entry)
-    assert lab.running(11) == [first, entry]
-    lab.end(first, took_s=5.0)
+    lab.deliver(array_task)
+    assert lab.running(11) == [first, array_task]
+    lab.exit_task(first, took_s=5.0)
     assert len(lab.running(11)) == 3
 
 
-def test_results_without_room_stop_only_tasks_of_their_owner_that_return_files() -> None:
+def test_full_file_store_blocks_only_owner_tasks_that_fetch_files() -> None:
     lab = FileLab(1, slots=2)
     first, second = lab.submit(2, owner="ann", files=FETCH, resources={"cpus": to_milli_units(2)})
     lab.deliver(first, is_store_full=True)
     others = [*lab.submit(owner="ann"), *lab.submit(owner="bob", files=FETCH)]
     lab.run(5.0)
     others += lab.submit(owner="bob")
-    lab.end(others.pop(0), took_s=5.0)
+    lab.exit_task(others.pop(0), took_s=5.0)
     assert lab.running(11) == [first, *others]  # No worker is reserved for Ann's large task.
     for task_id in others:
-        lab.end(task_id, took_s=5.0)
-    assert "taskd clean" in lab.why(second).text
+        lab.exit_task(task_id, took_s=5.0)
+    assert "taskd clean" in lab.wait_reason(second).text
     lab.deliver(first)
     lab.run(1.5)
     assert lab.running(11) == [first, second]
 
 
-def test_short_tasks_with_slow_results_are_not_sent_in_advance() -> None:
+def test_short_tasks_with_slow_uploads_are_not_prefetched() -> None:
     lab = FileLab(1, slots=1)
     for task_id in lab.submit(6, files=FETCH):
         lab.deliver(task_id)
-        lab.end(task_id, took_s=0.01)
+        lab.exit_task(task_id, took_s=0.01)
         assert len(lab.leader.registry.get_or_add(11).assigned) <= 1
 
 
-def test_a_worker_gets_the_entry_whose_input_it_has_and_no_other_turn_changes() -> None:
+def test_worker_gets_array_task_with_prefetched_input_without_breaking_fairness() -> None:
     lab = FileLab(2, slots=1)
-    entries = lab.sweep(20)
-    lab.report(entries[0], None)
-    lab.report(entries[1], None)
-    (bobs,) = lab.submit(owner="bob")
-    lab.end(entries[1], took_s=5.0)
-    assert lab.running(12) == [bobs]
-    lab.end(bobs, took_s=5.0)
-    assert lab.running(12) == [entries[3]]
+    array_tasks = lab.sweep(20)
+    lab.report(array_tasks[0], None)
+    lab.report(array_tasks[1], None)
+    (bobs_task,) = lab.submit(owner="bob")
+    lab.exit_task(array_tasks[1], took_s=5.0)
+    assert lab.running(12) == [bobs_task]
+    lab.exit_task(bobs_task, took_s=5.0)
+    assert lab.running(12) == [array_tasks[3]]
     for _ in range(6):  # The third array task does not wait indefinitely for the slow worker.
         (current,) = lab.running(12)
         lab.report(current, None)
-        lab.end(current, took_s=5.0)
-    assert lab.state(entries[2]) is not TaskState.QUEUED
+        lab.exit_task(current, took_s=5.0)
+    assert lab.state(array_tasks[2]) is not TaskState.QUEUED

@@ -18,7 +18,7 @@ def test_each_flap_doubles_the_wait(times: int, wait_s: float) -> None:
     assert flaps.leadership_delay_s(8, float(times), 10.0) == 10.0
 
 
-def test_flaps_are_forgotten_after_an_hour() -> None:
+def test_flaps_expire_after_an_hour() -> None:
     flaps = FlapDetector()
     flaps.record_disconnect(7, 0.0)
     flaps.record_disconnect(7, 1.0)
@@ -28,7 +28,7 @@ def test_flaps_are_forgotten_after_an_hour() -> None:
     assert flaps.leadership_delay_s(7, 2 * HISTORY_S, 10.0) == 10.0
 
 
-def test_a_long_or_zero_configured_wait_is_not_changed() -> None:
+def test_long_or_zero_configured_wait_is_unchanged() -> None:
     flaps = FlapDetector()
     for _ in range(5):
         flaps.record_disconnect(7, 0.0)
@@ -36,7 +36,7 @@ def test_a_long_or_zero_configured_wait_is_not_changed() -> None:
     assert flaps.leadership_delay_s(7, 1.0, 0.0) == 0.0
 
 
-def test_a_peer_flaps_after_many_losses_until_it_is_steady() -> None:
+def test_peer_is_flapping_after_many_disconnects_until_stable() -> None:
     flaps = FlapDetector()
     for now in (0.0, 12.0, 24.0, 36.0):
         flaps.record_disconnect(7, now)

@@ -11,144 +11,154 @@ from taskd.core.tasks.arrays import array_task_id
 from taskd.core.tasks.history import HAS_FILES
 from taskd.core.tasks.spec import FilesSpec, LeftoverFiles, Outcome, Report, ReturnedFiles
 from taskd.scheduler.leader import history_review, purge
-from tests.support.core_world import World
+from tests.support.core_simulation import CoreSimulation
 
 AGE_S = 100.0
 YEAR_S = 1000.0
-LATE_S = 80.0  # Timestamping, reviews and purges all run periodically.
+SLACK_S = 80.0  # Timestamping, reviews and purges all run periodically.
 ROWS_MAX = 10
 SETTINGS = SchedulerSettings(finished_age_max_s=AGE_S, history_age_max_s=YEAR_S, history_rows_max=ROWS_MAX)
 RETURNED = Report(files=ReturnedFiles("0" * 64, 1, 1))
-LEFT = Report(leftover=LeftoverFiles(1, 1, 1, is_significant=False))
+LEFTOVER = Report(leftover=LeftoverFiles(1, 1, 1, is_significant=False))
 
 
 @pytest.fixture
-def world() -> World:
-    return World().cluster(settings=SETTINGS)
+def simulation() -> CoreSimulation:
+    return CoreSimulation().cluster(settings=SETTINGS)
 
 
-def finished(world: World, report: Report = RETURNED, took_s: float = 0.0, **options: object) -> bytes:
-    (task,) = world.submit(**options)
-    world.end(task, took_s=took_s, report=report)
+def finished_task(
+    simulation: CoreSimulation, report: Report = RETURNED, took_s: float = 0.0, **options: object
+) -> bytes:
+    (task,) = simulation.submit(**options)
+    simulation.exit_task(task, took_s=took_s, report=report)
     return task
 
 
-def finished_sweep(world: World, count: int, last: Report = RETURNED, **options: object) -> set[bytes]:
+def finished_sweep(simulation: CoreSimulation, count: int, last: Report = RETURNED, **options: object) -> set[bytes]:
     """Run an array to completion and return its ID and those of its tasks. Only the last task has a report."""
-    array = world.submit_array(count, **options)
-    entries = [array_task_id(array, number) for number in range(1, count + 1)]
-    for entry in entries:
-        world.end(entry, report=last if entry == entries[-1] else None)
-    return {array, *entries}
+    array = simulation.submit_array(count, **options)
+    array_tasks = [array_task_id(array, index) for index in range(1, count + 1)]
+    for array_task in array_tasks:
+        simulation.exit_task(array_task, report=last if array_task == array_tasks[-1] else None)
+    return {array, *array_tasks}
 
 
-def listed(world: World, node_id: int = 1) -> set[bytes]:
-    return set(world.hosts[node_id].rows)
+def stored_ids(simulation: CoreSimulation, node_id: int = 1) -> set[bytes]:
+    return set(simulation.hosts[node_id].rows)
 
 
-def test_commands_with_files_or_a_minute_of_work_stay_for_a_year(world: World) -> None:
-    notable = {finished(world), finished(world, LEFT), finished(world, Report(), 60.0), *finished_sweep(world, 3, LEFT)}
-    finished(world, Report(), 59.0)
-    finished(world, Report(), 600.0, type="http")
-    finished(world, took_s=600.0, is_from_schedule=True)
-    finished_sweep(world, 2, Report())
-    finished_sweep(world, 2, is_from_schedule=True)
-    world.run(AGE_S + LATE_S)
-    assert listed(world) == notable
-    world.run(YEAR_S - AGE_S - LATE_S)
-    assert listed(world) == notable
-    world.run(AGE_S + LATE_S)
-    assert listed(world) == set()
+def test_commands_with_files_or_a_minute_of_runtime_are_retained_for_a_year(simulation: CoreSimulation) -> None:
+    retained = {
+        finished_task(simulation),
+        finished_task(simulation, LEFTOVER),
+        finished_task(simulation, Report(), 60.0),
+        *finished_sweep(simulation, 3, LEFTOVER),
+    }
+    finished_task(simulation, Report(), 59.0)
+    finished_task(simulation, Report(), 600.0, type="http")
+    finished_task(simulation, took_s=600.0, is_from_schedule=True)
+    finished_sweep(simulation, 2, Report())
+    finished_sweep(simulation, 2, is_from_schedule=True)
+    simulation.run(AGE_S + SLACK_S)
+    assert stored_ids(simulation) == retained
+    simulation.run(YEAR_S - AGE_S - SLACK_S)
+    assert stored_ids(simulation) == retained
+    simulation.run(AGE_S + SLACK_S)
+    assert stored_ids(simulation) == set()
 
 
-def test_a_name_does_not_fall_back_on_an_older_result(world: World) -> None:
-    both = {finished(world, report, name="model", files=FilesSpec(fetch=("out",))) for report in (RETURNED, Report())}
-    world.run(3 * AGE_S)
-    assert listed(world) == both
+def test_newer_task_with_same_name_is_retained_with_older_result(simulation: CoreSimulation) -> None:
+    both = {
+        finished_task(simulation, report, name="model", files=FilesSpec(fetch=("out",)))
+        for report in (RETURNED, Report())
+    }
+    simulation.run(3 * AGE_S)
+    assert stored_ids(simulation) == both
 
 
-def test_a_clock_that_is_years_ahead_does_not_shorten_the_year(world: World) -> None:
-    task = finished(world)
-    world.post(1, ev.ClockRead(world.utc_offset_s + 1000 * YEAR_S))
-    world.run(YEAR_S)
-    assert listed(world) == {task}
+def test_forward_clock_jump_does_not_shorten_retention(simulation: CoreSimulation) -> None:
+    task = finished_task(simulation)
+    simulation.post(1, ev.ClockRead(simulation.utc_offset_s + 1000 * YEAR_S))
+    simulation.run(YEAR_S)
+    assert stored_ids(simulation) == {task}
 
 
-def test_each_owner_keeps_the_newest_rows_and_only_whole_sweeps(world: World) -> None:
-    of_bob = finished(world, owner="bob")
-    finished(world)
-    single = finished(world)
-    finished_sweep(world, 3)
-    newest = finished_sweep(world, ROWS_MAX - 2)
-    finished_sweep(world, ROWS_MAX)  # Exceeds the quota by itself, so it displaces nothing.
-    everything = listed(world)
-    world.run(AGE_S)
-    assert listed(world) == everything
-    world.run(AGE_S + LATE_S)
-    assert listed(world) == {of_bob, single, *newest}
+def test_owner_quota_retains_newest_rows_and_only_whole_sweeps(simulation: CoreSimulation) -> None:
+    bobs_task = finished_task(simulation, owner="bob")
+    finished_task(simulation)
+    single = finished_task(simulation)
+    finished_sweep(simulation, 3)
+    newest = finished_sweep(simulation, ROWS_MAX - 2)
+    finished_sweep(simulation, ROWS_MAX)  # Exceeds the quota by itself, so it displaces nothing.
+    everything = stored_ids(simulation)
+    simulation.run(AGE_S)
+    assert stored_ids(simulation) == everything
+    simulation.run(AGE_S + SLACK_S)
+    assert stored_ids(simulation) == {bobs_task, single, *newest}
 
 
 @pytest.mark.parametrize("sweeps_in_a_step", [1, 2, 3])
-def test_the_same_sweeps_stay_if_they_are_judged_in_several_steps(
-    world: World, monkeypatch: pytest.MonkeyPatch, sweeps_in_a_step: int
+def test_retained_sweeps_do_not_depend_on_review_batch_size(
+    simulation: CoreSimulation, monkeypatch: pytest.MonkeyPatch, sweeps_in_a_step: int
 ) -> None:
     monkeypatch.setattr(history_review, "BATCH_ROWS", sweeps_in_a_step)
     monkeypatch.setattr(purge, "ARRAYS_MAX", sweeps_in_a_step)
-    notable = []
+    retained = []
     for _ in range(5):
-        notable.append(finished_sweep(world, 2))
-        finished_sweep(world, 2, Report())
-    world.run(2 * AGE_S + LATE_S)
-    assert listed(world) == set().union(*notable[-3:]), "three sweeps of three rows fit into ROWS_MAX"
+        retained.append(finished_sweep(simulation, 2))
+        finished_sweep(simulation, 2, Report())
+    simulation.run(2 * AGE_S + SLACK_S)
+    assert stored_ids(simulation) == set().union(*retained[-3:]), "three sweeps of three rows fit into ROWS_MAX"
 
 
-def test_tasks_from_a_worker_key_share_the_count_of_their_owner(world: World) -> None:
+def test_tasks_submitted_with_worker_key_count_against_owner_quota(simulation: CoreSimulation) -> None:
     """A known limitation: see docs/explanation/security.md."""
-    finished(world, owner="bob", origin="scheduler")
-    in_his_name = finished_sweep(world, ROWS_MAX - 1, owner="bob", origin="worker")
-    world.run(2 * AGE_S + LATE_S)
-    assert listed(world) == in_his_name
+    finished_task(simulation, owner="bob", origin="scheduler")
+    submitted_as_bob = finished_sweep(simulation, ROWS_MAX - 1, owner="bob", origin="worker")
+    simulation.run(2 * AGE_S + SLACK_S)
+    assert stored_ids(simulation) == submitted_as_bob
 
 
-def test_tasks_without_files_do_not_displace_a_result(world: World) -> None:
-    with_files = finished(world)
-    long = [finished(world, Report(), 60.0) for _ in range(ROWS_MAX)]
-    world.run(2 * AGE_S + LATE_S)
-    assert listed(world) == {with_files, *long[1:]}
+def test_tasks_without_files_do_not_displace_task_with_files(simulation: CoreSimulation) -> None:
+    with_files = finished_task(simulation)
+    long = [finished_task(simulation, Report(), 60.0) for _ in range(ROWS_MAX)]
+    simulation.run(2 * AGE_S + SLACK_S)
+    assert stored_ids(simulation) == {with_files, *long[1:]}
 
 
-def test_a_cancelled_sweep_counts_with_the_rows_that_it_has(world: World) -> None:
-    array = world.submit_array(1000, max_concurrent=1)
-    world.end(array_task_id(array, 1), report=RETURNED)
-    world.cancel(array)
-    world.end(array_task_id(array, 2), Outcome.SIGNAL)
-    world.run(4 * AGE_S)
-    assert array_task_id(array, 1) in listed(world)
+def test_cancelled_sweep_counts_only_materialized_rows(simulation: CoreSimulation) -> None:
+    array = simulation.submit_array(1000, max_concurrent=1)
+    simulation.exit_task(array_task_id(array, 1), report=RETURNED)
+    simulation.cancel(array)
+    simulation.exit_task(array_task_id(array, 2), Outcome.SIGNAL)
+    simulation.run(4 * AGE_S)
+    assert array_task_id(array, 1) in stored_ids(simulation)
 
 
-def test_an_old_task_records_its_retry_which_stays_too(world: World) -> None:
-    task = finished(world)
-    world.run(3 * AGE_S)
-    retry = finished(world, Report(), retry_of=task)
-    world.run(3 * AGE_S)
-    assert (listed(world), world.hosts[1].rows[task].retried_as) == ({task, retry}, retry)
+def test_retry_of_old_task_is_linked_and_retained(simulation: CoreSimulation) -> None:
+    task = finished_task(simulation)
+    simulation.run(3 * AGE_S)
+    retry = finished_task(simulation, Report(), retry_of=task)
+    simulation.run(3 * AGE_S)
+    assert (stored_ids(simulation), simulation.hosts[1].rows[task].retried_as) == ({task, retry}, retry)
 
 
-def test_a_notable_retry_keeps_its_whole_sweep_and_goes_with_it(world: World) -> None:
-    first = finished_sweep(world, 3, Report())
-    retry = finished_sweep(world, 1, retry_of=min(first))
-    world.run(YEAR_S)
-    assert listed(world) == first | retry
-    world.run(AGE_S + LATE_S)
-    assert listed(world) == set()
+def test_retained_retry_keeps_original_sweep_until_both_expire(simulation: CoreSimulation) -> None:
+    first = finished_sweep(simulation, 3, Report())
+    retry = finished_sweep(simulation, 1, retry_of=min(first))
+    simulation.run(YEAR_S)
+    assert stored_ids(simulation) == first | retry
+    simulation.run(AGE_S + SLACK_S)
+    assert stored_ids(simulation) == set()
 
 
-def test_the_history_is_read_once_a_day(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World().cluster()
+def test_history_is_scanned_once_a_day(monkeypatch: pytest.MonkeyPatch) -> None:
+    simulation = CoreSimulation().cluster()
     reads: list[fx.Read] = []
-    read = world.hosts[1].read
-    monkeypatch.setattr(world.hosts[1], "read", lambda effect: reads.append(effect) or read(effect))
+    read = simulation.hosts[1].read
+    monkeypatch.setattr(simulation.hosts[1], "read", lambda effect: reads.append(effect) or read(effect))
     for _ in range(48):
-        world.leap(3600.0)
+        simulation.leap(3600.0)
     assert sum(isinstance(it, fx.ReadRetained) and it.notability == HAS_FILES for it in reads) == 2
     assert sum(isinstance(it, fx.ReadExpired) and not it.after for it in reads) == 2

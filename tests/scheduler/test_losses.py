@@ -6,7 +6,7 @@ import pytest
 
 from taskd.core.tasks.retry import LOSSES_MAX
 from taskd.core.tasks.spec import Outcome, TaskState
-from tests.support.core_world import World
+from tests.support.core_simulation import CoreSimulation
 
 
 @pytest.mark.parametrize(
@@ -19,23 +19,23 @@ from tests.support.core_world import World
         pytest.param([500] * 3, 400, id="the grace period is not run time"),
     ],
 )
-def test_the_last_of_these_losses_fails_the_task(runs_s: list[int], down_s: int) -> None:
-    world = World().cluster()
-    (task,) = world.submit()
+def test_task_fails_after_too_many_worker_losses(runs_s: list[int], down_s: int) -> None:
+    simulation = CoreSimulation().cluster()
+    (task,) = simulation.submit()
     for run_s in runs_s:
-        world.run(run_s)
-        world.crash(11)
-        world.run(down_s)
-        world.restart(11)
-    assert (world.state(task), world.outcomes(task)) == (TaskState.FAILED, [Outcome.LOST] * len(runs_s))
+        simulation.run(run_s)
+        simulation.crash(11)
+        simulation.run(down_s)
+        simulation.restart(11)
+    assert (simulation.state(task), simulation.outcomes(task)) == (TaskState.FAILED, [Outcome.LOST] * len(runs_s))
 
 
-def test_a_short_cut_does_not_end_the_run_time() -> None:
-    world = World().cluster()
-    (task,) = world.submit()
-    world.cut(1, 11)
-    world.connect(1, 11)
-    world.run(610)
-    world.crash(11)
-    world.restart(11)
-    assert world.record(task).attempts[0].has_run_long
+def test_brief_partition_does_not_reset_run_time() -> None:
+    simulation = CoreSimulation().cluster()
+    (task,) = simulation.submit()
+    simulation.cut(1, 11)
+    simulation.connect(1, 11)
+    simulation.run(610)
+    simulation.crash(11)
+    simulation.restart(11)
+    assert simulation.record(task).attempts[0].has_run_long

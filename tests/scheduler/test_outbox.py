@@ -28,7 +28,7 @@ def reply(number: int) -> fx.Reply:
     return fx.Reply(number, None, promises_durability=True)
 
 
-def leading() -> Outbox:
+def leader_outbox() -> Outbox:
     """Return an outbox whose first commit of TERM is durable."""
     outbox = Outbox()
     outbox.begin_term(TERM)
@@ -42,24 +42,24 @@ def only_commit(effects: list[fx.Effect]) -> fx.Commit:
     return commit
 
 
-def test_without_rows_nothing_waits() -> None:
+def test_effect_without_pending_rows_is_released_immediately() -> None:
     outbox = Outbox()
     outbox.after_durable(reply(1))
-    assert answers(outbox.release()) == [(1, "local")]
+    assert replies(outbox.release()) == [(1, "local")]
     assert outbox.release() == []
     assert outbox.is_idle
 
 
 @given(st.lists(st.sampled_from(("row", "effect", "release", "committed")), max_size=60))
-def test_an_effect_leaves_in_order_and_when_all_earlier_rows_are_durable(operations: list[str]) -> None:
+def test_effects_are_released_in_order_after_earlier_rows_are_durable(operations: list[str]) -> None:
     outbox = Outbox()
-    asked: list[tuple[int, set[int]]] = []  # effects in submission order, each with the rows written before it
+    queued_effects: list[tuple[int, set[int]]] = []  # effects in submission order, each with the rows written before it
     rows: set[int] = set()
     durable: set[int] = set()
     in_flight: fx.Commit | None = None
-    left: list[int] = []
+    released: list[int] = []
 
-    def carry_out(effects: list[fx.Effect]) -> None:
+    def apply_effects(effects: list[fx.Effect]) -> None:
         nonlocal in_flight
         for effect in effects:
             if isinstance(effect, fx.Commit):
@@ -67,60 +67,60 @@ def test_an_effect_leaves_in_order_and_when_all_earlier_rows_are_durable(operati
                 in_flight = effect
             else:
                 assert isinstance(effect, fx.Reply)
-                assert asked[effect.call][1] <= durable
-                left.append(effect.call)
+                assert queued_effects[effect.call][1] <= durable
+                released.append(effect.call)
 
     def commit() -> None:
         nonlocal in_flight
         if in_flight is not None:
             durable.update(int(row.name) for row in in_flight.metadata)
             seq, in_flight = in_flight.seq, None
-            carry_out(outbox.on_committed(seq))
+            apply_effects(outbox.on_committed(seq))
 
     for number, operation in enumerate(operations):
         if operation == "row":
             rows.add(number)
             outbox.write_metadata(node(number))
         elif operation == "effect":
-            outbox.after_durable(reply(len(asked)))
-            asked.append((number, set(rows)))
+            outbox.after_durable(reply(len(queued_effects)))
+            queued_effects.append((number, set(rows)))
         elif operation == "release":
-            carry_out(outbox.release())
+            apply_effects(outbox.release())
         else:
             commit()
-    while not outbox.is_idle or len(left) < len(asked):
-        carry_out(outbox.release())
+    while not outbox.is_idle or len(released) < len(queued_effects):
+        apply_effects(outbox.release())
         commit()
-    assert left == list(range(len(asked)))
+    assert released == list(range(len(queued_effects)))
     assert durable == rows
 
 
-def test_a_commit_carries_the_state_as_it_is_when_it_leaves() -> None:
+def test_commit_contains_task_state_at_release_time() -> None:
     outbox = Outbox()
     outbox.begin_term(TERM)
-    it = task()
-    outbox.insert(it)
-    it.move(TaskState.CANCELLED, 7.0)
-    outbox.update(it)
+    queued_task = task()
+    outbox.insert(queued_task)
+    queued_task.move(TaskState.CANCELLED, 7.0)
+    outbox.update(queued_task)
     commit = only_commit(outbox.release())
     assert (commit.term, [row.state for row in commit.inserted], commit.updated) == (TERM, [TaskState.CANCELLED], [])
     assert (commit.inserted[0].epoch, commit.inserted[0].lsn) == (4, 1)
 
 
-def test_a_task_changed_twice_is_written_once_and_later_changes_later() -> None:
-    outbox = leading()
-    it = task()
-    outbox.update(it)
-    outbox.update(it)
+def test_updates_are_coalesced_within_a_commit() -> None:
+    outbox = leader_outbox()
+    queued_task = task()
+    outbox.update(queued_task)
+    outbox.update(queued_task)
     assert len(only_commit(outbox.release()).updated) == 1
-    outbox.update(it)
+    outbox.update(queued_task)
     assert outbox.release() == []
     (announce,) = outbox.on_committed(2)
     assert isinstance(announce, fx.Announce)
     assert len(only_commit(outbox.release()).updated) == 1
 
 
-def test_commits_are_numbered_from_the_start_in_each_term() -> None:
+def test_lsn_restarts_in_each_term() -> None:
     outbox = Outbox()
     outbox.begin_term(TERM)
     assert (outbox.term, outbox.lsn) == (TERM, 1)
@@ -132,18 +132,18 @@ def test_commits_are_numbered_from_the_start_in_each_term() -> None:
     assert only_commit(outbox.release()).seq == seq + 1
 
 
-def test_a_task_is_known_until_its_row_is_durable() -> None:
-    outbox = leading()
-    it = task()
-    outbox.insert(it)
-    assert it.id in outbox
+def test_outbox_contains_task_until_row_is_durable() -> None:
+    outbox = leader_outbox()
+    queued_task = task()
+    outbox.insert(queued_task)
+    assert queued_task.id in outbox
     outbox.release()
-    assert it.id in outbox
+    assert queued_task.id in outbox
     outbox.on_committed(2)
-    assert it.id not in outbox
+    assert queued_task.id not in outbox
 
 
-def test_the_term_of_another_leader_is_written_without_a_commit_id() -> None:
+def test_term_of_another_leader_is_written_without_commit_id() -> None:
     outbox = Outbox()
     outbox.write_greatest_term(TERM)
     assert not outbox.is_idle
@@ -153,8 +153,8 @@ def test_the_term_of_another_leader_is_written_without_a_commit_id() -> None:
     assert outbox.lsn == 0
 
 
-def test_drop_returns_pending_effects_and_releases_no_more() -> None:
-    outbox = leading()
+def test_failed_commit_returns_pending_effects_and_stops_releasing() -> None:
+    outbox = leader_outbox()
     outbox.insert(task())
     outbox.after_durable(reply(1))
     outbox.release()
@@ -167,100 +167,100 @@ def test_drop_returns_pending_effects_and_releases_no_more() -> None:
     assert outbox.release() == []
 
 
-def test_a_change_carries_the_last_report_only_in_a_final_state() -> None:
-    outbox = leading()
-    it = task()
-    it.move(TaskState.ASSIGNED, 6.0)
+def test_change_includes_last_report_only_in_final_state() -> None:
+    outbox = leader_outbox()
+    queued_task = task()
+    queued_task.move(TaskState.ASSIGNED, 6.0)
     attempt = Attempt(1, TERM, 1, 11, 6.0, outcome=Outcome.EXCEPTION, report=b"report", reason="why")
-    it.record.attempts.append(attempt)
+    queued_task.record.attempts.append(attempt)
     for state, report in ((TaskState.RETRYING, b""), (TaskState.QUEUED, b""), (TaskState.CANCELLED, b"report")):
-        it.move(state, 7.0)
-        outbox.update(it)
+        queued_task.move(state, 7.0)
+        outbox.update(queued_task)
         commit = only_commit(outbox.release())
         (announce,) = outbox.on_committed(commit.seq)
-        assert announce == fx.Announce([fx.Change(it.id, state, 7.0, 1, 11, report, "why", commit.commit_id)])
+        assert announce == fx.Announce([fx.Change(queued_task.id, state, 7.0, 1, 11, report, "why", commit.commit_id)])
 
 
 # -- Replication -------------------------------------------------------------------------------------------------------
 
 
-def answers(effects: list[fx.Effect]) -> list[tuple[int, str]]:
+def replies(effects: list[fx.Effect]) -> list[tuple[int, str]]:
     return [(effect.call, effect.durability) for effect in effects if isinstance(effect, fx.Reply)]
 
 
-def promise(outbox: Outbox, number: int) -> None:
+def insert_and_reply(outbox: Outbox, number: int) -> None:
     outbox.insert(task(number))
     outbox.after_durable(reply(number))
 
 
-def test_while_a_standby_is_in_sync_answers_wait_for_its_copy_and_commits_do_not() -> None:
-    outbox = leading()
+def test_replies_wait_for_replication_but_commits_do_not() -> None:
+    outbox = leader_outbox()
     outbox.needs_replication = True
-    promise(outbox, 1)
+    insert_and_reply(outbox, 1)
     assert outbox.on_committed(only_commit(outbox.release()).seq) == []
-    promise(outbox, 2)
+    insert_and_reply(outbox, 2)
     second = only_commit(outbox.release())
-    assert answers(outbox.on_replicated(2)) == [(1, "replicated")]
-    assert answers(outbox.on_replicated(3)) == [], "the commit is not yet durable locally"
-    assert answers(outbox.on_committed(second.seq)) == [(2, "replicated")]
+    assert replies(outbox.on_replicated(2)) == [(1, "replicated")]
+    assert replies(outbox.on_replicated(3)) == [], "the commit is not yet durable locally"
+    assert replies(outbox.on_committed(second.seq)) == [(2, "replicated")]
     assert outbox.is_idle
 
 
-def test_an_effect_without_rows_stays_behind_those_that_wait_for_a_copy() -> None:
-    outbox = leading()
+def test_effect_without_rows_does_not_overtake_unreplicated_ones() -> None:
+    outbox = leader_outbox()
     outbox.needs_replication = True
-    promise(outbox, 1)
+    insert_and_reply(outbox, 1)
     outbox.on_committed(only_commit(outbox.release()).seq)
     outbox.after_durable(reply(2))
     assert outbox.release() == []
-    assert [call for call, _ in answers(outbox.on_replicated(2))] == [1, 2]
+    assert [call for call, _ in replies(outbox.on_replicated(2))] == [1, 2]
 
 
-def test_an_answer_without_rows_has_the_durability_of_earlier_commits() -> None:
+def test_reply_without_rows_has_durability_of_earlier_commits() -> None:
     # A task is resubmitted while its commit is in flight.
-    outbox = leading()
-    promise(outbox, 1)
+    outbox = leader_outbox()
+    insert_and_reply(outbox, 1)
     commit = only_commit(outbox.release())
     outbox.after_durable(reply(2))
-    assert answers(outbox.on_committed(commit.seq)) == [(1, "local")]
-    assert answers(outbox.release()) == [(2, "local")]
+    assert replies(outbox.on_committed(commit.seq)) == [(1, "local")]
+    assert replies(outbox.release()) == [(2, "local")]
     outbox.needs_replication = True
-    promise(outbox, 3)
+    insert_and_reply(outbox, 3)
     commit = only_commit(outbox.release())
     assert outbox.on_committed(commit.seq) == []
-    assert answers(outbox.on_replicated(outbox.lsn - 1)) == [(3, "replicated")]
+    assert replies(outbox.on_replicated(outbox.lsn - 1)) == [(3, "replicated")]
     outbox.after_durable(reply(4))
-    assert answers(outbox.release()) == [(4, "replicated")]
+    assert replies(outbox.release()) == [(4, "replicated")]
 
 
-def test_without_standbys_pending_answers_are_local_or_refused() -> None:
-    for refuses, expected in ((False, [(1, "local")]), (True, [(1, "")])):
-        outbox = leading()
-        outbox.needs_replication, outbox.requires_replica = True, refuses
-        promise(outbox, 1)
+def test_pending_replies_become_local_or_fail_without_standby() -> None:
+    for rejects_local, expected in ((False, [(1, "local")]), (True, [(1, "")])):
+        outbox = leader_outbox()
+        outbox.needs_replication, outbox.requires_replica = True, rejects_local
+        insert_and_reply(outbox, 1)
         outbox.on_committed(only_commit(outbox.release()).seq)
         effects = outbox.stop_awaiting_replication()
-        assert answers(effects) == expected
-        (answer,) = (effect.value for effect in effects if isinstance(effect, fx.Reply))
-        assert isinstance(answer, Unavailable) is refuses
+        assert replies(effects) == expected
+        (response,) = (effect.value for effect in effects if isinstance(effect, fx.Reply))
+        assert isinstance(response, Unavailable) is rejects_local
 
 
-def test_resigning_returns_pending_replies_and_finishes_the_commit() -> None:
-    outbox = leading()
+def test_resign_returns_pending_replies_and_completes_in_flight_commit() -> None:
+    outbox = leader_outbox()
     outbox.needs_replication = True
-    promise(outbox, 1)
+    insert_and_reply(outbox, 1)
     outbox.on_committed(only_commit(outbox.release()).seq)
-    promise(outbox, 2)
+    insert_and_reply(outbox, 2)
     in_flight = only_commit(outbox.release())
-    promise(outbox, 3)
-    assert [call for call, _ in answers(outbox.resign())] == [1, 2, 3]
+    insert_and_reply(outbox, 3)
+    assert [call for call, _ in replies(outbox.resign())] == [1, 2, 3]
     assert not outbox.is_durable
-    assert answers(outbox.on_committed(in_flight.seq)) == []
+    assert replies(outbox.on_committed(in_flight.seq)) == []
     assert outbox.is_idle
     assert outbox.version_vector.lsn_of(TERM) == 3
 
 
-def test_an_outdated_page_does_not_lower_the_version_vector() -> None:
+def test_stale_page_does_not_lower_version_vector() -> None:
     outbox = Outbox()
     other = Term(3, 7, 7)
     outbox.advance_version_vector([CommitId(other, 5)])
@@ -271,7 +271,7 @@ def test_an_outdated_page_does_not_lower_the_version_vector() -> None:
     assert only_commit(outbox.release()).version_vector == []
 
 
-def test_resigning_keeps_the_flag_for_unreplicated_rows() -> None:
+def test_resign_preserves_has_unreplicated_flag() -> None:
     outbox = Outbox()
     outbox.load([], None, has_unreplicated=True)
     outbox.begin_term(TERM)

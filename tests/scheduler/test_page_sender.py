@@ -23,44 +23,47 @@ def row(number: int, size_bytes: int) -> msg.TaskRow:
     )  # fmt: skip
 
 
-class Stage:
+class PageSenderHarness:
     """Wraps a PageSender and records its effects. The test completes its store reads manually."""
 
     def __init__(self, rows: list[msg.TaskRow]) -> None:
         self.rows = {row.id: row for row in rows}
-        self.said: list[Any] = []
+        self.effects: list[Any] = []
         outbox: Any = Outbox()
-        outbox.recent_changes.changed_between, outbox.emit_now = lambda theirs, ours: list(self.rows), self.said.append
+        outbox.recent_changes.changed_between, outbox.emit_now = (
+            lambda theirs, ours: list(self.rows),
+            self.effects.append,
+        )
         self.reads = Reads(outbox)
         self.sender = PageSender(outbox, self.reads)
 
-    def store_reader(self) -> list[fx.ReadRows]:
-        return [effect for effect in self.said if isinstance(effect, fx.ReadRows)]
+    def pending_reads(self) -> list[fx.ReadRows]:
+        return [effect for effect in self.effects if isinstance(effect, fx.ReadRows)]
 
-    def answer(self, reading: fx.ReadRows) -> None:
-        self.said.remove(reading)
-        self.reads.on_read_done(ev.RowsRead(reading.call, [self.rows[task_id] for task_id in reading.ids]), 0.0)
+    def complete_read(self, read: fx.ReadRows) -> None:
+        self.effects.remove(read)
+        self.reads.on_read_done(ev.RowsRead(read.call, [self.rows[task_id] for task_id in read.ids]), 0.0)
 
     def pages(self) -> list[msg.Page]:
-        return [effect.message for effect in self.said if isinstance(effect, fx.Send)]
+        return [effect.message for effect in self.effects if isinstance(effect, fx.Send)]
 
-    def take(self, number: int) -> None:
+    def acknowledge(self, number: int) -> None:
         self.sender.on_page_taken(2, msg.PageTaken(TERM, number))
 
 
-def test_a_duplicate_page_acknowledgement_loses_no_rows() -> None:
+def test_duplicate_page_acknowledgement_loses_no_rows() -> None:
     """The duplicate may come from an earlier connection, whose pages had the same numbers."""
     rows = [row(number, 2 * PAGE_BYTES // PAGE_ROWS) for number in range(1, 3 * PAGE_ROWS + 1)]
-    stage = Stage(rows)
-    stage.sender.start(2, TERM, VersionVector())
-    taken = 0
-    while not (pages := stage.pages()) or not pages[-1].is_last:
-        for reading in stage.store_reader():
-            stage.answer(reading)
-        for page in stage.pages()[taken:]:
-            taken = page.number
-            stage.take(taken)
-            stage.take(taken)
-            assert len(stage.store_reader()) <= 1
-    assert [given.id for page in stage.pages() for given in page.rows] == [given.id for given in rows]
-    assert [page.number for page in stage.pages()] == list(range(1, len(stage.pages()) + 1))
+    harness = PageSenderHarness(rows)
+    harness.sender.start(2, TERM, VersionVector())
+    acknowledged = 0
+    while not (pages := harness.pages()) or not pages[-1].is_last:
+        for read in harness.pending_reads():
+            harness.complete_read(read)
+        for page in harness.pages()[acknowledged:]:
+            acknowledged = page.number
+            harness.acknowledge(acknowledged)
+            harness.acknowledge(acknowledged)
+            assert len(harness.pending_reads()) <= 1
+    assert [page_row.id for page in harness.pages() for page_row in page.rows] == [page_row.id for page_row in rows]
+    assert [page.number for page in harness.pages()] == list(range(1, len(harness.pages()) + 1))

@@ -24,42 +24,42 @@ from taskd.scheduler.leader.worker_registry import PREFETCH_TASK_S_MAX, KnownWor
 from taskd.util.formats.cron import next_after
 
 
-def test_an_offer_has_each_type_once_and_schemas_up_to_a_limit() -> None:
+def test_offer_deduplicates_types_and_limits_total_schema_size() -> None:
     schema = b'{"title": "' + b"x" * 60_000 + b'"}'
     handlers = [HandlerInfo("same", b"{}", version=str(number)) for number in range(3)]
     handlers += [HandlerInfo(f"type{number}", schema) for number in range(20)]
-    worker = Floor().arrive(1, Offer(1, {}, {}, (), tuple(handlers)))
+    worker = PlacementHarness().register_worker(1, Offer(1, {}, {}, (), tuple(handlers)))
     assert [handler.version for handler in worker.offer.handlers if handler.type == "same"] == ["2"]
     assert len(worker.offer.handlers) == 21
     assert sum(len(handler.schema) for handler in worker.offer.handlers) < 1 << 20
 
 
-def test_tasks_without_gpus_leave_them_free_while_they_begin_at_once_elsewhere() -> None:
-    floor = Floor()
+def test_cpu_tasks_avoid_gpu_worker_if_another_can_start_them_immediately() -> None:
+    harness = PlacementHarness()
     for node_id, capacity in ((1, {"gpus": 1000}), (2, {})):
-        floor.arrive(node_id, Offer(2, capacity, {}, ("command",)))
+        harness.register_worker(node_id, Offer(2, capacity, {}, ("command",)))
     placed = []
     for resources in ({}, {}, {"gpus": 1000}, {}):
-        scheduling_class = floor.push(resources=resources).scheduling_class
+        scheduling_class = harness.push(resources=resources).scheduling_class
         assert scheduling_class is not None
         scheduling_class.record_duration(0.1)  # Short enough to be prefetched.
-        ((_, worker),) = floor.place(prefetch_s=1.0, prefetch_max=5)
+        ((_, worker),) = harness.place(prefetch_s=1.0, prefetch_max=5)
         placed.append(worker.node_id)
     assert placed == [2, 2, 1, 1]
 
 
-def test_notify_tasks_take_no_slots_and_two_run_on_a_worker() -> None:
-    floor = Floor()
-    worker = floor.arrive(1, Offer(1, {"cpus": 1000}, {}, ("command", "notify")))
-    first, second, third = (floor.push(type="notify") for _ in range(3))
-    assert floor.place() == [(first, worker), (second, worker)]
-    command = floor.push()
-    assert floor.place() == [(command, worker)]
+def test_notify_tasks_take_no_slots_and_are_limited_to_two_per_worker() -> None:
+    harness = PlacementHarness()
+    worker = harness.register_worker(1, Offer(1, {"cpus": 1000}, {}, ("command", "notify")))
+    first, second, third = (harness.push(type="notify") for _ in range(3))
+    assert harness.place() == [(first, worker), (second, worker)]
+    command = harness.push()
+    assert harness.place() == [(command, worker)]
     worker.release(first)
-    assert floor.place() == [(third, worker)]
+    assert harness.place() == [(third, worker)]
 
 
-class Floor:
+class PlacementHarness:
     """A ready queue, a worker registry and placement rules, without a leader."""
 
     def __init__(self) -> None:
@@ -71,7 +71,7 @@ class Floor:
         self.rules = PlacementRules(task_cache, self.registry)
         self._ids = 0
 
-    def arrive(self, node_id: int, offer: Offer) -> KnownWorker:
+    def register_worker(self, node_id: int, offer: Offer) -> KnownWorker:
         worker = self.registry.get_or_add(node_id)
         info = NodeInfo(node_id, f"node{node_id}", ("worker",), bytes(16), 1, "test")
         worker.on_registered(info, offer, 0.0)
@@ -94,13 +94,13 @@ class Floor:
             task.state = TaskState.ASSIGNED
         return placed
 
-    def check(self) -> None:
+    def check_invariants(self) -> None:
         """Assert the invariants that must hold after every placement."""
         for worker in self.registry:
             share = worker.offer.capacity.get("cpus", 0) // max(worker.offer.slots, 1)
             for name, amount in worker.used.items():
-                without = share if name == "cpus" else 0
-                counted = sum(task.spec.resources.get(name, without) for task in worker.assigned.values())
+                default_amount = share if name == "cpus" else 0
+                counted = sum(task.spec.resources.get(name, default_amount) for task in worker.assigned.values())
                 assert amount == counted, (name, worker.used)
         for line in (*self.queue.fresh, *self.queue.stuck, *self.queue.parked.get(NO_WORKER, ())):
             task = line.first()
@@ -142,29 +142,29 @@ STEPS = st.lists(
 
 @settings(max_examples=300)
 @given(STEPS)
-def test_nothing_is_overcommitted_and_no_task_waits_that_fits(steps: list[tuple[object, ...]]) -> None:
-    floor = Floor()
+def test_placement_never_overcommits_or_leaves_fitting_task_waiting(steps: list[tuple[object, ...]]) -> None:
+    harness = PlacementHarness()
     for node_id in (1, 2):
-        floor.arrive(node_id, Offer(node_id, {"cpus": 2000, "gpus": 1000}, {}, ("command",)))
+        harness.register_worker(node_id, Offer(node_id, {"cpus": 2000, "gpus": 1000}, {}, ("command",)))
     waiting: list[Task] = []
     placed: list[tuple[Task, KnownWorker]] = []
     for step in steps:
         match step:
             case ("push", dict(options), int(count)):
-                waiting += [floor.push(**options) for _ in range(count)]
+                waiting += [harness.push(**options) for _ in range(count)]
             case ("arrive", int(node_id), Offer() as offer):
-                floor.arrive(node_id, offer)
+                harness.register_worker(node_id, offer)
             case ("leave", int(node_id)):
-                floor.registry.get_or_add(node_id).on_disconnected(0.0, has_stopped=False)
+                harness.registry.get_or_add(node_id).on_disconnected(0.0, has_stopped=False)
             case ("drain", int(node_id), reason):
-                floor.registry.get_or_add(node_id).drain(reason)  # type: ignore[arg-type]
+                harness.registry.get_or_add(node_id).drain(reason)  # type: ignore[arg-type]
             case ("release", int(number)) if placed:
                 task, worker = placed.pop(number % len(placed))
                 worker.release(task)
             case ("cancel", int(number)) if waiting:
-                floor.queue.remove(waiting.pop(number % len(waiting)))
+                harness.queue.remove(waiting.pop(number % len(waiting)))
         before = set(waiting)
-        for task, worker in floor.place():
+        for task, worker in harness.place():
             waiting.remove(task)
             placed.append((task, worker))
             assert worker.is_available
@@ -173,7 +173,7 @@ def test_nothing_is_overcommitted_and_no_task_waits_that_fits(steps: list[tuple[
             assert all(matches(constraint, worker.offer.labels) for constraint in task.scheduling_class.constraints)
             assert len(worker.assigned) <= worker.offer.slots
             assert all(worker.used[name] <= worker.offer.capacity[name] for name, _ in task.scheduling_class.needs)
-        floor.check()
+        harness.check_invariants()
         # Tasks of the same scheduling class are placed in rank order.
         for task in before - set(waiting):
             assert all(
@@ -181,65 +181,65 @@ def test_nothing_is_overcommitted_and_no_task_waits_that_fits(steps: list[tuple[
             )
     for task, worker in placed:
         worker.release(task)
-    assert not any(amount for worker in floor.registry for amount in worker.used.values())
+    assert not any(amount for worker in harness.registry for amount in worker.used.values())
 
 
-def test_tasks_spread_evenly_and_to_the_lower_node_id_where_all_is_equal() -> None:
-    floor = Floor()
+def test_tasks_spread_evenly_with_ties_going_to_lower_node_id() -> None:
+    harness = PlacementHarness()
     for node_id in (3, 1, 2):
-        floor.arrive(node_id, Offer(2, {"cpus": 2000}, {}, ("command",)))
+        harness.register_worker(node_id, Offer(2, {"cpus": 2000}, {}, ("command",)))
     for _ in range(5):
-        floor.push()
-    assert [worker.node_id for _, worker in floor.place()] == [1, 2, 3, 1, 2]
+        harness.push()
+    assert [worker.node_id for _, worker in harness.place()] == [1, 2, 3, 1, 2]
 
 
-def test_releasing_an_unknown_attempt_changes_nothing() -> None:
-    floor = Floor()
-    worker = floor.arrive(1, Offer(1, {"cpus": 1000}, {}, ("command",)))
-    floor.push()
-    ((task, _),) = floor.place()
+def test_release_is_idempotent() -> None:
+    harness = PlacementHarness()
+    worker = harness.register_worker(1, Offer(1, {"cpus": 1000}, {}, ("command",)))
+    harness.push()
+    ((task, _),) = harness.place()
     worker.release(task)
     worker.release(task)
     assert worker.used == {"cpus": 0}
 
 
 def test_only_workers_that_gained_capacity_are_checked_again() -> None:
-    floor = Floor()
-    workers = [floor.arrive(number, Offer(1, {"cpus": 1000}, {}, ("command",))) for number in range(5)]
+    harness = PlacementHarness()
+    workers = [harness.register_worker(number, Offer(1, {"cpus": 1000}, {}, ("command",))) for number in range(5)]
     for _ in range(10):
-        floor.push()
-    placed = floor.place()
+        harness.push()
+    placed = harness.place()
     assert len(placed) == 5
-    asked: list[int] = []
+    checked: list[int] = []
     for worker in workers:
         worker.load_with = lambda scheduling_class, it=worker: (
-            asked.append(it.node_id) or KnownWorker.load_with(it, scheduling_class)
+            checked.append(it.node_id) or KnownWorker.load_with(it, scheduling_class)
         )  # type: ignore
     workers[3].release(placed[3][0])
-    assert [worker.node_id for _, worker in floor.place()] == [3]
-    assert set(asked) == {3}
-    asked.clear()
-    floor.push()
-    assert floor.place() == []
-    assert asked == []
+    assert [worker.node_id for _, worker in harness.place()] == [3]
+    assert set(checked) == {3}
+    checked.clear()
+    harness.push()
+    assert harness.place() == []
+    assert checked == []
 
 
-def test_a_free_slot_is_not_used_if_another_resource_is_short() -> None:
-    floor = Floor()
-    floor.arrive(1, Offer(4, {"cpus": 4000, "gpus": 1000}, {}, ("command",)))
+def test_free_slot_is_unused_if_another_resource_is_exhausted() -> None:
+    harness = PlacementHarness()
+    harness.register_worker(1, Offer(4, {"cpus": 4000, "gpus": 1000}, {}, ("command",)))
     for _ in range(3):
-        floor.push(resources={"gpus": 1000})
-    assert len(floor.place(prefetch_s=0.05, prefetch_max=512)) == 1
+        harness.push(resources={"gpus": 1000})
+    assert len(harness.place(prefetch_s=0.05, prefetch_max=512)) == 1
 
 
-def test_load_follows_the_scarcest_resource() -> None:
-    floor = Floor()
-    big = floor.arrive(1, Offer(8, {"cpus": 8000}, {}, ("command",)))
-    floor.push(resources={"cpus": 7000})
-    assert floor.place()[0][1] is big
-    small = floor.arrive(2, Offer(2, {"cpus": 2000}, {}, ("command",)))
-    floor.push()
-    assert floor.place()[0][1] is small, "the big worker uses only one of eight slots, but seven of eight CPUs"
+def test_load_is_based_on_scarcest_resource() -> None:
+    harness = PlacementHarness()
+    big = harness.register_worker(1, Offer(8, {"cpus": 8000}, {}, ("command",)))
+    harness.push(resources={"cpus": 7000})
+    assert harness.place()[0][1] is big
+    small = harness.register_worker(2, Offer(2, {"cpus": 2000}, {}, ("command",)))
+    harness.push()
+    assert harness.place()[0][1] is small, "the big worker uses only one of eight slots, but seven of eight CPUs"
 
 
 @pytest.mark.parametrize(
@@ -257,112 +257,112 @@ def test_load_follows_the_scarcest_resource() -> None:
         (0.0, 0.05, 0, 0),
     ],
 )
-def test_how_many_tasks_wait_at_a_worker(
+def test_prefetch_depth_depends_on_mean_duration_and_limits(
     mean_s: float | None, prefetch_s: float, prefetch_max: int, per_slot: int
 ) -> None:
-    floor = Floor()
-    floor.arrive(1, Offer(2, {"cpus": 2000}, {}, ("http",)))
-    scheduling_class = floor.queue.class_of(TaskSpec("http"))
+    harness = PlacementHarness()
+    harness.register_worker(1, Offer(2, {"cpus": 2000}, {}, ("http",)))
+    scheduling_class = harness.queue.class_of(TaskSpec("http"))
     scheduling_class.mean_s = mean_s
     for _ in range(2000):
-        floor.push(type="http")
-    assert len(floor.place(prefetch_s, prefetch_max)) == 2 + 2 * per_slot
+        harness.push(type="http")
+    assert len(harness.place(prefetch_s, prefetch_max)) == 2 + 2 * per_slot
 
 
-def test_the_overhead_of_instant_commands_limits_how_many_wait_at_a_worker() -> None:
+def test_launch_overhead_limits_prefetch_of_instant_commands() -> None:
     """Otherwise they would wait at the worker for more than a second and be recalled."""
-    floor = Floor()
-    floor.arrive(1, Offer(1, {}, {}, ("command",)))
-    floor.queue.class_of(TaskSpec("command")).mean_s = 0.0
+    harness = PlacementHarness()
+    harness.register_worker(1, Offer(1, {}, {}, ("command",)))
+    harness.queue.class_of(TaskSpec("command")).mean_s = 0.0
     for _ in range(2000):
-        floor.push()
-    assert len(floor.place(prefetch_s=0.25, prefetch_max=512)) == 1 + 50
+        harness.push()
+    assert len(harness.place(prefetch_s=0.25, prefetch_max=512)) == 1 + 50
 
 
-def test_prefetch_follows_the_scarce_resource_and_not_slots() -> None:
-    floor = Floor()
-    floor.arrive(1, Offer(64, {"cpus": 64000, "gpus": 1000}, {}, ("command",)))
-    floor.push(resources={"gpus": 1000}).scheduling_class.mean_s = 0.01  # type: ignore[union-attr]
+def test_prefetch_depth_is_based_on_scarce_resource_not_slots() -> None:
+    harness = PlacementHarness()
+    harness.register_worker(1, Offer(64, {"cpus": 64000, "gpus": 1000}, {}, ("command",)))
+    harness.push(resources={"gpus": 1000}).scheduling_class.mean_s = 0.01  # type: ignore[union-attr]
     for _ in range(100):
-        floor.push(resources={"gpus": 1000})
-    assert len(floor.place(prefetch_s=0.05, prefetch_max=512)) == 1 + 3
+        harness.push(resources={"gpus": 1000})
+    assert len(harness.place(prefetch_s=0.05, prefetch_max=512)) == 1 + 3
 
 
-def test_no_worker_is_given_more_than_it_can_name_in_one_message() -> None:
-    floor = Floor()
-    worker = floor.arrive(1, Offer(1000, {}, {}, ("command",)))
-    floor.queue.class_of(TaskSpec("command")).mean_s = 0.0
-    task = floor.push()
-    floor.queue.pop(next(iter(floor.queue.fresh)))
+def test_attempts_per_worker_are_capped_to_fit_one_message() -> None:
+    harness = PlacementHarness()
+    worker = harness.register_worker(1, Offer(1000, {}, {}, ("command",)))
+    harness.queue.class_of(TaskSpec("command")).mean_s = 0.0
+    task = harness.push()
+    harness.queue.pop(next(iter(harness.queue.fresh)))
     worker.assigned = {number.to_bytes(16, "big"): task for number in range(ATTEMPTS_MAX)}
     assert not worker.has_capacity(2.0, 10_000.0)
-    assert floor.place(1.0, 10_000) == []
+    assert harness.place(1.0, 10_000) == []
 
 
 def test_only_scheduling_classes_that_may_fit_are_checked(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    asked: list[SchedulingClass] = []
+    checked: list[SchedulingClass] = []
     could_run = KnownWorker.could_run
 
     def counted(worker: KnownWorker, scheduling_class: SchedulingClass) -> bool:
-        asked.append(scheduling_class)
+        checked.append(scheduling_class)
         return could_run(worker, scheduling_class)
 
-    floor = Floor()
-    floor.arrive(1, Offer(1, {"cpus": 4000, "memory": 10_000_000}, {}, ("command",)))
-    tasks = [floor.push(resources={"memory": 1000 * number}) for number in range(1, 1001)]
-    (first,) = floor.place(prefetch_s=0.05, prefetch_max=512)
+    harness = PlacementHarness()
+    harness.register_worker(1, Offer(1, {"cpus": 4000, "memory": 10_000_000}, {}, ("command",)))
+    tasks = [harness.push(resources={"memory": 1000 * number}) for number in range(1, 1001)]
+    (first,) = harness.place(prefetch_s=0.05, prefetch_max=512)
     assert first[0] is tasks[0]
     monkeypatch.setattr(KnownWorker, "could_run", counted)
-    assert floor.place(prefetch_s=0.05, prefetch_max=512) == []
-    assert not asked, "no worker has gained capacity"
+    assert harness.place(prefetch_s=0.05, prefetch_max=512) == []
+    assert not checked, "no worker has gained capacity"
     for number in range(1, 11):
         first[1].release(tasks[number - 1])
-        assert floor.place(prefetch_s=0.05, prefetch_max=512) == [(tasks[number], first[1])]
-    assert asked == [task.scheduling_class for task in tasks[1:11]]
-    floor.check()
+        assert harness.place(prefetch_s=0.05, prefetch_max=512) == [(tasks[number], first[1])]
+    assert checked == [task.scheduling_class for task in tasks[1:11]]
+    harness.check_invariants()
 
 
-def test_shares_of_cpus_leave_every_slot_its_own() -> None:
-    floor = Floor()
-    floor.arrive(1, Offer(3, {"cpus": 4000}, {}, ("command",)))
+def test_default_cpu_share_allows_one_task_per_slot() -> None:
+    harness = PlacementHarness()
+    harness.register_worker(1, Offer(3, {"cpus": 4000}, {}, ("command",)))
     for _ in range(5):
-        floor.push()
-    assert len(floor.place()) == 3
+        harness.push()
+    assert len(harness.place()) == 3
 
 
-def test_a_worker_without_cpus_to_count_still_has_its_slots() -> None:
-    floor = Floor()
-    floor.arrive(1, Offer(2, {}, {}, ("command",)))
+def test_worker_without_cpu_capacity_still_fills_its_slots() -> None:
+    harness = PlacementHarness()
+    harness.register_worker(1, Offer(2, {}, {}, ("command",)))
     for _ in range(5):
-        floor.push()
-    assert len(floor.place()) == 2
+        harness.push()
+    assert len(harness.place()) == 2
 
 
-def test_waiting_work_goes_to_idle_slots_and_no_more_than_there_are() -> None:
-    floor = Floor()
-    crowded = floor.arrive(1, Offer(1, {"cpus": 1000}, {}, ("command",)))
-    scheduling_class = floor.queue.class_of(TaskSpec("command"))
+def test_prefetched_tasks_are_recalled_only_up_to_idle_slots() -> None:
+    harness = PlacementHarness()
+    overloaded = harness.register_worker(1, Offer(1, {"cpus": 1000}, {}, ("command",)))
+    scheduling_class = harness.queue.class_of(TaskSpec("command"))
     scheduling_class.mean_s = RECALL_TASK_S_MIN
-    tasks = [floor.push() for _ in range(5)]
-    assert len(floor.place(prefetch_s=1.0, prefetch_max=10)) == 5
+    tasks = [harness.push() for _ in range(5)]
+    assert len(harness.place(prefetch_s=1.0, prefetch_max=10)) == 5
     for task in tasks:
         task.record.attempts.append(Attempt(1, Term(1, 1, 1), 1, 1, NOW_UTC))
     tasks[0].state = TaskState.RUNNING
-    assert list(misplaced_tasks(floor.registry, floor.rules)) == []
-    floor.arrive(2, Offer(2, {"cpus": 2000}, {}, ("command",)))
-    assert list(misplaced_tasks(floor.registry, floor.rules)) == [(crowded, tasks[-2:])]
+    assert list(misplaced_tasks(harness.registry, harness.rules)) == []
+    harness.register_worker(2, Offer(2, {"cpus": 2000}, {}, ("command",)))
+    assert list(misplaced_tasks(harness.registry, harness.rules)) == [(overloaded, tasks[-2:])]
     tasks[-1].is_recalled = True
-    assert list(misplaced_tasks(floor.registry, floor.rules)) == [(crowded, tasks[2:4])]
+    assert list(misplaced_tasks(harness.registry, harness.rules)) == [(overloaded, tasks[2:4])]
     scheduling_class.mean_s = RECALL_TASK_S_MIN / 2
-    assert list(misplaced_tasks(floor.registry, floor.rules)) == []
+    assert list(misplaced_tasks(harness.registry, harness.rules)) == []
     scheduling_class.mean_s = 1.0
-    floor.registry.get_or_add(2).drain("upkeep")
-    assert list(misplaced_tasks(floor.registry, floor.rules)) == []
+    harness.registry.get_or_add(2).drain("upkeep")
+    assert list(misplaced_tasks(harness.registry, harness.rules)) == []
 
 
-def test_the_worker_registry_survives_a_restart() -> None:
+def test_registry_restores_worker_from_stored_row() -> None:
     registry = WorkerRegistry()
     registry.load_row(NodeRow(7, "seven", ("worker",), "upkeep", 5.0))
     worker = registry.get(7)

@@ -26,7 +26,7 @@ def lab_with_short_tasks(workers: int) -> Lab:
 @pytest.mark.parametrize("phase_s", [0.0, 0.3, 0.7])
 @pytest.mark.parametrize("options", [{"queue": "urgent"}, {"priority": 1}, {"owner": "bob"}])
 @pytest.mark.parametrize("node_id", [11, 12])
-def test_after_a_second_the_next_free_slot_goes_to_the_task_of_the_highest_rank(
+def test_next_free_slot_goes_to_highest_ranked_task_after_recall(
     options: dict[str, object], node_id: int, phase_s: float
 ) -> None:
     lab = lab_with_short_tasks(2)
@@ -34,38 +34,38 @@ def test_after_a_second_the_next_free_slot_goes_to_the_task_of_the_highest_rank(
     assert lab.state(lab.submit(30)[-1]) is TaskState.ASSIGNED
     (urgent,) = lab.submit(1, "command", **options)
     lab.run(RECALL_WAITED_S + RECALL_GAP_S)
-    lab.end(*lab.running(node_id), took_s=1.1)
+    lab.exit_task(*lab.running(node_id), took_s=1.1)
     assert lab.running(node_id) == [urgent]
 
 
-def test_an_urgent_task_is_not_tied_to_one_busy_worker() -> None:
+def test_urgent_task_is_not_prefetched_to_busy_worker() -> None:
     lab = lab_with_short_tasks(2)
     lab.submit(2)
     (urgent,) = lab.submit(queue="urgent")
     lab.submit(5, queue="long")
-    lab.end(*lab.running(12))
+    lab.exit_task(*lab.running(12))
     assert lab.running(12) == [urgent]
 
 
-def test_a_stream_of_short_tasks_does_not_starve_an_urgent_sweep() -> None:
+def test_stream_of_short_tasks_does_not_starve_urgent_sweep() -> None:
     lab = lab_with_short_tasks(1)
     lab.submit(300)
     sweep = submit(lab, 1, queue="urgent")
     for _ in range(60):  # 50 tasks were prefetched.
-        lab.end(*lab.running(11), took_s=0.001)
+        lab.exit_task(*lab.running(11), took_s=0.001)
         lab.run(0.001)
     lab.run(0.1)
     assert lab.state(sweep) is TaskState.SUCCEEDED
 
 
-def test_a_task_behind_a_long_one_is_taken_back_only_once() -> None:
+def test_task_prefetched_behind_long_task_is_recalled_only_once() -> None:
     lab = lab_with_short_tasks(1)
     _, waiting = lab.submit(2)
     lab.run(60.0)
     assert lab.outcomes(waiting) == [Outcome.PREEMPTED]
 
 
-def test_a_limit_on_the_default_queue_keeps_a_slot_for_calls() -> None:
+def test_limit_on_default_queue_leaves_slot_free_for_calls() -> None:
     """Tests the recipe in docs/how-to/http-services.md."""
     lab = Lab(3, slots=4)
     lab.set_queue("default", b'{"at_once": 11}')
@@ -75,39 +75,39 @@ def test_a_limit_on_the_default_queue_keeps_a_slot_for_calls() -> None:
     assert lab.state(*lab.submit(1, "http", queue="calls")) is TaskState.RUNNING
 
 
-def work_off(lab: Lab, node_ids: Sequence[int], duration_s: float) -> None:
+def run_to_completion(lab: Lab, node_ids: Sequence[int], duration_s: float) -> None:
     """Run all tasks to completion, each taking `duration_s`."""
     while running := [task for node_id in node_ids for task in lab.running(node_id)]:
         lab.run(duration_s)
         for task in running:
-            lab.end(task, took_s=duration_s)
+            lab.exit_task(task, took_s=duration_s)
 
 
 @pytest.mark.parametrize("is_sweep", [False, True])
-def test_the_first_worker_to_finish_a_short_task_does_not_get_the_whole_burst(is_sweep: bool) -> None:
+def test_burst_of_short_tasks_is_spread_across_workers(is_sweep: bool) -> None:
     lab = Lab(4, slots=2)
     if is_sweep:
         submit(lab, 80)
     else:
         lab.submit(80, "http")
     workers = range(11, 15)
-    work_off(lab, workers, 0.001)
+    run_to_completion(lab, workers, 0.001)
     assert max(map(lab.starts_on, workers)) <= 26
 
 
-def test_a_burst_of_short_calls_needs_few_reports_and_commits() -> None:
+def test_burst_of_short_calls_needs_few_reports_and_commits() -> None:
     lab = Lab(2, slots=4)
     ids = lab.submit(1000, "http")
     lab.sent.clear()
     first_lsn = lab.scheduler.outbox.lsn
-    work_off(lab, (11, 12), 0.004)
+    run_to_completion(lab, (11, 12), 0.004)
     assert {lab.state(task) for task in ids} == {TaskState.SUCCEEDED}
     reports = sum(isinstance(message, msg.Started | msg.Finished) for _, _, message in lab.sent)
     assert reports <= 100
     assert lab.scheduler.outbox.lsn - first_lsn <= 100
 
 
-def test_a_lost_worker_fails_only_the_running_tasks_of_those_that_must_not_run_twice() -> None:
+def test_lost_worker_fails_only_running_at_most_once_tasks() -> None:
     lab = Lab(2, slots=1)
     lab.scheduler.task_cache.queue.class_of(TaskSpec("command", on_lost="fail")).record_duration(0.001)
     ids = lab.submit(20, on_lost="fail")

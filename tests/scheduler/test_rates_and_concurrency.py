@@ -14,28 +14,28 @@ from taskd.scheduler.leader.explain import explain
 from taskd.scheduler.leader.queue_rates import RateLimits
 from taskd.worker.state.run_queue import RunQueue
 from tests.scheduler.schedulers import cluster
-from tests.support.core_world import World, offer
-from tests.support.stage import new_key
+from tests.support.core_simulation import CoreSimulation, offer
+from tests.support.runner_harness import new_key
 
 
-def running(world: World, ids: list[bytes]) -> int:
-    return sum(world.state(task) is TaskState.RUNNING for task in ids)
+def running_count(simulation: CoreSimulation, ids: list[bytes]) -> int:
+    return sum(simulation.state(task) is TaskState.RUNNING for task in ids)
 
 
-def test_tasks_of_a_queue_with_a_rate_start_evenly_and_a_pause_saves_nothing_up() -> None:
-    world = World().cluster(workers=2, offer=offer(8))
-    world.ask(lambda call: ev.MetadataChangeRequested(call, "queue", "", "mail", b'{"rate":2}'))
-    world.run(10.0)
-    ids = world.submit(5, queue="mail")
-    (other,) = world.submit()
-    assert (running(world, ids), world.state(other)) == (1, TaskState.RUNNING)
-    assert explain(world.scheduler, world.scheduler.task_cache.tasks[ids[-1]]).reason == "QueueRate"
-    world.run(2.1)
-    times = sorted(world.record(task).attempts[0].dispatched_utc for task in ids)
+def test_rate_limited_queue_starts_tasks_evenly_without_burst_after_idle() -> None:
+    simulation = CoreSimulation().cluster(workers=2, offer=offer(8))
+    simulation.request(lambda call: ev.MetadataChangeRequested(call, "queue", "", "mail", b'{"rate":2}'))
+    simulation.run(10.0)
+    ids = simulation.submit(5, queue="mail")
+    (other,) = simulation.submit()
+    assert (running_count(simulation, ids), simulation.state(other)) == (1, TaskState.RUNNING)
+    assert explain(simulation.scheduler, simulation.scheduler.task_cache.tasks[ids[-1]]).reason == "QueueRate"
+    simulation.run(2.1)
+    times = sorted(simulation.record(task).attempts[0].dispatched_utc for task in ids)
     assert [later - earlier for earlier, later in pairwise(times)] == pytest.approx([0.5] * 4, abs=0.01)
 
 
-def test_a_new_leader_waits_one_interval_and_a_slow_commit_causes_no_burst() -> None:
+def test_rate_limit_waits_one_interval_initially_and_after_slow_commit() -> None:
     rates = RateLimits()
     rates.set_rates({"mail": 10.0}, 0.0)
     assert (rates.take_due(0.09), rates.take_due(0.1)) == ([], ["mail"])
@@ -45,7 +45,7 @@ def test_a_new_leader_waits_one_interval_and_a_slow_commit_causes_no_burst() -> 
     assert (rates.take_due(5.07), rates.take_due(5.1)) == ([], ["mail"])
 
 
-def test_a_quick_commit_does_not_lower_the_rate() -> None:
+def test_fast_commit_does_not_lower_rate() -> None:
     rates = RateLimits()
     rates.set_rates({"mail": 10.0}, 0.0)
     rates.take_due(0.1)
@@ -55,55 +55,59 @@ def test_a_quick_commit_does_not_lower_the_rate() -> None:
 
 
 @pytest.fixture
-def world() -> World:
+def simulation() -> CoreSimulation:
     """One worker with two slots and a handler that runs ten calls per slot."""
-    return World().cluster(workers=1, offer=replace(offer(2), handlers=(HandlerInfo("call", b"{}", concurrency=10),)))
+    return CoreSimulation().cluster(
+        workers=1, offer=replace(offer(2), handlers=(HandlerInfo("call", b"{}", concurrency=10),))
+    )
 
 
-def test_concurrent_calls_hold_one_slot_together(world: World) -> None:
-    first = world.submit(3, type="call")
-    commands = world.submit(1)
-    later = world.submit(10, type="call")
-    assert [running(world, ids) for ids in (first, commands, later)] == [3, 1, 7]
-    world.end(commands[0])
-    assert running(world, later) == 10
+def test_concurrent_calls_share_one_slot(simulation: CoreSimulation) -> None:
+    first = simulation.submit(3, type="call")
+    commands = simulation.submit(1)
+    later = simulation.submit(10, type="call")
+    assert [running_count(simulation, ids) for ids in (first, commands, later)] == [3, 1, 7]
+    simulation.exit_task(commands[0])
+    assert running_count(simulation, later) == 10
 
 
-def test_calls_that_overlap_do_not_keep_their_slot_from_an_older_task(world: World) -> None:
-    world.submit()
-    (call,) = world.submit(type="call")
-    (older,) = world.submit()
-    newer = world.submit(5, type="call")
-    assert running(world, newer) == 0
-    world.end(call, Outcome.OK)
-    assert world.state(older) is TaskState.RUNNING
+def test_overlapping_calls_do_not_starve_older_task(simulation: CoreSimulation) -> None:
+    simulation.submit()
+    (call,) = simulation.submit(type="call")
+    (older,) = simulation.submit()
+    newer = simulation.submit(5, type="call")
+    assert running_count(simulation, newer) == 0
+    simulation.exit_task(call, Outcome.OK)
+    assert simulation.state(older) is TaskState.RUNNING
 
 
-def test_a_call_with_its_own_variables_takes_a_whole_slot(world: World) -> None:
-    assert running(world, world.submit(5, type="call", env={"A": "1"})) == 2
+def test_call_with_custom_environment_takes_whole_slot(simulation: CoreSimulation) -> None:
+    assert running_count(simulation, simulation.submit(5, type="call", env={"A": "1"})) == 2
 
 
-def test_calls_that_were_lost_with_their_process_take_whole_slots_also_under_the_next_leader() -> None:
-    world = cluster(World(), workers=0)
-    worker = world.add(11, "worker", offer=replace(offer(2), handlers=(HandlerInfo("call", b"{}", concurrency=10),)))
-    world.run(1.0)
-    calls = world.submit(5, type="call")
+def test_calls_lost_with_shared_process_run_alone_even_after_failover() -> None:
+    simulation = cluster(CoreSimulation(), workers=0)
+    worker = simulation.add(
+        11, "worker", offer=replace(offer(2), handlers=(HandlerInfo("call", b"{}", concurrency=10),))
+    )
+    simulation.run(1.0)
+    calls = simulation.submit(5, type="call")
     assert len(worker.running) == 5
     report = encode(Report(error=ErrorInfo(SHARED_PROCESS_FAILED)))
-    lost = [AttemptEnded(key, Outcome.LOST, world.utc - 5.0, world.utc, report) for key in worker.running]
+    lost = [AttemptEnded(key, Outcome.LOST, simulation.utc - 5.0, simulation.utc, report) for key in worker.running]
     worker.running.clear()
-    world.post(11, ev.Progressed([], lost))
-    world.run(1.0)
+    simulation.post(11, ev.Progressed([], lost))
+    simulation.run(1.0)
     assert len(worker.running) == 2
-    world.crash(1)
-    world.run(3.0)
-    world.end(calls[0], took_s=5.0)
-    world.end(calls[1], took_s=5.0)
-    world.run(1.0)
-    assert [begin.spec.runs_alone for begin in worker.running.values()] == [True, True]
+    simulation.crash(1)
+    simulation.run(3.0)
+    simulation.exit_task(calls[0], took_s=5.0)
+    simulation.exit_task(calls[1], took_s=5.0)
+    simulation.run(1.0)
+    assert [launch_request.spec.runs_alone for launch_request in worker.running.values()] == [True, True]
 
 
-def test_a_short_call_does_not_share_the_slot_of_concurrent_calls() -> None:
+def test_short_call_does_not_share_slot_with_concurrent_calls() -> None:
     handlers = (HandlerInfo("call", b"{}", concurrency=10), HandlerInfo("short", b"{}"))
     queue = RunQueue(replace(offer(1), handlers=handlers))
     queue.record_duration("short", 0.0001)

@@ -6,7 +6,7 @@ from taskd.core.tasks.spec import SUCCEEDED, Outcome
 from taskd.scheduler.stats import NAMES_MAX, OTHER, Stats
 
 
-def test_queues_beyond_a_bound_are_counted_together() -> None:
+def test_queues_beyond_the_limit_are_counted_as_other() -> None:
     stats = Stats()
     for number in range(NAMES_MAX + 5):
         stats.count_submitted("command", f"queue{number}")

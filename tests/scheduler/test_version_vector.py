@@ -20,7 +20,7 @@ def task_id(number: int) -> bytes:
 
 
 @given(st.lists(commit_ids))
-def test_a_version_vector_only_grows_and_covers_earlier_commits(some: list[CommitId]) -> None:
+def test_version_vector_only_grows_and_covers_earlier_commits(some: list[CommitId]) -> None:
     version_vector = VersionVector()
     for commit_id in some:
         before = VersionVector(version_vector.commit_ids())
@@ -52,8 +52,8 @@ def test_recent_changes_are_complete_or_reported_as_forgotten(
         truth[task_id(number)] = commit_id
     theirs = VersionVector([CommitId(term, data.draw(st.integers(0, lsn)))]) if lsn else VersionVector()
     found = recent_changes.changed_between(theirs, ours)
-    lacking = {known for known, commit_id in truth.items() if not theirs.covers(commit_id)}
-    assert found is None or set(found) == lacking
+    missing = {known for known, commit_id in truth.items() if not theirs.covers(commit_id)}
+    assert found is None or set(found) == missing
     assert found is not None or len(truth) > ids_max
 
 
@@ -68,7 +68,7 @@ def test_changes_from_before_the_start_are_unknown() -> None:
     )
 
 
-def test_a_row_that_was_read_before_a_change_is_outdated() -> None:
+def test_row_read_before_a_change_is_outdated() -> None:
     task = Task(task_id(1), TaskSpec("command"), b"", TaskState.QUEUED, Record([]))
     old, new = task.row(CommitId(TERMS[0], 1)), task.row(CommitId(TERMS[0], 2))
     recent_changes = RecentChanges(VersionVector())

@@ -12,79 +12,79 @@ from taskd.scheduler.disk.nodes import FORGOTTEN_MAX, FORGOTTEN_S, OUT_OF_SYNC_S
 from taskd.scheduler.disk.outbox import Outbox
 from taskd.scheduler.leader import worker_expiry as upkeep_module
 from taskd.scheduler.leader.worker_expiry import PRUNE_S
-from tests.support.core_world import World
+from tests.support.core_simulation import CoreSimulation
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def simulation() -> CoreSimulation:
+    return CoreSimulation()
 
 
-def forget(world: World, node_id: int) -> object:
-    return world.ask(lambda call: ev.ForgetRequested(call, node_id))
+def forget(simulation: CoreSimulation, node_id: int) -> object:
+    return simulation.request(lambda call: ev.ForgetRequested(call, node_id))
 
 
-def workers(world: World) -> list[int]:
-    return sorted(worker.node_id for worker in world.scheduler.registry)
+def workers(simulation: CoreSimulation) -> list[int]:
+    return sorted(worker.node_id for worker in simulation.scheduler.registry)
 
 
-def pass_a_week(world: World) -> None:
-    world.now += OUT_OF_SYNC_S_MAX
-    world.run(PRUNE_S + 1.0)
+def advance_one_week(simulation: CoreSimulation) -> None:
+    simulation.now += OUT_OF_SYNC_S_MAX
+    simulation.run(PRUNE_S + 1.0)
 
 
-def test_a_node_that_is_away_is_forgotten_at_once(world: World) -> None:
-    world.cluster(workers=2)
-    assert isinstance(forget(world, 11), Conflict), "the worker is connected"
-    assert isinstance(forget(world, 1), Conflict), "the node is the leader"
-    world.submit(4)
-    world.crash(11)
-    assert forget(world, 11) is None
-    assert isinstance(forget(world, 11), NotFound)
-    assert workers(world) == [12]
-    world.crash(1)
-    world.restart(1)
-    world.run(5.0)
-    assert workers(world) == [12]
-    assert world.scheduler.nodes[11].name == "node11", "old attempts still need the name"
-    world.restart(11)
-    world.run(1.0)
-    assert workers(world) == [11, 12]
-    assert world.hosts[1].node_rows[11].roles == ("worker",)
+def test_forget_removes_only_absent_nodes(simulation: CoreSimulation) -> None:
+    simulation.cluster(workers=2)
+    assert isinstance(forget(simulation, 11), Conflict), "the worker is connected"
+    assert isinstance(forget(simulation, 1), Conflict), "the node is the leader"
+    simulation.submit(4)
+    simulation.crash(11)
+    assert forget(simulation, 11) is None
+    assert isinstance(forget(simulation, 11), NotFound)
+    assert workers(simulation) == [12]
+    simulation.crash(1)
+    simulation.restart(1)
+    simulation.run(5.0)
+    assert workers(simulation) == [12]
+    assert simulation.scheduler.nodes[11].name == "node11", "old attempts still need the name"
+    simulation.restart(11)
+    simulation.run(1.0)
+    assert workers(simulation) == [11, 12]
+    assert simulation.hosts[1].node_rows[11].roles == ("worker",)
 
 
-def test_workers_are_forgotten_after_a_week_unless_they_are_drained(world: World) -> None:
-    world.cluster(workers=3)
-    world.ask(lambda call: ev.DrainRequested(call, 12, "new disk"))
-    world.crash(11)
-    world.crash(12)
-    world.run(PRUNE_S + 1.0)
-    assert workers(world) == [11, 12, 13]
-    pass_a_week(world)
-    assert workers(world) == [12, 13]
-    world.crash(13)
-    world.crash(1)
-    world.restart(1)
-    world.run(PRUNE_S + 1.0)
-    assert workers(world) == [12, 13], "worker 13 was connected all week, although it registered only once"
+def test_absent_workers_are_forgotten_after_a_week_unless_drained(simulation: CoreSimulation) -> None:
+    simulation.cluster(workers=3)
+    simulation.request(lambda call: ev.DrainRequested(call, 12, "new disk"))
+    simulation.crash(11)
+    simulation.crash(12)
+    simulation.run(PRUNE_S + 1.0)
+    assert workers(simulation) == [11, 12, 13]
+    advance_one_week(simulation)
+    assert workers(simulation) == [12, 13]
+    simulation.crash(13)
+    simulation.crash(1)
+    simulation.restart(1)
+    simulation.run(PRUNE_S + 1.0)
+    assert workers(simulation) == [12, 13], "worker 13 was connected all week, although it registered only once"
 
 
 @pytest.mark.parametrize("are_drained", [False, True])
-def test_the_oldest_absent_workers_are_dropped_beyond_the_limit(
-    world: World, monkeypatch: pytest.MonkeyPatch, are_drained: bool
+def test_oldest_absent_workers_are_dropped_beyond_the_limit(
+    simulation: CoreSimulation, monkeypatch: pytest.MonkeyPatch, are_drained: bool
 ) -> None:
     monkeypatch.setattr(upkeep_module, "OFFLINE_WORKERS_MAX", 3)
     monkeypatch.setattr(upkeep_module, "OFFLINE_WORKERS_SLACK", 2)
-    world.cluster(workers=1)
+    simulation.cluster(workers=1)
     for node_id in range(100, 120):
-        world.add(node_id, "worker")
+        simulation.add(node_id, "worker")
         if are_drained:  # A worker key is enough to request a drain.
-            world.ask(lambda call, node_id=node_id: ev.DrainRequested(call, node_id, "upkeep"))  # type: ignore[misc]
-        world.run(0.1)
-        world.crash(node_id)
-        world.run(10.0)
-        assert len(workers(world)) <= 1 + 3 + 2 + 1
-    assert {11, 119} <= set(workers(world))
+            simulation.request(lambda call, node_id=node_id: ev.DrainRequested(call, node_id, "upkeep"))  # type: ignore[misc]
+        simulation.run(0.1)
+        simulation.crash(node_id)
+        simulation.run(10.0)
+        assert len(workers(simulation)) <= 1 + 3 + 2 + 1
+    assert {11, 119} <= set(workers(simulation))
 
 
 def test_rows_of_forgotten_nodes_expire() -> None:
@@ -98,11 +98,11 @@ def test_rows_of_forgotten_nodes_expire() -> None:
     assert len(nodes) == FORGOTTEN_MAX
 
 
-def test_a_connected_worker_stays_although_another_leader_forgot_it(world: World) -> None:
-    world.cluster(workers=1)
-    scheduler = world.scheduler
-    scheduler.nodes.forget([11], world.utc)
+def test_connected_worker_is_kept_even_if_another_leader_forgot_it(simulation: CoreSimulation) -> None:
+    simulation.cluster(workers=1)
+    scheduler = simulation.scheduler
+    scheduler.nodes.forget([11], simulation.utc)
     scheduler.leader.worker_expiry.on_row_merged(11)
-    world.run(1.0)
-    assert workers(world) == [11]
-    assert world.hosts[1].node_rows[11].roles == ("worker",)
+    simulation.run(1.0)
+    assert workers(simulation) == [11]
+    assert simulation.hosts[1].node_rows[11].roles == ("worker",)

@@ -7,7 +7,7 @@ import sys
 import time
 from contextlib import nullcontext
 
-from tests.sim.campaign import play, print_report
+from tests.sim.campaign import print_report, run_seeds
 
 
 def main() -> int:
@@ -30,25 +30,25 @@ def main() -> int:
 
         return print_table(arguments.seeds if arguments.seeds > 1 else 5000, arguments.jobs)
     if arguments.script:
-        return _play_script(arguments)
+        return _run_script(arguments)
     print(f"{arguments.seeds} seeds, starting at {arguments.seed}", flush=True)
     seeds = range(arguments.seed, arguments.seed + arguments.seeds)
-    begun = time.monotonic()
-    results = play(seeds, arguments.jobs, mutant=arguments.mutant, is_traced=arguments.trace or arguments.digest)
+    started_at = time.monotonic()
+    results = run_seeds(seeds, arguments.jobs, mutant=arguments.mutant, is_traced=arguments.trace or arguments.digest)
     if arguments.digest:
         for result in results:
             print(result.seed, result.digest)
         return 0
-    return print_report(results, time.monotonic() - begun, arguments.lines if arguments.trace else 0)
+    return print_report(results, time.monotonic() - started_at, arguments.lines if arguments.trace else 0)
 
 
-def _play_script(arguments: argparse.Namespace) -> int:
+def _run_script(arguments: argparse.Namespace) -> int:
     from tests.sim.mutants import mutated
-    from tests.sim.scripted_cases import play_script
+    from tests.sim.scripted_cases import run_script
 
     with mutated(arguments.mutant) if arguments.mutant else nullcontext():
-        result = play_script(arguments.script, arguments.seed, is_traced=arguments.trace)
-    print(f"{result.story}\n{result.text or 'no invariant violated'}".lstrip())
+        result = run_script(arguments.script, arguments.seed, is_traced=arguments.trace)
+    print(f"{result.trace}\n{result.text or 'no invariant violated'}".lstrip())
     return 1 if result.invariant else 0
 
 

@@ -16,20 +16,20 @@ from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
     from tests.sim.host import Host
-    from tests.sim.world import World
+    from tests.sim.simulation import Simulation
 
 ABSENCE = "long_absence"
 MONTH_S = 30 * 86_400.0
 NAMES = ("nightly", "weekly")  # Used for schedules, and for queues that no task uses.
-GUESTS = (21, 22)  # Workers without slots.
+TEMPORARY_WORKERS = (21, 22)  # Workers without slots.
 
 
 class Absences:
     """Generates long scheduler absences and checks metadata removals."""
 
-    def __init__(self, world: World) -> None:
-        self.world = world
-        self.random = Random(world.seed ^ 0xAB5E7)
+    def __init__(self, sim: Simulation) -> None:
+        self.sim = sim
+        self.random = Random(sim.seed ^ 0xAB5E7)
         # By row: each commit that removed it, with the version vector of the committing leader.
         self._removals: defaultdict[MetadataKey, list[tuple[CommitId, dict[Term, int]]]] = defaultdict(list)
 
@@ -37,7 +37,7 @@ class Absences:
 
     def draw(self, length_s: float) -> None:
         """Take a scheduler down for part of the run, during which all clocks advance by months."""
-        random, at = self.random, self.world.engine.at
+        random, at = self.random, self.sim.engine.at
         leaves_s = random.uniform(3.0, length_s / 2)
         returns_s = random.uniform(leaves_s + 4.0, length_s)
         leaps_s = random.uniform(leaves_s + 1.0, returns_s - 1.0)
@@ -46,31 +46,31 @@ class Absences:
             at(random.uniform(leaves_s, leaps_s), self._change, name, random.random() < 0.3)
             for _ in range(random.choice((0, 1, 2))):
                 at(random.uniform(leaps_s, length_s), self._change, name, random.random() < 0.5)
-        for node_id, forgotten_s in zip(GUESTS, (leaps_s - 1.0, leaps_s + 0.5), strict=True):
-            guest = self.world.add(node_id, "worker", slots=0)
-            guest.is_retired = True
-            at(0.0, guest.start)
-            at(leaves_s - 0.5, guest.kill)
-            at(forgotten_s, self.world.clients.forget, node_id)
+        for node_id, forgotten_s in zip(TEMPORARY_WORKERS, (leaps_s - 1.0, leaps_s + 0.5), strict=True):
+            worker = self.sim.add(node_id, "worker", slots=0)
+            worker.is_retired = True
+            at(0.0, worker.start)
+            at(leaves_s - 0.5, worker.kill)
+            at(forgotten_s, self.sim.clients.forget, node_id)
         at(leaves_s, self._leave, leaps_s, returns_s)
 
-    def _change(self, name: str, is_wanted: bool) -> None:
-        clients, number = self.world.clients, self.random.randint(1, 99)
-        clients.want_schedule(name, {"every_s": number, "paused": True} if is_wanted else None)
-        clients.set_queue(name, b'{"at_once":%d}' % number if is_wanted else b"")
+    def _change(self, name: str, should_exist: bool) -> None:
+        clients, number = self.sim.clients, self.random.randint(1, 99)
+        clients.set_schedule(name, {"every_s": number, "paused": True} if should_exist else None)
+        clients.set_queue(name, b'{"at_once":%d}' % number if should_exist else b"")
 
     def _leave(self, leaps_s: float, returns_s: float) -> None:
-        world = self.world
-        host = self.random.choice(world.schedulers)
-        world.count_fault(ABSENCE)
+        sim = self.sim
+        host = self.random.choice(sim.schedulers)
+        sim.count_fault(ABSENCE)
         host.kill()
         host.is_absent = True
-        world.engine.at(leaps_s, self.let_months_pass, self.random.randint(7, 11))
-        world.engine.at(returns_s, self._return, host)
+        sim.engine.at(leaps_s, self.advance_months, self.random.randint(7, 11))
+        sim.engine.at(returns_s, self._return, host)
 
-    def let_months_pass(self, months: int) -> None:
-        for host in self.world.members:
-            self.world.clocks.leap(host, months * MONTH_S)
+    def advance_months(self, months: int) -> None:
+        for host in self.sim.members:
+            self.sim.clocks.leap(host, months * MONTH_S)
 
     def _return(self, host: Host) -> None:
         host.is_absent = False
@@ -86,7 +86,7 @@ class Absences:
             if old is None:
                 continue
             if row.is_removal and commit_id is not None:
-                self._check_wanted(host, row.key)
+                self._check_removal_requested(host, row.key)
                 self._removals[row.key].append((commit_id, dict(database.version_vector)))
             elif row.number < old.number:
                 raise Violation("22", f"{host.name} lowers the watermark {row.name}")
@@ -94,16 +94,16 @@ class Absences:
                 invariant = "8" if row.kind == "node" else "22"
                 raise Violation(invariant, f"{host.name} replaces the {row.kind} {row.name} with an older version")
 
-    def _check_wanted(self, host: Host, key: MetadataKey) -> None:
+    def _check_removal_requested(self, host: Host, key: MetadataKey) -> None:
         kind, _, name = key
-        wishes = self.world.clients.wishes
-        is_wanted = {
-            "queue": any(wish.queue == name and not wish.settings for wish in wishes),
-            "schedule": any(wish.schedule == (name, None) for wish in wishes),
-            "node": any(wish.kind == "forget" and str(wish.node_id) == name for wish in wishes),
+        requests = self.sim.clients.requests
+        is_requested = {
+            "queue": any(request.queue == name and not request.settings for request in requests),
+            "schedule": any(request.schedule == (name, None) for request in requests),
+            "node": any(request.kind == "forget" and str(request.node_id) == name for request in requests),
             "mark": bool(key[1]),  # Only the watermarks of schedules are ever removed.
         }
-        if not is_wanted[kind]:
+        if not is_requested[kind]:
             raise Violation("22", f"{host.name} removes the {kind} {name}without a request")
 
     def after_write(self, host: Host) -> None:

@@ -48,11 +48,11 @@ class Database:
 
     def copy(self) -> Database:
         """Return a backup: the current contents with the same store ID."""
-        twin = Database(self.store_id, self.page)
-        twin.term, twin.last_purge = self.term, self.last_purge
-        twin.has_unreplicated, twin.metadata = self.has_unreplicated, self.metadata.copy()
-        twin.rows, twin.version_vector = self.rows.copy(), self.version_vector.copy()
-        return twin
+        clone = Database(self.store_id, self.page)
+        clone.term, clone.last_purge = self.term, self.last_purge
+        clone.has_unreplicated, clone.metadata = self.has_unreplicated, self.metadata.copy()
+        clone.rows, clone.version_vector = self.rows.copy(), self.version_vector.copy()
+        return clone
 
     def write(self, commit: fx.Commit) -> None:
         """Apply a commit. Raise AssertionError if the real database would reject it."""
@@ -108,9 +108,9 @@ class Database:
             case fx.ReadBacklog(call, after):
                 unfinished = (row for row in self._above(after) if row.state < TaskState.SUCCEEDED)
                 rows, after_page = _paged(unfinished, self.page, lambda row: row.id)
-                return ev.BacklogRead(call, sort_out(rows), after_page)
+                return ev.BacklogRead(call, to_backlog(rows), after_page)
             case fx.ReadMissingRows(call, version_vector, after):
-                return self._read_lacking(call, version_vector, after)
+                return self._read_missing(call, version_vector, after)
             case fx.ReadRows(call, ids):
                 return ev.RowsRead(call, [self.rows[task_id] for task_id in ids if task_id in self.rows])
             case fx.ReadIds(call, after):
@@ -119,29 +119,29 @@ class Database:
             case fx.ReadStates(call, ids):
                 return ev.StatesRead(call, states_of(self.rows, ids))
             case fx.ReadArrayTaskCounts(call, array):
-                return ev.ArrayTaskCountsRead(call, *count_entries(self.rows, array))
+                return ev.ArrayTaskCountsRead(call, *count_array_tasks(self.rows, array))
             case fx.ReadExpired(call, before_s, old_commits, after):
                 old = old_ids(self.rows, before_s, old_commits, after)
                 return ev.IdsRead(call, *_paged(old, 2 * self.page, lambda id: id))
             case fx.ReadRetained(call, notability, before):
                 return ev.RetainedRead(
-                    call, *_paged(notable_rows(self.rows, notability, before), 4 * self.page, lambda row: row.id)
+                    call, *_paged(retained_rows(self.rows, notability, before), 4 * self.page, lambda row: row.id)
                 )
         raise TypeError(effect)
 
     def _above(self, after: bytes) -> list[TaskRow]:
         return [self.rows[task_id] for task_id in sorted(self.rows) if task_id > after]
 
-    def _read_lacking(self, call: int, version_vector: Sequence[CommitId], after: bytes) -> ev.RowsRead:
+    def _read_missing(self, call: int, version_vector: Sequence[CommitId], after: bytes) -> ev.RowsRead:
         """Scan one slice of the table for rows that the version vector does not cover. The page may be empty."""
         covered = {commit_id.term: commit_id.lsn for commit_id in version_vector}
         part = self._above(after)
         rest = part[2 * self.page :]
         part = part[: 2 * self.page]
-        lacking = [row for row in part if not covers(covered, row.commit_id)]
-        if len(lacking) > self.page:
-            return ev.RowsRead(call, lacking[: self.page], lacking[self.page - 1].id)
-        return ev.RowsRead(call, lacking, part[-1].id if rest else None)
+        missing = [row for row in part if not covers(covered, row.commit_id)]
+        if len(missing) > self.page:
+            return ev.RowsRead(call, missing[: self.page], missing[self.page - 1].id)
+        return ev.RowsRead(call, missing, part[-1].id if rest else None)
 
 
 def _paged(items: Iterable[T], size: int, id_of: Callable[[T], bytes]) -> tuple[list[T], bytes | None]:
@@ -159,17 +159,17 @@ def states_of(rows: Mapping[bytes, TaskRow], ids: Iterable[bytes]) -> dict[bytes
     return {task_id: rows[task_id].state for task_id in ids if task_id in rows}
 
 
-def count_entries(rows: Mapping[bytes, TaskRow], array: bytes) -> tuple[dict[int, int], int | None]:
+def count_array_tasks(rows: Mapping[bytes, TaskRow], array: bytes) -> tuple[dict[int, int], int | None]:
     """Return the number of materialized array tasks per state, and the highest index."""
-    entries = [
+    array_tasks = [
         row
         for row in rows.values()
         if is_array_task(row.id) and array_task_id_prefix(row.id) == array_task_id_prefix(array)
     ]
-    return Counter(row.state for row in entries), max((array_index_of(row.id) for row in entries), default=None)
+    return Counter(row.state for row in array_tasks), max((array_index_of(row.id) for row in array_tasks), default=None)
 
 
-def notable_rows(rows: Mapping[bytes, TaskRow], notability: int, before: bytes) -> list[RetainedRow]:
+def retained_rows(rows: Mapping[bytes, TaskRow], notability: int, before: bytes) -> list[RetainedRow]:
     """Return the retained tasks with IDs below `before`, newest first."""
     ids = sorted(
         (row.id for row in rows.values() if row.notability == notability and (not before or row.id < before)),
@@ -185,18 +185,18 @@ def old_ids(
     left.
     """
     arrays = {array_task_id_prefix(row.id): row for row in rows.values() if is_array(row.id)}
-    array_counts = {array_task_id_prefix(task_id) for task_id in rows if is_array_task(task_id)}
+    nonempty_prefixes = {array_task_id_prefix(task_id) for task_id in rows if is_array_task(task_id)}
     old_lsns = {commit_id.term: commit_id.lsn for commit_id in old_commits}
 
     def is_old(row: TaskRow) -> bool:
         return 0 < row.finished_s < before_s and not row.notability and covers(old_lsns, row.commit_id)
 
-    def may_go(task_id: bytes) -> bool:
+    def is_purgeable(task_id: bytes) -> bool:
         if is_array(task_id):
-            return array_task_id_prefix(task_id) not in array_counts
+            return array_task_id_prefix(task_id) not in nonempty_prefixes
         return not is_array_task(task_id) or is_old(arrays.get(array_task_id_prefix(task_id), rows[task_id]))
 
-    return sorted(row.id for row in rows.values() if row.id > after and is_old(row) and may_go(row.id))
+    return sorted(row.id for row in rows.values() if row.id > after and is_old(row) and is_purgeable(row.id))
 
 
 def covers(version_vector: Mapping[Term, int], commit_id: CommitId) -> bool:
@@ -214,45 +214,45 @@ class JournalFile:
 
     def loaded(self) -> ev.JournalLoaded:
         """Return what the daemon loads at startup."""
-        term, begun, ended = self.replay()
+        term, launched, ended = self.replay()
         proof = next(
             (change.proof for change in reversed(self.changes) if change.term is not None and change.term == term), b""
         )
         newest = next((change.newest for change in reversed(self.changes) if change.newest is not None), None)
-        return ev.JournalLoaded(term, list(begun), list(ended.values()), proof, newest)
+        return ev.JournalLoaded(term, list(launched), list(ended.values()), proof, newest)
 
     def replay(self) -> tuple[Term | None, dict[AttemptKey, None], dict[AttemptKey, AttemptEnded]]:
         """Replay all changes. Return the highest term, the open attempts and the unacknowledged outcomes."""
         term: Term | None = None
-        begun: dict[AttemptKey, None] = {}
+        launched: dict[AttemptKey, None] = {}
         ended: dict[AttemptKey, AttemptEnded] = {}
         for change in self.changes:
             if change.term is not None and (term is None or change.term.rank() > term.rank()):
                 term = change.term
             for key in change.launched:
-                begun[key] = None
+                launched[key] = None
             for outcome in change.ended:
-                begun.pop(outcome.key, None)
+                launched.pop(outcome.key, None)
                 ended[outcome.key] = outcome
             for key in change.acknowledged:
-                begun.pop(key, None)
+                launched.pop(key, None)
                 ended.pop(key, None)
-        return term, begun, ended
+        return term, launched, ended
 
-    def keep(self, count: int) -> None:
+    def truncate(self, count: int) -> None:
         """Drop everything after the first `count` changes."""
         del self.changes[count:]
         self.synced = min(self.synced, len(self.changes))
         self.unsynced_since = None
 
 
-def sort_out(rows: Iterable[TaskRow]) -> Backlog:
+def to_backlog(rows: Iterable[TaskRow]) -> Backlog:
     """Build a Backlog from unfinished tasks. Raise msgspec.DecodeError if one is corrupt."""
     backlog_loader = BacklogLoader()
     rows = list(rows)
-    whole = {parts[0] for parts in backlog_loader.add_tasks(map(_parts, rows))}
-    return backlog_loader.backlog([row for row in rows if row.id in whole])
+    full_row_ids = {columns[0] for columns in backlog_loader.add_tasks(map(_columns, rows))}
+    return backlog_loader.backlog([row for row in rows if row.id in full_row_ids])
 
 
-def _parts(row: TaskRow) -> RowColumns:
+def _columns(row: TaskRow) -> RowColumns:
     return row.id, row.state, row.priority, row.queue, row.type, row.owner, row.submitted_s, row.spec, row.record

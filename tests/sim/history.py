@@ -15,7 +15,7 @@ from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
     from tests.sim.host import Host
-    from tests.sim.world import World
+    from tests.sim.simulation import Simulation
 
 FEW_ROWS = 4
 
@@ -26,7 +26,7 @@ def with_short_history(settings: SchedulerSettings, seed: int) -> SchedulerSetti
     return replace(settings, history_age_max_s=2 * settings.finished_age_max_s, history_rows_max=rows_max)
 
 
-def check_purge(world: World, host: Host, row: TaskRow) -> None:
+def check_purge(sim: Simulation, host: Host, row: TaskRow) -> None:
     """Check that a leader does not purge a task with result files too early."""
     spec = spec_of(row.spec)
     attempts = record_of(row.record).attempts
@@ -34,13 +34,13 @@ def check_purge(world: World, host: Host, row: TaskRow) -> None:
         return
     if decode_report(attempts[-1].report).files is None or host.settings.history_rows_max == FEW_ROWS:
         return
-    if (age_s := world.clocks.age_s(row)) < host.settings.history_age_max_s - 0.01:
+    if (age_s := sim.clocks.age_s(row)) < host.settings.history_age_max_s - 0.01:
         raise Violation("50", f"{host.name} deletes {short(row.id)}, which has returned files, after {age_s:.1f} s")
 
 
-def check_inputs(world: World, host: Host, row: TaskRow) -> None:
+def check_inputs(sim: Simulation, host: Host, row: TaskRow) -> None:
     """Check that a leader does not fail a task whose inputs are on a known scheduler."""
-    holder = world.plan_of(row.id).inputs_on
+    holder = sim.plan_of(row.id).inputs_on
     if not holder or holder not in host.database.nodes:
         return
     for attempt in record_of(row.record).attempts:

@@ -20,20 +20,20 @@ from taskd.scheduler.disk.outbox import Outbox
 from tests.sim.clients import Relay
 from tests.sim.disk import JournalFile
 from tests.sim.peers import Peers
-from tests.sim.shared import AGAIN_S, LOST_ANSWERS
+from tests.sim.processes import Supervisor
+from tests.sim.shared import LOST_RESPONSE_RATE, RETRY_S
 from tests.sim.violation import Violation
-from tests.sim.work import Supervisor
 
 if TYPE_CHECKING:
-    from tests.sim.world import World
+    from tests.sim.simulation import Simulation
 
 UTC_S = 1_800_000_000.0  # The start of simulated time.
 STALL_S = 1.25  # Longer pauses are reported to the node.
 JOURNAL_SYNC_S = 0.5
 CLOCK_CHECK_S = 0.5
 TIMER_S = 0.001  # The maximum timer lateness.
-LOOKED_AT_TWICE = 8  # For one in this many seeds, effects are drained twice per tick to check that none are left.
-DEATH = "death at a send"
+DOUBLE_DRAIN_EVERY = 8  # For one in this many seeds, effects are drained twice per tick to check that none are left.
+SEND_CRASH = "death at a send"
 START_S = 90.0  # The service manager sends SIGTERM to a daemon that has found no leader by then.
 TICKS_MAX = 200  # Per 0.1 s. More means that a deadline stays in the past, so a real daemon would spin.
 
@@ -53,11 +53,11 @@ class Host:
     """A simulated machine, identified by its index. Its daemon gets a new boot number on every start."""
 
     def __init__(
-        self, world: World, index: int, node_id: int, roles: tuple[msg.Role, ...],
+        self, sim: Simulation, index: int, node_id: int, roles: tuple[msg.Role, ...],
         settings: SchedulerSettings, offer: msg.Offer,
     ) -> None:  # fmt: skip
-        random = world.engine.random
-        self.world = world
+        random = sim.engine.random
+        self.sim = sim
         self.index = index
         self.node_id = node_id
         self.roles = roles
@@ -67,9 +67,9 @@ class Host:
         self.is_worker = "worker" in roles
         self.name = f"{'s' if self.is_scheduler else 'w'}{node_id}"
         # State that survives the process.
-        self.database = world.shared or world.new_database()
+        self.database = sim.shared or sim.new_database()
         self.journal = JournalFile()
-        self.processes = Supervisor(world, self)
+        self.processes = Supervisor(sim, self)
         self.lost_ids: dict[bytes, None] = {}  # Tasks that were on this machine's lost disks.
         self.stopped_for_s: float | None = 0.0  # The downtime after a graceful stop.
         self.installed_protocol = msg.PROTOCOL_VERSION  # Takes effect at the next start.
@@ -90,8 +90,8 @@ class Host:
         self.is_off = False  # the machine, not only the daemon
         self.is_starting = False
         self.is_ready = False  # It has found a leader.
-        self.is_to_end_tasks = False  # It is being stopped, not just restarted.
-        self.is_to_move_tasks = False  # It was paused with a request to move its tasks elsewhere.
+        self.should_stop_tasks = False  # It is being stopped, not just restarted.
+        self.should_move_tasks = False  # It was paused with a request to move its tasks elsewhere.
         self.awake_since = 0.0  # When it last started or resumed.
         self.paused_since: float | None = None
         self.pauses = 0
@@ -104,17 +104,17 @@ class Host:
         self.commit: fx.Commit | None = None  # In flight.
         self.written: dict[CommitId, fx.Commit] = {}  # to a shared database, in our term
         self.follows: CommitId | None = None  # the last commit in that database when our term began
-        self.asked_at = 0.0  # when that was asked for
+        self.commit_requested_at = 0.0  # when that was asked for
         # Pending faults.
         self.effects_left: int | None = None  # Until a crash in the middle of a tick.
         self.dies_at_commit = ""  # "before" or "after" the next one
         self.fails_commit = False
         self.fails_read = False
         self._backlog: deque[tuple[Callable[..., None], tuple[Any, ...]]] = deque()
-        self._turn_is_due = False
+        self._is_drain_scheduled = False
         self._timer_at = self._due_at = float("inf")
         self._ticked = (-1.0, 0)
-        self._do: dict[type[fx.Effect], Callable[[Any], None]] = {
+        self._effect_handlers: dict[type[fx.Effect], Callable[[Any], None]] = {
             fx.Send: self._send, fx.Disconnect: self._disconnect, fx.Commit: self._commit,
             **dict.fromkeys(fx.Read.__subclasses__(), self._read),
             fx.Reply: self._reply, fx.Announce: self._announce, fx.AnnounceNode: self._ignore,
@@ -122,50 +122,50 @@ class Host:
             fx.AnnounceRows: self._announce_rows, fx.Superseded: self._superseded,
             fx.Start: self._start, fx.Terminate: self._terminate, fx.Kill: self._kill, fx.AbortDelivery: self._kill,
             fx.WriteJournal: self._journal,
-            fx.StartRun: lambda effect: world.schedules.start_run(self, effect.run),
+            fx.StartRun: lambda effect: sim.schedules.start_run(self, effect.run),
             fx.SendSignal: self._ignore, fx.ConnectStream: self._ignore, fx.RecallCalls: self._ignore,
-            fx.CacheArchives: lambda effect: world.count_fault("download_ahead"),
+            fx.CacheArchives: lambda effect: sim.count_fault("download_ahead"),
             fx.Log: self._log, fx.Follow: self._follow, fx.Exit: self._exit,
         }  # fmt: skip
 
-    def watch(self, kind: type[fx.Effect], then: Callable[[Any], None]) -> None:
+    def watch(self, kind: type[fx.Effect], callback: Callable[[Any], None]) -> None:
         """Call `callback` after each effect of this type is executed."""
-        do = self._do[kind]
+        handler = self._effect_handlers[kind]
 
         def watched(effect: Any) -> None:
-            do(effect)
-            then(effect)
+            handler(effect)
+            callback(effect)
 
-        self._do[kind] = watched
+        self._effect_handlers[kind] = watched
 
-    def dies_at(self, side: str, kind: type[msg.Message]) -> None:
+    def crash_on_send(self, side: str, kind: type[msg.Message]) -> None:
         """Crash the daemon once, just "before" or just "after" it sends a message of this type."""
-        send = self._do[fx.Send]
+        send = self._effect_handlers[fx.Send]
 
-        def last(effect: fx.Send) -> None:
+        def send_and_crash(effect: fx.Send) -> None:
             if type(effect.message) is not kind:
                 return send(effect)
-            self._do[fx.Send] = send
+            self._effect_handlers[fx.Send] = send
             if side == "after":
                 send(effect)
                 if (end := self.peers.open.get(effect.node_id)) is not None:
                     end.flush()
-            self.world.count_fault(DEATH)
-            return self._die_amid()
+            self.sim.count_fault(SEND_CRASH)
+            return self._crash_mid_tick()
 
-        self._do[fx.Send] = last
+        self._effect_handlers[fx.Send] = send_and_crash
 
     # -- Clocks ------------------------------------------------------------------------------------------------------
 
     def monotonic(self) -> float:
-        return self.world.engine.now + self.base_s
+        return self.sim.engine.now + self.base_s
 
     def awake(self) -> float:
         """The monotonic clock that stops during a suspend."""
-        return max(self.world.engine.now, self.suspended_until) + self.base_s - self.suspended_s
+        return max(self.sim.engine.now, self.suspended_until) + self.base_s - self.suspended_s
 
     def utc(self) -> float:
-        return self.world.engine.now + UTC_S + self.skew_s
+        return self.sim.engine.now + UTC_S + self.skew_s
 
     @property
     def silent_since(self) -> float | None:
@@ -175,11 +175,11 @@ class Host:
     def set_clock(self, skew_s: float) -> None:
         """Set the clock skew. The daemon notices shortly afterward."""
         self.skew_s = skew_s
-        self.world.engine.after(CLOCK_CHECK_S * self.world.engine.random.random(), self.hear, self._read_clock)
+        self.sim.engine.after(CLOCK_CHECK_S * self.sim.engine.random.random(), self.deliver, self._read_clock)
 
     def _read_clock(self) -> None:
-        self.world.clocks.on_clock_read(self)
-        self.tell(ev.ClockRead(self.utc() - self.monotonic()))
+        self.sim.clocks.on_clock_read(self)
+        self.handle_event(ev.ClockRead(self.utc() - self.monotonic()))
 
     # -- Lifecycle -----------------------------------------------------------------------------------------------------
 
@@ -187,10 +187,10 @@ class Host:
         """Start the daemon from the state on disk."""
         if self.is_up or self.is_absent:
             return
-        world, random = self.world, self.world.engine.random
+        sim, random = self.sim, self.sim.engine.random
         self.is_up, self.is_off, self.is_starting = True, False, False
-        self.is_ready = self.is_to_end_tasks = self.is_to_move_tasks = False
-        self.awake_since = world.engine.now
+        self.is_ready = self.should_stop_tasks = self.should_move_tasks = False
+        self.awake_since = sim.engine.now
         self.starts += 1
         self.protocol = self.installed_protocol
         self.boot = random.getrandbits(62)
@@ -198,28 +198,28 @@ class Host:
         self.leader = self.term = None
         self.paused_since = None
         self._backlog.clear()
-        self._turn_is_due = False
+        self._is_drain_scheduled = False
         self._timer_at = self._due_at = float("inf")
-        self.peers, self.relay = Peers(world, self), Relay(world, self)
+        self.peers, self.relay = Peers(sim, self), Relay(sim, self)
         self.node = _ObservedNode(
             self.info, Random(random.getrandbits(64)), self.settings if self.is_scheduler else None,
             self.offer if self.is_worker else None, is_founder=self._is_founder(),
         )  # fmt: skip
-        self.node.given_up = world.adoptions.given_up
-        world.note(self, "starts")
-        world.checker.on_started(self)
+        self.node.given_up = sim.adoptions.given_up
+        sim.log_trace(self, "starts")
+        sim.checker.on_started(self)
         self._read_clock()
-        self.tell(ev.SuspendMeasured(self.suspended_s))
+        self.handle_event(ev.SuspendMeasured(self.suspended_s))
         if self.node.scheduler is not None:
             self._observe_cancels(self.node.scheduler.outbox)
-            self.tell(self.database.loaded())
-            self.node.scheduler.outbox.recent_changes.ids_max = world.recent_max
-            if world.shared is not None:
-                self.hear(world.shared.look, self, None)
+            self.handle_event(self.database.loaded())
+            self.node.scheduler.outbox.recent_changes.ids_max = sim.recent_max
+            if sim.shared is not None:
+                self.deliver(sim.shared.poll, self, None)
         if self.is_worker:
             self._connect_to_supervisor()
         self.peers.start()
-        world.engine.after(START_S, self.hear_as, self.boot, self._expect_ready)
+        sim.engine.after(START_S, self.deliver_to_boot, self.boot, self._expect_ready)
 
     def _observe_cancels(self, outbox: Outbox) -> None:
         """Report each Cancel to the checker when it is queued, because its reason may be gone by the time it is
@@ -230,7 +230,7 @@ class Host:
         def observed(node_id: int, message: msg.Message) -> None:
             if type(message) is msg.Cancel and message.is_abandoned:
                 for key in message.keys:
-                    self.world.partitions.on_stop_decided(self, key)
+                    self.sim.partitions.on_stop_decided(self, key)
             send(node_id, message)
 
         outbox.send = observed  # type: ignore[method-assign]
@@ -241,17 +241,17 @@ class Host:
 
     def _store_id(self) -> bytes:
         """Return the store ID, or a per-host substitute if the database is shared."""
-        return self.database.store_id if self.world.shared is None else self.index.to_bytes(16)
+        return self.database.store_id if self.sim.shared is None else self.index.to_bytes(16)
 
     def _connect_to_supervisor(self) -> None:
         """Load the attempts held by the supervisor. This precedes any peer, so that registration lists everything
         running.
         """
-        left = self.journal.loaded()
+        loaded = self.journal.loaded()
         self.processes.connect(self)
-        self.processes.take(ended.key for ended in left.unacknowledged)
-        self.tell(replace(left, held=self.processes.held()))
-        self.tell(ev.Progressed([], self.processes.untold()))
+        self.processes.acknowledge(ended.key for ended in loaded.unacknowledged)
+        self.handle_event(replace(loaded, held=self.processes.held()))
+        self.handle_event(ev.Progressed([], self.processes.uncollected()))
 
     def _expect_ready(self) -> None:
         if not self.is_ready:
@@ -267,59 +267,59 @@ class Host:
         Before the daemon is ready, SIGTERM means that startup failed, and tasks keep running.
         """
         self.stopped_for_s = stopped_for_s
-        self.is_to_end_tasks = self.is_ready
-        self.world.note(self, "is stopped")
-        self.tell(ev.StopRequested(grace_s, keeps_tasks=self._keeps_tasks_at_term()))
+        self.should_stop_tasks = self.is_ready
+        self.sim.log_trace(self, "is stopped")
+        self.handle_event(ev.StopRequested(grace_s, keeps_tasks=self._keeps_tasks_at_term()))
 
     def _keeps_tasks_at_term(self) -> bool:
         return not self.is_ready
 
     def restart(self, grace_s: float) -> None:
         """Send SIGUSR2, like `systemctl restart`. Tasks keep running."""
-        if not self.is_to_end_tasks:
+        if not self.should_stop_tasks:
             self.stopped_for_s = None
-        self.world.note(self, "is restarted")
-        self.tell(ev.StopRequested(grace_s, keeps_tasks=True))
+        self.sim.log_trace(self, "is restarted")
+        self.handle_event(ev.StopRequested(grace_s, keeps_tasks=True))
 
     def kill(self) -> None:
         """Send SIGKILL: in-memory state is lost, and the OS closes the connections."""
         if self.is_up:
-            self.world.note(self, "is killed")
-            self._end(is_silent=False)
+            self.sim.log_trace(self, "is killed")
+            self._shut_down(is_silent=False)
             self.peers.die(is_silent=False)
 
     def lose_power(self) -> None:
         """Cut the power, losing all unsynced writes."""
         if self.is_up:
-            self.world.note(self, "loses power")
-            self.world.checker.on_power_lost(self)
-            self._end(is_silent=True)
+            self.sim.log_trace(self, "loses power")
+            self.sim.checker.on_power_lost(self)
+            self._shut_down(is_silent=True)
             self.processes.die()
             self.peers.die(is_silent=True)
             self.is_off = True
-            self.journal.keep(self.world.engine.random.randint(self.journal.synced, len(self.journal.changes)))
-            self.world.checker.on_journal_cut(self)
+            self.journal.truncate(self.sim.engine.random.randint(self.journal.synced, len(self.journal.changes)))
+            self.sim.checker.on_journal_cut(self)
 
-    def _end(self, *, is_silent: bool) -> None:
+    def _shut_down(self, *, is_silent: bool) -> None:
         self.is_up = False
         self.paused_since = None
         self.effects_left, self.dies_at_commit = None, ""
         self._backlog.clear()
         commit, self.commit = self.commit, None
-        if commit is not None and self.world.engine.random.random() < 0.5:
+        if commit is not None and self.sim.engine.random.random() < 0.5:
             self._write(commit)  # The commit became durable, but the daemon was never notified.
         self.processes.lose_worker()
         self.relay.die()
-        self.world.checker.on_ended(self)
+        self.sim.checker.on_daemon_gone(self)
 
     def _exit(self, effect: fx.Exit) -> None:
-        self.world.note(self, f"exits with {effect.status}: {effect.reason}")
+        self.sim.log_trace(self, f"exits with {effect.status}: {effect.reason}")
         for end in list(self.peers.ends):
             end.flush()
-        self._end(is_silent=False)
-        self.peers.stop(says_goodbye=self._may_say_goodbye())
-        self.world.checker.on_exit(self, effect.status)
-        self.world.on_exit(self, effect.status)
+        self._shut_down(is_silent=False)
+        self.peers.stop(sends_goodbye=self._may_say_goodbye())
+        self.sim.checker.on_exit(self, effect.status)
+        self.sim.on_exit(self, effect.status)
 
     def _may_say_goodbye(self) -> bool:
         """Whether nothing is running here, since the leader does not wait for a worker's tasks after a goodbye."""
@@ -329,19 +329,19 @@ class Host:
         """Send SIGSTOP, and SIGCONT after `duration_s`. Task processes and the store keep running."""
         if not self.is_up or self.paused_since is not None:
             return
-        self.world.note(self, f"is paused for {duration_s:.2f} s")
-        self.paused_since = self.world.engine.now
+        self.sim.log_trace(self, f"is paused for {duration_s:.2f} s")
+        self.paused_since = self.sim.engine.now
         self.pauses += 1
         for end in self.peers.ends:
             end.other.expect_silence(self._is_paused, self.boot, self.pauses)
-        self.world.engine.after(duration_s, self.resume, self.boot, self.pauses)
+        self.sim.engine.after(duration_s, self.resume, self.boot, self.pauses)
 
     def suspend(self, duration_s: float) -> None:
         """Suspend the machine. Unlike a pause, this also stops its commands."""
         if self.is_up and self.paused_since is None:
-            self.world.count_fault("suspend")
+            self.sim.count_fault("suspend")
             self.suspended_s += duration_s
-            self.suspended_until = self.world.engine.now + duration_s
+            self.suspended_until = self.sim.engine.now + duration_s
             self.pause(duration_s)
 
     def _is_paused(self, boot: int, pauses: int) -> bool:
@@ -352,22 +352,22 @@ class Host:
         if not self._is_paused(boot, pauses):
             return
         assert self.paused_since is not None
-        duration_s = self.world.engine.now - self.paused_since
+        duration_s = self.sim.engine.now - self.paused_since
         self.paused_since = None
-        self.awake_since = self.world.engine.now
-        self.world.note(self, "goes on")
+        self.awake_since = self.sim.engine.now
+        self.sim.log_trace(self, "goes on")
         if duration_s > STALL_S:
-            if not self._turn_is_due:  # Otherwise it may already be the leader without having announced it.
-                self.world.checker.on_stood_still(self)
-            self.tell(ev.SuspendMeasured(self.suspended_s))
-            self.tell(ev.Stalled(duration_s))
+            if not self._is_drain_scheduled:  # Otherwise it may already be the leader without having announced it.
+                self.sim.checker.on_stalled(self)
+            self.handle_event(ev.SuspendMeasured(self.suspended_s))
+            self.handle_event(ev.Stalled(duration_s))
         while self._backlog and self.is_up and self.paused_since is None:
             action, arguments = self._backlog.popleft()
             action(*arguments)
 
     # -- Input ---------------------------------------------------------------------------------------------------------
 
-    def hear(self, action: Callable[..., None], *arguments: Any) -> None:
+    def deliver(self, action: Callable[..., None], *arguments: Any) -> None:
         """Run an action in the daemon: immediately if it is running, on resume if it is paused, and never if it is
         down.
         """
@@ -376,66 +376,68 @@ class Host:
         elif self.is_up:
             action(*arguments)
 
-    def hear_as(self, boot: int, action: Callable[..., None], *arguments: Any) -> None:
+    def deliver_to_boot(self, boot: int, action: Callable[..., None], *arguments: Any) -> None:
         """Like `deliver`, but drop the action if the daemon has restarted since `boot`."""
         if self.boot == boot:
-            self.hear(action, *arguments)
+            self.deliver(action, *arguments)
 
-    def tell(self, event: ev.Event) -> None:
+    def handle_event(self, event: ev.Event) -> None:
         """Pass an event to the node. Its effects run shortly afterward, batched with those of other events."""
         if not self.is_up:
             return
-        world = self.world
-        if world.is_traced:
-            world.note(self, "hears", event)
+        sim = self.sim
+        if sim.is_traced:
+            sim.log_trace(self, "hears", event)
         self.node.handle(event, self.monotonic())
-        if not self._turn_is_due:
-            self._turn_is_due = True
-            world.engine.after(world.turn_s * world.engine.random.random(), self.hear_as, self.boot, self._turn)
+        if not self._is_drain_scheduled:
+            self._is_drain_scheduled = True
+            sim.engine.after(
+                sim.tick_s * sim.engine.random.random(), self.deliver_to_boot, self.boot, self._drain_effects
+            )
 
     # -- Output --------------------------------------------------------------------------------------------------------
 
-    def _turn(self) -> None:
-        self._turn_is_due = False
-        do, world = self._do, self.world
+    def _drain_effects(self) -> None:
+        self._is_drain_scheduled = False
+        handlers, sim = self._effect_handlers, self.sim
         effects = self.node.take_effects(self.monotonic())
-        if world.seed % LOOKED_AT_TWICE == 0:
-            left = self.node.take_effects(self.monotonic())
-            assert not left, f"effects remain after a drain: {left}"
+        if sim.seed % DOUBLE_DRAIN_EVERY == 0:
+            remaining = self.node.take_effects(self.monotonic())
+            assert not remaining, f"effects remain after a drain: {remaining}"
         for effect in effects:
-            if type(effect) is fx.Commit and world.shared is None:
+            if type(effect) is fx.Commit and sim.shared is None:
                 # Record the decision even if it is never written, because peers may receive it first.
-                world.checker.on_commit_asked(self, effect)
+                sim.checker.on_commit_requested(self, effect)
         for effect in effects:
             if self.effects_left is not None:
                 self.effects_left -= 1
                 if self.effects_left < 0:
-                    self._die_amid()
+                    self._crash_mid_tick()
                     return
-            if world.is_traced:
-                world.note(self, "does", effect)
-            do[type(effect)](effect)
+            if sim.is_traced:
+                sim.log_trace(self, "does", effect)
+            handlers[type(effect)](effect)
             if not self.is_up:
                 return
         for end in self.peers.open.values():
             end.flush()
         self._set_timer()
 
-    def _die_amid(self) -> None:
+    def _crash_mid_tick(self) -> None:
         """Crash after flushing a random subset of the connections."""
-        random = self.world.engine.random
+        random = self.sim.engine.random
         for end in self.peers.open.values():
             if random.random() < 0.5:
                 end.flush()
         self.kill()
-        self.world.restart_later(self)
+        self.sim.restart_later(self)
 
     def _set_timer(self) -> None:
         """Schedule a tick at the node's next deadline. An earlier timer is not moved: it re-arms itself when it
         fires.
         """
         due = self.node.next_deadline(self.monotonic())
-        engine = self.world.engine
+        engine = self.sim.engine
         self._due_at = float("inf")
         if due is not None:
             self._due_at = max(due - self.base_s, engine.now) + TIMER_S * engine.random.random()
@@ -444,23 +446,23 @@ class Host:
     def _sleep_until(self, time: float) -> None:
         if time < self._timer_at:
             self._timer_at = time
-            self.world.engine.at(time, self.hear_as, self.boot, self._on_timer, time)
+            self.sim.engine.at(time, self.deliver_to_boot, self.boot, self._on_timer, time)
 
     def _on_timer(self, at: float) -> None:
         if at != self._timer_at:
             return
         self._timer_at = float("inf")
-        if self._due_at <= self.world.engine.now:
+        if self._due_at <= self.sim.engine.now:
             self._due_at = float("inf")
             self._count_tick()
-            self.tell(ev.Ticked())
+            self.handle_event(ev.Ticked())
         elif self._due_at < float("inf"):
             self._sleep_until(self._due_at)
 
     def _count_tick(self) -> None:
-        moment = round(self.world.engine.now, 1)
-        count = self._ticked[1] + 1 if self._ticked[0] == moment else 1
-        self._ticked = (moment, count)
+        rounded_now = round(self.sim.engine.now, 1)
+        count = self._ticked[1] + 1 if self._ticked[0] == rounded_now else 1
+        self._ticked = (rounded_now, count)
         if count > TICKS_MAX:
             raise Violation("11", f"{self.name} ticks {count} times in 0.1 s: a deadline stays in the past")
 
@@ -469,18 +471,18 @@ class Host:
 
     def _send(self, effect: fx.Send) -> None:
         end = self.peers.open.get(effect.node_id)
-        self.world.checker.on_sent(self, effect.node_id, effect.message, end is not None)
+        self.sim.checker.on_sent(self, effect.node_id, effect.message, end is not None)
         if end is not None:
-            self.world.contents.check_message(self, effect.message)
-            end.send(self.world.contents.forge(effect.message))
+            self.sim.payloads.check_message(self, effect.message)
+            end.send(self.sim.payloads.forge(effect.message))
 
     def send_call(self, node_id: int, message: msg.Message) -> bool:
         """Send a relayed call, flushed on the next loop iteration. Return False if the peer is not connected."""
         end = self.peers.open.get(node_id)
         if end is None:
             return False
-        if end.send(message) and not self._turn_is_due:
-            self.world.engine.after(0.0, self.hear_as, self.boot, end.flush)
+        if end.send(message) and not self._is_drain_scheduled:
+            self.sim.engine.after(0.0, self.deliver_to_boot, self.boot, end.flush)
         return True
 
     def _disconnect(self, effect: fx.Disconnect) -> None:
@@ -494,11 +496,11 @@ class Host:
     def _commit(self, effect: fx.Commit) -> None:
         if self.commit is not None:
             raise Violation("11", f"{self.name} has two commits in flight")
-        self.commit, self.asked_at = effect, self.world.engine.now
-        random = self.world.engine.random
+        self.commit, self.commit_requested_at = effect, self.sim.engine.now
+        random = self.sim.engine.random
         delay_s = self.commit_s * random.uniform(0.5, 2.0)
         # The store is a separate process, so it keeps running while the daemon is paused.
-        self.world.engine.after(delay_s, self._end_commit, self.boot, effect)
+        self.sim.engine.after(delay_s, self._end_commit, self.boot, effect)
 
     def _end_commit(self, boot: int, commit: fx.Commit) -> None:
         if boot != self.boot or self.commit is not commit or not self.is_up:
@@ -508,81 +510,85 @@ class Host:
                 self._write(commit)
             self.commit = None
             self.kill()
-            self.world.restart_later(self)
+            self.sim.restart_later(self)
             return
-        if self._is_database_away(self._end_commit, boot, commit):
+        if self._retry_if_database_down(self._end_commit, boot, commit):
             return
         self.commit = None
         if self.is_full or self.fails_commit:
-            if self.fails_commit and self.world.engine.random.random() < 0.5:
+            if self.fails_commit and self.sim.engine.random.random() < 0.5:
                 self._write(commit)  # A failed commit may have been written anyway.
             self.fails_commit = False
-            self.world.note(self, "cannot commit")
-            self.world.checker.on_commit_failed(self)
-            self.hear_as(boot, self.tell, ev.CommitFailed(commit.seq, "no space left on device"))
+            self.sim.log_trace(self, "cannot commit")
+            self.sim.checker.on_commit_failed(self)
+            self.deliver_to_boot(boot, self.handle_event, ev.CommitFailed(commit.seq, "no space left on device"))
             return
-        leads = self._write(commit)
-        if leads is None and self.world.shared is not None and self.world.engine.random.random() < LOST_ANSWERS:
-            leads = self._write(commit)  # Sent again.
-        event = ev.Committed(commit.seq) if leads is None else ev.Fenced(commit, leads)
-        self.hear_as(boot, self.tell, event)
+        leader_term = self._write(commit)
+        if leader_term is None and self.sim.shared is not None and self.sim.engine.random.random() < LOST_RESPONSE_RATE:
+            leader_term = self._write(commit)  # Sent again.
+        event = ev.Committed(commit.seq) if leader_term is None else ev.Fenced(commit, leader_term)
+        self.deliver_to_boot(boot, self.handle_event, event)
 
-    def _is_database_away(self, again: Callable[..., None], *arguments: Any) -> bool:
+    def _retry_if_database_down(self, retry: Callable[..., None], *arguments: Any) -> bool:
         """If the shared database is down, schedule `retry` and return True."""
-        is_away = self.world.shared is not None and self.world.shared.is_away
+        is_away = self.sim.shared is not None and self.sim.shared.is_away
         if is_away:
-            self.world.engine.after(AGAIN_S, again, *arguments)
+            self.sim.engine.after(RETRY_S, retry, *arguments)
         return is_away
 
     def _write(self, commit: fx.Commit) -> Term | None:
         """Write a commit. If another leader has fenced the shared database, return its term instead."""
-        if (shared := self.world.shared) is not None:
+        if (shared := self.sim.shared) is not None:
             if commit.commit_id is None or shared.has(commit.commit_id):
-                self.world.checker.on_nothing_written(self, self.asked_at)
+                self.sim.checker.on_nothing_written(self, self.commit_requested_at)
                 return None
             if commit.commit_id.lsn == 1:
                 self.written = {}
                 self.follows = shared.last_commit()
             shared.resend(self)
-            if leads := shared.fence(commit.commit_id):
-                return leads
+            if leader_term := shared.fence(commit.commit_id):
+                return leader_term
             self.written[commit.commit_id] = commit
             for lost in shared.lost if commit.commit_id.lsn == 1 else ():
-                self.world.checker.excuse(lost, [shared])
+                self.sim.checker.excuse(lost, [shared])
             shared.lost.clear()
-            self.world.checker.on_commit_asked(self, commit, self.asked_at)
-        before = self.world.checker.before_write(self, commit)
+            self.sim.checker.on_commit_requested(self, commit, self.commit_requested_at)
+        before = self.sim.checker.before_write(self, commit)
         self.database.write(commit)
-        self.world.checker.after_write(self, commit, before)
+        self.sim.checker.after_write(self, commit, before)
         return None
 
     def _read(self, effect: Any) -> None:
         """Schedule a read, which sees the durable state at some point between request and response."""
-        random = self.world.engine.random
-        self.world.engine.after(0.002 * random.random(), self._read_now, self.boot, effect, self.read_s)
+        random = self.sim.engine.random
+        self.sim.engine.after(0.002 * random.random(), self._read_now, self.boot, effect, self.read_s)
 
-    def _read_now(self, boot: int, effect: Any, longer_s: float) -> None:
-        if boot != self.boot or not self.is_up or self._is_database_away(self._read_now, boot, effect, longer_s):
+    def _read_now(self, boot: int, effect: Any, extra_delay_s: float) -> None:
+        if (
+            boot != self.boot
+            or not self.is_up
+            or self._retry_if_database_down(self._read_now, boot, effect, extra_delay_s)
+        ):
             return
-        leads = None
-        if (shared := self.world.shared) is not None:
+        leader_term = None
+        if (shared := self.sim.shared) is not None:
             shared.resend(self)
-            leads = shared.term
-        answer: ev.Event = self.database.read(effect)
+            leader_term = shared.term
+        result: ev.Event = self.database.read(effect)
         if self.fails_read:
             self.fails_read = False
-            answer = ev.ReadFailed(effect.call, "database disk image is malformed")
-        delay_s = longer_s + 0.002 * self.world.engine.random.random()
-        self.world.engine.after(delay_s, self.hear_as, boot, self._hear_read, answer, leads)
+            result = ev.ReadFailed(effect.call, "database disk image is malformed")
+        delay_s = extra_delay_s + 0.002 * self.sim.engine.random.random()
+        self.sim.engine.after(delay_s, self.deliver_to_boot, boot, self._on_read_done, result, leader_term)
 
-    def _hear_read(self, answer: ev.Event, leads: Term | None) -> None:
+    def _on_read_done(self, result: ev.Event, leader_term: Term | None) -> None:
         """Deliver a read result. Report a leader change first, so that a deposed leader does not act on its successor's
         writes.
         """
         assert self.node.scheduler is not None
-        if leads is not None and leads != self.node.scheduler.outbox.term:
-            self.tell(ev.LeaderSeen(leads))
-        self.tell(answer)
+        if leader_term is not None and leader_term != self.node.scheduler.outbox.term:
+            self.handle_event(ev.LeaderSeen(leader_term))
+        self.handle_event(result)
 
     # -- Other effects -------------------------------------------------------------------------------------------------
 
@@ -590,19 +596,19 @@ class Host:
         self.relay.on_reply(effect)
 
     def _announce(self, effect: fx.Announce) -> None:
-        self.world.checker.on_announced(self, effect.changes)
-        self.world.results.ask(self, [change.id for change in effect.changes])
+        self.sim.checker.on_announced(self, effect.changes)
+        self.sim.results.query(self, [change.id for change in effect.changes])
 
     def _announce_rows(self, effect: fx.AnnounceRows) -> None:
-        self.world.checker.on_rows_announced(self, effect.rows)
-        self.world.results.ask(self, [row.id for row in effect.rows])
+        self.sim.checker.on_rows_announced(self, effect.rows)
+        self.sim.results.query(self, [row.id for row in effect.rows])
 
     def _superseded(self, effect: fx.Superseded) -> None:
-        self.world.checker.on_superseded(self, effect)
+        self.sim.checker.on_superseded(self, effect)
 
     def _start(self, effect: fx.Start) -> None:
-        for begin in effect.attempts:
-            self.processes.start(begin)
+        for launch in effect.attempts:
+            self.processes.start(launch)
 
     def _terminate(self, effect: fx.Terminate) -> None:
         self.processes.terminate(effect.key)
@@ -611,13 +617,13 @@ class Host:
         self.processes.kill(effect.key)
 
     def _journal(self, effect: fx.WriteJournal) -> None:
-        self.world.checker.on_journal(self, effect)
+        self.sim.checker.on_journal(self, effect)
         self.journal.changes.append(effect)
-        self.processes.take(ended.key for ended in effect.ended)
+        self.processes.acknowledge(ended.key for ended in effect.ended)
         if effect.ended and self.journal.unsynced_since is None:
-            self.journal.unsynced_since = self.world.engine.now
-            delay_s = JOURNAL_SYNC_S * (1 + self.world.engine.random.random())
-            self.world.engine.after(delay_s, self.hear_as, self.boot, self._sync_journal)
+            self.journal.unsynced_since = self.sim.engine.now
+            delay_s = JOURNAL_SYNC_S * (1 + self.sim.engine.random.random())
+            self.sim.engine.after(delay_s, self.deliver_to_boot, self.boot, self._sync_journal)
 
     def _sync_journal(self) -> None:
         self.journal.unsynced_since = None
@@ -625,11 +631,11 @@ class Host:
             self.journal.synced = len(self.journal.changes)
 
     def _log(self, effect: fx.Log) -> None:
-        if self.world.on_log is not None:
-            self.world.on_log(self, effect)
+        if self.sim.on_log is not None:
+            self.sim.on_log(self, effect)
 
     def _follow(self, effect: fx.Follow) -> None:
         self.leader, self.term = effect.leader, effect.term
         self.is_ready |= self.leader is not None
-        self.world.checker.on_follow(self, effect)
+        self.sim.checker.on_follow(self, effect)
         self.relay.on_follow()

@@ -29,25 +29,25 @@ from taskd.protocol import messages as msg
 from taskd.protocol.messages import EMPTY_OFFER, AttemptEnded, AttemptKey, CommitId, TaskRow, Term
 from tests.sim import history
 from tests.sim.disk import Database, covers
-from tests.sim.rows import incoherence, is_final, key_of, missing_in, rank, record_of, spec_of, token_of
+from tests.sim.processes import SHARED_LOSS
+from tests.sim.rows import inconsistency, is_final, key_of, missing_in, rank, record_of, spec_of, token_of
 from tests.sim.sweep_rules import SweepRules
 from tests.sim.trace_format import short
 from tests.sim.violation import Violation
-from tests.sim.work import SHARED_LOSS
 
 if TYPE_CHECKING:
-    from tests.sim.clients import Wish
+    from tests.sim.clients import ClientRequest
     from tests.sim.host import Host
-    from tests.sim.work import Process
-    from tests.sim.world import World
+    from tests.sim.processes import Process
+    from tests.sim.simulation import Simulation
 
 EPOCH_JUMP_MAX = 1 << 20
 REFUSAL_FRESH_S = 3.0  # A response from another version must be honored for at least this long.
-AWAY = "its worker is gone"  # Why a leader abandons an attempt.
+WORKER_GONE_REASON = "its worker is gone"  # Why a leader abandons an attempt.
 # Wrong if the attempt still runs.
-MISTAKEN = ("its worker stopped", "its worker no longer has it", "its worker restarted")
+NOT_RUNNING_REASONS = ("its worker stopped", "its worker no longer has it", "its worker restarted")
 _NO_FAILURES = (Outcome.OK, Outcome.LOST, Outcome.PREEMPTED, Outcome.RETURNED, Outcome.UNAVAILABLE)
-HARMLESS = {
+NON_DIVERGING_FAULTS = {
     "obstacle",
     "kill",
     "kill_leader",
@@ -67,11 +67,11 @@ HARMLESS = {
 """Faults that never produce two concurrent leaders, and thus no diverging histories."""
 HELD_BACK = (TaskState.SCHEDULED, TaskState.WAITING)
 COMMITTED_S = 0.01  # A daemon is notified of a written commit within this time.
-Before = tuple[Term | None, dict[bytes, TaskRow | None], dict[Term, int]]
+StateBeforeWrite = tuple[Term | None, dict[bytes, TaskRow | None], dict[Term, int]]
 """The state before a commit: the highest term, the rows that it overwrites, and the version vector."""
 
 
-class Reign:
+class TermHistory:
     """One term: its leader, and every commit requested in it."""
 
     def __init__(self, term: Term, host: Host, since: float) -> None:
@@ -81,13 +81,14 @@ class Reign:
         self.boot = host.boot
         self.commits: dict[int, tuple[float, list[TaskRow], list[bytes]]] = {}
         self.seen_before: dict[Term, int] | None = None  # The leader's version vector when it first announced itself.
-        self.asked: dict[int, dict[Term, int]] = {}  # By host: its version vector when it received the claim.
-        self.is_begun = False
-        self.is_said = False
-        self.copied_lsn = 0  # The highest LSN that a standby has acknowledged.
+        # By host: its version vector when it received the claim.
+        self.vectors_at_claim: dict[int, dict[Term, int]] = {}
+        self.has_started = False
+        self.is_announced = False
+        self.replicated_lsn = 0  # The highest LSN that a standby has acknowledged.
 
 
-class Copy:
+class SyncedStandby:
     """An in-sync standby, as seen by its leader."""
 
     def __init__(self, term: Term, since: float, lsn: int) -> None:
@@ -97,19 +98,19 @@ class Copy:
         self.is_behind = False  # It was too slow on a commit, and does not count until it catches up.
 
 
-class Sight:
+class NodeKnowledge:
     """What one daemon process has learned from other nodes."""
 
     def __init__(self) -> None:
-        self.says: dict[int, msg.Leading] = {}
-        self.says_since: dict[int, float] = {}
-        self.asked_at = 0.0  # When its latest commit was requested.
+        self.reported: dict[int, msg.Leading] = {}
+        self.reported_since: dict[int, float] = {}
+        self.requested_at = 0.0  # When its latest commit was requested.
         self.written_at = 0.0  # When the previous commit was written; only one is in flight at a time.
         self.attached: dict[int, Term] = {}  # Standbys that attached on the current connection.
-        self.synced: dict[int, Copy] = {}  # The attached standbys that are in sync with our term.
-        self.handed: Term | None = None  # the term that was handed over to us
-        self.has_handed = False  # We handed over, so the successor must take over now.
-        self.stood_still_at = 0.0  # The end of a pause long enough for others to move on.
+        self.synced: dict[int, SyncedStandby] = {}  # The attached standbys that are in sync with our term.
+        self.handed_over_term: Term | None = None  # the term that was handed over to us
+        self.has_handed_over = False  # We handed over, so the successor must take over now.
+        self.stalled_until = 0.0  # The end of a pause long enough for others to move on.
         self.term: Term | None = None  # The highest term that the worker has followed.
         self.allowed: dict[AttemptKey, None] = {}  # Attempts that a legitimate leader gave to this worker.
         self.acknowledged: dict[AttemptKey, None] = {}  # outcomes that this worker may forget
@@ -121,65 +122,65 @@ class Sight:
 class InvariantChecker:
     """Checks the invariants of one simulation."""
 
-    def __init__(self, world: World) -> None:
-        self.world = world
-        self.reigns: dict[Term, Reign] = {}
-        self.sights: dict[int, Sight] = {}
+    def __init__(self, sim: Simulation) -> None:
+        self.sim = sim
+        self.terms: dict[Term, TermHistory] = {}
+        self.knowledge_by_host: dict[int, NodeKnowledge] = {}
         self.commit_ids: dict[int, CommitId | None] = {}  # By host: the ID of the commit in flight.
         self.minted: dict[AttemptKey, int] = {}  # The worker that each attempt was created for.
         self.alone: set[AttemptKey] = set()  # attempts that must not share a process
         self.closed: dict[AttemptKey, CommitId] = {}  # The commit that first closed each attempt.
-        self.let_in: dict[bytes, None] = {}  # Tasks that some leader considered ready.
-        self.begun: dict[AttemptKey, int] = {}
+        self.released: dict[bytes, None] = {}  # Tasks that some leader considered ready.
+        self.launched: dict[AttemptKey, int] = {}
         self.ended: dict[AttemptKey, Outcome] = {}
         self.reported: dict[AttemptKey, int] = {}  # Outcomes as journaled by their workers.
         self.crashed: dict[AttemptKey, None] = {}  # Attempts whose supervisor may have lost their outcome.
         self.accepted: dict[bytes, str] = {}  # with which durability
-        self.told: dict[
+        self.announced: dict[
             bytes, tuple[int, CommitId]
         ] = {}  # The highest-ranked announced result, and the commit that decided it.
         self.purged: dict[bytes, None] = {}
         # Per database: purged rows, with the version vector at the time.
-        self.gone: dict[Database, dict[bytes, dict[Term, int]]] = {}
-        self.reborn: dict[bytes, None] = {}  # tasks that a client submitted again after they had been purged
+        self.purged_rows: dict[Database, dict[bytes, dict[Term, int]]] = {}
+        self.resubmitted: dict[bytes, None] = {}  # tasks that a client submitted again after they had been purged
         self.excused: dict[bytes, None] = {}  # Tasks with state that existed only on a lost disk.
         self.sweep_rules = SweepRules(self)
-        self._begun_counts: Counter[bytes] = Counter()
+        self._launch_counts: Counter[bytes] = Counter()
 
-    def begun_count(self, task_id: bytes) -> int:
+    def launch_count(self, task_id: bytes) -> int:
         """Return how many attempts of a task have been launched."""
-        return self._begun_counts[task_id]
+        return self._launch_counts[task_id]
 
-    def sight(self, host: Host) -> Sight:
+    def knowledge(self, host: Host) -> NodeKnowledge:
         """Return the knowledge of the host's current daemon process."""
-        return self.sights[host.index]
+        return self.knowledge_by_host[host.index]
 
     # -- Process lifecycle ---------------------------------------------------------------------------------------------
 
     def on_started(self, host: Host) -> None:
-        sight = self.sights[host.index] = Sight()
-        sight.term = host.journal.replay()[0]
+        knowledge = self.knowledge_by_host[host.index] = NodeKnowledge()
+        knowledge.term = host.journal.replay()[0]
 
-    def on_ended(self, host: Host) -> None:
+    def on_daemon_gone(self, host: Host) -> None:
         """Discard the knowledge and obligations of a dead daemon."""
-        self.sights[host.index] = Sight()
+        self.knowledge_by_host[host.index] = NodeKnowledge()
 
     def on_version_refused(self, host: Host, event: ev.VersionRejected) -> None:
         """Record a response from a scheduler of another version."""
         if event.is_scheduler:
-            self.sight(host).refusals[event.node_id] = (event, self.world.engine.now)
+            self.knowledge(host).refusals[event.node_id] = (event, self.sim.engine.now)
 
-    def on_stood_still(self, host: Host) -> None:
+    def on_stalled(self, host: Host) -> None:
         """Record that a daemon resumed after a pause that was reported to it."""
-        self.sight(host).stood_still_at = self.world.engine.now
+        self.knowledge(host).stalled_until = self.sim.engine.now
 
     def on_power_lost(self, host: Host) -> None:
         """Record that the machine's supervisor has lost all its attempts."""
-        self.crashed.update((key, None) for key, worker in self.begun.items() if worker == host.node_id)
+        self.crashed.update((key, None) for key, worker in self.launched.items() if worker == host.node_id)
 
     def on_exit(self, host: Host, status: int) -> None:
         """Check that a stopped daemon leaves no attempts running."""
-        if status == 0 and host.is_to_end_tasks and host.processes.running:
+        if status == 0 and host.should_stop_tasks and host.processes.running:
             raise Violation(
                 "18", f"{host.name} was stopped, but {len(host.processes.running)} of its attempts still run"
             )
@@ -189,60 +190,61 @@ class InvariantChecker:
 
     def on_peer_lost(self, host: Host, node_id: int) -> None:
         """Record that a daemon noticed a lost connection."""
-        sight = self.sight(host)
-        sight.says.pop(node_id, None)
-        sight.attached.pop(node_id, None)
-        sight.synced.pop(node_id, None)
-        sight.lost_since.setdefault(node_id, self.world.engine.now)
+        knowledge = self.knowledge(host)
+        knowledge.reported.pop(node_id, None)
+        knowledge.attached.pop(node_id, None)
+        knowledge.synced.pop(node_id, None)
+        knowledge.lost_since.setdefault(node_id, self.sim.engine.now)
         # A peer lost during a claim is skipped, unless it reconnects in time to be queried again.
-        lost = [other.index for other in self.world.hosts if other.node_id == node_id]
-        for context in self.reigns.values():
-            if context.boot == host.boot and not context.is_said:
+        lost = [other.index for other in self.sim.hosts if other.node_id == node_id]
+        for term_history in self.terms.values():
+            if term_history.boot == host.boot and not term_history.is_announced:
                 for index in lost:
-                    context.asked.pop(index, None)
+                    term_history.vectors_at_claim.pop(index, None)
 
     def on_database_lost(self, host: Host, new: Database) -> None:
         """Excuse the state that exists only on a disk that is about to be wiped or restored from a backup."""
-        others = [other.database for other in self.world.hosts if other is not host and other.is_scheduler]
+        others = [other.database for other in self.sim.hosts if other is not host and other.is_scheduler]
         self.excuse(host.database, [*others, new])
 
     def _disk(self, host: Host) -> Database:
         """Return the scheduler's durable state, including commits that a shared database lost and its leader will
         rewrite.
         """
-        shared = self.world.shared
+        shared = self.sim.shared
         return shared.lost[-1] if shared is not None and shared.lost else host.database
 
     def excuse(self, old: Database, rest: Sequence[Database]) -> None:
         """Exempt from durability checks the tasks with state that exists only in `old`."""
         for task_id, row in old.rows.items():
-            rests = [(database.rows[task_id], database) for database in rest if task_id in database.rows]
+            replicas = [(database.rows[task_id], database) for database in rest if task_id in database.rows]
             # Rows that a standby received before catching up do not count as replicas.
             if all(
-                missing_in(rest, row) or not covers(database.version_vector, rest.commit_id) for rest, database in rests
+                missing_in(rest, row) or not covers(database.version_vector, rest.commit_id)
+                for rest, database in replicas
             ):
                 self.excused[task_id] = None
-        self.gone.pop(old, None)
+        self.purged_rows.pop(old, None)
 
     # -- Disks ---------------------------------------------------------------------------------------------------------
 
-    def on_commit_asked(self, host: Host, commit: fx.Commit, asked_at: float | None = None) -> None:
+    def on_commit_requested(self, host: Host, commit: fx.Commit, requested_at: float | None = None) -> None:
         """Record and check a commit when it is requested, because peers may receive it before it is written."""
         term = commit.term
-        sight, now = self.sight(host), self.world.engine.now if asked_at is None else asked_at
+        knowledge, now = self.knowledge(host), self.sim.engine.now if requested_at is None else requested_at
         # A claim abandoned before it was written still records its term, so that the epoch is not reused.
         is_claim = any(commit_id.term == term for commit_id in commit.version_vector)
         if (
             is_claim
             and term is not None
-            and term not in self.reigns
+            and term not in self.terms
             and (term.node_id, term.boot) == (host.node_id, host.boot)
         ):
             # If the claim waited for another commit, the decision may predate messages received since.
-            has_waited = now - sight.written_at < COMMITTED_S
-            self._begin_reign(host, term, decided_after=sight.asked_at if has_waited else now)
-        sight.asked_at = now
-        commit_id = self.commit_ids[host.index] = self._own_dot(host, commit)
+            has_waited = now - knowledge.written_at < COMMITTED_S
+            self._begin_term(host, term, decided_after=knowledge.requested_at if has_waited else now)
+        knowledge.requested_at = now
+        commit_id = self.commit_ids[host.index] = self._own_commit_id(host, commit)
         if commit_id is None:
             if commit.inserted or commit.updated:
                 raise Violation("3", f"{host.name} decides without a term of its own")
@@ -250,70 +252,70 @@ class InvariantChecker:
                 if task_id not in self.purged:
                     raise Violation("8", f"{host.name} removes {short(task_id)}, but no leader purged it")
             return
-        context = self.reigns[commit_id.term]
-        if commit_id.lsn != len(context.commits) + 1:
-            raise Violation("8", f"{host.name} gives commit number {commit_id.lsn} after {len(context.commits)}")
+        term_history = self.terms[commit_id.term]
+        if commit_id.lsn != len(term_history.commits) + 1:
+            raise Violation("8", f"{host.name} gives commit number {commit_id.lsn} after {len(term_history.commits)}")
         rows = [*commit.inserted, *commit.updated]
-        context.commits[commit_id.lsn] = (self.world.engine.now, rows, commit.purged)
+        term_history.commits[commit_id.lsn] = (self.sim.engine.now, rows, commit.purged)
         for row in commit.inserted:
             accepted = record_of(row.record).accepted
             # Resubmitted, or also submitted to another leader whose history does not show the purge.
             if row.id in self.purged and accepted is not None and not covers(host.database.version_vector, accepted):
-                self.reborn[row.id] = None
-        self.sweep_rules.judge(host, commit, commit_id)
-        self.world.schedules.judge(host, commit, commit_id)
-        self.world.tenants.judge(host, commit, commit_id, context.since, now)
+                self.resubmitted[row.id] = None
+        self.sweep_rules.check_commit(host, commit, commit_id)
+        self.sim.schedules.check_commit(host, commit, commit_id)
+        self.sim.tenants.check_commit(host, commit, commit_id, term_history.since, now)
         for row in rows:
             self._check_own_row(host, row, commit_id)
         for task_id in commit.purged:
             self._check_purge(host, task_id)
 
-    def on_nothing_written(self, host: Host, asked_at: float) -> None:
+    def on_nothing_written(self, host: Host, requested_at: float) -> None:
         """Record a commit with nothing to write to a shared database. The next commit may have waited for it."""
-        sight = self.sight(host)
-        sight.asked_at, sight.written_at = asked_at, self.world.engine.now
+        knowledge = self.knowledge(host)
+        knowledge.requested_at, knowledge.written_at = requested_at, self.sim.engine.now
 
-    def _own_dot(self, host: Host, commit: fx.Commit) -> CommitId | None:
+    def _own_commit_id(self, host: Host, commit: fx.Commit) -> CommitId | None:
         """Return the ID of a leader's new commit, or None for a standby, which can only repeat its own earlier
         commits.
         """
         for commit_id in commit.version_vector:
             if commit_id.term.node_id == host.node_id and commit_id.term.boot == host.boot:
-                context = self.reigns.get(commit_id.term)
-                if context is None:
+                term_history = self.terms.get(commit_id.term)
+                if term_history is None:
                     raise Violation("4", f"{host.name} decides under {commit_id.term}, which it never made durable")
-                if commit_id.lsn > len(context.commits):
+                if commit_id.lsn > len(term_history.commits):
                     return commit_id
         return None
 
-    def _begin_reign(self, host: Host, term: Term, decided_after: float) -> None:
+    def _begin_term(self, host: Host, term: Term, decided_after: float) -> None:
         greatest = host.database.term
-        is_fenced = self.world.shared is not None  # Two schedulers may claim the same epoch.
+        is_fenced = self.sim.shared is not None  # Two schedulers may claim the same epoch.
         if greatest is not None and term.epoch <= greatest.epoch and not is_fenced:
             raise Violation("4", f"{host.name} claims epoch {term.epoch} and has seen {greatest.epoch}")
-        sight = self.sight(host)
-        for node_id in host.peers.open if sight.handed is None else ():
-            said = sight.says.get(node_id)
-            if said is None or sight.says_since[node_id] > decided_after:
+        knowledge = self.knowledge(host)
+        for node_id in host.peers.open if knowledge.handed_over_term is None else ():
+            report = knowledge.reported.get(node_id)
+            if report is None or knowledge.reported_since[node_id] > decided_after:
                 continue
             # A node that still follows our predecessor has not learned of our last term yet.
             led = greatest if greatest is not None and greatest.node_id == host.node_id else None
-            is_old = led is not None and said.term is not None and said.term.rank() < led.rank()
-            if said.term is not None and said.term.node_id != host.node_id and not is_old:
-                raise Violation("9", f"{host.name} claims while {node_id} says that it follows {said.term}")
-            if said.may_lead and node_id < host.node_id and not sight.has_handed:
+            is_old = led is not None and report.term is not None and report.term.rank() < led.rank()
+            if report.term is not None and report.term.node_id != host.node_id and not is_old:
+                raise Violation("9", f"{host.name} claims while {node_id} says that it follows {report.term}")
+            if report.may_lead and node_id < host.node_id and not knowledge.has_handed_over:
                 raise Violation("9", f"{host.name} claims while {node_id} is up and may lead")
-        if sight.handed is None and not sight.has_handed:
+        if knowledge.handed_over_term is None and not knowledge.has_handed_over:
             self._check_other_versions(host, decided_after)
-        sight.handed, sight.has_handed = None, False
-        for other in self.world.hosts:  # A worker counts as absent until it registers, even if it is connected.
-            sight.lost_since.setdefault(other.node_id, self.world.engine.now)
-        self.reigns[term] = Reign(term, host, decided_after)
+        knowledge.handed_over_term, knowledge.has_handed_over = None, False
+        for other in self.sim.hosts:  # A worker counts as absent until it registers, even if it is connected.
+            knowledge.lost_since.setdefault(other.node_id, self.sim.engine.now)
+        self.terms[term] = TermHistory(term, host, decided_after)
 
     def _check_other_versions(self, host: Host, decided_after: float) -> None:
         """Check that a claim does not conflict with recent responses from schedulers of other versions."""
-        for node_id, (refusal, heard_at) in self.sight(host).refusals.items():
-            is_fresh = self.world.engine.now - REFUSAL_FRESH_S < heard_at <= decided_after
+        for node_id, (refusal, received_at) in self.knowledge(host).refusals.items():
+            is_fresh = self.sim.engine.now - REFUSAL_FRESH_S < received_at <= decided_after
             if not is_fresh or node_id in host.peers.open:
                 continue
             if refusal.is_leader:
@@ -325,28 +327,28 @@ class InvariantChecker:
         """Check a row that a leader writes in its own term."""
         if row.commit_id != commit_id:
             raise Violation("8", f"{host.name} writes {short(row.id)} as of {row.commit_id} in commit {commit_id}")
-        if text := incoherence(row):
+        if text := inconsistency(row):
             raise Violation("2", f"{host.name} writes {short(row.id)}: {text}")
         old = host.database.rows.get(row.id)
         record = record_of(row.record)
-        self.world.contents.check_row(host, row)
-        self.world.copies.judge(host, row, commit_id)
-        self.world.shortages.on_row(row)
-        history.check_inputs(self.world, host, row)
-        self.world.adoptions.on_row(host, row)
-        self.world.partitions.on_row(host, row, commit_id)
+        self.sim.payloads.check_row(host, row)
+        self.sim.snapshots.check_row(host, row, commit_id)
+        self.sim.shortages.on_row(row)
+        history.check_inputs(self.sim, host, row)
+        self.sim.adoptions.on_row(host, row)
+        self.sim.partitions.on_row(host, row, commit_id)
         for attempt in record.attempts:
             if attempt.report:
-                self.world.contents.check_report(host, attempt.report)
-        self._check_returns(host, row)
+                self.sim.payloads.check_report(host, attempt.report)
+        self._check_rejections(host, row)
         known = {token_of(attempt) for attempt in record_of(old.record).attempts} if old is not None else ()
         for attempt in record.attempts:
             key = key_of(row, attempt)
-            is_closed = attempt.outcome is not None and not self.world.adoptions.is_stale_loss(key, attempt)
+            is_closed = attempt.outcome is not None and not self.sim.adoptions.is_stale_loss(key, attempt)
             if is_closed and key not in self.closed:
                 self.closed[key] = commit_id
                 if attempt.outcome is Outcome.LOST:
-                    self._check_patience(host, attempt, key, commit_id, is_cancelled=record.cancel_requested)
+                    self._check_grace_period(host, attempt, key, commit_id, is_cancelled=record.cancel_requested)
             if token_of(attempt) in known or key in self.minted:
                 continue
             if (attempt.term, attempt.lsn) != (commit_id.term, commit_id.lsn):
@@ -356,7 +358,7 @@ class InvariantChecker:
             spec = spec_of(row.spec)
             # A task that one leader has queued by its clock stays queued.
             is_early = attempt.dispatched_utc < spec.not_before_utc
-            if is_early and row.id not in self.let_in and (old is None or old.state in HELD_BACK):
+            if is_early and row.id not in self.released and (old is None or old.state in HELD_BACK):
                 raise Violation("10", f"{host.name} starts {short(row.id)} too early")
             # If another leader's attempt is merged while ours is being committed, both have run. The same holds for an
             # attempt that was abandoned for that reason, whenever its outcome arrives.
@@ -369,13 +371,11 @@ class InvariantChecker:
             if old is not None and any(it.reason == SHARED_LOSS.message for it in record_of(old.record).attempts):
                 self.alone.add(key)
             self.minted[key] = attempt.worker
-        is_taken_for_ready = (
-            old is not None and old.state in HELD_BACK and row.state in (TaskState.QUEUED, TaskState.OPEN)
-        )
-        if is_taken_for_ready and host.utc() < spec_of(row.spec).not_before_utc - self.world.clock_error_s - 0.001:
+        is_released = old is not None and old.state in HELD_BACK and row.state in (TaskState.QUEUED, TaskState.OPEN)
+        if is_released and host.utc() < spec_of(row.spec).not_before_utc - self.sim.clock_error_s - 0.001:
             raise Violation("10", f"{host.name} marks {short(row.id)} ready too early")
         if row.state not in HELD_BACK:
-            self.let_in[row.id] = None
+            self.released[row.id] = None
         if row.state == TaskState.SUCCEEDED and not is_array(row.id):
             self._check_success(row)
 
@@ -383,24 +383,29 @@ class InvariantChecker:
         """Check the dispatch of an at-most-once task. After mere crashes, a new leader must wait for schedulers that
         may know more.
         """
-        version_vector = sum(key_of(row, attempt) in self.begun for attempt in record_of(row.record).attempts)
-        has_waited = self.world.engine.now >= self.reigns[commit_id.term].since + host.settings.restart_grace_s
-        if version_vector < self._begun_counts[row.id] and not has_waited and not self.world.faults.keys() - HARMLESS:
+        known_launches = sum(key_of(row, attempt) in self.launched for attempt in record_of(row.record).attempts)
+        has_waited = self.sim.engine.now >= self.terms[commit_id.term].since + host.settings.restart_grace_s
+        if (
+            known_launches < self._launch_counts[row.id]
+            and not has_waited
+            and not self.sim.faults.keys() - NON_DIVERGING_FAULTS
+        ):
             raise Violation("3", f"{host.name} reruns {short(row.id)} although on_lost is fail")
 
-    def _check_patience(
+    def _check_grace_period(
         self, host: Host, attempt: Attempt, key: AttemptKey, commit_id: CommitId, *, is_cancelled: bool
     ) -> None:
         """Check that a leader abandons a running attempt only after the grace period."""
-        if not any(key in other.processes.running for other in self.world.hosts):
+        if not any(key in other.processes.running for other in self.sim.hosts):
             return
-        if attempt.reason in MISTAKEN and attempt.started_utc:  # An unstarted attempt may still be in transit.
+        # An unstarted attempt may still be in transit.
+        if attempt.reason in NOT_RUNNING_REASONS and attempt.started_utc:
             raise Violation("17", f"{host.name} abandons running attempt {key} because {attempt.reason}")
-        if attempt.reason != AWAY:
+        if attempt.reason != WORKER_GONE_REASON:
             return
-        settings, now = host.settings, self.world.engine.now
-        since = self.sight(host).lost_since.get(attempt.worker, self.reigns[commit_id.term].since)
-        ran_s = host.utc() - attempt.started_utc - self.world.clock_error_s
+        settings, now = host.settings, self.sim.engine.now
+        since = self.knowledge(host).lost_since.get(attempt.worker, self.terms[commit_id.term].since)
+        ran_s = host.utc() - attempt.started_utc - self.sim.clock_error_s
         is_long = attempt.started_utc and ran_s > settings.long_task_grace_s + 0.1
         is_worth_waiting = is_long and not is_cancelled
         wait_s = min(settings.worker_grace_s, settings.restart_grace_s)
@@ -411,23 +416,23 @@ class InvariantChecker:
         for attempt in record_of(row.record).attempts:
             key = key_of(row, attempt)
             if attempt.outcome is Outcome.OK and self.ended.get(key) is Outcome.OK:
-                if self.begun.get(key) != attempt.worker or self.minted.get(key) != attempt.worker:
-                    raise Violation("3", f"{key} was minted for {attempt.worker} and run by {self.begun.get(key)}")
+                if self.launched.get(key) != attempt.worker or self.minted.get(key) != attempt.worker:
+                    raise Violation("3", f"{key} was minted for {attempt.worker} and run by {self.launched.get(key)}")
                 return
         raise Violation("3", f"{short(row.id)} succeeded without a successful attempt")
 
     def _check_purge(self, host: Host, task_id: bytes) -> None:
         row = host.database.rows.get(task_id)
         if row is not None and task_id not in self.purged:  # Otherwise it repeats another leader's purge.
-            self.world.clocks.check_age(host, row)
-            if host.utc() - row.finished_s < host.settings.finished_age_max_s - 1.0 - 2 * self.world.clock_error_s:
+            self.sim.clocks.check_age(host, row)
+            if host.utc() - row.finished_s < host.settings.finished_age_max_s - 1.0 - 2 * self.sim.clock_error_s:
                 raise Violation("30", f"{host.name} deletes {short(task_id)}, which is too recent by its clock")
-            history.check_purge(self.world, host, row)
+            history.check_purge(self.sim, host, row)
         self.purged[task_id] = None
 
-    def before_write(self, host: Host, commit: fx.Commit) -> Before:
+    def before_write(self, host: Host, commit: fx.Commit) -> StateBeforeWrite:
         """Capture the state that the commit will overwrite."""
-        self.world.absences.before_write(host, commit, self.commit_ids.get(host.index))
+        self.sim.absences.before_write(host, commit, self.commit_ids.get(host.index))
         rows = host.database.rows
         changed: dict[bytes, TaskRow | None] = {}
         for row in (*commit.inserted, *commit.updated, *commit.replicated):
@@ -437,40 +442,45 @@ class InvariantChecker:
         version_vector = host.database.version_vector
         return host.database.term, changed, dict(version_vector)
 
-    def after_write(self, host: Host, commit: fx.Commit, before: Before) -> None:
+    def after_write(self, host: Host, commit: fx.Commit, before: StateBeforeWrite) -> None:
         """Check the database after a commit became durable."""
         database = host.database
-        self.sight(host).written_at = self.world.engine.now
+        self.knowledge(host).written_at = self.sim.engine.now
         greatest, changed, greatest_seen = before
         self._check_term(host, commit, greatest)
-        own_dot = self.commit_ids.get(host.index)
-        self.world.absences.after_write(host)
-        self.world.partitions.after_write()
-        gone = self.gone.setdefault(database, {})
+        own_commit_id = self.commit_ids.get(host.index)
+        self.sim.absences.after_write(host)
+        self.sim.partitions.after_write()
+        purged_rows = self.purged_rows.setdefault(database, {})
         for task_id in commit.purged:
-            gone[task_id] = greatest_seen
+            purged_rows[task_id] = greatest_seen
         for task_id, old in changed.items():
-            if task_id in self.reborn:
+            if task_id in self.resubmitted:
                 continue
             new = database.rows.get(task_id)
             if new is not None and new is not old:
-                self.world.results.on_row_written(host, new)
+                self.sim.results.on_row_written(host, new)
             if new is None:
                 if old is not None and task_id not in self.purged:
                     raise Violation("8", f"{short(task_id)} vanishes at {host.name}without being purged")
-                gone[task_id] = greatest_seen
+                purged_rows[task_id] = greatest_seen
             elif old is None:
-                self._check_new(host, new, own_dot, greatest_seen)
+                self._check_new(host, new, own_commit_id, greatest_seen)
             elif new is not old:
                 # A row that a standby received before catching up is not in its history yet, so a newer row may replace
                 # it.
                 is_in_history = covers(greatest_seen, old.commit_id)
                 if is_in_history and task_id not in self.purged and (text := missing_in(new, old)):
-                    raise Violation("7", f"{host.name} writes over {short(task_id)} and loses {text}")
-                if own_dot is not None and is_final(old) and (old.state != new.state) and task_id in self.told:
-                    self.sight(host).to_announce[task_id] = new.state
+                    raise Violation("7", f"{host.name} overwrites {short(task_id)} and loses {text}")
+                if (
+                    own_commit_id is not None
+                    and is_final(old)
+                    and (old.state != new.state)
+                    and task_id in self.announced
+                ):
+                    self.knowledge(host).to_announce[task_id] = new.state
         for commit_id in commit.version_vector:
-            self._check_seen(host, commit_id, greatest_seen.get(commit_id.term, 0), own_dot)
+            self._check_seen(host, commit_id, greatest_seen.get(commit_id.term, 0), own_commit_id)
 
     def _check_term(self, host: Host, commit: fx.Commit, before: Term | None) -> None:
         greatest, term = host.database.term, commit.term
@@ -483,12 +493,14 @@ class InvariantChecker:
         if commit_id is not None and greatest is not None and greatest.rank() > commit_id.term.rank():
             raise Violation("4", f"{host.name} decides under {commit_id.term}, but has seen {greatest}")
 
-    def _check_new(self, host: Host, row: TaskRow, own_dot: CommitId | None, greatest_seen: Mapping[Term, int]) -> None:
+    def _check_new(
+        self, host: Host, row: TaskRow, own_commit_id: CommitId | None, greatest_seen: Mapping[Term, int]
+    ) -> None:
         accepted = record_of(row.record).accepted
         if accepted is None:
             raise Violation("8", f"{short(row.id)} does not record the commit that accepted it")
-        version_vector = self.gone.get(host.database, {}).get(row.id)
-        if accepted == own_dot or version_vector is None:
+        version_vector = self.purged_rows.get(host.database, {}).get(row.id)
+        if accepted == own_commit_id or version_vector is None:
             return
         # A row that another leader changed or accepted without knowing of the purge reappears on its standbys. It also
         # reappears on a leader that never saw the acceptance, and so cannot infer the purge.
@@ -497,31 +509,31 @@ class InvariantChecker:
         if covers(version_vector, row.commit_id) or (is_leading and covers(greatest_seen, accepted)):
             raise Violation("8", f"{short(row.id)} was purged at {host.name} but reappears")
 
-    def _check_seen(self, host: Host, commit_id: CommitId, before: int, own_dot: CommitId | None) -> None:
+    def _check_seen(self, host: Host, commit_id: CommitId, before: int, own_commit_id: CommitId | None) -> None:
         """Check that a host has the contents of every commit that its version vector covers."""
         if commit_id.lsn < before:
             raise Violation("8", f"{host.name} has seen {before} commits of {commit_id.term} and now {commit_id.lsn}")
-        context = self.reigns.get(commit_id.term)
-        if context is None:
+        term_history = self.terms.get(commit_id.term)
+        if term_history is None:
             raise Violation("8", f"{host.name} has seen {commit_id}, which was never written")
-        if commit_id == own_dot:
+        if commit_id == own_commit_id:
             if commit_id.lsn != before + 1:
                 raise Violation("8", f"{host.name} skips its own commits before {commit_id}")
             return
         rows = host.database.rows
         for lsn in range(before + 1, commit_id.lsn + 1):
-            commit = context.commits.get(lsn)
+            commit = term_history.commits.get(lsn)
             if commit is None:
                 raise Violation("8", f"{host.name} has seen commit {lsn} of {commit_id.term}, which was never made")
             for row in commit[1]:
                 if row.id in self.purged:
                     continue  # A leader that changed it concurrently with the purge keeps its version.
-                mine = rows.get(row.id)
-                if mine is None:
+                local_row = rows.get(row.id)
+                if local_row is None:
                     raise Violation(
                         "8", f"{host.name} has seen {lsn} of {commit_id.term}, but is missing {short(row.id)}"
                     )
-                if text := missing_in(mine, row):
+                if text := missing_in(local_row, row):
                     raise Violation(
                         "8", f"{host.name} has seen {lsn} of {commit_id.term}, but {short(row.id)} is missing {text}"
                     )
@@ -546,59 +558,59 @@ class InvariantChecker:
             row = self._disk(host).rows.get(key.task_id)
             if row is None or not any(key_of(row, attempt) == key for attempt in record_of(row.record).attempts):
                 raise Violation("3", f"{host.name} dispatches {key}, which is not on its disk")
-            self._check_copied(host, CommitId(key.term, key.lsn), "dispatches an attempt")
+            self._check_replicated(host, CommitId(key.term, key.lsn), "dispatches an attempt")
 
     def _sent_cancel(self, host: Host, to: int, message: msg.Cancel) -> None:
         for key in message.keys:
-            self.world.adoptions.on_cancel(host, key)
+            self.sim.adoptions.on_cancel(host, key)
             if message.is_abandoned:
-                self.world.partitions.on_stop_sent(host, key)
+                self.sim.partitions.on_stop_sent(host, key)
 
-    def _check_leads(self, host: Host, term: Term, what: str) -> None:
-        if self.world.shared is not None:
+    def _check_leads(self, host: Host, term: Term, action: str) -> None:
+        if self.sim.shared is not None:
             return  # Another scheduler may just have taken over. Workers follow the higher term.
-        if host.database.term != term or term not in self.reigns or self.reigns[term].boot != host.boot:
-            raise Violation("4", f"{host.name} {what} under {term}, but its highest term is {host.database.term}")
+        if host.database.term != term or term not in self.terms or self.terms[term].boot != host.boot:
+            raise Violation("4", f"{host.name} {action} under {term}, but its highest term is {host.database.term}")
 
-    def _check_copied(self, host: Host, commit_id: CommitId, what: str) -> None:
+    def _check_replicated(self, host: Host, commit_id: CommitId, action: str) -> None:
         """Check that no effect of an unreplicated commit is released while a standby is in sync."""
-        context = self.reigns.get(commit_id.term)
-        if context is None or context.boot != host.boot:
+        term_history = self.terms.get(commit_id.term)
+        if term_history is None or term_history.boot != host.boot:
             return
-        asked_at = context.commits[commit_id.lsn][0]
-        for copy in self.sight(host).synced.values():
-            if copy.term != commit_id.term:
+        requested_at = term_history.commits[commit_id.lsn][0]
+        for standby in self.knowledge(host).synced.values():
+            if standby.term != commit_id.term:
                 continue
-            self._look_behind(host, context, copy)
-            if copy.since <= asked_at and not copy.is_behind and not self._has_copy(host, commit_id):
-                raise Violation("1", f"{host.name} {what} of commit {commit_id.lsn}, which no in-sync standby has")
+            self._update_lagging(host, term_history, standby)
+            if standby.since <= requested_at and not standby.is_behind and not self._is_replicated(host, commit_id):
+                raise Violation("1", f"{host.name} {action} of commit {commit_id.lsn}, which no in-sync standby has")
 
-    def _look_behind(self, host: Host, context: Reign, copy: Copy) -> None:
+    def _update_lagging(self, host: Host, term_history: TermHistory, standby: SyncedStandby) -> None:
         """Mark a standby as behind if it has acknowledged nothing for twice the grace period."""
-        commit = context.commits.get(copy.lsn + 1)
-        if commit is not None and self.world.engine.now - commit[0] >= 2 * host.settings.replication_wait_s - 0.01:
-            copy.is_behind = True
+        commit = term_history.commits.get(standby.lsn + 1)
+        if commit is not None and self.sim.engine.now - commit[0] >= 2 * host.settings.replication_wait_s - 0.01:
+            standby.is_behind = True
 
     def _on_replicated(self, host: Host, sender: int, message: msg.Replicated) -> None:
-        context = self.reigns.get(message.term)
-        if context is None or context.boot != host.boot or host.database.term != message.term:
+        term_history = self.terms.get(message.term)
+        if term_history is None or term_history.boot != host.boot or host.database.term != message.term:
             return
-        sight = self.sight(host)
-        if sight.attached.get(sender) != message.term:
+        knowledge = self.knowledge(host)
+        if knowledge.attached.get(sender) != message.term:
             return  # An acknowledgment from before the standby lost its leader; it will attach again.
-        synced = sight.synced
+        synced = knowledge.synced
         if sender not in synced or synced[sender].term != message.term:
-            synced[sender] = Copy(message.term, self.world.engine.now, message.lsn)
-        copy = synced[sender]
-        self._look_behind(host, context, copy)
-        copy.lsn = max(copy.lsn, message.lsn)
-        if copy.is_behind and copy.lsn >= len(context.commits):
-            copy.is_behind, copy.since = False, self.world.engine.now
+            synced[sender] = SyncedStandby(message.term, self.sim.engine.now, message.lsn)
+        standby = synced[sender]
+        self._update_lagging(host, term_history, standby)
+        standby.lsn = max(standby.lsn, message.lsn)
+        if standby.is_behind and standby.lsn >= len(term_history.commits):
+            standby.is_behind, standby.since = False, self.sim.engine.now
 
-    def _has_copy(self, host: Host, commit_id: CommitId) -> bool:
-        return commit_id.lsn <= self.reigns[commit_id.term].copied_lsn or any(
+    def _is_replicated(self, host: Host, commit_id: CommitId) -> bool:
+        return commit_id.lsn <= self.terms[commit_id.term].replicated_lsn or any(
             other.is_scheduler and other is not host and covers(other.database.version_vector, commit_id)
-            for other in self.world.hosts
+            for other in self.sim.hosts
         )
 
     def _sent_acknowledged(self, host: Host, to: int, message: msg.Acknowledged) -> None:
@@ -606,7 +618,7 @@ class InvariantChecker:
         for key in message.keys:
             row = self._disk(host).rows.get(key.task_id)
             if row is None:
-                if self.is_known_elsewhere(host, key.task_id) or self.sweep_rules.is_to_come(host, key.task_id):
+                if self.is_known_elsewhere(host, key.task_id) or self.sweep_rules.is_in_open_array(host, key.task_id):
                     raise Violation("6", f"{host.name} acknowledges {key}, but has no such task")
                 continue
             attempts = {key_of(row, attempt): attempt for attempt in record_of(row.record).attempts}
@@ -615,17 +627,17 @@ class InvariantChecker:
             if is_final(row):
                 pass
             elif is_success:
-                raise Violation("6", f"{host.name} acknowledges the success {key}, and the task is not decided")
+                raise Violation("6", f"{host.name} acknowledges the success {key}, but the task is not decided")
             elif attempt is None or attempt.outcome is None:
                 raise Violation("6", f"{host.name} acknowledges {key}, but its outcome is not on the disk")
             if key in self.closed:
-                self._check_copied(host, self.closed[key], "acknowledges an outcome")
+                self._check_replicated(host, self.closed[key], "acknowledges an outcome")
 
     def is_known_elsewhere(self, host: Host, task_id: bytes) -> bool:
         """Whether a scheduler known to this host has the task. A task that is on no disk cannot be recovered."""
-        known = {node_id for node_id in host.database.nodes if not self.world.is_id_shared(node_id)}
+        known = {node_id for node_id in host.database.nodes if not self.sim.is_id_shared(node_id)}
         return task_id not in self.purged and any(
-            task_id in other.database.rows and other.node_id in known for other in self.world.schedulers
+            task_id in other.database.rows and other.node_id in known for other in self.sim.schedulers
         )
 
     def _sent_replicated(self, host: Host, to: int, message: msg.Replicated) -> None:
@@ -634,10 +646,10 @@ class InvariantChecker:
             raise Violation("4", f"{host.name} serves {term}, but has seen {database.term}")
         if database.version_vector.get(term, 0) < message.lsn:
             raise Violation("8", f"{host.name} acknowledges {message.lsn} of {term}, but has {database.version_vector}")
-        context = self.reigns.get(term)
-        if context is not None:
-            context.copied_lsn = max(context.copied_lsn, message.lsn)
-        before = context.seen_before if context is not None else None
+        term_history = self.terms.get(term)
+        if term_history is not None:
+            term_history.replicated_lsn = max(term_history.replicated_lsn, message.lsn)
+        before = term_history.seen_before if term_history is not None else None
         for earlier, lsn in (before or {}).items():
             if database.version_vector.get(earlier, 0) < lsn and earlier != term:
                 raise Violation("8", f"{host.name} claims to be in sync with {term}, but is missing {earlier} {lsn}")
@@ -653,29 +665,30 @@ class InvariantChecker:
 
     def _sent_leading(self, host: Host, to: int, message: msg.Leading) -> None:
         term = message.term
-        context = self.reigns.get(term) if term is not None else None
-        if context is None or context.boot != host.boot or context.is_said:
+        term_history = self.terms.get(term) if term is not None else None
+        if term_history is None or term_history.boot != host.boot or term_history.is_announced:
             return
-        context.is_said = True
-        if self.world.shared is not None:
+        term_history.is_announced = True
+        if self.sim.shared is not None:
             return
         database = host.database
         if database.term != term:
             raise Violation("4", f"{host.name} leads under {term}, which is not its highest term")
-        context.seen_before = dict(database.version_vector)
-        sight = self.sight(host)
-        for other in self.world.hosts:
+        term_history.seen_before = dict(database.version_vector)
+        knowledge = self.knowledge(host)
+        for other in self.sim.hosts:
             if other is host or not other.is_scheduler or other.node_id not in host.peers.open:
                 continue
-            had = context.asked.get(other.index)
-            if had is None:
+            their_vector = term_history.vectors_at_claim.get(other.index)
+            if their_vector is None:
                 is_old = (
-                    sight.says_since.get(other.node_id, context.since) < context.since and other.node_id in sight.says
+                    knowledge.reported_since.get(other.node_id, term_history.since) < term_history.since
+                    and other.node_id in knowledge.reported
                 )
-                if is_old and not self.world.is_id_shared(other.node_id):
+                if is_old and not self.sim.is_id_shared(other.node_id):
                     raise Violation("1", f"{host.name} leads without requesting rows from {other.name}")
             else:
-                for earlier, lsn in had.items():
+                for earlier, lsn in their_vector.items():
                     if database.version_vector.get(earlier, 0) < lsn:
                         raise Violation("1", f"{host.name} leads without what {other.name} had: {lsn} of {earlier}")
 
@@ -686,103 +699,103 @@ class InvariantChecker:
         for key in host.processes.running:
             if key not in message.held:
                 raise Violation("17", f"{host.name} does not tell {to} that it runs {key}")
-        told = self.sight(host).acknowledged
+        acknowledged = self.knowledge(host).acknowledged
         for key in host.journal.replay()[2]:
-            if key not in message.unacknowledged and key not in told:
+            if key not in message.unacknowledged and key not in acknowledged:
                 raise Violation("6", f"worker {host.name} journaled the outcome of {key} but does not report it")
 
     def _sent_hand_over(self, host: Host, to: int, message: msg.HandOver) -> None:
-        sight = self.sight(host)
-        sight.has_handed = True
+        knowledge = self.knowledge(host)
+        knowledge.has_handed_over = True
         # The standby's acknowledgment counts: the leader cannot know of a lost disk until the connection breaks.
-        copy = sight.synced.get(to)
-        has_said_so = copy is not None and copy.term == message.term and copy.lsn >= message.lsn
+        standby = knowledge.synced.get(to)
+        has_acknowledged = standby is not None and standby.term == message.term and standby.lsn >= message.lsn
         if (
-            self.world.shared is None
-            and not has_said_so
+            self.sim.shared is None
+            and not has_acknowledged
             and not any(
                 other.node_id == to and covers(other.database.version_vector, CommitId(message.term, message.lsn))
-                for other in self.world.hosts
+                for other in self.sim.hosts
             )
         ):
             raise Violation("1", f"{host.name} hands over to {to}, which is missing commits")
-        commits = self.reigns[message.term].commits
+        commits = self.terms[message.term].commits
         if message.lsn < max(commits, default=0):
             raise Violation("1", f"{host.name} hands over at {message.lsn}, but has committed up to {max(commits)}")
 
     def on_delivered(self, host: Host, sender: int, message: msg.Message) -> None:
         """Update a node's knowledge with a message that it received."""
-        sight = self.sight(host)
+        knowledge = self.knowledge(host)
         match message:
             case msg.Leading():
-                before = sight.says.get(sender)
+                before = knowledge.reported.get(sender)
                 if before is None or (before.term, before.may_lead) != (message.term, message.may_lead):
-                    sight.says_since[sender] = self.world.engine.now
-                sight.says[sender] = message
+                    knowledge.reported_since[sender] = self.sim.engine.now
+                knowledge.reported[sender] = message
             case msg.Replicated():
                 self._on_replicated(host, sender, message)
             case msg.Attach(term, _, _):
-                sight.attached[sender] = term
-                sight.synced.pop(sender, None)  # It starts over, and is not in sync until it acknowledges again.
+                knowledge.attached[sender] = term
+                knowledge.synced.pop(sender, None)  # It starts over, and is not in sync until it acknowledges again.
             case msg.HandOver(term, _):
-                sight.handed = term
+                knowledge.handed_over_term = term
             case msg.Claim(term, _):
-                if term in self.reigns:
-                    self.reigns[term].asked[host.index] = dict(host.database.version_vector)
+                if term in self.terms:
+                    self.terms[term].vectors_at_claim[host.index] = dict(host.database.version_vector)
             case msg.Denied(term, _, _):
-                if term in self.reigns:
-                    self.reigns[term].asked.clear()
+                if term in self.terms:
+                    self.terms[term].vectors_at_claim.clear()
             case msg.Register():
                 # A quiesced leader defers the registration, and the worker may be gone again by then.
                 if host.node.scheduler is None or not host.node.scheduler.leadership.quiesce:
-                    sight.lost_since.pop(sender, None)
+                    knowledge.lost_since.pop(sender, None)
             case msg.Acknowledged(_, keys):
-                sight.acknowledged.update(dict.fromkeys(keys))
+                knowledge.acknowledged.update(dict.fromkeys(keys))
             case msg.Run(term, assignments):
-                if sight.term is None or term.rank() >= sight.term.rank():
+                if knowledge.term is None or term.rank() >= knowledge.term.rank():
                     for assignment in assignments:
-                        sight.allowed[assignment.key] = None
+                        knowledge.allowed[assignment.key] = None
 
     def on_follow(self, host: Host, effect: fx.Follow) -> None:
         """Check a node's switch to a new leader."""
-        is_shared = self.world.shared is not None
+        is_shared = self.sim.shared is not None
         if effect.leader == host.node_id and effect.term != host.database.term and not is_shared:
             raise Violation("4", f"{host.name} follows itself under {effect.term}, which is not durable")
-        context = self.reigns.get(effect.term) if effect.term is not None else None
-        if context is not None and context.boot == host.boot and not context.is_begun:
-            context.is_begun = True
-            if context.since < self.sight(host).stood_still_at:
+        term_history = self.terms.get(effect.term) if effect.term is not None else None
+        if term_history is not None and term_history.boot == host.boot and not term_history.has_started:
+            term_history.has_started = True
+            if term_history.since < self.knowledge(host).stalled_until:
                 raise Violation("9", f"{host.name} leads with a claim from before its pause")
 
     # -- Workers -------------------------------------------------------------------------------------------------------
 
     def on_journal(self, host: Host, change: fx.WriteJournal) -> None:
         """Check and record a worker's journal write."""
-        sight = self.sight(host)
+        knowledge = self.knowledge(host)
         for outcome in change.ended:
-            self._check_end(host, outcome)
-            self.world.contents.check_report(host, outcome.report)
+            self._check_outcome(host, outcome)
+            self.sim.payloads.check_report(host, outcome.report)
             self.reported[outcome.key] = outcome.outcome
         if change.term is not None:
-            if sight.term is not None and change.term.rank() < sight.term.rank():
-                raise Violation("4", f"worker {host.name} obeys {change.term} after {sight.term}")
-            sight.term = change.term
+            if knowledge.term is not None and change.term.rank() < knowledge.term.rank():
+                raise Violation("4", f"worker {host.name} follows {change.term} after {knowledge.term}")
+            knowledge.term = change.term
 
-    def _check_returns(self, host: Host, row: TaskRow) -> None:
+    def _check_rejections(self, host: Host, row: TaskRow) -> None:
         """Check that a rejected attempt ran no code and consumed no retry."""
         record = record_of(row.record)
         returned = [attempt for attempt in record.attempts if attempt.outcome is Outcome.RETURNED]
         keys = [key_of(row, attempt) for attempt in returned]
-        if any(key in self.begun and self.ended.get(key) is not Outcome.SPAWN_FAILED for key in keys):
+        if any(key in self.launched and self.ended.get(key) is not Outcome.SPAWN_FAILED for key in keys):
             raise Violation("33", f"{host.name} records an attempt of {short(row.id)} as rejected, but its code ran")
-        if len(returned) > REJECTIONS_KEPT + len(self.world.hosts):
+        if len(returned) > REJECTIONS_KEPT + len(self.sim.hosts):
             raise Violation("33", f"{host.name} keeps {len(returned)} rejections of {short(row.id)}")
         if returned and row.state == TaskState.FAILED and not record.reason:
             failures = sum(attempt.outcome not in _NO_FAILURES for attempt in record.attempts)
             if failures <= spec_of(row.spec).retries:
                 raise Violation("33", f"{host.name} fails {short(row.id)}, which has retries left")
 
-    def _check_end(self, host: Host, ended: AttemptEnded) -> None:
+    def _check_outcome(self, host: Host, ended: AttemptEnded) -> None:
         """Check an outcome that a worker journals."""
         key, supervisor = ended.key, host.processes
         if self.minted.get(key, host.node_id) != host.node_id:
@@ -790,28 +803,28 @@ class InvariantChecker:
         process = supervisor.running.get(key) or (supervisor.ended[key][0] if key in supervisor.ended else None)
         if ended.outcome == Outcome.LOST and key not in self.crashed and (process or key in self.ended):
             raise Violation("17", f"{host.name} reports {key} as lost, but its supervisor still has it")
-        is_wanted = host.is_to_end_tasks or host.is_to_move_tasks or key in self.world.clients.requeued
-        is_wanted = is_wanted or key in supervisor.started_late or key in self.world.shortages.stopped
-        is_wanted = is_wanted or key in self.world.adoptions.given_up
-        if process is not None and process.survives and ended.outcome == Outcome.PREEMPTED and not is_wanted:
+        is_requested = host.should_stop_tasks or host.should_move_tasks or key in self.sim.clients.requeued
+        is_requested = is_requested or key in supervisor.started_late or key in self.sim.shortages.stopped
+        is_requested = is_requested or key in self.sim.adoptions.given_up
+        if process is not None and process.survives and ended.outcome == Outcome.PREEMPTED and not is_requested:
             raise Violation("17", f"{host.name} preempts {key} without a request")
 
-    def _check_room(self, host: Host, spec: TaskSpec) -> None:
+    def _check_capacity(self, host: Host, spec: TaskSpec) -> None:
         """Check that a new process fits on the worker alongside the running ones."""
         assert host.node.worker is not None
         offer = host.node.worker.offer
         processes = host.processes.running.values()
-        deliveries = sum(it.is_delivering and it.begin.spec.owner == spec.owner for it in processes)
+        deliveries = sum(it.is_delivering and it.launch.spec.owner == spec.owner for it in processes)
         if spec.returns_files and deliveries > 2 * offer.slots:
             raise Violation("42", f"{host.name} starts a task whose owner has {deliveries} deliveries there")
-        specs = [spec, *(process.begin.spec for process in processes if not process.is_delivering)]
+        specs = [spec, *(process.launch.spec for process in processes if not process.is_delivering)]
         if sum(it.type == NOTIFY for it in specs) > NOTIFYING_MAX:
             raise Violation("27", f"{host.name} runs more than {NOTIFYING_MAX} notify tasks")
         if spec.type == NOTIFY:
             return
         specs = [it for it in specs if it.type != NOTIFY]
         if len(specs) > 1 and any(it.exclusive for it in specs):
-            raise Violation("18", f"{host.name} runs another attempt beside an exclusive one")
+            raise Violation("18", f"{host.name} runs another attempt alongside an exclusive one")
         cpus = sum(it.resources.get("cpus", 0) for it in specs)
         if len(specs) > offer.slots or cpus > offer.capacity["cpus"]:
             raise Violation("18", f"{host.name} runs {len(specs)} attempts on {offer.slots} slots, with {cpus} cpus")
@@ -824,49 +837,49 @@ class InvariantChecker:
         if any(share > 1000 for share in shares.values()):
             raise Violation("18", f"{host.name} overcommits a GPU: {dict(shares)}")
 
-    def on_begun(self, host: Host, begin: fx.LaunchRequest) -> None:
+    def on_launched(self, host: Host, launch: fx.LaunchRequest) -> None:
         """Check and record the launch of an attempt."""
-        key = begin.key
-        if key in self.begun:
-            raise Violation("3", f"{key} starts twice, at {self.begun[key]} and {host.name}")
+        key = launch.key
+        if key in self.launched:
+            raise Violation("3", f"{key} starts twice, at {self.launched[key]} and {host.name}")
         worker = self.minted.get(key)
         if worker is None:
             # A node with both roles messages itself without using the network.
             raise Violation("3", f"{host.name} starts {key}, which no leader created")
         if worker != host.node_id:
-            raise Violation("3", f"{host.name} begins {key}, which was minted for {worker}")
-        if key not in self.sight(host).allowed and not host.is_scheduler:
+            raise Violation("3", f"{host.name} starts {key}, which was minted for {worker}")
+        if key not in self.knowledge(host).allowed and not host.is_scheduler:
             raise Violation("4", f"{host.name} starts {key} from a stale leader")
-        if begin.spec.origin == "worker" and (host.is_scheduler or SUBMITTERS_LABEL in host.offer.labels):
+        if launch.spec.origin == "worker" and (host.is_scheduler or SUBMITTERS_LABEL in host.offer.labels):
             raise Violation("12", f"{host.name} starts {key}, although it must reject tasks submitted through a worker")
-        if key in self.alone and not begin.spec.runs_alone:
+        if key in self.alone and not launch.spec.runs_alone:
             raise Violation("36", f"{host.name} lets {key} share a process, although it was lost with one")
-        self._check_room(host, begin.spec)
-        self.begun[key] = host.node_id
-        self._begun_counts[key.task_id] += 1
+        self._check_capacity(host, launch.spec)
+        self.launched[key] = host.node_id
+        self._launch_counts[key.task_id] += 1
 
     def on_process_ended(self, host: Host, process: Process, outcome: Outcome) -> None:
         """Record a process exit, whether or not it is ever reported, and check its timeout."""
-        key, spec = process.begin.key, process.begin.spec
+        key, spec = process.launch.key, process.launch.spec
         self.ended[key] = outcome
         if not process.survives:
             self.crashed[key] = None  # Its outcome is lost with its worker.
         # A timeout applies only to a started process, and only while its worker is up.
         is_connected = host.is_up and host.paused_since is None
         has_limit = spec.timeout_s and process.outcome is not Outcome.SPAWN_FAILED and is_connected
-        due = max(process.since + spec.timeout_s, host.awake_since) + spec.grace_s + self.world.clock_error_s
-        if has_limit and self.world.engine.now > due + 0.5:
-            raise Violation("17", f"{key} has run for {self.world.engine.now - process.since:.1f} s at {host.name}")
+        due = max(process.since + spec.timeout_s, host.awake_since) + spec.grace_s + self.sim.clock_error_s
+        if has_limit and self.sim.engine.now > due + 0.5:
+            raise Violation("17", f"{key} has run for {self.sim.engine.now - process.since:.1f} s at {host.name}")
 
     # -- Clients -------------------------------------------------------------------------------------------------------
 
-    def on_reply(self, host: Host, wish: Wish, effect: fx.Reply) -> None:
+    def on_reply(self, host: Host, request: ClientRequest, effect: fx.Reply) -> None:
         """Check the leader's reply to a client."""
         if isinstance(effect.value, TaskdError):
             return
         rows = self._disk(host).rows
-        if wish.kind == "submit":
-            for task in wish.tasks:
+        if request.kind == "submit":
+            for task in request.tasks:
                 row = rows.get(task.id)
                 if row is None:
                     if task.id in self.purged:
@@ -875,12 +888,12 @@ class InvariantChecker:
                 self._check_accepted(host, row, effect.durability)
                 if self.accepted.get(task.id) != "replicated":
                     self.accepted[task.id] = effect.durability
-        elif wish.kind == "queue":
-            self.world.tenants.on_reply(host, wish)
-        elif wish.kind == "cancel":
-            answer = effect.value
-            assert isinstance(answer, list)
-            for task_id in answer:
+        elif request.kind == "queue":
+            self.sim.tenants.on_reply(host, request)
+        elif request.kind == "cancel":
+            cancelled_ids = effect.value
+            assert isinstance(cancelled_ids, list)
+            for task_id in cancelled_ids:
                 row = rows.get(task_id)
                 if row is None and task_id in self.purged:
                     continue  # The reply waited so long for a standby that the task was purged.
@@ -895,14 +908,14 @@ class InvariantChecker:
             raise Violation("8", f"{short(row.id)} does not record the commit that accepted it")
         if durability == "local" and host.settings.min_replicas:
             raise Violation("1", f"{host.name} accepts a task locally despite min_replicas")
-        if durability == "replicated" and not self._is_elsewhere(host, row.id):
+        if durability == "replicated" and not self._is_on_another_disk(host, row.id):
             raise Violation("1", f"{host.name} says that {short(row.id)} is replicated, but no other disk has it")
-        self._check_copied(host, accepted, "accepts a task")
+        self._check_replicated(host, accepted, "accepts a task")
 
-    def _is_elsewhere(self, host: Host, task_id: bytes) -> bool:
+    def _is_on_another_disk(self, host: Host, task_id: bytes) -> bool:
         return task_id in self.purged or any(
             other is not host and (task_id in other.database.rows or task_id in other.lost_ids)
-            for other in self.world.hosts
+            for other in self.sim.hosts
         )
 
     def on_second_reply(self, host: Host, effect: fx.Reply) -> None:
@@ -910,7 +923,7 @@ class InvariantChecker:
 
     def on_announced(self, host: Host, changes: list[fx.Change]) -> None:
         """Check the changes that a leader announces to waiters and streams."""
-        sight = self.sight(host)
+        knowledge = self.knowledge(host)
         for change in changes:
             if not change.state.is_final:
                 continue
@@ -924,32 +937,36 @@ class InvariantChecker:
             decided = record_of(row.record).decided
             if decided is None:
                 raise Violation("5", f"{host.name} announces {short(change.id)}, but its row has no decision")
-            told = self.told.get(change.id)
-            is_less = told is not None and rank(told[0]) > rank(change.state)
+            previous = self.announced.get(change.id)
+            is_less = previous is not None and rank(previous[0]) > rank(change.state)
             if (
-                told is not None
+                previous is not None
                 and is_less
-                and covers(host.database.version_vector, told[1])
+                and covers(host.database.version_vector, previous[1])
                 and change.id not in self.purged
             ):
-                before = TaskState(told[0]).name
+                before = TaskState(previous[0]).name
                 raise Violation("5", f"{short(change.id)} was {before}, but {host.name} makes it {change.state.name}")
             if row.state == change.state:
-                self._check_copied(host, decided, "announces a decision")
-            if told is None or rank(told[0]) <= rank(change.state):
-                self.told[change.id] = (int(change.state), decided)
-            sight.to_announce.pop(change.id, None)
+                self._check_replicated(host, decided, "announces a decision")
+            if previous is None or rank(previous[0]) <= rank(change.state):
+                self.announced[change.id] = (int(change.state), decided)
+            knowledge.to_announce.pop(change.id, None)
 
     def on_rows_announced(self, host: Host, rows: list[TaskRow]) -> None:
         """Check the replicated rows that a standby announces to waiters and streams."""
         for row in rows:
-            mine = host.database.rows.get(row.id)
-            if is_final(row) and (mine is None or rank(mine.state) < rank(row.state)) and row.id not in self.purged:
+            local_row = host.database.rows.get(row.id)
+            if (
+                is_final(row)
+                and (local_row is None or rank(local_row.state) < rank(row.state))
+                and row.id not in self.purged
+            ):
                 raise Violation("5", f"{host.name} announces {short(row.id)}, but its disk disagrees")
 
     def on_superseded(self, host: Host, effect: fx.Superseded) -> None:
         """Record the announcement that another leader's result superseded an earlier one."""
-        self.sight(host).to_announce.pop(effect.id, None)
+        self.knowledge(host).to_announce.pop(effect.id, None)
 
 
 _ON_SENT: dict[type[msg.Message], Callable[..., None]] = {

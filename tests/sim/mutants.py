@@ -97,10 +97,10 @@ from taskd.worker.state.run_queue import Allocation, RunQueue
 from taskd.worker.state.worker import Worker
 from tests.sim import disk as disk_module
 from tests.sim.host import Host
+from tests.sim.processes import Supervisor
 from tests.sim.schedules import SimulatedSchedules
 from tests.sim.shared import SharedDatabase
-from tests.sim.work import Supervisor
-from tests.sim.world import World
+from tests.sim.simulation import Simulation
 
 # Dispatch tables. A patched function must be replaced in these as well.
 TABLES: tuple[dict[Any, Any], ...] = (
@@ -153,11 +153,11 @@ def mutated(name: str) -> Iterator[None]:
         patch.undo()
 
 
-def _nothing(*_arguments: Any, **_options: Any) -> None:
+def _no_op(*_arguments: Any, **_options: Any) -> None:
     """Does not do what it should."""
 
 
-def _early(patch: Patch, is_early: Callable[[fx.Effect], bool]) -> None:
+def _release_early(patch: Patch, is_early: Callable[[fx.Effect], bool]) -> None:
     """Let some effects leave before the rows that they promise."""
     release = Outbox.release
 
@@ -175,54 +175,54 @@ def _early(patch: Patch, is_early: Callable[[fx.Effect], bool]) -> None:
 @mutant
 def accepts_before_the_commit(patch: Patch) -> None:
     """The leader responds to a client before its tasks are durable."""
-    _early(patch, lambda effect: isinstance(effect, fx.Reply))
+    _release_early(patch, lambda effect: isinstance(effect, fx.Reply))
 
 
 @mutant
-def trusts_an_old_look(patch: Patch) -> None:
+def trusts_stale_lookup(patch: Patch) -> None:
     """A task that was accepted and finished during a store lookup for it is accepted again."""
     accept = TaskLifecycle.accept
 
-    def careless(lifecycle: TaskLifecycle, new: ev.NewTask, now_utc: float) -> bool:
-        blind = Patch()
-        blind.set(RecentChanges, "is_outdated", lambda recent_changes, task_id, row: False)
+    def buggy(lifecycle: TaskLifecycle, new: ev.NewTask, now_utc: float) -> bool:
+        inner_patch = Patch()
+        inner_patch.set(RecentChanges, "is_outdated", lambda recent_changes, task_id, row: False)
         try:
             return accept(lifecycle, new, now_utc)
         finally:
-            blind.undo()
+            inner_patch.undo()
 
-    patch.set(TaskLifecycle, "accept", careless)
+    patch.set(TaskLifecycle, "accept", buggy)
 
 
 @mutant
 def forgets_changes_during_a_read(patch: Patch) -> None:
     """A finished task is accepted again because many other tasks changed during its store lookup."""
     patch.set(RecentChanges, "begin_read", lambda recent_changes: 0)
-    patch.set(RecentChanges, "end_read", _nothing)
+    patch.set(RecentChanges, "end_read", _no_op)
 
 
 @mutant
-def deposes_leaders_that_it_cannot_hear(patch: Patch) -> None:
+def deposes_unreachable_live_leader(patch: Patch) -> None:
     """A scheduler claims leadership although the shared database shows that the leader is alive."""
-    patch.set(Election, "on_heartbeat", _nothing)
+    patch.set(Election, "on_heartbeat", _no_op)
 
 
 @mutant
 def writes_without_a_fence(patch: Patch) -> None:
     """A shared database accepts commits from a deposed leader."""
-    patch.set(SharedDatabase, "fence", _nothing)
+    patch.set(SharedDatabase, "fence", _no_op)
 
 
 @mutant
-def forgets_what_a_shared_database_may_lose(patch: Patch) -> None:
+def skips_repair_after_database_rollback(patch: Patch) -> None:
     """A shared database rolls back, and the leader does not rewrite its last commits."""
-    patch.set(SharedDatabase, "resend", _nothing)
+    patch.set(SharedDatabase, "resend", _no_op)
 
 
 @mutant
 def overlooks_lost_commits_of_the_previous_leader(patch: Patch) -> None:
     """A shared database loses commits from two leaders, and the second assumes that only its own were lost."""
-    patch.set(repair_module, "_has_lost_earlier_commits", _nothing)
+    patch.set(repair_module, "_has_lost_earlier_commits", _no_op)
 
 
 @mutant
@@ -230,7 +230,7 @@ def forgets_the_rest_of_a_list(patch: Patch) -> None:
     """Only the first part of a multipart submission is accepted, but all parts are acknowledged."""
     take = Leader.on_submitted
 
-    def hasty(leader: Leader, event: ev.Submitted, now: float) -> None:
+    def buggy(leader: Leader, event: ev.Submitted, now: float) -> None:
         is_later_part = ("list", event.list_id) in leader.admission.reserved
         take(
             leader,
@@ -238,19 +238,19 @@ def forgets_the_rest_of_a_list(patch: Patch) -> None:
             now,
         )
 
-    patch.set(Leader, "on_submitted", hasty)
+    patch.set(Leader, "on_submitted", buggy)
 
 
 @mutant
 def acknowledges_results_before_the_commit(patch: Patch) -> None:
     """An outcome is acknowledged to the worker before it is durable."""
-    _early(patch, lambda effect: isinstance(effect, fx.Send) and isinstance(effect.message, msg.Acknowledged))
+    _release_early(patch, lambda effect: isinstance(effect, fx.Send) and isinstance(effect.message, msg.Acknowledged))
 
 
 @mutant
-def hands_out_before_the_commit(patch: Patch) -> None:
+def dispatches_before_the_commit(patch: Patch) -> None:
     """An attempt is dispatched before its fencing token is durable."""
-    _early(patch, lambda effect: isinstance(effect, fx.Send) and isinstance(effect.message, msg.Run))
+    _release_early(patch, lambda effect: isinstance(effect, fx.Send) and isinstance(effect.message, msg.Run))
 
 
 @mutant
@@ -268,7 +268,7 @@ def announces_before_the_commit(patch: Patch) -> None:
         return commit
 
     patch.set(Outbox, "_next_commit", eager)
-    _early(patch, lambda effect: isinstance(effect, fx.Announce))
+    _release_early(patch, lambda effect: isinstance(effect, fx.Announce))
     release = Outbox.release
 
     def at_once(outbox: Outbox) -> list[fx.Effect]:
@@ -285,7 +285,7 @@ def announces_before_the_commit(patch: Patch) -> None:
 @mutant
 def waits_for_no_standby(patch: Patch) -> None:
     """Effects are released before replication although a standby is in sync."""
-    patch.set(StandbyTracker, "_update_durability", _nothing)
+    patch.set(StandbyTracker, "_update_durability", _no_op)
 
 
 @mutant
@@ -295,29 +295,31 @@ def waits_long_for_a_dead_standby(patch: Patch) -> None:
 
 
 @mutant
-def says_replicated_without_a_copy(patch: Patch) -> None:
+def reports_replicated_without_a_replica(patch: Patch) -> None:
     """Every accepted task is reported as replicated."""
-    answered = Outbox._with_durability
+    with_durability = Outbox._with_durability
     patch.set(
-        Outbox, "_with_durability", lambda outbox, effects, is_replicated: answered(outbox, effects, is_replicated=True)
+        Outbox,
+        "_with_durability",
+        lambda outbox, effects, is_replicated: with_durability(outbox, effects, is_replicated=True),
     )
 
 
 @mutant
-def accepts_alone_against_the_settings(patch: Patch) -> None:
+def ignores_min_replicas(patch: Patch) -> None:
     """Tasks are accepted without the replica that `min_replicas` requires."""
     patch.set(Scheduler, "is_below_min_replicas", False)
-    answered = Outbox._with_durability
+    with_durability = Outbox._with_durability
 
-    def careless(outbox: Outbox, effects: list[fx.Effect], is_replicated: bool) -> list[fx.Effect]:
+    def buggy(outbox: Outbox, effects: list[fx.Effect], is_replicated: bool) -> list[fx.Effect]:
         outbox.requires_replica = False
-        return answered(outbox, effects, is_replicated=is_replicated)
+        return with_durability(outbox, effects, is_replicated=is_replicated)
 
-    patch.set(Outbox, "_with_durability", careless)
+    patch.set(Outbox, "_with_durability", buggy)
 
 
 @mutant
-def goes_on_after_a_failed_commit(patch: Patch) -> None:
+def continues_after_a_failed_commit(patch: Patch) -> None:
     """The effects of a failed commit are released."""
 
     def forgiving(scheduler: Scheduler, event: ev.CommitFailed, now: float) -> None:
@@ -327,7 +329,7 @@ def goes_on_after_a_failed_commit(patch: Patch) -> None:
 
 
 @mutant
-def standby_answers_before_its_commit(patch: Patch) -> None:
+def standby_acknowledges_before_its_commit(patch: Patch) -> None:
     """A standby acknowledges rows before persisting them."""
 
     def at_once(standby: Standby, message: msg.PageTaken | msg.Replicated) -> None:
@@ -337,7 +339,7 @@ def standby_answers_before_its_commit(patch: Patch) -> None:
 
 
 @mutant
-def standby_answers_while_it_catches_up(patch: Patch) -> None:
+def standby_acknowledges_while_catching_up(patch: Patch) -> None:
     """A standby acknowledges commits while it is missing earlier ones."""
     replicate = Standby.on_replicate
 
@@ -357,12 +359,12 @@ def advances_with_the_first_page(patch: Patch) -> None:
     """A standby fully advances its version vector on the first page, leaving a gap."""
     take_page = Standby.on_page
 
-    def hasty(standby: Standby, sender: int, page: msg.Page, now: float) -> None:
+    def buggy(standby: Standby, sender: int, page: msg.Page, now: float) -> None:
         if standby._is_from_leader(sender, page.term):
             standby._outbox.advance_version_vector(page.version_vector)
         take_page(standby, sender, page, now)
 
-    patch.set(Standby, "on_page", hasty)
+    patch.set(Standby, "on_page", buggy)
 
 
 @mutant
@@ -378,7 +380,7 @@ def leaves_out_the_last_row_of_a_page(patch: Patch) -> None:
 
 
 @mutant
-def remembers_nothing_recent(patch: Patch) -> None:
+def ignores_recent_changes(patch: Patch) -> None:
     """A slightly lagging scheduler is treated as up to date."""
     beyond = RecentChanges.changed_between
     patch.set(
@@ -424,21 +426,21 @@ def standby_purges_by_itself(patch: Patch) -> None:
 
 
 @mutant
-def purges_at_once(patch: Patch) -> None:
+def purges_too_early(patch: Patch) -> None:
     """Finished tasks are purged too early."""
-    ask = Leader._purge
+    purge = Leader._purge
 
-    def hasty(leader: Leader, now: float) -> None:
+    def buggy(leader: Leader, now: float) -> None:
         common, settings = leader.context.common, leader.context.settings
         common.settings = replace(settings, finished_age_max_s=settings.finished_age_max_s / 2)
-        ask(leader, now)
+        purge(leader, now)
         common.settings = settings
 
-    patch.set(Leader, "_purge", hasty)
+    patch.set(Leader, "_purge", buggy)
 
 
 @mutant
-def trusts_the_clock(patch: Patch) -> None:
+def ages_by_clock_only(patch: Patch) -> None:
     """A task expires by the wall clock alone."""
     patch.set(
         Ages, "lsns_older_than", lambda ages, age_s: {it.commit_id.term: it.commit_id.lsn for it in ages.stamps.commits}
@@ -446,13 +448,13 @@ def trusts_the_clock(patch: Patch) -> None:
 
 
 @mutant
-def trusts_the_count(patch: Patch) -> None:
+def ages_by_counter_only(patch: Patch) -> None:
     """A task expires by the `leader seconds` counter alone."""
     patch.set(purge_module, "ReadExpired", lambda call, before_s, *rest: fx.ReadExpired(call, float("inf"), *rest))
 
 
 @mutant
-def joins_the_count_without_its_stamps(patch: Patch) -> None:
+def merges_counter_without_its_stamps(patch: Patch) -> None:
     """A merge takes the higher `leader seconds` counter but keeps the stamps of the lower one."""
     merge = metadata_module.MetadataTable.merge
 
@@ -486,41 +488,41 @@ def stamps_each_term_once(patch: Patch) -> None:
 @mutant
 def keeps_no_history(patch: Patch) -> None:
     """A task that returned files is purged after `finished_age_max`."""
-    patch.set(TaskLifecycle, "_mark_retained", _nothing)
+    patch.set(TaskLifecycle, "_mark_retained", _no_op)
 
 
 @mutant
-def ends_the_year_by_the_clock(patch: Patch) -> None:
+def expires_retention_by_clock_only(patch: Patch) -> None:
     """A retention mark expires by the wall clock alone."""
     patch.set(HistoryReview, "_is_expired", lambda review, row: row.finished_s < review._expired_before_utc)
 
 
 @mutant
-def keeps_the_history_for_ever(patch: Patch) -> None:
+def retains_history_forever(patch: Patch) -> None:
     """Retention marks are never cleared."""
-    patch.set(purge_module.Purger, "_review_step", _nothing)
+    patch.set(purge_module.Purger, "_review_step", _no_op)
 
 
 @mutant
-def takes_missing_inputs_for_deleted(patch: Patch) -> None:
+def treats_missing_inputs_as_deleted(patch: Patch) -> None:
     """A task fails although an absent scheduler has its inputs."""
     patch.set(KnownNodes, "recently_seen", lambda nodes, now_utc, but: [])
 
 
 @mutant
-def believes_an_old_search_for_inputs(patch: Patch) -> None:
+def trusts_stale_input_search(patch: Patch) -> None:
     """A task fails although the scheduler with its inputs returned after the worker searched for them."""
-    judge = missing_inputs.classify_missing_inputs
+    original = missing_inputs.classify_missing_inputs
 
-    def forgetful(task: Task, ended: msg.AttemptEnded, context: Any, standbys: Any, now: float) -> msg.AttemptEnded:
+    def buggy(task: Task, ended: msg.AttemptEnded, context: Any, standbys: Any, now: float) -> msg.AttemptEnded:
         standbys.last_joined_lsn = 0
-        return judge(task, ended, context, standbys, now)
+        return original(task, ended, context, standbys, now)
 
-    patch.set(leader_module, "classify_missing_inputs", forgetful)
+    patch.set(leader_module, "classify_missing_inputs", buggy)
 
 
 @mutant
-def gives_up_schedulers_by_the_clock(patch: Patch) -> None:
+def expires_schedulers_by_clock_only(patch: Patch) -> None:
     """A fast clock ends the wait for an absent scheduler, and results for its attempts are dropped."""
     patch.set(Ages, "out_of_sync_s", lambda ages, row: float("inf"))
 
@@ -532,7 +534,7 @@ def journals_any_report(patch: Patch) -> None:
 
 
 @mutant
-def believes_any_report(patch: Patch) -> None:
+def trusts_any_report(patch: Patch) -> None:
     """The leader relies on workers to enforce report size limits."""
     patch.set(leader_module, "sanitize_attempt_ended", lambda ended: ended)
 
@@ -566,31 +568,31 @@ def overlooks_conditions_of_queued_tasks(patch: Patch) -> None:
     """A new leader misses the dependencies of a queued task with a umask, and purges results that it needs."""
     decode = backlog_module._decode_class
 
-    def blind(spec: bytes) -> Any:
+    def inner_patch(spec: bytes) -> Any:
         return replace(decode(spec), after=()) if b"umask" in spec else decode(spec)
 
-    patch.set(backlog_module, "_decode_class", blind)
+    patch.set(backlog_module, "_decode_class", inner_patch)
 
 
 @mutant
-def takes_purged_rows_back(patch: Patch) -> None:
+def resurrects_purged_rows(patch: Patch) -> None:
     """A purged task is resurrected by a scheduler that missed the purge."""
     merge = Merger._merge_row
 
-    def generous(merger: Merger, row: msg.TaskRow, mine: msg.TaskRow | None, *rest: Any) -> None:
+    def buggy(merger: Merger, row: msg.TaskRow, mine: msg.TaskRow | None, *rest: Any) -> None:
         if mine is None:
             merger._write(row, None, rest[-1])
         else:
             merge(merger, row, mine, *rest)
 
-    patch.set(Merger, "_merge_row", generous)
+    patch.set(Merger, "_merge_row", buggy)
 
 
 @mutant
-def passes_on_no_purge_that_it_had_nothing_of(patch: Patch) -> None:
+def does_not_forward_purge_of_unknown_tasks(patch: Patch) -> None:
     """A leader does not forward a purge to its standbys if it never had the purged tasks."""
-    patch.set(Outbox, "record_purge", _nothing)
-    patch.set(Outbox, "repeat_purge", _nothing)
+    patch.set(Outbox, "record_purge", _no_op)
+    patch.set(Outbox, "repeat_purge", _no_op)
 
 
 @mutant
@@ -603,7 +605,7 @@ def keeps_purged_tasks_that_became_ready(patch: Patch) -> None:
 
 
 @mutant
-def the_newer_row_wins(patch: Patch) -> None:
+def uses_last_writer_wins(patch: Patch) -> None:
     """Histories are resolved by last-writer-wins instead of being merged."""
 
     def overwrite(merger: Merger, row: msg.TaskRow, mine: msg.TaskRow | None, theirs: Any, now: float) -> None:
@@ -614,14 +616,14 @@ def the_newer_row_wins(patch: Patch) -> None:
 
 
 @mutant
-def the_lesser_decision_wins(patch: Patch) -> None:
+def prefers_lower_ranked_result(patch: Patch) -> None:
     """The merge picks the lower-ranked decision."""
     ranks = join_module._RANK
     patch.set(join_module, "_RANK", {state: -rank for state, rank in ranks.items()})
 
 
 @mutant
-def a_lost_attempt_beats_its_result(patch: Patch) -> None:
+def prefers_loss_to_reported_outcome(patch: Patch) -> None:
     """The merge prefers a presumed loss to the outcome that the worker reported."""
     progress = join_module._progress
 
@@ -632,27 +634,27 @@ def a_lost_attempt_beats_its_result(patch: Patch) -> None:
 
 
 @mutant
-def forgets_the_wish_to_cancel(patch: Patch) -> None:
+def forgets_cancel_request(patch: Patch) -> None:
     """The merge drops a cancellation request."""
     join = join_module.merge_rows
 
-    def forgetful(mine: msg.TaskRow, theirs: msg.TaskRow, commit_id: msg.CommitId) -> msg.TaskRow:
+    def buggy(mine: msg.TaskRow, theirs: msg.TaskRow, commit_id: msg.CommitId) -> msg.TaskRow:
         joined = join(mine, theirs, commit_id)
         return replace(joined, record=encode(replace(decode_record(joined.record), cancel_requested=False)))
 
-    patch.set(merger_module, "merge_rows", forgetful)
+    patch.set(merger_module, "merge_rows", buggy)
 
 
 @mutant
-def forgets_who_has_cancelled(patch: Patch) -> None:
+def forgets_who_cancelled(patch: Patch) -> None:
     """The join drops the name of the administrator."""
     join = join_module.merge_rows
 
-    def forgetful(mine: msg.TaskRow, theirs: msg.TaskRow, commit_id: msg.CommitId) -> msg.TaskRow:
+    def buggy(mine: msg.TaskRow, theirs: msg.TaskRow, commit_id: msg.CommitId) -> msg.TaskRow:
         joined = join(mine, theirs, commit_id)
         return replace(joined, record=encode(replace(decode_record(joined.record), cancelled_by="")))
 
-    patch.set(merger_module, "merge_rows", forgetful)
+    patch.set(merger_module, "merge_rows", buggy)
 
 
 @mutant
@@ -660,10 +662,10 @@ def forgets_retries(patch: Patch) -> None:
     """The merge drops one side's record that a task was retried."""
     join = join_module.merge_rows
 
-    def forgetful(mine: msg.TaskRow, theirs: msg.TaskRow, commit_id: msg.CommitId) -> msg.TaskRow:
+    def buggy(mine: msg.TaskRow, theirs: msg.TaskRow, commit_id: msg.CommitId) -> msg.TaskRow:
         return replace(join(mine, theirs, commit_id), retried_as=min(mine.retried_as, theirs.retried_as))
 
-    patch.set(merger_module, "merge_rows", forgetful)
+    patch.set(merger_module, "merge_rows", buggy)
 
 
 @mutant
@@ -671,16 +673,16 @@ def shares_a_process_again(patch: Patch) -> None:
     """A leader that loads a call from disk ignores its run-alone flag."""
     from_row = Task.from_row
 
-    def forgetful(row: msg.TaskRow) -> Task:
+    def buggy(row: msg.TaskRow) -> Task:
         task = from_row(row)
         task.spec = replace(task.spec, runs_alone=False)
         return task
 
-    patch.set(Task, "from_row", staticmethod(forgetful))
+    patch.set(Task, "from_row", staticmethod(buggy))
 
 
 @mutant
-def keeps_the_old_commit_id_after_a_join(patch: Patch) -> None:
+def keeps_old_commit_id_after_merge(patch: Patch) -> None:
     """A merged row keeps its old commit ID, so other schedulers assume that they already have it."""
     join, adopt = join_module.merge_rows, Reconciler.adopt
     patch.set(merger_module, "merge_rows", lambda mine, theirs, commit_id: join(mine, theirs, mine.commit_id))
@@ -693,7 +695,7 @@ def keeps_the_old_commit_id_after_a_join(patch: Patch) -> None:
 
 
 @mutant
-def supersedes_without_a_word(patch: Patch) -> None:
+def supersedes_silently(patch: Patch) -> None:
     """A published result is replaced without an event."""
     then = Outbox.after_durable
     replaced: set[bytes] = set()
@@ -737,11 +739,11 @@ def claims_a_used_epoch(patch: Patch) -> None:
 @mutant
 def learns_no_epoch_of_others(patch: Patch) -> None:
     """A scheduler does not record other leaders' terms, so two leaders share an epoch."""
-    patch.set(Election, "observe_term", _nothing)
+    patch.set(Election, "observe_term", _no_op)
 
 
 @mutant
-def claims_while_a_peer_hears_a_leader(patch: Patch) -> None:
+def claims_while_a_peer_has_a_leader(patch: Patch) -> None:
     """A scheduler that lost its leader claims although its peers still follow that leader."""
     patch.set(
         Election, "_blocks_claim",
@@ -760,19 +762,19 @@ def claims_over_a_lower_id(patch: Patch) -> None:
 
 
 @mutant
-def takes_over_without_asking(patch: Patch) -> None:
+def takes_over_without_fetching_rows(patch: Patch) -> None:
     """A candidate does not request missing rows from the live schedulers."""
-    patch.set(Candidate, "request_rows", _nothing)
+    patch.set(Candidate, "request_rows", _no_op)
 
 
 @mutant
 def claims_before_the_term_is_durable(patch: Patch) -> None:
     """A candidate sends its claim before persisting the term."""
-    _early(patch, lambda effect: isinstance(effect, fx.Send) and isinstance(effect.message, msg.Claim))
+    _release_early(patch, lambda effect: isinstance(effect, fx.Send) and isinstance(effect.message, msg.Claim))
 
 
 @mutant
-def answers_a_claim_before_the_term_is_durable(patch: Patch) -> None:
+def responds_to_claim_before_term_is_durable(patch: Patch) -> None:
     """A scheduler sends its rows to a candidate before persisting the term."""
     patch.set(Outbox, "is_durable", property(lambda outbox: True))
 
@@ -780,7 +782,7 @@ def answers_a_claim_before_the_term_is_durable(patch: Patch) -> None:
 @mutant
 def does_not_step_down(patch: Patch) -> None:
     """A leader that sees a higher term does not step down."""
-    patch.set(Leadership, "_step_down", _nothing)
+    patch.set(Leadership, "_step_down", _no_op)
 
 
 @mutant
@@ -790,13 +792,13 @@ def never_hands_over(patch: Patch) -> None:
 
 
 @mutant
-def drops_what_came_during_a_hand_over(patch: Patch) -> None:
+def drops_requests_during_handover(patch: Patch) -> None:
     """A quiesced leader drops requests instead of deferring them."""
-    patch.set(Quiesce, "defer", _nothing)
+    patch.set(Quiesce, "defer", _no_op)
 
 
 @mutant
-def hands_over_before_all_is_copied(patch: Patch) -> None:
+def hands_over_before_replication(patch: Patch) -> None:
     """The leader hands over before the successor has the last commits."""
     patch.set(StandbyTracker, "is_caught_up", lambda standbys, node_id: True)
     patch.set(Outbox, "is_idle", property(lambda outbox: True))
@@ -820,7 +822,7 @@ def mints_a_token_twice(patch: Patch) -> None:
 
 
 @mutant
-def believes_attempts_without_a_signature(patch: Patch) -> None:
+def trusts_unsigned_attempts(patch: Patch) -> None:
     """Attempt signatures are not verified, so any worker can report on any attempt."""
 
     def current(lifecycle: TaskLifecycle, key: msg.AttemptKey) -> Task | None:
@@ -847,7 +849,7 @@ def does_not_reconcile(patch: Patch) -> None:
         on_register(leader, sender, message, now)
 
     patch.set(Leader, "on_register", trusting)
-    patch.set(Leader, "on_inventory", _nothing)
+    patch.set(Leader, "on_inventory", _no_op)
 
 
 @mutant
@@ -855,16 +857,16 @@ def forgets_the_worker_outbox(patch: Patch) -> None:
     """A restarted worker does not report the outcomes that its previous process journaled."""
     on_journal_loaded = Worker.on_journal_loaded
 
-    def forgetful(worker: Worker, event: ev.JournalLoaded, now: float) -> None:
+    def buggy(worker: Worker, event: ev.JournalLoaded, now: float) -> None:
         on_journal_loaded(worker, ev.JournalLoaded(event.term, event.interrupted, []), now)
 
-    patch.set(Worker, "on_journal_loaded", forgetful)
+    patch.set(Worker, "on_journal_loaded", buggy)
 
 
 @mutant
 def reports_only_once(patch: Patch) -> None:
     """A worker does not resend unacknowledged outcomes."""
-    patch.set(Worker, "_resend_overdue_outcomes", _nothing)
+    patch.set(Worker, "_resend_overdue_outcomes", _no_op)
     on_registered = Worker.on_registered
 
     def quiet(worker: Worker, sender: int, message: msg.Registered, now: float) -> None:
@@ -876,7 +878,7 @@ def reports_only_once(patch: Patch) -> None:
 
 
 @mutant
-def obeys_a_lower_term(patch: Patch) -> None:
+def follows_a_lower_term(patch: Patch) -> None:
     """A worker follows the most recently announced leader, regardless of its term."""
     on_leading = Worker.on_leading
 
@@ -892,10 +894,10 @@ def obeys_a_lower_term(patch: Patch) -> None:
 def throws_late_successes_away(patch: Patch) -> None:
     """The success of an abandoned attempt is acknowledged and discarded."""
 
-    def careless(late: LateResults, sender: int, ended: list[msg.AttemptEnded], *_rest: Any) -> None:
+    def buggy(late: LateResults, sender: int, ended: list[msg.AttemptEnded], *_rest: Any) -> None:
         late._to_acknowledge[sender] += [it.key for it in ended]
 
-    patch.set(LateResults, "process", careless)
+    patch.set(LateResults, "process", buggy)
 
 
 @mutant
@@ -903,77 +905,77 @@ def cancels_while_it_runs(patch: Patch) -> None:
     """A task is marked cancelled while an attempt is still open."""
     cancel = TaskLifecycle.cancel
 
-    def hasty(lifecycle: TaskLifecycle, task: Any, now_utc: float, user: str = "") -> None:
+    def buggy(lifecycle: TaskLifecycle, task: Any, now_utc: float, user: str = "") -> None:
         cancel(lifecycle, task, now_utc, user)
         if task.state is TaskState.CANCELLING:
             lifecycle.finish(task, TaskState.CANCELLED, now_utc)
 
-    patch.set(TaskLifecycle, "cancel", hasty)
+    patch.set(TaskLifecycle, "cancel", buggy)
 
 
 @mutant
-def runs_again_what_must_not(patch: Patch) -> None:
+def reruns_at_most_once_task(patch: Patch) -> None:
     """A lost task is requeued although `on_lost` is `fail`."""
     lose = TaskLifecycle.lose_attempt
 
-    def generous(lifecycle: TaskLifecycle, task: Any, reason: str, cause: str, now_utc: float) -> None:
+    def buggy(lifecycle: TaskLifecycle, task: Any, reason: str, cause: str, now_utc: float) -> None:
         if task.spec.on_lost != "fail" or task.record.cancel_requested:
             return lose(lifecycle, task, reason, cause, now_utc)
         task.record.attempts[-1].ended_utc = now_utc
         lifecycle._close_attempt(task, task.record.attempts[-1], Outcome.LOST)
         return lifecycle._requeue(task, now_utc)
 
-    patch.set(TaskLifecycle, "lose_attempt", generous)
+    patch.set(TaskLifecycle, "lose_attempt", buggy)
 
 
 @mutant
-def returns_what_has_started(patch: Patch) -> None:
+def rejects_started_attempt(patch: Patch) -> None:
     """An attempt that the worker has given up counts as returned, although its code has started meanwhile."""
     reported_end = LaunchedAttempt.outcome_for_leader
 
-    def careless(attempt: LaunchedAttempt, ended: msg.AttemptEnded) -> msg.AttemptEnded:
+    def buggy(attempt: LaunchedAttempt, ended: msg.AttemptEnded) -> msg.AttemptEnded:
         return reported_end(attempt, replace(ended, started_utc=0.0) if attempt.stalled_progress else ended)
 
-    patch.set(LaunchedAttempt, "outcome_for_leader", careless)
+    patch.set(LaunchedAttempt, "outcome_for_leader", buggy)
 
 
 @mutant
-def counts_returns_as_failures(patch: Patch) -> None:
+def counts_rejections_as_failures(patch: Patch) -> None:
     """A returned attempt uses a retry."""
     patch.set(retry, "_UNCOUNTED", retry._UNCOUNTED - {Outcome.RETURNED})
 
 
 @mutant
-def keeps_all_returns(patch: Patch) -> None:
+def keeps_all_rejections(patch: Patch) -> None:
     """The record of a task grows with each return."""
-    patch.set(lifecycle_module, "_drop_oldest_rejection", _nothing)
+    patch.set(lifecycle_module, "_drop_oldest_rejection", _no_op)
 
 
 @mutant
-def waits_for_ever_for_a_setup(patch: Patch) -> None:
+def waits_forever_for_setup(patch: Patch) -> None:
     """A worker never gives up an attempt that makes no progress."""
-    patch.set(Worker, "_kill_stalled_attempts", _nothing)
+    patch.set(Worker, "_kill_stalled_attempts", _no_op)
 
 
 @mutant
-def runs_what_another_may_have_run(patch: Patch) -> None:
+def skips_at_most_once_guard(patch: Patch) -> None:
     """A scheduler that was down becomes leader and immediately reruns at-most-once tasks."""
-    patch.set(AtMostOnceGuard, "_hold_back", _nothing)
+    patch.set(AtMostOnceGuard, "_hold_back", _no_op)
 
 
 @mutant
-def begins_before_its_time(patch: Patch) -> None:
+def ignores_not_before(patch: Patch) -> None:
     """`not_before` is ignored."""
     accept = TaskLifecycle.accept
 
-    def hasty(lifecycle: TaskLifecycle, new: ev.NewTask, now_utc: float) -> bool:
+    def buggy(lifecycle: TaskLifecycle, new: ev.NewTask, now_utc: float) -> bool:
         return accept(lifecycle, new, max(now_utc, new.spec.not_before_utc))
 
-    patch.set(TaskLifecycle, "accept", hasty)
+    patch.set(TaskLifecycle, "accept", buggy)
 
 
 @mutant
-def wakes_nobody_when_a_read_is_done(patch: Patch) -> None:
+def drops_commit_continuations(patch: Patch) -> None:
     """The core drops some continuations that wait for a commit."""
     committed = Outbox.on_committed
     count = [0]
@@ -990,14 +992,14 @@ def wakes_nobody_when_a_read_is_done(patch: Patch) -> None:
 
 
 @mutant
-def registers_before_it_knows_what_is_held(patch: Patch) -> None:
+def registers_before_supervisor_reports(patch: Patch) -> None:
     """A worker registers before its supervisor has reported what is still running."""
     on_journal_loaded = Worker.on_journal_loaded
 
-    def hasty(worker: Worker, event: ev.JournalLoaded, now: float) -> None:
+    def buggy(worker: Worker, event: ev.JournalLoaded, now: float) -> None:
         on_journal_loaded(worker, replace(event, interrupted=[], held=[]), now)
 
-    patch.set(Worker, "on_journal_loaded", hasty)
+    patch.set(Worker, "on_journal_loaded", buggy)
 
 
 @mutant
@@ -1005,16 +1007,16 @@ def leaves_the_time_limit_of_a_call_to_a_shim(patch: Patch) -> None:
     """The worker leaves time limits to the shim, although only commands have one."""
     on_progressed = Worker.on_progressed
 
-    def forgetful(worker: Worker, event: ev.Progressed, now: float) -> None:
+    def buggy(worker: Worker, event: ev.Progressed, now: float) -> None:
         on_progressed(worker, event, now)
         for started in event.started:
             worker._attempt_deadlines.clear(("timeout", started.key))
 
-    patch.set(Worker, "on_progressed", forgetful)
+    patch.set(Worker, "on_progressed", buggy)
 
 
 @mutant
-def counts_held_tasks_as_free_room(patch: Patch) -> None:
+def counts_surviving_tasks_as_free_capacity(patch: Patch) -> None:
     """Tasks that survived a worker restart do not count against its capacity."""
     patch.set(RunQueue, "resume", lambda room, key, spec: Allocation({}, 0))
 
@@ -1036,29 +1038,29 @@ def counts_only_the_total_of_gpus(patch: Patch) -> None:
 
 
 @mutant
-def takes_stop_for_restart(patch: Patch) -> None:
+def treats_stop_as_restart(patch: Patch) -> None:
     """Stopping a worker leaves its tasks running."""
     on_stop_requested = Worker.on_stop_requested
 
-    def careless(worker: Worker, event: ev.StopRequested, now: float) -> None:
+    def buggy(worker: Worker, event: ev.StopRequested, now: float) -> None:
         on_stop_requested(worker, replace(event, keeps_tasks=True), now)
 
-    patch.set(Worker, "on_stop_requested", careless)
+    patch.set(Worker, "on_stop_requested", buggy)
 
 
 @mutant
-def takes_restart_for_stop(patch: Patch) -> None:
+def treats_restart_as_stop(patch: Patch) -> None:
     """Restarting a worker kills its tasks."""
     on_stop_requested = Worker.on_stop_requested
 
-    def careless(worker: Worker, event: ev.StopRequested, now: float) -> None:
+    def buggy(worker: Worker, event: ev.StopRequested, now: float) -> None:
         on_stop_requested(worker, replace(event, keeps_tasks=False), now)
 
-    patch.set(Worker, "on_stop_requested", careless)
+    patch.set(Worker, "on_stop_requested", buggy)
 
 
 @mutant
-def ends_tasks_when_no_leader_was_found(patch: Patch) -> None:
+def kills_tasks_when_no_leader_was_found(patch: Patch) -> None:
     """A worker kills its tasks when the service manager aborts a startup that found no leader."""
     patch.set(Host, "_keeps_tasks_at_term", lambda host: False)
 
@@ -1070,15 +1072,15 @@ def says_goodbye_at_a_restart(patch: Patch) -> None:
 
 
 @mutant
-def forgets_an_end_when_it_is_sent(patch: Patch) -> None:
+def discards_outcome_before_it_is_journaled(patch: Patch) -> None:
     """A supervisor discards an outcome before the worker has journaled it."""
     progressed = Supervisor._progressed
 
-    def forgetful(supervisor: Supervisor, started: list[msg.AttemptStarted], ended: list[msg.AttemptEnded]) -> None:
+    def buggy(supervisor: Supervisor, started: list[msg.AttemptStarted], ended: list[msg.AttemptEnded]) -> None:
         progressed(supervisor, started, ended)
-        supervisor.take(it.key for it in ended)
+        supervisor.acknowledge(it.key for it in ended)
 
-    patch.set(Supervisor, "_progressed", forgetful)
+    patch.set(Supervisor, "_progressed", buggy)
 
 
 @mutant
@@ -1088,50 +1090,50 @@ def adopts_attempts_of_another_worker(patch: Patch) -> None:
 
 
 @mutant
-def waits_5_s_for_a_long_task_after_a_change_of_leaders(patch: Patch) -> None:
+def skips_long_task_grace_after_failover(patch: Patch) -> None:
     """A new leader does not extend the grace period for long-running attempts."""
     begin = Leader.start
 
-    def hasty(leader: Leader, others: list[msg.NodeInfo], now: float, *, is_behind: bool) -> None:
+    def buggy(leader: Leader, others: list[msg.NodeInfo], now: float, *, is_behind: bool) -> None:
         begin(leader, others, now, is_behind=is_behind)
         leader._long_task_deadlines = Deadlines()
 
-    patch.set(Leader, "start", hasty)
+    patch.set(Leader, "start", buggy)
 
 
 # -- Arrays and dependencies -------------------------------------------------------------------------------------------
 
 
 @mutant
-def ends_without_counting(patch: Patch) -> None:
+def finishes_array_without_counting(patch: Patch) -> None:
     """An array finishes when its last tasks do, although other indexes may never have been materialized."""
 
-    def hasty(arrays: Arrays, tally: ArrayCount, array: Task, _event: ev.ArrayTaskCountsRead, now: float) -> None:
-        if not tally.unfinished:
-            arrays._finish(tally, array, now)
+    def buggy(arrays: Arrays, counters: ArrayCount, array: Task, _event: ev.ArrayTaskCountsRead, now: float) -> None:
+        if not counters.unfinished:
+            arrays._finish(counters, array, now)
 
-    patch.set(Arrays, "_on_final_count", hasty)
+    patch.set(Arrays, "_on_final_count", buggy)
 
 
 @mutant
-def begins_again_at_one(patch: Patch) -> None:
+def rematerializes_from_first_index(patch: Patch) -> None:
     """A new leader materializes an array again from its first index."""
     found_last = Arrays._restore_progress
 
-    def forgetful(arrays: Arrays, tally: ArrayCount, array: Task, event: ev.ArrayTaskCountsRead, now: float) -> None:
-        found_last(arrays, tally, array, ev.ArrayTaskCountsRead(event.call, event.counts, None), now)
+    def buggy(arrays: Arrays, counters: ArrayCount, array: Task, event: ev.ArrayTaskCountsRead, now: float) -> None:
+        found_last(arrays, counters, array, ev.ArrayTaskCountsRead(event.call, event.counts, None), now)
 
-    patch.set(Arrays, "_restore_progress", forgetful)
+    patch.set(Arrays, "_restore_progress", buggy)
 
 
 @mutant
-def drops_results_of_entries_to_come(patch: Patch) -> None:
+def drops_results_of_unmaterialized_tasks(patch: Patch) -> None:
     """The result of an array task that only another leader materialized is treated as that of a purged task."""
-    patch.set(Arrays, "materialize_missing", _nothing)
+    patch.set(Arrays, "materialize_missing", _no_op)
 
 
 @mutant
-def purges_entries_of_open_arrays(patch: Patch) -> None:
+def purges_tasks_of_unfinished_arrays(patch: Patch) -> None:
     """Array tasks are purged by their own age while their array is unfinished."""
     old_ids = disk_module.old_ids
 
@@ -1143,15 +1145,15 @@ def purges_entries_of_open_arrays(patch: Patch) -> None:
 
 
 @mutant
-def misses_ends_that_come_by_merge(patch: Patch) -> None:
+def misses_array_tasks_finished_by_merge(patch: Patch) -> None:
     """An array task that finished under another leader still counts as unfinished, which stalls its array."""
     leave = ArrayCounts.remove_task
 
-    def forgetful(array_counts: ArrayCounts, task_id: bytes, state: TaskState) -> None:
+    def buggy(array_counts: ArrayCounts, task_id: bytes, state: TaskState) -> None:
         leave(array_counts, task_id, state)
         array_counts.mark_dirty(array_task_id_prefix(task_id)).unfinished.add(array_index_of(task_id))
 
-    patch.set(ArrayCounts, "remove_task", forgetful)
+    patch.set(ArrayCounts, "remove_task", buggy)
 
 
 @mutant
@@ -1159,27 +1161,27 @@ def fills_the_window_after_cancel(patch: Patch) -> None:
     """A cancelled array materializes more tasks."""
     end_early = Arrays._abort
 
-    def busy(arrays: Arrays, tally: ArrayCount, array: Task, now: float) -> None:
-        end_early(arrays, tally, array, now)
+    def busy(arrays: Arrays, counters: ArrayCount, array: Task, now: float) -> None:
+        end_early(arrays, counters, array, now)
         if (
-            tally.array is not None
-            and tally.pending_indexes is not None
-            and (number := tally.peek_unmaterialized()) is not None
+            counters.array is not None
+            and counters.pending_indexes is not None
+            and (number := counters.peek_unmaterialized()) is not None
         ):
-            tally.mark_materialized(number)
-            arrays._materialize(tally, array, number, now)
+            counters.mark_materialized(number)
+            arrays._materialize(counters, array, number, now)
 
     patch.set(Arrays, "_abort", busy)
 
 
 @mutant
-def takes_an_array_for_its_sweep(patch: Patch) -> None:
+def treats_array_as_whole_sweep(patch: Patch) -> None:
     """A dependent task starts once a retry succeeds, while the rest of the sweep is still running."""
 
-    def hasty(dependencies: Dependencies, upstream: bytes, state: int, spec: object, now: float) -> None:
+    def buggy(dependencies: Dependencies, upstream: bytes, state: int, spec: object, now: float) -> None:
         dependencies._finished_upstreams.append(_FinishedUpstream(upstream, state, None))
 
-    patch.set(Dependencies, "_on_upstream_finished", hasty)
+    patch.set(Dependencies, "_on_upstream_finished", buggy)
 
 
 @mutant
@@ -1189,9 +1191,9 @@ def purges_a_part_of_a_sweep(patch: Patch) -> None:
 
 
 @mutant
-def limits_each_array_alone(patch: Patch) -> None:
+def limits_each_array_separately(patch: Patch) -> None:
     """`max_concurrent` applies per array, so a retry lets the sweep exceed it."""
-    patch.set(ArrayCounts, "sharing_limit", lambda counts, tally: [tally])
+    patch.set(ArrayCounts, "sharing_limit", lambda counts, counters: [counters])
 
 
 @mutant
@@ -1218,31 +1220,31 @@ def shares_an_exclusive_worker(patch: Patch) -> None:
 
 
 @mutant
-def forgets_conditions_at_take_over(patch: Patch) -> None:
+def forgets_dependencies_on_failover(patch: Patch) -> None:
     """A new leader does not load task dependencies."""
     load = Leader.load
 
-    def forgetful(leader: Leader, backlog: Backlog, now: float) -> None:
+    def buggy(leader: Leader, backlog: Backlog, now: float) -> None:
         load(leader, replace(backlog, dependents=[]), now)
 
-    patch.set(Leader, "load", forgetful)
+    patch.set(Leader, "load", buggy)
 
 
 @mutant
-def judges_upstreams_while_merging(patch: Patch) -> None:
+def evaluates_upstreams_while_merging(patch: Patch) -> None:
     """A task that has not been merged yet is treated as deleted, and its dependents are cancelled."""
     found = Dependencies._on_states_read
     standbys: Any = SimpleNamespace(has_all_commits=lambda now: True)
 
-    def hasty(dependencies: Dependencies, ids: list[bytes], event: ev.StatesRead, now: float) -> None:
+    def buggy(dependencies: Dependencies, ids: list[bytes], event: ev.StatesRead, now: float) -> None:
         dependencies._standbys = standbys
         found(dependencies, ids, event, now)
 
-    patch.set(Dependencies, "_on_states_read", hasty)
+    patch.set(Dependencies, "_on_states_read", buggy)
 
 
 @mutant
-def queues_waiting_tasks_in_a_join(patch: Patch) -> None:
+def queues_waiting_tasks_in_merge(patch: Patch) -> None:
     """The merge queues a task that is still waiting for its dependencies."""
     open_state = join_module._unfinished_state
 
@@ -1257,9 +1259,9 @@ def queues_waiting_tasks_in_a_join(patch: Patch) -> None:
 
 
 @mutant
-def forgets_rows_that_came_alone(patch: Patch) -> None:
+def forgets_unreplicated_rows(patch: Patch) -> None:
     """Unreplicated rows are not flagged, and never reach another scheduler."""
-    patch.set(Outbox, "set_has_unreplicated", _nothing)
+    patch.set(Outbox, "set_has_unreplicated", _no_op)
 
 
 @mutant
@@ -1268,22 +1270,22 @@ def loses_the_page_after_a_late_one(patch: Patch) -> None:
 
     arrived = ClassQueue.on_page_read
 
-    def careless(class_queue: ClassQueue, page: list[bytes], tasks: list[Any]) -> list[Any]:
-        came = arrived(class_queue, page, tasks)
+    def buggy(class_queue: ClassQueue, page: list[bytes], tasks: list[Any]) -> list[Any]:
+        arrived_tasks = arrived(class_queue, page, tasks)
         class_queue._being_read.clear()
-        return came
+        return arrived_tasks
 
-    patch.set(ClassQueue, "on_page_read", careless)
+    patch.set(ClassQueue, "on_page_read", buggy)
 
 
 @mutant
-def takes_a_drained_scheduler_for_a_worker(patch: Patch) -> None:
+def drops_scheduler_role_on_drain(patch: Patch) -> None:
     """Draining an absent node that has both roles erases its scheduler role."""
 
-    def careless(nodes: KnownNodes, row: msg.NodeRow, *, is_connected: bool) -> None:
+    def buggy(nodes: KnownNodes, row: msg.NodeRow, *, is_connected: bool) -> None:
         nodes.write(row)
 
-    patch.set(KnownNodes, "write_worker", careless)
+    patch.set(KnownNodes, "write_worker", buggy)
 
 
 @mutant
@@ -1294,7 +1296,7 @@ def brings_forgotten_nodes_back(patch: Patch) -> None:
 
 
 @mutant
-def takes_removed_rows_back(patch: Patch) -> None:
+def resurrects_removed_rows(patch: Patch) -> None:
     """A merge takes every queue, schedule and node that is missing locally."""
     join = metadata_module._merge_row
     patch.set(metadata_module, "_merge_row", lambda mine, other, *known: join(mine, other, *known) if mine else other)
@@ -1352,49 +1354,49 @@ def trusts_the_last_commit_of_the_leader(patch: Patch) -> None:
 
 
 @mutant
-def keeps_the_claim_of_a_process_that_stood_still(patch: Patch) -> None:
+def resumes_claim_after_pause(patch: Patch) -> None:
     """A candidate resumes its claim after a process pause, although its peers have since reconnected."""
     on_stalled = Leadership.on_stalled
 
-    def careless(leadership: Leadership, event: ev.Stalled, now: float) -> None:
+    def buggy(leadership: Leadership, event: ev.Stalled, now: float) -> None:
         claim, leadership.claim = leadership.claim, None
         on_stalled(leadership, event, now)
         leadership.claim = claim
 
-    patch.set(Leadership, "on_stalled", careless)
+    patch.set(Leadership, "on_stalled", buggy)
 
 
 @mutant
-def takes_pages_of_who_is_gone(patch: Patch) -> None:
+def merges_pages_from_dead_peer(patch: Patch) -> None:
     """A candidate skips a crashed scheduler, but still merges its last page after loading the tasks."""
     patch.set(Merger, "_is_abandoned", lambda merger, source: False)
 
 
 @mutant
-def looks_around_no_more_when_it_hands_over(patch: Patch) -> None:
+def ignores_pause_during_handover(patch: Patch) -> None:
     """A leader that paused during a handover immediately claims the next term, although its successor may lead."""
     on_stalled = Leadership.on_stalled
 
-    def careless(leadership: Leadership, event: ev.Stalled, now: float) -> None:
+    def buggy(leadership: Leadership, event: ev.Stalled, now: float) -> None:
         if not leadership.quiesce:
             on_stalled(leadership, event, now)
 
-    patch.set(Leadership, "on_stalled", careless)
+    patch.set(Leadership, "on_stalled", buggy)
 
 
 @mutant
-def passes_over_tasks_that_left_the_memory_again(patch: Patch) -> None:
+def skips_tasks_evicted_during_read(patch: Patch) -> None:
     """Tasks that are evicted from memory while others are being read from disk are skipped."""
     ensure_loaded = Leader.ensure_loaded
 
-    def careless(leader: Leader, ids: list[bytes], then: Any, now: float) -> None:
+    def buggy(leader: Leader, ids: list[bytes], then: Any, now: float) -> None:
         ensure_loaded(leader, [task_id for task_id in ids if task_id not in leader.lifecycle.tasks], then, now)
 
-    patch.set(Leader, "ensure_loaded", careless)
+    patch.set(Leader, "ensure_loaded", buggy)
 
 
 @mutant
-def answers_no_call_about_tasks_that_were_being_read(patch: Patch) -> None:
+def drops_pending_calls_on_step_down(patch: Patch) -> None:
     """A leader steps down while reading tasks for a cancel request, and never responds to the client."""
     close = Leader.close
 
@@ -1406,26 +1408,24 @@ def answers_no_call_about_tasks_that_were_being_read(patch: Patch) -> None:
 
 
 @mutant
-def compares_with_what_it_did_not_read(patch: Patch) -> None:
+def treats_evicted_task_as_purged(patch: Patch) -> None:
     """A task is evicted from memory between receiving and comparing its row, and is treated as purged."""
     read_rows = LeaderContext.read_rows
 
-    def careless(
-        context: LeaderContext, ids: Iterable[bytes], then: Any, now: float, but: Container[bytes] = ()
-    ) -> None:
+    def buggy(context: LeaderContext, ids: Iterable[bytes], then: Any, now: float, but: Container[bytes] = ()) -> None:
         read_rows(context, [task_id for task_id in ids if task_id not in but], then, now, but)
 
-    patch.set(LeaderContext, "read_rows", careless)
+    patch.set(LeaderContext, "read_rows", buggy)
 
 
 @mutant
-def forgets_where_tasks_came_in(patch: Patch) -> None:
+def ignores_submission_origin(patch: Patch) -> None:
     """A task submitted through a node with only the worker key is placed on a worker with the scheduler key."""
     patch.set(class_module, "task_kinds", lambda *_: 0)
 
 
 @mutant
-def believes_a_worker_key_about_users(patch: Patch) -> None:
+def trusts_submitter_reported_by_worker(patch: Patch) -> None:
     """A worker that runs tasks as their submitters gets a task whose submitter only a worker vouches for."""
     patch.set(registry_module, "rejected_kinds", lambda labels, **_: rejected_kinds(labels, trusts_workers=True))
 
@@ -1438,7 +1438,7 @@ def counts_from_zero(patch: Patch) -> None:
     """A new leader does not count already running tasks against limits."""
     load = Leader.load
 
-    def careless(leader: Leader, backlog: Backlog, now: float) -> None:
+    def buggy(leader: Leader, backlog: Backlog, now: float) -> None:
         load(leader, backlog, now)
         leader.policy.in_use.clear()
 
@@ -1448,7 +1448,7 @@ def counts_from_zero(patch: Patch) -> None:
         count(order, scheduling_class, sign)
         order._in_use = Counter({cap: number for cap, number in order.in_use.items() if number > 0})
 
-    patch.set(Leader, "load", careless)
+    patch.set(Leader, "load", buggy)
     patch.set(SchedulingPolicy, "count_attempt", forgiving)
 
 
@@ -1465,37 +1465,37 @@ def prefetches_limited_tasks(patch: Patch) -> None:
 @mutant
 def forgets_parked_classes(patch: Patch) -> None:
     """Tasks that were parked on a limit do not start when it frees up."""
-    patch.set(ReadyQueue, "unpark", _nothing)
+    patch.set(ReadyQueue, "unpark", _no_op)
 
 
 @mutant
-def hands_out_a_burst(patch: Patch) -> None:
+def dispatches_a_burst(patch: Patch) -> None:
     """A rate-limited queue dispatches everything that fits once its interval has passed."""
-    patch.set(RateLimits, "on_placed", _nothing)
+    patch.set(RateLimits, "on_placed", _no_op)
 
 
 @mutant
-def forgets_the_interval_at_take_over(patch: Patch) -> None:
+def forgets_rate_limit_on_failover(patch: Patch) -> None:
     """A new leader dispatches from a rate-limited queue immediately."""
     change = RateLimits.set_rates
 
-    def hasty(rates: RateLimits, new: dict[str, float], now: float) -> None:
+    def buggy(rates: RateLimits, new: dict[str, float], now: float) -> None:
         rates._rates = rates._rates or {}
         change(rates, new, now)
 
-    patch.set(RateLimits, "set_rates", hasty)
+    patch.set(RateLimits, "set_rates", buggy)
 
 
 @mutant
-def hands_out_while_paused(patch: Patch) -> None:
+def dispatches_while_paused(patch: Patch) -> None:
     """Tasks in a paused queue start."""
     load = SchedulingPolicy.load
 
-    def careless(order: SchedulingPolicy, rows: Iterable[msg.MetadataRow], now: float) -> None:
+    def buggy(order: SchedulingPolicy, rows: Iterable[msg.MetadataRow], now: float) -> None:
         load(order, rows, now)
         order.queues = {name: replace(settings, paused=False) for name, settings in order.queues.items()}
 
-    patch.set(SchedulingPolicy, "load", careless)
+    patch.set(SchedulingPolicy, "load", buggy)
 
 
 @mutant
@@ -1532,31 +1532,31 @@ def moves_the_watermark_later(patch: Patch) -> None:
 
 
 @mutant
-def names_runs_at_random(patch: Patch) -> None:
+def uses_random_run_ids(patch: Patch) -> None:
     """Run IDs do not derive from the scheduled time, so two leaders create two tasks for one run."""
-    patch.set(SimulatedSchedules, "task_id", lambda schedules, name, at_utc: schedules.world.new_id())
+    patch.set(SimulatedSchedules, "task_id", lambda schedules, name, at_utc: schedules.sim.new_id())
 
 
 @mutant
-def makes_ids_from_the_time_alone(patch: Patch) -> None:
+def derives_ids_from_time_only(patch: Patch) -> None:
     """A job's ID is only its submission time, so jobs on both sides of a partition collide."""
-    patch.set(World, "new_id", lambda world: int(world.utc_s * 50).to_bytes(6) + b"\x70" + bytes(9))
+    patch.set(Simulation, "new_id", lambda sim: int(sim.utc_s * 50).to_bytes(6) + b"\x70" + bytes(9))
 
 
 @mutant
-def takes_up_an_attempt_that_was_given_up(patch: Patch) -> None:
+def duplicates_abandoned_attempt(patch: Patch) -> None:
     """A worker registers an attempt that a merge has closed, and the leader records it a second time."""
     reconcile = Reconciler.reconcile_attempts
 
-    def careless(reconciler: Reconciler, *arguments: Any) -> None:
-        blind = Patch()
-        blind.set(Task, "attempt", _nothing)
+    def buggy(reconciler: Reconciler, *arguments: Any) -> None:
+        inner_patch = Patch()
+        inner_patch.set(Task, "attempt", _no_op)
         try:
             reconcile(reconciler, *arguments)
         finally:
-            blind.undo()
+            inner_patch.undo()
 
-    patch.set(Reconciler, "reconcile_attempts", careless)
+    patch.set(Reconciler, "reconcile_attempts", buggy)
 
 
 # -- Placement ---------------------------------------------------------------------------------------------------------
@@ -1565,20 +1565,20 @@ def takes_up_an_attempt_that_was_given_up(patch: Patch) -> None:
 @mutant
 def reserves_no_worker(patch: Patch) -> None:
     """Small tasks take every free slot and starve a large task."""
-    patch.set(Reservations, "on_no_capacity", _nothing)
+    patch.set(Reservations, "on_no_capacity", _no_op)
 
 
 @mutant
 def forgets_a_worker_that_was_reserved(patch: Patch) -> None:
     """Tasks that a reservation blocked are not reconsidered when it ends."""
     patch.set(PlacementRules, "_retry_blocked_workers", lambda rules: rules.blocked_workers.clear())
-    patch.set(ReadyQueue, "mark_all_fresh", _nothing)
+    patch.set(ReadyQueue, "mark_all_fresh", _no_op)
 
 
 @mutant
 def excludes_no_worker(patch: Patch) -> None:
     """A worker keeps receiving an array's tasks however many have failed there."""
-    patch.set(Breakers, "on_failure", _nothing)
+    patch.set(Breakers, "on_failure", _no_op)
 
 
 @mutant
@@ -1591,7 +1591,7 @@ def excludes_the_last_worker(patch: Patch) -> None:
 def prefetches_before_the_first_success(patch: Patch) -> None:
     """Array tasks are prefetched before any has succeeded on the worker, so a broken worker fails them all."""
     patch.set(Breakers, "may_prefetch", lambda *_: True)
-    patch.set(FailingGroups, "record_outcome", _nothing)
+    patch.set(FailingGroups, "record_outcome", _no_op)
 
 
 @mutant
@@ -1603,7 +1603,7 @@ def retries_where_it_has_failed(patch: Patch) -> None:
 @mutant
 def recalls_nothing_that_is_overdue(patch: Patch) -> None:
     """Prefetched calls are never recalled, however long the calls turn out to take."""
-    patch.set(Dispatch, "recall_overdue", _nothing)
+    patch.set(Dispatch, "recall_overdue", _no_op)
 
 
 @mutant
@@ -1613,9 +1613,9 @@ def trusts_a_worker_after_one_success(patch: Patch) -> None:
 
 
 @mutant
-def fails_all_that_was_sent_ahead(patch: Patch) -> None:
+def fails_all_prefetched_tasks(patch: Patch) -> None:
     """A broken worker keeps starting prefetched calls until the leader recalls them."""
-    patch.set(FailingGroups, "record_outcome", _nothing)
+    patch.set(FailingGroups, "record_outcome", _no_op)
 
 
 @mutant
@@ -1645,7 +1645,7 @@ def blames_all_workers_for_bad_inputs(patch: Patch) -> None:
 
 
 @mutant
-def forgives_503_for_ever(patch: Patch) -> None:
+def requeues_on_503_forever(patch: Patch) -> None:
     """A call is requeued after every 503, without limit."""
     patch.set(retry, "is_unavailable_retry_free", lambda *_: True)
 
@@ -1676,7 +1676,7 @@ def places_calls_without_regard_to_capacity(patch: Patch) -> None:
 @mutant
 def spends_a_retry_on_503(patch: Patch) -> None:
     """A 503 consumes a retry like any other failure."""
-    patch.set(retry, "is_unavailable_retry_free", _nothing)
+    patch.set(retry, "is_unavailable_retry_free", _no_op)
 
 
 @mutant
@@ -1700,7 +1700,7 @@ def _alter_refusals(patch: Patch, **changes: bool) -> None:
 
 
 @mutant
-def claims_beside_another_version(patch: Patch) -> None:
+def claims_despite_leader_of_another_version(patch: Patch) -> None:
     """A scheduler claims although a scheduler of another version reports `leads`."""
     _alter_refusals(patch, is_leader=False)
 
@@ -1712,7 +1712,7 @@ def lets_the_older_version_go_first(patch: Patch) -> None:
 
 
 @mutant
-def believes_a_worker_that_it_leads(patch: Patch) -> None:
+def trusts_worker_that_claims_to_lead(patch: Patch) -> None:
     """A node of another version with a worker certificate reports `leads`, and no scheduler claims."""
     _alter_refusals(patch, is_scheduler=True)
 
@@ -1724,19 +1724,19 @@ def waits_for_a_silent_version(patch: Patch) -> None:
 
 
 @mutant
-def leads_beside_a_newer_version(patch: Patch) -> None:
+def leads_alongside_newer_version(patch: Patch) -> None:
     """Two leaders of different versions reconnect after a partition, and neither steps down."""
-    patch.set(OtherVersions, "newer_leader", _nothing)
+    patch.set(OtherVersions, "newer_leader", _no_op)
 
 
 @mutant
-def leads_no_workers_for_ever(patch: Patch) -> None:
+def leads_forever_without_workers(patch: Patch) -> None:
     """An old-version leader still blocks the upgraded scheduler after all workers have been upgraded."""
     patch.set(other_versions_module, "WITHOUT_WORKERS_S", 3600.0)
 
 
 @mutant
-def joins_copies_by_the_outcome(patch: Patch) -> None:
+def merges_snapshots_by_outcome(patch: Patch) -> None:
     """A stale snapshot from a leader that abandoned the attempt wins over another leader's newer snapshots."""
     join = join_module._merge_attempt
 
@@ -1747,7 +1747,7 @@ def joins_copies_by_the_outcome(patch: Patch) -> None:
 
 
 @mutant
-def takes_the_copy_of_a_cut_off_attempt(patch: Patch) -> None:
+def accepts_snapshot_of_abandoned_attempt(patch: Patch) -> None:
     """A snapshot from an abandoned attempt is attributed to the open attempt."""
     started = TaskLifecycle.on_started
 
@@ -1761,7 +1761,7 @@ def takes_the_copy_of_a_cut_off_attempt(patch: Patch) -> None:
 
 
 @mutant
-def passes_on_only_its_own_copies(patch: Patch) -> None:
+def drops_inherited_snapshots_on_retry(patch: Patch) -> None:
     """A retry that took no snapshot passes none to its own retry, so the state is purged with the first task."""
     state_for_retry = checkpoints_module.state_for_retry
 
@@ -1786,7 +1786,7 @@ def does_not_wait_for_a_reboot(patch: Patch) -> None:
 
 
 @mutant
-def gives_way_to_whoever_has_less(patch: Patch) -> None:
+def preempts_for_any_smaller_share(patch: Patch) -> None:
     """Fair shares are compared before the preemption instead of after it."""
 
     def is_fair(preemption: Preemption, task: Task, victims: list[Task]) -> bool:
@@ -1796,7 +1796,7 @@ def gives_way_to_whoever_has_less(patch: Patch) -> None:
 
 
 @mutant
-def counts_on_tasks_that_cannot_give_way(patch: Patch) -> None:
+def ignores_non_preemptible_tasks(patch: Patch) -> None:
     """Tasks are preempted for a task that still does not fit alongside the non-preemptible ones."""
     lack = Preemption._shortfall
     patch.set(
@@ -1807,13 +1807,13 @@ def counts_on_tasks_that_cannot_give_way(patch: Patch) -> None:
 
 
 @mutant
-def ends_the_command_of_a_returning_worker(patch: Patch) -> None:
+def kills_command_of_reconnected_worker(patch: Patch) -> None:
     """An abandoned command is cancelled although its task is still queued."""
     patch.set(Adoption, "orphans", lambda *_: [])
 
 
 @mutant
-def takes_a_given_up_attempt_for_a_failure(patch: Patch) -> None:
+def treats_abandoned_attempt_as_failure(patch: Patch) -> None:
     """One leader kills an abandoned attempt, and the next leader treats the signal as a failure."""
     on_cancel = Worker.on_cancel
 
@@ -1824,7 +1824,7 @@ def takes_a_given_up_attempt_for_a_failure(patch: Patch) -> None:
 
 
 @mutant
-def gives_killed_tasks_back_for_ever(patch: Patch) -> None:
+def requeues_oom_killed_tasks_forever(patch: Patch) -> None:
     """A task that exhausted the memory of the largest machine by itself is requeued."""
     patch.set(MemoryEstimator, "_no_retry_reason", lambda *_, was_alone: "")
 
@@ -1842,7 +1842,7 @@ def frees_the_slot_at_the_start(patch: Patch) -> None:
 
 
 @mutant
-def has_no_bound_on_deliveries(patch: Patch) -> None:
+def has_no_delivery_limit(patch: Patch) -> None:
     """Tasks start however many deliveries are pending on their worker."""
     patch.set(KnownWorker, "is_at_delivery_limit", lambda *_: False)
     patch.set(Worker, "_requeue_over_delivery_limit", lambda *_: None)
@@ -1858,7 +1858,7 @@ def keeps_the_slot_of_a_delivery(patch: Patch) -> None:
 
 
 @mutant
-def keeps_the_current_attempt(patch: Patch) -> None:
+def never_adopts_over_open_attempt(patch: Patch) -> None:
     """An orphan never replaces the open attempt, however much work it has done."""
     patch.set(Adoption, "_work_s", lambda *_: 0.0)
 
@@ -1889,7 +1889,7 @@ def counts_the_duplicate_against_the_limit(patch: Patch) -> None:
 
 
 @mutant
-def discards_the_snapshot_of_an_ended_attempt(patch: Patch) -> None:
+def discards_snapshot_of_finished_attempt(patch: Patch) -> None:
     """An orphan is adopted although a finished attempt left a snapshot with more work."""
     patch.set(adoption_module, "snapshot_work_s", lambda *_: 0.0)
 
@@ -1899,23 +1899,23 @@ def stops_the_loser_before_the_commit(patch: Patch) -> None:
     """The losing attempt is stopped before the adoption is durable."""
     send = Outbox.send
 
-    def hasty(outbox: Outbox, node_id: int, message: msg.Message) -> None:
+    def buggy(outbox: Outbox, node_id: int, message: msg.Message) -> None:
         if type(message) is msg.Cancel and message.is_abandoned:
             outbox.emit_now(fx.Send(node_id, message))
         else:
             send(outbox, node_id, message)
 
-    patch.set(Outbox, "send", hasty)
+    patch.set(Outbox, "send", buggy)
 
 
 @mutant
-def ignores_generations_in_a_join(patch: Patch) -> None:
+def ignores_generations_in_merge(patch: Patch) -> None:
     """The merge ignores generations, so the losing attempt outranks the adopted one again."""
     patch.set(join_module, "_precedence", join_module._token)
 
 
 @mutant
-def fails_a_command_behind_a_partition(patch: Patch) -> None:
+def fails_command_running_across_partition(patch: Patch) -> None:
     """An isolated scheduler fails a task whose command is still running across the partition."""
     patch.set(TaskLifecycle, "_fail_or_defer", TaskLifecycle._fail)
 
@@ -1927,7 +1927,7 @@ def fails_as_soon_as_the_scheduler_returns(patch: Patch) -> None:
 
 
 @mutant
-def reruns_a_deferred_task_after_a_join(patch: Patch) -> None:
+def reruns_deferred_task_after_merge(patch: Patch) -> None:
     """The merge requeues a deferred task, which must not get another attempt."""
     unfinished_state = join_module._unfinished_state
 

@@ -16,7 +16,7 @@ from msgspec import Struct
 
 from tests.sim.mutants import MUTANTS, mutated
 from tests.sim.run import Result, run
-from tests.sim.scripted_cases import SCRIPTED_CASES, play_script
+from tests.sim.scripted_cases import SCRIPTED_CASES, run_script
 
 TABLE = Path(__file__).parents[2] / "docs" / "protocol.md"
 FIRST_SEED = 50_000  # Far from the seeds that are usually run.
@@ -24,7 +24,7 @@ COMMON_SEEDS = 300  # A mutant that this many seeds miss is rare and needs a scr
 CAUGHT_ENOUGH = 8  # Enough detections to estimate the rate.
 
 
-class Bite(Struct):
+class MutantScore(Struct):
     """The detection statistics of one mutant."""
 
     name: str
@@ -37,19 +37,19 @@ class Bite(Struct):
     @property
     def row(self) -> str:
         """The mutant's row in the Markdown table."""
-        words = " ".join((MUTANTS[self.name].__doc__ or "").split())
+        description = " ".join((MUTANTS[self.name].__doc__ or "").split())
         first = "scripted" if self.is_scripted else str(self.first or "never")
-        return f"| `{self.name}` | {words} | {first} | {', '.join(self.invariants)} |"
+        return f"| `{self.name}` | {description} | {first} | {', '.join(self.invariants)} |"
 
 
-def bite(work: tuple[str, int]) -> Bite:
+def score_mutant(work: tuple[str, int]) -> MutantScore:
     """Run seeds with a mutant until it has been detected CAUGHT_ENOUGH times or the seeds run out."""
     name, seeds_max = work
     if name in SCRIPTED_CASES:
         with mutated(name):
-            result = play_script(name)
+            result = run_script(name)
         is_caught = bool(result.invariant)
-        return Bite(name, 1, int(is_caught), int(is_caught), [result.invariant] * is_caught, is_scripted=True)
+        return MutantScore(name, 1, int(is_caught), int(is_caught), [result.invariant] * is_caught, is_scripted=True)
     caught: Counter[str] = Counter()
     first = count = 0
     with mutated(name):
@@ -59,10 +59,10 @@ def bite(work: tuple[str, int]) -> Bite:
             if result.invariant:
                 caught[result.invariant] += 1
                 first = first or count
-    return Bite(name, count, caught.total(), first, [invariant for invariant, _ in caught.most_common()])
+    return MutantScore(name, count, caught.total(), first, [invariant for invariant, _ in caught.most_common()])
 
 
-def catch(name: str, seeds_max: int = COMMON_SEEDS) -> Result | None:
+def find_detecting_run(name: str, seeds_max: int = COMMON_SEEDS) -> Result | None:
     """Return a random run that detects the mutant, or None.
 
     The seed listed in the table is tried first, so a stale table only costs time.
@@ -78,14 +78,16 @@ def catch(name: str, seeds_max: int = COMMON_SEEDS) -> Result | None:
 
 def print_table(seeds_max: int, jobs: int) -> int:
     """Print all mutants as a Markdown table. Return the exit status: 1 if any was missed."""
-    begun = time.monotonic()
+    started_at = time.monotonic()
     print("| mutant | bug | seeds to detect | invariants |")
     print("|---|---|---|---|")
     missed = []
     with multiprocessing.get_context("fork").Pool(max(1, jobs)) as pool:
-        for found in pool.imap(bite, [(name, seeds_max) for name in MUTANTS], chunksize=1):
-            print(found.row, flush=True)
-            if not found.caught:
-                missed.append(found.name)
-    print(f"{len(MUTANTS)} mutants, {len(missed)} not caught: {', '.join(missed)}; {time.monotonic() - begun:.0f} s")
+        for score in pool.imap(score_mutant, [(name, seeds_max) for name in MUTANTS], chunksize=1):
+            print(score.row, flush=True)
+            if not score.caught:
+                missed.append(score.name)
+    print(
+        f"{len(MUTANTS)} mutants, {len(missed)} not caught: {', '.join(missed)}; {time.monotonic() - started_at:.0f} s"
+    )
     return 1 if missed else 0

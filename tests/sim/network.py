@@ -22,7 +22,7 @@ HELLO_TIMEOUT_S = 5.0
 RETRANSMIT_S = 0.3  # The maximum delay of held packets after a link heals.
 
 
-class Way:
+class NetworkLink:
     """One direction of the link between two machines."""
 
     def __init__(self, engine: Engine, delay_s: float, jitter_s: float) -> None:
@@ -30,7 +30,7 @@ class Way:
         self.jitter_s = jitter_s
         self.cut_since: float | None = None
         self.cuts = 0  # Active faults; the link heals when the last one ends.
-        self.stories = 0  # Identifies the outage that a timeout belongs to.
+        self.outage_count = 0  # Identifies the outage that a timeout belongs to.
         self.pipes: dict[Pipe, None] = {}
         self._engine = engine
         self._held: list[Pipe] = []
@@ -47,14 +47,14 @@ class Way:
         self.cuts += 1
         if self.cut_since is None:
             self.cut_since = self._engine.now
-            self.stories += 1
+            self.outage_count += 1
             for pipe in self.pipes:
-                pipe.receiver.expect_silence(self._is_silent, self.stories)
+                pipe.receiver.expect_silence(self._is_silent, self.outage_count)
 
-    def _is_silent(self, story: int) -> bool:
-        return self.is_cut and self.stories == story
+    def _is_silent(self, outage: int) -> bool:
+        return self.is_cut and self.outage_count == outage
 
-    def mend(self) -> None:
+    def heal(self) -> None:
         """Undo one cut."""
         self.cuts = max(0, self.cuts - 1)
         if self.cuts or self.cut_since is None:
@@ -72,20 +72,20 @@ class Way:
 class Pipe:
     """The packets in flight in one direction of one connection."""
 
-    def __init__(self, engine: Engine, way: Way, receiver: End) -> None:
-        self.way = way
+    def __init__(self, engine: Engine, link: NetworkLink, receiver: ConnectionEnd) -> None:
+        self.link = link
         self.receiver = receiver
         self._engine = engine
         self._packets: deque[tuple[float, Any]] = deque()
         self._last_at = 0.0
         self._is_ended = False  # Nothing more can be written.
-        way.pipes[self] = None
+        link.pipes[self] = None
 
     def write(self, payload: Any) -> None:
         """Send a packet, which arrives after all earlier ones."""
         if self._is_ended:
             return
-        at = self._engine.now + self.way.draw_delay_s()
+        at = self._engine.now + self.link.draw_delay_s()
         at = self._last_at = max(at, self._last_at)
         self._packets.append((at, payload))
         if len(self._packets) == 1:
@@ -95,27 +95,27 @@ class Pipe:
         """Deliver the first packet, unless the link has been cut."""
         if not self._packets:
             return
-        if self.way.is_cut:
-            self.way.hold(self)
+        if self.link.is_cut:
+            self.link.hold(self)
             return
         _, payload = self._packets.popleft()
         if self._packets:
             self._engine.at(max(self._packets[0][0], self._engine.now), self.arrive)
         if payload is None:
             self.discard()
-        self.receiver.peers.host.hear(self.receiver.arrived, payload)
+        self.receiver.peers.host.deliver(self.receiver.on_packet, payload)
 
-    def end(self, is_cut_short: bool) -> None:
+    def end(self, is_truncated: bool) -> None:
         """Close the pipe. The receiver sees EOF after the packets in flight, or after some of them if
         `is_truncated`.
         """
         if self._is_ended:
             return
-        if is_cut_short and self._packets:
+        if is_truncated and self._packets:
             for _ in range(self._engine.random.randint(0, len(self._packets) - 1)):
                 self._packets.pop()
             at, last = self._packets[-1]
-            self._packets[-1] = (at, self.receiver.torn(last))
+            self._packets[-1] = (at, self.receiver.truncate(last))
         self.write(None)
         self._is_ended = True
 
@@ -123,18 +123,18 @@ class Pipe:
         """Drop all packets in flight and any later ones."""
         self._is_ended = True
         self._packets.clear()
-        self.way.pipes.pop(self, None)
+        self.link.pipes.pop(self, None)
 
 
-class End:
+class ConnectionEnd:
     """One node's end of a connection whose payloads are tuples of messages."""
 
-    def __init__(self, engine: Engine, peers: Peers, is_dialled: bool) -> None:
+    def __init__(self, engine: Engine, peers: Peers, is_outbound: bool) -> None:
         self.peers = peers
-        self.is_dialled = is_dialled
+        self.is_outbound = is_outbound
         self.peer: msg.NodeInfo | None = None
         self.pipe: Pipe  # Outgoing.
-        self.other: End
+        self.other: ConnectionEnd
         self.closed_since: float | None = None
         self.target: Any = None  # The Dialer, on the outbound end.
         self._engine = engine
@@ -144,23 +144,23 @@ class End:
     def is_open(self) -> bool:
         return self.closed_since is None
 
-    def begin(self) -> None:
+    def send_hello(self) -> None:
         """Start the handshake on a new connection."""
         self.pipe.write((msg.Hello(msg.PROTOCOL_VERSION, "sim", self.peers.host.info),))
         self._engine.after(HELLO_TIMEOUT_S, self._check_hello)
 
     def _check_hello(self) -> None:
         if self.peer is None and self.is_open:
-            self.peers.host.hear(self.close, "no hello")
+            self.peers.host.deliver(self.close, "no hello")
 
     # -- Receiving -----------------------------------------------------------------------------------------------------
 
-    def arrived(self, payload: Any) -> None:
+    def on_packet(self, payload: Any) -> None:
         """Handle a packet. None means that the peer closed the connection."""
         if not self.is_open:
             return
         if payload is None:
-            self.close("the connection was closed", tells_other=False)
+            self.close("the connection was closed", notifies_peer=False)
             return
         received: tuple[msg.Message, ...] = payload
         first = received[0]
@@ -171,18 +171,18 @@ class End:
             self.peer = first.node
             self.peers.connection_open(self)
         elif isinstance(first, msg.Goodbye):
-            self.close(first.reason, tells_other=False, is_orderly=True)
+            self.close(first.reason, notifies_peer=False, is_orderly=True)
         elif self.peer is not None:
             self.peers.connection_received(self, received)
 
-    def torn(self, payload: Any) -> Any:
+    def truncate(self, payload: Any) -> Any:
         """Return the part of a packet that arrives if the connection breaks in the middle of it."""
         return payload
 
-    def heard_ago_s(self) -> float:
+    def idle_s(self) -> float:
         """Return the time since the last heartbeat would have arrived, if heartbeats were simulated."""
-        way, other = self.other.pipe.way, self.other
-        since = (way.cut_since, other.closed_since, other.peers.host.silent_since)
+        link, other = self.other.pipe.link, self.other
+        since = (link.cut_since, other.closed_since, other.peers.host.silent_since)
         silent = min((time for time in since if time is not None), default=None)
         beat_s = HEARTBEAT_S * self._engine.random.random()
         return beat_s if silent is None else self._engine.now - silent + beat_s
@@ -190,9 +190,9 @@ class End:
     def expect_silence(self, is_silent: Any, *arguments: Any) -> None:
         """Close the connection after the session timeout if `is_silent` still holds."""
         delay_s = SILENCE_S - HEARTBEAT_S * self._engine.random.random()
-        self._engine.after(delay_s, self.peers.host.hear, self._give_up, is_silent, arguments)
+        self._engine.after(delay_s, self.peers.host.deliver, self._close_if_silent, is_silent, arguments)
 
-    def _give_up(self, is_silent: Any, arguments: tuple[Any, ...]) -> None:
+    def _close_if_silent(self, is_silent: Any, arguments: tuple[Any, ...]) -> None:
         if self.is_open and is_silent(*arguments):
             self.close("silent")
 
@@ -216,14 +216,14 @@ class End:
             self.pipe.write((msg.Goodbye(reason),))
             self.close(reason)
 
-    def close(self, reason: str, *, tells_other: bool = True, is_orderly: bool = False) -> None:
+    def close(self, reason: str, *, notifies_peer: bool = True, is_orderly: bool = False) -> None:
         """Close immediately and notify the owner. The peer is notified once it is reachable."""
         if self.closed_since is not None:
             return
         self.closed_since = self._engine.now
         self._queue.clear()
-        if tells_other or self.other.is_open:
-            self.pipe.end(is_cut_short=False)
+        if notifies_peer or self.other.is_open:
+            self.pipe.end(is_truncated=False)
         else:
             self.pipe.discard()
         self.peers.connection_lost(self, reason, is_orderly)
@@ -239,4 +239,4 @@ class End:
             if self.other.is_open:
                 self.other.expect_silence(lambda: True)
         else:
-            self.pipe.end(is_cut_short=True)
+            self.pipe.end(is_truncated=True)

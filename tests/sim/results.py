@@ -11,7 +11,7 @@ from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
     from tests.sim.host import Host
-    from tests.sim.world import World
+    from tests.sim.simulation import Simulation
 
 POLL_S = 0.2
 
@@ -19,8 +19,8 @@ POLL_S = 0.2
 class Results:
     """Polls all schedulers for results, and records those that are not provisional."""
 
-    def __init__(self, world: World) -> None:
-        self.world = world
+    def __init__(self, sim: Simulation) -> None:
+        self.sim = sim
         self._unsettled: dict[bytes, None] = {}  # Tasks that have finished on some scheduler.
         # The deciding commit, the reporting host, and the node IDs of the schedulers that it knew.
         self._settled: dict[bytes, tuple[CommitId | None, str, set[int]]] = {}
@@ -32,7 +32,7 @@ class Results:
 
     def on_row_written(self, host: Host, row: TaskRow) -> None:
         # A shared database has a single history, so invariant 5 suffices.
-        if not is_final(row) or self.world.shared is not None or row.id in self.world.checker.purged:
+        if not is_final(row) or self.sim.shared is not None or row.id in self.sim.checker.purged:
             return
         if row.id in self._settled:
             self._check(host, row)
@@ -40,26 +40,26 @@ class Results:
         self._unsettled[row.id] = None
         if not self._is_polling:
             self._is_polling = True
-            self.world.engine.after(POLL_S, self._poll)
+            self.sim.engine.after(POLL_S, self._poll)
 
     def _check(self, host: Host, row: TaskRow) -> None:
-        told, teller, known = self._settled[row.id]
+        reported, reporter, known = self._settled[row.id]
         decided = record_of(row.record).decided
-        if decided is None or decided == told:
+        if decided is None or decided == reported:
             return
         # The guarantee excludes schedulers that lost their disk or were unknown to the cluster.
         decider = decided.term.node_id
-        if decider in known and decider not in self._lost_disks and not self.world.is_id_shared(decider):
-            raise Violation("35", f"{teller} has reported a result of {short(row.id)}, but {host.name} has another")
+        if decider in known and decider not in self._lost_disks and not self.sim.is_id_shared(decider):
+            raise Violation("35", f"{reporter} has reported a result of {short(row.id)}, but {host.name} has another")
 
     def _poll(self) -> None:
-        for host in self.world.schedulers:
-            self.ask(host, list(self._unsettled))
-        self._is_polling = bool(self._unsettled) and not self.world.is_calm
+        for host in self.sim.schedulers:
+            self.query(host, list(self._unsettled))
+        self._is_polling = bool(self._unsettled) and not self.sim.is_healed
         if self._is_polling:
-            self.world.engine.after(POLL_S, self._poll)
+            self.sim.engine.after(POLL_S, self._poll)
 
-    def ask(self, host: Host, ids: list[bytes]) -> None:
+    def query(self, host: Host, ids: list[bytes]) -> None:
         """Query a scheduler for results. It responds locally only if it is in sync or has no leader."""
         scheduler = host.node.scheduler if host.is_up and host.paused_since is None else None
         if scheduler is None or not (scheduler.is_in_sync or host.leader is None):

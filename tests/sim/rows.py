@@ -80,21 +80,21 @@ def missing_in(newer: TaskRow, older: TaskRow) -> str:
         return f"the decision {TaskState(older.state).name}"
     attempts = {token_of(attempt): attempt for attempt in new.attempts}
     for attempt in old.attempts:
-        twin = attempts.get(token_of(attempt))
-        if twin is None and _may_be_dropped(attempt, new):
+        counterpart = attempts.get(token_of(attempt))
+        if counterpart is None and _may_be_dropped(attempt, new):
             continue
-        if twin is None:
+        if counterpart is None:
             return f"attempt {attempt.number} of lsn {attempt.lsn}"
-        if attempt.started_utc and not twin.started_utc:
+        if attempt.started_utc and not counterpart.started_utc:
             return f"that attempt {attempt.number} started"
-        if attempt.generation > twin.generation:
+        if attempt.generation > counterpart.generation:
             return f"that attempt {attempt.number} was adopted"
-        is_adopted = attempt.outcome is Outcome.LOST and twin.generation > attempt.generation
-        if attempt.outcome is not None and twin.outcome is None and not is_adopted:
+        is_adopted = attempt.outcome is Outcome.LOST and counterpart.generation > attempt.generation
+        if attempt.outcome is not None and counterpart.outcome is None and not is_adopted:
             return f"that attempt {attempt.number} ended"
-        is_judged_otherwise = (attempt.outcome, twin.outcome) in _DIFFERENT_VERDICTS
-        is_real = attempt.outcome not in (None, Outcome.LOST) and not is_judged_otherwise
-        if is_real and twin.outcome is not attempt.outcome:
+        has_other_verdict = (attempt.outcome, counterpart.outcome) in _DIFFERENT_VERDICTS
+        is_real = attempt.outcome not in (None, Outcome.LOST) and not has_other_verdict
+        if is_real and counterpart.outcome is not attempt.outcome:
             return f"that attempt {attempt.number} ended with {attempt.outcome!r}"
     return ""
 
@@ -108,7 +108,7 @@ def _may_be_dropped(attempt: Attempt, newer: Record) -> bool:
     return is_replaced and len(newer.attempts) >= REJECTIONS_KEPT and attempt.outcome in (None, Outcome.RETURNED)
 
 
-def incoherence(row: TaskRow) -> str:
+def inconsistency(row: TaskRow) -> str:
     """Describe an internal inconsistency of the row, or return ""."""
     state, record = TaskState(row.state), record_of(row.record)
     open_count = sum(1 for attempt in record.attempts if attempt.outcome is None)

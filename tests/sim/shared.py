@@ -13,9 +13,10 @@ from tests.sim.disk import Database
 if TYPE_CHECKING:
     from tests.sim.host import Host
 
-LOOK_S = 0.5
-AGAIN_S = 0.2
-LOST_ANSWERS = 0.02  # The probability that the connection breaks after a commit is written but before the response.
+POLL_S = 0.5
+RETRY_S = 0.2
+# The probability that the connection breaks after a commit is written but before the response.
+LOST_RESPONSE_RATE = 0.02
 
 
 class SharedDatabase(Database):
@@ -24,7 +25,7 @@ class SharedDatabase(Database):
     def __init__(self, store_id: bytes, page: int) -> None:
         super().__init__(store_id, page)
         self.is_away = False
-        self.signs = 0
+        self.heartbeats = 0
         self.lost: list[Database] = []  # The states before each rollback, until the leader has rewritten them.
 
     def fence(self, commit_id: CommitId) -> Term | None:
@@ -47,7 +48,7 @@ class SharedDatabase(Database):
         super().write(commit)
         self.term = commit.commit_id.term
 
-    def go_back(self, before: Database) -> None:
+    def roll_back(self, before: Database) -> None:
         """Simulate a failover to a server that is missing the last commits."""
         self.lost.append(self.copy())
         for name in ("term", "rows", "metadata", "version_vector", "last_purge"):
@@ -73,18 +74,22 @@ class SharedDatabase(Database):
         elif repair.resend:
             self.lost.clear()
 
-    def look(self, host: Host, before: tuple[Term | None, int, int] | None) -> None:
+    def poll(self, host: Host, before: tuple[Term | None, int, int] | None) -> None:
         """Twice per second, send a heartbeat if the host leads, and otherwise report the leader's heartbeats to it."""
-        sign = before
+        heartbeat = before
         if self.is_away:
-            host.tell(ev.LeaderSeen(None))
+            host.handle_event(ev.LeaderSeen(None))
         else:
-            is_own = host.leader == host.node_id and host.term == self.term
-            self.signs += is_own
-            if is_own:
+            is_leader = host.leader == host.node_id and host.term == self.term
+            self.heartbeats += is_leader
+            if is_leader:
                 self.resend(host)
-                is_own = host.term == self.term
-            sign = (self.term, self.signs, self.version_vector.get(self.term, 0) if self.term is not None else 0)
-            if self.term is not None and before != sign and not is_own:
-                host.tell(ev.LeaderSeen(self.term))
-        host.world.engine.after(LOOK_S, host.hear_as, host.boot, self.look, host, sign)
+                is_leader = host.term == self.term
+            heartbeat = (
+                self.term,
+                self.heartbeats,
+                self.version_vector.get(self.term, 0) if self.term is not None else 0,
+            )
+            if self.term is not None and before != heartbeat and not is_leader:
+                host.handle_event(ev.LeaderSeen(self.term))
+        host.sim.engine.after(POLL_S, host.deliver_to_boot, host.boot, self.poll, host, heartbeat)

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from tests.sim.invariants import InvariantChecker
 
 Find = Callable[[bytes], TaskRow | None]
-_NAMES_OTHERS = b"\xa5after"  # Occurs in the msgpack encoding of a spec that has conditions.
+_HAS_CONDITIONS = b"\xa5after"  # Occurs in the msgpack encoding of a spec that has conditions.
 
 
 def array_of(row: TaskRow) -> ArraySpec:
@@ -47,7 +47,7 @@ def was_cancelled(array: TaskRow) -> bool:
 
 def conditions_of(row: TaskRow) -> tuple[Condition, ...]:
     """Return a task's dependency conditions. Array tasks have none, because their array holds them."""
-    return spec_of(row.spec).after if _NAMES_OTHERS in row.spec and not is_array_task(row.id) else ()
+    return spec_of(row.spec).after if _HAS_CONDITIONS in row.spec and not is_array_task(row.id) else ()
 
 
 def holds(condition: Condition, find: Find) -> bool | None:
@@ -70,18 +70,21 @@ def arrays_of_sweep(array_id: bytes, find: Find) -> list[TaskRow]:
     return arrays
 
 
-def current_entries(arrays: list[TaskRow]) -> list[tuple[TaskRow, bytes]]:
+def current_array_tasks(arrays: list[TaskRow]) -> list[tuple[TaskRow, bytes]]:
     """Return, for each index of a sweep, the newest array that contains it and the array task's ID."""
-    newest = {number: row for row in reversed(arrays) for number in indexes_from(array_of(row), 0)}
-    return [(row, array_task_id(row.id, number)) for number, row in newest.items()]
+    newest = {index: row for row in reversed(arrays) for index in indexes_from(array_of(row), 0)}
+    return [(row, array_task_id(row.id, index)) for index, row in newest.items()]
 
 
-def lacks_a_part(array_id: bytes, find: Find) -> bool:
+def is_sweep_incomplete(array_id: bytes, find: Find) -> bool:
     """Whether the sweep is missing an array, or an array task that was once materialized."""
     arrays = arrays_of_sweep(array_id, find)
     if not arrays or arrays[0].retried_as or spec_of(arrays[-1].spec).retry_of:
         return True
-    return any(is_final(row) and not was_cancelled(row) and not find(entry) for row, entry in current_entries(arrays))
+    return any(
+        is_final(row) and not was_cancelled(row) and not find(array_task)
+        for row, array_task in current_array_tasks(arrays)
+    )
 
 
 def has_succeeded(task_id: bytes, find: Find) -> bool | None:
@@ -90,10 +93,10 @@ def has_succeeded(task_id: bytes, find: Find) -> bool | None:
         row = find(task_id)
         return row.state == TaskState.SUCCEEDED if row is not None and is_final(row) else None
     arrays = arrays_of_sweep(task_id, find)
-    if not all(map(is_final, arrays)) or lacks_a_part(task_id, find):
+    if not all(map(is_final, arrays)) or is_sweep_incomplete(task_id, find):
         return None
-    entries = [entry for row, entry in current_entries(arrays) if row.state != TaskState.SUCCEEDED]
-    return arrays[0].state == TaskState.SUCCEEDED and all(has_succeeded(entry, find) for entry in entries)
+    array_tasks = [array_task for row, array_task in current_array_tasks(arrays) if row.state != TaskState.SUCCEEDED]
+    return arrays[0].state == TaskState.SUCCEEDED and all(has_succeeded(array_task, find) for array_task in array_tasks)
 
 
 class SweepRules:
@@ -105,9 +108,9 @@ class SweepRules:
         # (task, upstream) pairs whose upstream was already gone at submission.
         self._missed: dict[tuple[bytes, bytes], None] = {}
         # Sweep results from before a retry reopened the sweep. A leader may have read one just in time.
-        self._earlier_ends: set[tuple[bytes, bool | None]] = set()
+        self._earlier_results: set[tuple[bytes, bool | None]] = set()
 
-    def judge(self, host: Host, commit: fx.Commit, commit_id: CommitId) -> None:
+    def check_commit(self, host: Host, commit: fx.Commit, commit_id: CommitId) -> None:
         written = {row.id: row for row in (*commit.inserted, *commit.updated)}
         rows = host.database.rows
 
@@ -117,13 +120,13 @@ class SweepRules:
         for row in (*written.values(), *commit.replicated):
             if is_array(row.id) and row.id in rows:
                 end = has_succeeded(row.id, rows.get)
-                self._earlier_ends.update((array.id, end) for array in arrays_of_sweep(row.id, rows.get))
+                self._earlier_results.update((array.id, end) for array in arrays_of_sweep(row.id, rows.get))
         for row in written.values():
             if conditions_of(row):
                 self._check_conditions(host, row, find, commit_id)
             if is_array(row.id) and is_final(row) and record_of(row.record).decided == commit_id:
-                self._check_end(host, row, find)
-        self._check_new_entries(host, commit.inserted, find, commit_id)
+                self._check_array_finished(host, row, find)
+        self._check_new_array_tasks(host, commit.inserted, find, commit_id)
         if commit.purged:
             # A task submitted during a purge may depend on a purged task, and will find it gone.
             known = {task_id: written.get(task_id, row) for task_id, row in rows.items()}
@@ -142,12 +145,12 @@ class SweepRules:
                 self._missed.update(((row.id, it.id), None) for it in conditions if self._is_gone(host, it, find))
             return
         record = record_of(row.record)
-        was_judged = row.id in self._released or (is_final(row) and record.decided != commit_id)
-        if was_judged or (old is not None and old.state != TaskState.WAITING):
+        was_evaluated = row.id in self._released or (is_final(row) and record.decided != commit_id)
+        if was_evaluated or (old is not None and old.state != TaskState.WAITING):
             return
         gone = {it for it in conditions if (row.id, it.id) in self._missed or self._is_gone(host, it, find)}
         if not is_final(row):
-            early = ", ".join(short(it.id) for it in conditions if not self._has_come_true(it, find, it in gone))
+            early = ", ".join(short(it.id) for it in conditions if not self._is_satisfied(it, find, it in gone))
             if early:
                 raise Violation("13", f"{host.name} releases {short(row.id)} before {early} allows it")
             self._released[row.id] = None
@@ -160,23 +163,26 @@ class SweepRules:
 
     def _verdicts(self, condition: Condition, find: Find) -> set[bool | None]:
         allowed = {True: condition.allows_success, False: condition.allows_failure}
-        return {holds(condition, find), *(allowed[end] for end in allowed if (condition.id, end) in self._earlier_ends)}
+        return {
+            holds(condition, find),
+            *(allowed[end] for end in allowed if (condition.id, end) in self._earlier_results),
+        }
 
-    def _has_come_true(self, condition: Condition, find: Find, is_gone: bool) -> bool:
+    def _is_satisfied(self, condition: Condition, find: Find, is_gone: bool) -> bool:
         if True in self._verdicts(condition, find) or (
             condition.allows_failure and condition.allows_success and is_gone
         ):
             return True
-        told = self._checker.told.get(condition.id)  # It may have been purged by another leader since.
-        if find(condition.id) is not None or told is None:
+        announced = self._checker.announced.get(condition.id)  # It may have been purged by another leader since.
+        if find(condition.id) is not None or announced is None:
             return False
-        return condition.allows_success if told[0] == TaskState.SUCCEEDED else condition.allows_failure
+        return condition.allows_success if announced[0] == TaskState.SUCCEEDED else condition.allows_failure
 
     def _is_gone(self, host: Host, condition: Condition, find: Find) -> bool:
         """Whether the upstream task was purged or will never exist."""
         upstream = condition.id
         if find(upstream) is not None:
-            return is_array(upstream) and lacks_a_part(upstream, find)
+            return is_array(upstream) and is_sweep_incomplete(upstream, find)
         if is_array_task(upstream):
             array = find_array(host.database.rows.values(), upstream)
             if array is not None:
@@ -187,27 +193,31 @@ class SweepRules:
 
     # -- Array tasks ---------------------------------------------------------------------------------------------------
 
-    def _check_new_entries(self, host: Host, inserted: Iterable[TaskRow], find: Find, commit_id: CommitId) -> None:
+    def _check_new_array_tasks(self, host: Host, inserted: Iterable[TaskRow], find: Find, commit_id: CommitId) -> None:
         """Check the array tasks that this leader materializes on its own initiative.
 
         This excludes those that a worker or another leader already has, and those that a client is cancelling.
         """
-        entries = [row for row in inserted if is_array_task(row.id)]
-        if not entries:
+        array_tasks = [row for row in inserted if is_array_task(row.id)]
+        if not array_tasks:
             return
-        brought = {key.task_id for key in self._checker.minted}
-        unwanted = self._checker.world.clients.unwanted
-        array_counts: dict[bytes, list[TaskRow]] = {}
-        for row in entries:
+        dispatched = {key.task_id for key in self._checker.minted}
+        cancel_requested = self._checker.sim.clients.cancel_requested
+        rows_by_prefix: dict[bytes, list[TaskRow]] = {}
+        for row in array_tasks:
             if row.id in host.database.rows:
                 raise Violation("14", f"{host.name} writes {short(row.id)} again")
-            is_own = record_of(row.record).accepted == commit_id and row.id not in brought and row.id not in unwanted
+            is_own = (
+                record_of(row.record).accepted == commit_id
+                and row.id not in dispatched
+                and row.id not in cancel_requested
+            )
             if is_own and not is_final(row):
-                array_counts.setdefault(array_task_id_prefix(row.id), []).append(row)
-        for family, new in array_counts.items():
-            self._check_window(host, family, new, find)
+                rows_by_prefix.setdefault(array_task_id_prefix(row.id), []).append(row)
+        for prefix, new in rows_by_prefix.items():
+            self._check_window(host, prefix, new, find)
 
-    def _check_window(self, host: Host, family: bytes, new: list[TaskRow], find: Find) -> None:
+    def _check_window(self, host: Host, prefix: bytes, new: list[TaskRow], find: Find) -> None:
         array_id = spec_of(new[0].spec).array_task.array  # type: ignore[union-attr]
         array = find(array_id)
         if array is None:
@@ -221,34 +231,36 @@ class SweepRules:
         for row in new:
             if not any(first <= array_index_of(row.id) <= last for first, last in spec.index_ranges):
                 raise Violation("14", f"{host.name} writes {short(row.id)}, which its array does not have")
-        most = spec.max_concurrent or arrays_module.WINDOW
+        limit = spec.max_concurrent or arrays_module.WINDOW
         count = len(new)
         sharing = [
             row for row in arrays_of_sweep(array_id, find) if spec.max_concurrent and row.state == TaskState.OPEN
         ]
-        families = {family, *(array_task_id_prefix(row.id) for row in sharing)}
+        prefixes = {prefix, *(array_task_id_prefix(row.id) for row in sharing)}
         for task_id in host.database.rows:
-            if is_array_task(task_id) and array_task_id_prefix(task_id) in families:
-                entry = find(task_id)
-                count += entry is not None and not is_final(entry) and entry.state != TaskState.DEFERRED
-        if count > most:
-            raise Violation("16", f"{host.name} has {count} unfinished tasks of {short(array_id)}; the limit is {most}")
+            if is_array_task(task_id) and array_task_id_prefix(task_id) in prefixes:
+                array_task = find(task_id)
+                count += array_task is not None and not is_final(array_task) and array_task.state != TaskState.DEFERRED
+        if count > limit:
+            raise Violation(
+                "16", f"{host.name} has {count} unfinished tasks of {short(array_id)}; the limit is {limit}"
+            )
 
-    def _check_end(self, host: Host, row: TaskRow, find: Find) -> None:
+    def _check_array_finished(self, host: Host, row: TaskRow, find: Find) -> None:
         """Check that an array finishes only after all its tasks, unless it was cancelled."""
         if was_cancelled(row):
             return
         states = set()
-        for number in indexes_from(array_of(row), 0):
-            entry = find(array_task_id(row.id, number))
-            if entry is None or not is_final(entry):
-                state = "has no row" if entry is None else f"is {TaskState(entry.state).name}"
-                raise Violation("14", f"{host.name} finishes {short(row.id)}, but task {number} {state}")
-            states.add(entry.state)
+        for index in indexes_from(array_of(row), 0):
+            array_task = find(array_task_id(row.id, index))
+            if array_task is None or not is_final(array_task):
+                state = "has no row" if array_task is None else f"is {TaskState(array_task.state).name}"
+                raise Violation("14", f"{host.name} finishes {short(row.id)}, but task {index} {state}")
+            states.add(array_task.state)
         if (row.state == TaskState.SUCCEEDED) != (states == {TaskState.SUCCEEDED}):
             raise Violation("15", f"{host.name} finishes {short(row.id)} as {row.state}, but its tasks are {states}")
 
-    def is_to_come(self, host: Host, task_id: bytes) -> bool:
+    def is_in_open_array(self, host: Host, task_id: bytes) -> bool:
         """Whether the task belongs to an array that is open on this host."""
         array = find_array(host.database.rows.values(), task_id) if is_array_task(task_id) else None
         return array is not None and array.state == TaskState.OPEN
@@ -259,7 +271,7 @@ class SweepRules:
         """Check that a purge spares dependencies of unfinished tasks, and all rows of unfinished or needed sweeps."""
         needed = {it.id for row in rows.values() if not is_final(row) for it in conditions_of(row)}
 
-        def families(arrays: Iterable[bytes]) -> set[bytes]:
+        def sweep_prefixes(arrays: Iterable[bytes]) -> set[bytes]:
             return {array_task_id_prefix(row.id) for array in arrays for row in arrays_of_sweep(array, rows.get)}
 
         def is_linked(row: TaskRow) -> bool:
@@ -267,19 +279,19 @@ class SweepRules:
             return row in arrays_of_sweep(arrays_of_sweep(row.id, rows.get)[-1].id, rows.get)
 
         kept = [row for row in rows.values() if is_array(row.id) and (row.id in needed or not is_final(row))]
-        kept_families = families(row.id for row in kept if is_linked(row)) | {
+        kept_prefixes = sweep_prefixes(row.id for row in kept if is_linked(row)) | {
             array_task_id_prefix(row.id) for row in kept
         }
         for task_id in purged:
             if task_id in self._checker.purged:
                 continue  # It repeats another leader's purge.
-            if (is_array_task(task_id) or is_array(task_id)) and array_task_id_prefix(task_id) in kept_families:
+            if (is_array_task(task_id) or is_array(task_id)) and array_task_id_prefix(task_id) in kept_prefixes:
                 raise Violation("8", f"{host.name} purges {short(task_id)}, but its sweep is unfinished or needed")
             if task_id in needed:
                 raise Violation("8", f"{host.name} purges {short(task_id)}, but an unfinished task depends on it")
 
 
-def find_array(rows: Iterable[TaskRow], entry: bytes) -> TaskRow | None:
+def find_array(rows: Iterable[TaskRow], array_task: bytes) -> TaskRow | None:
     """Return the array that contains the array task."""
-    family = array_task_id_prefix(entry)
-    return next((row for row in rows if is_array(row.id) and array_task_id_prefix(row.id) == family), None)
+    prefix = array_task_id_prefix(array_task)
+    return next((row for row in rows if is_array(row.id) and array_task_id_prefix(row.id) == prefix), None)

@@ -20,72 +20,77 @@ from taskd.core.tasks.arrays import (
     is_array_task,
 )
 from taskd.core.tasks.spec import ArraySpec, Condition, TaskSpec, encode
-from tests.sim.sweep_rules import array_of, arrays_of_sweep, current_entries, has_succeeded
+from tests.sim.sweep_rules import array_of, arrays_of_sweep, current_array_tasks, has_succeeded
 
 if TYPE_CHECKING:
-    from tests.sim.world import World
+    from tests.sim.simulation import Simulation
 
-NAMED_ENTRIES = 3  # How many tasks per array may be cancelled or depended on individually.
+REFERENCED_TASKS = 3  # How many tasks per array may be cancelled or depended on individually.
 
 
-def new_array_id(world: World) -> bytes:
+def new_array_id(sim: Simulation) -> bytes:
     """Derive an array ID from a new submission ID, as the leader does."""
-    origin = world.new_id()
+    origin = sim.new_id()
     return array_id(origin, blake2b(origin, digest_size=16).digest())
 
 
-def submit_linked(world: World, patience_s: float) -> None:
+def submit_linked(sim: Simulation, timeout_s: float) -> None:
     """Submit a few tasks that depend on each other and on older tasks."""
-    random, clients = world.engine.random, world.clients
+    random, clients = sim.engine.random, sim.clients
     tasks: list[ev.NewTask] = []
-    metadata: list[bytes] = []
+    referenceable_ids: list[bytes] = []
     for _ in range(random.choice((1, 1, 2, 5))):
-        spec = replace(clients.draw_spec(), after=_draw_conditions(world, metadata))
+        spec = replace(clients.draw_spec(), after=_draw_conditions(sim, referenceable_ids))
         if random.random() < 0.5:
-            new = ev.NewTask(world.new_id(), spec, encode(spec))
-            world.plans[new.id] = clients.draw_plan()
-            metadata.append(new.id)
+            new = ev.NewTask(sim.new_id(), spec, encode(spec))
+            sim.plans[new.id] = clients.draw_plan()
+            referenceable_ids.append(new.id)
         else:
-            retried, array = (_draw_retry(world) if random.random() < 0.4 else None) or (b"", _draw_array(world))
+            retried, array = (_draw_retry(sim) if random.random() < 0.4 else None) or (b"", _draw_array(sim))
             # A retry that waited for its own sweep would deadlock. The API gives it the first array's conditions.
             spec = replace(spec, deadline_utc=0.0, retry_of=retried, after=() if retried else spec.after)
-            new = new_array(world, spec, array)
+            new = new_array(sim, spec, array)
             numbers = list(indexes_from(array, 0))
             scale = 4 / (4 + len(numbers))  # Shorten the tasks of large arrays to save time.
             for number in numbers:
-                world.plans[array_task_id(new.id, number)] = clients.draw_plan(scale)
-            metadata += [new.id, *(array_task_id(new.id, random.choice(numbers)) for _ in range(NAMED_ENTRIES))]
+                sim.plans[array_task_id(new.id, number)] = clients.draw_plan(scale)
+            referenceable_ids += [
+                new.id,
+                *(array_task_id(new.id, random.choice(numbers)) for _ in range(REFERENCED_TASKS)),
+            ]
         tasks.append(new)
-    clients.submit_as(tasks, patience_s=patience_s)
-    clients.ids += [task_id for task_id in metadata if is_array_task(task_id)]
+    clients.submit_tasks(tasks, timeout_s=timeout_s)
+    clients.ids += [task_id for task_id in referenceable_ids if is_array_task(task_id)]
 
 
-def new_array(world: World, spec: TaskSpec, array: ArraySpec) -> ev.NewTask:
+def new_array(sim: Simulation, spec: TaskSpec, array: ArraySpec) -> ev.NewTask:
     """Create an array without submitting it."""
     spec = replace(spec, argv=("true", "{}"), array=array)
-    return ev.NewTask(new_array_id(world), spec, encode(spec))
+    return ev.NewTask(new_array_id(sim), spec, encode(spec))
 
 
-def _draw_retry(world: World) -> tuple[bytes, ArraySpec] | None:
+def _draw_retry(sim: Simulation) -> tuple[bytes, ArraySpec] | None:
     """Pick a sweep, which may still be running. Return its newest array and a retry of some finished tasks, or None."""
-    random = world.engine.random
-    leaders = [host for host in world.schedulers if host.is_up and host.leader == host.node_id]
+    random = sim.engine.random
+    leaders = [host for host in sim.schedulers if host.is_up and host.leader == host.node_id]
     rows = random.choice(leaders).database.rows if leaders else {}
     newest = [row for row in rows.values() if is_array(row.id) and not row.retried_as]
     if not newest:
         return None
     arrays = arrays_of_sweep(random.choice(newest).id, rows.get)
-    ends = {array_index_of(entry): has_succeeded(entry, rows.get) for _, entry in current_entries(arrays)}
+    results = {array_index_of(task_id): has_succeeded(task_id, rows.get) for _, task_id in current_array_tasks(arrays)}
     numbers = [
-        number for number, end in sorted(ends.items()) if random.random() < {None: 0, True: 0.2, False: 0.9}[end]
+        number
+        for number, result in sorted(results.items())
+        if random.random() < {None: 0, True: 0.2, False: 0.9}[result]
     ]
     old = array_of(arrays[0])
     retry = replace(old, index_ranges=tuple((number, number) for number in numbers), sweep=old.sweep or arrays[0].id)
     return (arrays[0].id, retry) if numbers else None
 
 
-def _draw_array(world: World) -> ArraySpec:
-    random = world.engine.random
+def _draw_array(sim: Simulation) -> ArraySpec:
+    random = sim.engine.random
     count = random.choice((1, 2, 5, 5, 12, random.randint(12, 60)))
     first = random.choice((1, 1, 7))
     numbers: tuple[tuple[int, int], ...] = ((first, first + count - 1),)
@@ -101,21 +106,21 @@ def _draw_array(world: World) -> ArraySpec:
     )
 
 
-def _draw_conditions(world: World, earlier: list[bytes]) -> tuple[Condition, ...]:
+def _draw_conditions(sim: Simulation, earlier: list[bytes]) -> tuple[Condition, ...]:
     """Generate conditions on earlier tasks in the list, on older accepted tasks, and occasionally on an unknown ID."""
-    random = world.engine.random
-    accepted = world.checker.accepted
-    array_counts = {array_task_id_prefix(task_id) for task_id in accepted if is_array(task_id)}
+    random = sim.engine.random
+    accepted = sim.checker.accepted
+    array_prefixes = {array_task_id_prefix(task_id) for task_id in accepted if is_array(task_id)}
     older = [
         it
-        for it in world.clients.ids[-20:]
-        if it in accepted or (is_array_task(it) and array_task_id_prefix(it) in array_counts)
+        for it in sim.clients.ids[-20:]
+        if it in accepted or (is_array_task(it) and array_task_id_prefix(it) in array_prefixes)
     ]
     conditions: dict[bytes, Condition] = {}
     for _ in range(random.choice((0, 1, 1, 2, 3))):
         kind = random.random()
         candidates = earlier if earlier and kind < 0.6 else older
-        upstream = random.choice(candidates) if candidates and kind < 0.97 else world.new_id()
-        ends = random.random()
-        conditions[upstream] = Condition(upstream, allows_failure=ends < 0.4, allows_success=ends >= 0.15)
+        upstream = random.choice(candidates) if candidates and kind < 0.97 else sim.new_id()
+        roll = random.random()
+        conditions[upstream] = Condition(upstream, allows_failure=roll < 0.4, allows_success=roll >= 0.15)
     return tuple(conditions.values())

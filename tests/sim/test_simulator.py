@@ -11,18 +11,18 @@ import pytest
 
 from taskd.core.tasks.spec import TaskSpec, decode_spec
 from taskd.protocol import messages as msg
-from tests.sim.deaths import DRAINED, FIRST, SECOND, SENT, play_death
 from tests.sim.mutants import MUTANTS, mutated
-from tests.sim.mutation_score import COMMON_SEEDS, catch
-from tests.sim.run import draw_world, run
-from tests.sim.scripted_cases import SCRIPTED_CASES, play_script
+from tests.sim.mutation_score import COMMON_SEEDS, find_detecting_run
+from tests.sim.run import draw_simulation, run
+from tests.sim.scripted_cases import SCRIPTED_CASES, run_script
+from tests.sim.send_crashes import DRAINED, FIRST, SECOND, SENT, run_send_crash
 
 SEEDS = 100
 
 
 @pytest.mark.parametrize("first", range(0, SEEDS, 10))
 @pytest.mark.sampled
-def test_every_invariant_holds_in_random_worlds(first: int) -> None:
+def test_invariants_hold_in_random_simulations(first: int) -> None:
     for seed in range(first, first + 10):
         result = run(seed)
         assert not result.invariant, f"python -m tests.sim --seed {seed} --trace: {result.text}"
@@ -48,32 +48,32 @@ def test_every_invariant_holds_in_random_worlds(first: int) -> None:
         pytest.param(65689, id="a merge reopens an attempt that is being stopped"),
     ],
 )
-def test_seeds_that_once_broke_an_invariant_pass(seed: int) -> None:
+def test_regression_seeds_pass(seed: int) -> None:
     assert not run(seed).text
 
 
 @cache
 def drawn_fields() -> set[str]:
     """Return the spec fields that have a non-default value in some task that a leader wrote."""
-    plain = TaskSpec("")
+    default = TaskSpec("")
     found = set()
     for seed in (4, 26, 40, 54):  # These have arrays, jobs, users and resources.
-        world = draw_world(seed)
-        world.engine.run_until(world.calm_from_s)
-        commits = [commit for reign in world.checker.reigns.values() for commit in reign.commits.values()]
+        sim = draw_simulation(seed)
+        sim.engine.run_until(sim.heals_at)
+        commits = [commit for term_history in sim.checker.terms.values() for commit in term_history.commits.values()]
         for spec in map(decode_spec, {row.spec for _, rows, _ in commits for row in rows}):
-            found |= {name for name in spec.__struct_fields__ if getattr(spec, name) != getattr(plain, name)}
+            found |= {name for name in spec.__struct_fields__ if getattr(spec, name) != getattr(default, name)}
     return found
 
 
 @pytest.mark.parametrize("field", [name for name in TaskSpec.__struct_fields__ if name != "runs_alone"])
-def test_each_field_of_a_spec_is_drawn(field: str) -> None:
+def test_every_spec_field_is_generated(field: str) -> None:
     """Except `runs_alone`, which is never stored."""
-    assert field in drawn_fields(), "give it a value in FIELDS of tests/sim/contents.py"
+    assert field in drawn_fields(), "give it a value in FIELDS of tests/sim/payloads.py"
 
 
 @pytest.mark.parametrize("seed", [3, 17, 62])
-def test_a_seed_replays_the_same_world_whatever_the_order_of_hashes(seed: int) -> None:
+def test_run_is_deterministic_regardless_of_hash_seed(seed: int) -> None:
     command = [sys.executable, "-m", "tests.sim", "--seed", str(seed), "--digest"]
     digests = {
         subprocess.run(
@@ -89,7 +89,7 @@ def test_a_seed_replays_the_same_world_whatever_the_order_of_hashes(seed: int) -
 @pytest.mark.sampled
 @pytest.mark.timeout(600)  # The rarest mutant needs 74 seeds, which take about a minute of CPU time.
 def test_each_mutant_is_detected(name: str) -> None:
-    result = catch(name)
+    result = find_detecting_run(name)
     assert result is not None, f"not detected in {COMMON_SEEDS} seeds: add a case to scripted_cases.py"
     assert result.invariant != "core", f"the mutant no longer matches the core: {result.text}"
 
@@ -97,40 +97,40 @@ def test_each_mutant_is_detected(name: str) -> None:
 @pytest.mark.parametrize("name", SCRIPTED_CASES)
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.sampled
-def test_a_scripted_case_breaks_an_invariant_only_with_its_mutant(name: str, seed: int) -> None:
-    result = play_script(name, seed)
+def test_scripted_case_violates_invariant_only_with_its_mutant(name: str, seed: int) -> None:
+    result = run_script(name, seed)
     assert not result.invariant, f"python -m tests.sim --script {name} --seed {seed} --trace: {result.text}"
     with mutated(SCRIPTED_CASES[name].mutant):
-        result = play_script(name, seed)
+        result = run_script(name, seed)
     assert result.invariant == SCRIPTED_CASES[name].invariant, (result.invariant, result.text)
 
 
 @pytest.mark.parametrize("side", ["before", "after"])
 @pytest.mark.parametrize(("node_id", "kind"), [(node_id, kind) for node_id, kinds in SENT.items() for kind in kinds])
-def test_a_death_at_a_send_breaks_no_invariant(node_id: int, kind: type[msg.Message], side: str) -> None:
-    result = play_death(node_id, side, kind)
+def test_crash_around_send_violates_no_invariant(node_id: int, kind: type[msg.Message], side: str) -> None:
+    result = run_send_crash(node_id, side, kind)
     assert not result.invariant, result.text
 
 
 @pytest.mark.parametrize(
     ("bug", "node_id", "side", "kind", "invariant"),
     [
-        ("hands_out_before_the_commit", FIRST, "after", msg.Run, "3"),
-        ("standby_answers_before_its_commit", SECOND, "after", msg.Replicated, "8"),
+        ("dispatches_before_the_commit", FIRST, "after", msg.Run, "3"),
+        ("standby_acknowledges_before_its_commit", SECOND, "after", msg.Replicated, "8"),
         ("forgets_the_worker_outbox", DRAINED, "before", msg.Finished, "6"),
         ("forgets_the_worker_outbox", DRAINED, "after", msg.Finished, "6"),
     ],
 )
-def test_a_death_at_a_send_detects_mutants(
+def test_crash_around_send_detects_mutants(
     bug: str, node_id: int, side: str, kind: type[msg.Message], invariant: str
 ) -> None:
     with mutated(bug):
-        assert play_death(node_id, side, kind).invariant == invariant
+        assert run_send_crash(node_id, side, kind).invariant == invariant
 
 
-def test_each_message_that_nodes_decide_to_send_has_its_death() -> None:
-    between_shells = {
+def test_send_crashes_cover_every_core_message_type() -> None:
+    transport_messages = {
         msg.Hello, msg.Ping, msg.Pong, msg.Goodbye, msg.Schedulers, msg.Usage, msg.Problems,
         msg.Request, msg.RequestPart, msg.Response, msg.ResponsePart, msg.Taken, msg.Abandon,
     }  # fmt: skip
-    assert {kind for kinds in SENT.values() for kind in kinds} == set(msg.MAY_SEND) - between_shells
+    assert {kind for kinds in SENT.values() for kind in kinds} == set(msg.MAY_SEND) - transport_messages

@@ -23,9 +23,9 @@ def short(task_id: bytes) -> str:
     )
 
 
-def brief(thing: Any) -> str:
+def brief(value: Any) -> str:
     """Format an event, effect, message or value on one line."""
-    match thing:
+    match value:
         case msg.Term(epoch, node_id, boot):
             return f"e{epoch}.s{node_id}.{boot % 0x1000:03x}"
         case msg.CommitId(term, lsn):
@@ -33,11 +33,11 @@ def brief(thing: Any) -> str:
         case msg.AttemptKey(task_id, number, term, lsn):
             return f"{brief(task_id)}#{number}@{brief(term)}:{lsn}"
         case msg.TaskRow():
-            return f"{brief(thing.id)}={TaskState(thing.state).display_name}@{brief(thing.commit_id)}"
-        case msg.MetadataRow(kind, _, name) if thing.is_removal:
+            return f"{brief(value.id)}={TaskState(value.state).display_name}@{brief(value.commit_id)}"
+        case msg.MetadataRow(kind, _, name) if value.is_removal:
             return f"{kind} {name} removed"
         case msg.MetadataRow("node", _, name):
-            return f"node {name}" + ("" if msg.decode_node(thing.value).drain_reason is None else " drained")
+            return f"node {name}" + ("" if msg.decode_node(value.value).drain_reason is None else " drained")
         case msg.NodeInfo(node_id, name, _, _, boot, _):
             return f"{name}.{boot % 0x1000:03x}" if name else str(node_id)
         case msg.AttemptEnded(key, outcome, _, _, _):
@@ -47,41 +47,41 @@ def brief(thing: Any) -> str:
         case msg.Assignment(key, _):
             return brief(key)
         case bytes():
-            return short(thing) if len(thing) == 16 else f"{len(thing)} bytes"
+            return short(value) if len(value) == 16 else f"{len(value)} bytes"
         case list() | tuple():
-            return _several(thing)
+            return _format_list(value)
         case set() | frozenset():  # Sort, because set order depends on the hash seed.
-            return _several(sorted(map(brief, thing)))
+            return _format_list(sorted(map(brief, value)))
         case None | str() | int() | float() | bool():
-            return f"{thing:.3f}" if isinstance(thing, float) else str(thing)
-    if hasattr(thing, "__struct_fields__"):
-        return _fields(thing)
-    return repr(thing)
+            return f"{value:.3f}" if isinstance(value, float) else str(value)
+    if hasattr(value, "__struct_fields__"):
+        return _format_struct(value)
+    return repr(value)
 
 
-def _several(things: Iterable[Any]) -> str:
-    items = list(things)
+def _format_list(values: Iterable[Any]) -> str:
+    items = list(values)
     shown = ", ".join(brief(item) for item in items[:IDS_SHOWN_MAX])
     return f"[{shown}{', …' if len(items) > IDS_SHOWN_MAX else ''}]"
 
 
-def _fields(thing: Any) -> str:
+def _format_struct(value: Any) -> str:
     """Format a struct's type and non-empty fields. A NewTask or LaunchRequest is shown by its ID alone."""
-    name = type(thing).__name__
-    if name in ("NewTask", "Begin"):
-        return brief(thing.id if name == "NewTask" else thing.key)
+    name = type(value).__name__
+    if name in ("NewTask", "LaunchRequest"):
+        return brief(value.id if name == "NewTask" else value.key)
     values = []
-    for field in thing.__struct_fields__:
-        value = getattr(thing, field)
+    for field in value.__struct_fields__:
+        field_value = getattr(value, field)
         if name == "Commit" and field == "commit_id":
             continue  # `version_vector` has it.
-        if field in ("shapes", "promised", "may_use_reserve") and not value:
+        if field in ("shapes", "promised", "may_use_reserve") and not field_value:
             continue  # These matter only near a limit.
-        if field == "excused_until_utc" and not value:
+        if field == "excused_until_utc" and not field_value:
             continue
-        if value is None or (value in ([], (), "", b"") and not isinstance(value, bool)):
+        if field_value is None or (field_value in ([], (), "", b"") and not isinstance(field_value, bool)):
             continue
         if field == "fields":
-            value = [f"{key}={brief(it)}" for key, it in value.items()]
-        values.append(f"{field}={brief(value)}")
+            field_value = [f"{key}={brief(it)}" for key, it in field_value.items()]
+        values.append(f"{field}={brief(field_value)}")
     return f"{name}({', '.join(values)})"

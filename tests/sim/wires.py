@@ -9,7 +9,7 @@ from taskd.protocol import messages as msg
 from taskd.protocol.frames import encode
 from taskd.protocol.session import PeerSession, State
 from tests.sim.engine import Engine
-from tests.sim.network import HEARTBEAT_S, SILENCE_S, End
+from tests.sim.network import HEARTBEAT_S, SILENCE_S, ConnectionEnd
 
 if TYPE_CHECKING:
     from tests.sim.peers import Peers
@@ -17,33 +17,33 @@ if TYPE_CHECKING:
 TIMER_S = 0.0001  # Timer lateness, because clocks with different origins round differently.
 
 
-class WireEnd(End):
+class WireEnd(ConnectionEnd):
     """One node's end of a connection whose payloads are bytes."""
 
-    def __init__(self, engine: Engine, peers: Peers, is_dialled: bool) -> None:
-        super().__init__(engine, peers, is_dialled)
+    def __init__(self, engine: Engine, peers: Peers, is_outbound: bool) -> None:
+        super().__init__(engine, peers, is_outbound)
         self._session: PeerSession
-        self._heard_at = engine.now
+        self._received_at = engine.now
         self._timer_at = float("inf")
-        self._has_come_in = False
+        self._is_admitted = False
 
-    def begin(self) -> None:
+    def send_hello(self) -> None:
         """Create the session and start the handshake."""
         host, theirs = self.peers.host, self.other.peers.host.info
         self._session = PeerSession(
             host.info, "sim", theirs.node_id, theirs.roles, now=host.monotonic(), utc=host.utc,
             heartbeat_s=HEARTBEAT_S, timeout_s=SILENCE_S, leadership_status=host.standing, protocol=host.protocol,
         )  # fmt: skip
-        self._send_own()
+        self._flush_session()
 
     # -- Receiving -----------------------------------------------------------------------------------------------------
 
-    def arrived(self, payload: Any) -> None:
+    def on_packet(self, payload: Any) -> None:
         """Feed received bytes to the session in random chunks. None means that the peer closed the connection."""
         if not self.is_open:
             return
         if payload is None:
-            self.close("the connection was closed", tells_other=False)
+            self.close("the connection was closed", notifies_peer=False)
             return
         data: bytes = payload
         random = self._engine.random
@@ -53,33 +53,33 @@ class WireEnd(End):
                 self._feed(data[start:end])
 
     def _feed(self, data: bytes) -> None:
-        self._heard_at = self._engine.now
+        self._received_at = self._engine.now
         try:
             received = self._session.receive(data, self.peers.host.monotonic())
         except (ProtocolError, Refused) as error:
-            self._send_own()
+            self._flush_session()
             if self._session.refusal is not None:
                 self.peers.version_refused(self, self._session.refusal)
             self.pipe.write(encode(msg.Goodbye(f"refused: {error.message}")))
             self.close(error.message)
             return
-        self._send_own()
-        if self._session.peer is not None and not self._has_come_in:
-            self._has_come_in = True
+        self._flush_session()
+        if self._session.peer is not None and not self._is_admitted:
+            self._is_admitted = True
             self.peer = self._session.peer
             self.peers.connection_open(self)
         if received and self.is_open:
             self.peers.connection_received(self, tuple(received))
         if self._session.goodbye is not None:
-            self.close(self._session.goodbye, tells_other=False, is_orderly=True)
+            self.close(self._session.goodbye, notifies_peer=False, is_orderly=True)
 
-    def torn(self, payload: Any) -> Any:
+    def truncate(self, payload: Any) -> Any:
         """Return a random prefix of the packet."""
         return payload if payload is None else payload[: self._engine.random.randint(1, len(payload))]
 
-    def heard_ago_s(self) -> float:
+    def idle_s(self) -> float:
         """Return the time since data last arrived."""
-        return self._engine.now - self._heard_at
+        return self._engine.now - self._received_at
 
     def expect_silence(self, is_silent: Any, *arguments: Any) -> None:
         """Do nothing: the session detects timeouts itself."""
@@ -100,7 +100,7 @@ class WireEnd(End):
                 self.pipe.write(encode(msg.Goodbye(reason)))
             self.close(reason)
 
-    def _send_own(self) -> None:
+    def _flush_session(self) -> None:
         frames = self._session.take_outgoing()
         if frames:
             self.pipe.write(b"".join(frames))
@@ -110,7 +110,7 @@ class WireEnd(End):
         due = self._session.next_deadline() - self.peers.host.base_s
         if due < self._timer_at:
             self._timer_at = due
-            self._engine.at(max(due, self._engine.now) + TIMER_S, self.peers.host.hear, self._on_timer)
+            self._engine.at(max(due, self._engine.now) + TIMER_S, self.peers.host.deliver, self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer_at = float("inf")
@@ -121,4 +121,4 @@ class WireEnd(End):
         except ProtocolError as error:
             self.close(error.message)
             return
-        self._send_own()
+        self._flush_session()

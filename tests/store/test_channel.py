@@ -15,7 +15,7 @@ from taskd.store.sqlite.channel import IN_FLIGHT_MAX, WAITING_MAX, Channel
 
 
 @pytest.fixture
-def ends() -> Iterator[tuple[Channel, socket.socket]]:
+def channel_pair() -> Iterator[tuple[Channel, socket.socket]]:
     """A channel and the socket of its peer."""
     ours, theirs = socket.socketpair()
     ours.setblocking(False)
@@ -24,34 +24,34 @@ def ends() -> Iterator[tuple[Channel, socket.socket]]:
         yield channel, theirs
 
 
-async def asked(channel: Channel, times: int = 1) -> list[asyncio.Future[wire.StoreResponse]]:
+async def start_requests(channel: Channel, times: int = 1) -> list[asyncio.Future[wire.StoreResponse]]:
     waiting = [asyncio.ensure_future(channel.request(wire.Count(b""))) for _ in range(times)]
     await asyncio.sleep(0)
     return waiting
 
 
-async def test_answers_reach_their_requests_however_they_are_split(ends):
-    channel, theirs = ends
-    waiting = await asked(channel, 3)
-    answers = [wire.Counts({number: number}, b"") for number in range(3)]
-    for byte in b"".join(map(wire.frame, answers)):
+async def test_responses_are_matched_to_requests_however_they_are_split(channel_pair):
+    channel, theirs = channel_pair
+    waiting = await start_requests(channel, 3)
+    responses = [wire.Counts({number: number}, b"") for number in range(3)]
+    for byte in b"".join(map(wire.frame, responses)):
         theirs.send(bytes([byte]))
         await asyncio.sleep(0)
-    assert await asyncio.gather(*waiting) == answers
+    assert await asyncio.gather(*waiting) == responses
 
 
-async def test_an_unencodable_request_does_not_shift_later_answers(ends):
-    channel, theirs = ends
+async def test_unencodable_request_does_not_shift_later_responses(channel_pair):
+    channel, theirs = channel_pair
     with pytest.raises(StoreError, match="cannot encode"):
         await channel.request(wire.ScanIds("\ud800", b"", 1))
-    (waiting,) = await asked(channel)
+    (waiting,) = await start_requests(channel)
     theirs.send(wire.frame(wire.Counts({}, b"")))
     assert await waiting == wire.Counts({}, b"")
 
 
-async def test_a_closed_channel_fails_waiting_and_later_requests(ends):
-    channel, theirs = ends
-    waiting = await asked(channel, 2)
+async def test_closed_channel_fails_pending_and_later_requests(channel_pair):
+    channel, theirs = channel_pair
+    waiting = await start_requests(channel, 2)
     theirs.close()
     for outcome in await asyncio.gather(*waiting, return_exceptions=True):
         assert isinstance(outcome, StoreError)
@@ -60,15 +60,15 @@ async def test_a_closed_channel_fails_waiting_and_later_requests(ends):
         await channel.request(wire.Count(b""))
 
 
-async def test_a_closed_channel_is_noticed_while_sending(ends):
-    channel, theirs = ends
+async def test_closed_channel_is_detected_while_sending(channel_pair):
+    channel, theirs = channel_pair
     theirs.close()
     with pytest.raises(StoreError, match="it is gone"):
         await channel.request(wire.Count(b""))
 
 
-async def test_the_channel_closes_in_the_middle_of_a_long_request(ends):
-    channel, theirs = ends
+async def test_request_fails_if_channel_closes_mid_send(channel_pair):
+    channel, theirs = channel_pair
     waiting = asyncio.ensure_future(channel.request(wire.Write(None, [bytes(10 << 20)], [])))
     await asyncio.to_thread(theirs.recv, 1000)
     theirs.close()
@@ -76,9 +76,9 @@ async def test_the_channel_closes_in_the_middle_of_a_long_request(ends):
         await waiting
 
 
-async def test_too_many_waiting_requests_are_refused(ends):
-    channel, _ = ends
-    waiting = await asked(channel, WAITING_MAX)
+async def test_too_many_pending_requests_are_rejected(channel_pair):
+    channel, _ = channel_pair
+    waiting = await start_requests(channel, WAITING_MAX)
     with pytest.raises(Overloaded):
         await channel.request(wire.Count(b""))
     channel.close()
@@ -86,15 +86,15 @@ async def test_too_many_waiting_requests_are_refused(ends):
     assert all(isinstance(outcome, StoreError) for outcome in outcomes)
 
 
-async def test_a_failure_is_raised_in_the_caller(ends):
-    channel, theirs = ends
-    (waiting,) = await asked(channel)
+async def test_store_failure_is_raised_in_caller(channel_pair):
+    channel, theirs = channel_pair
+    (waiting,) = await start_requests(channel)
     theirs.sendall(wire.frame(wire.Failed("the page is torn")))
     with pytest.raises(StoreError, match="the page is torn"):
         await waiting
 
 
-def test_a_daemon_that_was_killed_is_the_end_of_the_stream():
+def test_connection_reset_by_killed_daemon_is_treated_as_eof():
     """An unread response turns the daemon's close into a reset, which the store process must not report as an error."""
     ours, theirs = socket.socketpair()
     with theirs, theirs.makefile("rb") as requests:
@@ -103,9 +103,9 @@ def test_a_daemon_that_was_killed_is_the_end_of_the_stream():
         assert wire.receive(requests) is None
 
 
-async def test_the_process_sees_a_close_while_the_event_loop_is_blocked(ends):
-    channel, theirs = ends
-    (waiting,) = await asked(channel)
+async def test_store_process_sees_close_while_event_loop_is_blocked(channel_pair):
+    channel, theirs = channel_pair
+    (waiting,) = await start_requests(channel)
     with theirs.makefile("rb") as requests:
         assert await asyncio.to_thread(wire.receive, requests) is not None
         theirs.send(b"an answer that nobody reads")
@@ -115,13 +115,13 @@ async def test_the_process_sees_a_close_while_the_event_loop_is_blocked(ends):
         await waiting
 
 
-async def test_requests_whose_callers_have_left_are_not_sent_and_take_no_place(ends):
-    channel, theirs = ends
+async def test_cancelled_requests_are_not_sent_and_do_not_count_against_limit(channel_pair):
+    channel, theirs = channel_pair
     for _ in range(2):
-        for left in await asked(channel, WAITING_MAX):
-            assert left.cancel()
+        for abandoned in await start_requests(channel, WAITING_MAX):
+            assert abandoned.cancel()
         await asyncio.sleep(0)
-    (waiting,) = await asked(channel)
+    (waiting,) = await start_requests(channel)
     theirs.sendall(wire.frame(wire.Counts({}, b"")) * IN_FLIGHT_MAX)
     request = wire.frame(wire.Count(b""))
     received = await asyncio.to_thread(theirs.recv, len(request) * (IN_FLIGHT_MAX + 1), socket.MSG_WAITALL)

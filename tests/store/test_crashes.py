@@ -78,12 +78,12 @@ async def commits_held(store: SQLiteStore) -> int:
     return loaded.version_vector[0].lsn if loaded.version_vector else 0
 
 
-def check(path: Path) -> int:
+def verify_commits(path: Path) -> int:
     """Verify that the store has exactly the rows of its commits, and return the number of commits."""
 
     async def rows(store: SQLiteStore) -> list[TaskRow]:
-        ids, going_on = await store.ids(b"")
-        assert going_on is None
+        ids, cursor = await store.ids(b"")
+        assert cursor is None
         return await store.rows(ids)
 
     with contextlib.closing(SQLiteStore(path)) as store:
@@ -93,7 +93,7 @@ def check(path: Path) -> int:
     return number
 
 
-def start(path: Path, **environment: str) -> tuple[subprocess.Popen[bytes], int]:
+def start_daemon(path: Path, **environment: str) -> tuple[subprocess.Popen[bytes], int]:
     """Start a daemon that commits forever. Return it and the pidfd of its store process."""
     daemon = subprocess.Popen(
         [sys.executable, "-c", DAEMON, str(path)],
@@ -106,7 +106,7 @@ def start(path: Path, **environment: str) -> tuple[subprocess.Popen[bytes], int]
     return daemon, linux.pidfd_open(int(daemon.stdout.readline()))
 
 
-def wait_for_end(pidfd: int) -> None:
+def wait_for_exit(pidfd: int) -> None:
     select.select([pidfd], [], [])
     os.close(pidfd)
 
@@ -115,7 +115,7 @@ def wait_for_end(pidfd: int) -> None:
 @pytest.mark.parametrize("commits", [1, 200])
 def test_acknowledged_commits_survive_a_kill(tmp_path: Path, victim: str, commits: int):
     path = tmp_path / "taskd.db"
-    daemon, writer = start(path)
+    daemon, writer = start_daemon(path)
     assert daemon.stdout is not None
     with daemon:
         acknowledged = 0
@@ -125,58 +125,60 @@ def test_acknowledged_commits_survive_a_kill(tmp_path: Path, victim: str, commit
             daemon.kill()
         else:
             linux.pidfd_send_signal(writer, signal.SIGKILL)
-        output, complaint = daemon.communicate()
+        output, stderr = daemon.communicate()
     # Include everything acknowledged before the daemon died.
     acknowledged = int((output.split() or [acknowledged])[-1])
-    assert victim == "daemon" or b"StoreError" in complaint
-    wait_for_end(writer)  # The store process exits on its own when the daemon is gone.
-    assert check(path) in (acknowledged, acknowledged + 1)  # One commit was in flight.
+    assert victim == "daemon" or b"StoreError" in stderr
+    wait_for_exit(writer)  # The store process exits on its own when the daemon is gone.
+    assert verify_commits(path) in (acknowledged, acknowledged + 1)  # One commit was in flight.
 
 
 @pytest.mark.parametrize(("point", "kept"), [("store.before_commit", 0), ("store.after_commit", 1)])
-def test_a_failpoint_kills_the_process_and_its_daemon_only_there(tmp_path: Path, point: str, kept: int):
+def test_failpoint_kills_store_and_daemon_at_the_exact_commit(tmp_path: Path, point: str, kept: int):
     path = tmp_path / "taskd.db"
     held = 0
     for count in (1, 7, 2):  # Reuse the same database.
-        daemon, writer = start(path, **{failpoints.VARIABLE: f"{point}:{count}"})
+        daemon, writer = start_daemon(path, **{failpoints.VARIABLE: f"{point}:{count}"})
         with daemon:
-            output, complaint = daemon.communicate()
-        wait_for_end(writer)
-        assert daemon.returncode == -signal.SIGKILL, complaint
+            output, stderr = daemon.communicate()
+        wait_for_exit(writer)
+        assert daemon.returncode == -signal.SIGKILL, stderr
         assert output.split() == [b"%d" % (held + number) for number in range(1, count)]
         held += count - 1 + kept
-        assert check(path) == held
+        assert verify_commits(path) == held
 
 
 # -- Failpoints --------------------------------------------------------------------------------------------------------
 
-VISITOR = """from taskd.util.system import failpoints
+FAILPOINT_SCRIPT = """from taskd.util.system import failpoints
 for name in 'abacada': failpoints.hit(name); print(name, end='', flush=True)"""
 
 
-def visit(**options: Any) -> subprocess.CompletedProcess[bytes]:
+def run_failpoint_script(**options: Any) -> subprocess.CompletedProcess[bytes]:
     """Run a process that hits a sequence of failpoints."""
-    return subprocess.run([sys.executable, "-c", VISITOR], cwd=ROOT, capture_output=True, check=False, **options)
+    return subprocess.run(
+        [sys.executable, "-c", FAILPOINT_SCRIPT], cwd=ROOT, capture_output=True, check=False, **options
+    )
 
 
 @pytest.mark.parametrize(
     ("wanted", "reached"),
     [("", "abacada"), ("a", ""), ("b", "a"), ("a:1", ""), ("a:3", "abac"), ("a:5", "abacada"), ("e", "abacada")],
 )
-def test_a_failpoint_kills_at_the_configured_hit(wanted: str, reached: str):
-    visitor = visit(env={**os.environ, failpoints.VARIABLE: wanted})
-    assert visitor.stdout.decode() == reached
-    assert visitor.returncode == (0 if reached == "abacada" else -signal.SIGKILL)
+def test_failpoint_kills_at_the_configured_hit(wanted: str, reached: str):
+    process = run_failpoint_script(env={**os.environ, failpoints.VARIABLE: wanted})
+    assert process.stdout.decode() == reached
+    assert process.returncode == (0 if reached == "abacada" else -signal.SIGKILL)
 
 
-def test_without_the_variable_nothing_happens():
+def test_failpoints_are_disabled_without_environment_variable():
     environment = {name: value for name, value in os.environ.items() if name != failpoints.VARIABLE}
-    visitor = visit(env=environment)
-    assert (visitor.stdout, visitor.stderr, visitor.returncode) == (b"abacada", b"", 0)
+    process = run_failpoint_script(env=environment)
+    assert (process.stdout, process.stderr, process.returncode) == (b"abacada", b"", 0)
 
 
 @pytest.mark.parametrize("wanted", ["a:", "a:0", "a:-1", "a:x", ":1", ":", "a:1:2"])
-def test_a_mistyped_failpoint_is_reported_at_once(wanted: str):
-    visitor = visit(env={**os.environ, failpoints.VARIABLE: wanted})
-    assert visitor.stdout == b""
-    assert b"ValueError" in visitor.stderr
+def test_malformed_failpoint_fails_at_startup(wanted: str):
+    process = run_failpoint_script(env={**os.environ, failpoints.VARIABLE: wanted})
+    assert process.stdout == b""
+    assert b"ValueError" in process.stderr

@@ -42,5 +42,7 @@ def ours(*lsns: int) -> tuple[CommitId, ...]:
         ),
     ],
 )
-def test_the_repair_depends_on_what_is_lost(stored: CommitId, kept: tuple[CommitId, ...], repair: RepairPlan) -> None:
+def test_repair_plan_depends_on_which_commits_were_lost(
+    stored: CommitId, kept: tuple[CommitId, ...], repair: RepairPlan
+) -> None:
     assert plan_repair(stored, kept, last_durable=CommitId(OURS, 3), predecessor=FOLLOWS) == repair

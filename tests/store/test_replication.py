@@ -32,22 +32,23 @@ from tests.support.store_samples import (
 )
 
 S = TaskState
-GREATEST = (1 << 63) - 1
+INT64_MAX = (1 << 63) - 1
 SUBMITTED_S = task_row(0).submitted_s
 
 
 def version(number: int, at: CommitId) -> TaskRow:
     """Return task `number` as written by commit `at`. The contents differ for every commit."""
-    what = repr(at.rank()).encode()
+    payload = repr(at.rank()).encode()
     state = S.SUCCEEDED if at.lsn % 2 else S.RUNNING
     term = at.term
     return task_row(
         number, state, epoch=term.epoch, node_id=term.node_id, boot=term.boot, lsn=at.lsn, changed_s=float(at.lsn),
-        finished_s=float(at.lsn % 2), priority=at.lsn, name=str(at.rank()), spec=encode(what), record=encode(what * 2),
+        finished_s=float(at.lsn % 2), priority=at.lsn, name=str(at.rank()), spec=encode(payload),
+        record=encode(payload * 2),
     )  # fmt: skip
 
 
-async def walk(
+async def read_all_pages(
     read: Callable[[bytes], Awaitable[tuple[list[TaskRow], bytes | None]]],
 ) -> tuple[list[TaskRow], int]:
     """Return all rows and the number of pages read."""
@@ -55,18 +56,18 @@ async def walk(
     after: bytes | None = b""
     for slices in itertools.count(1):
         assert after is not None
-        more, going_on = await read(after)
+        more, cursor = await read(after)
         assert all(row.id > after for row in more)
-        assert going_on is None or going_on > after
+        assert cursor is None or cursor > after
         rows += more
-        after = going_on
+        after = cursor
         if after is None:
             return rows, slices
     raise AssertionError
 
 
-async def lacking(store: Store, *version_vector: CommitId) -> list[int]:
-    rows, _ = await walk(lambda after: store.missing_rows(version_vector, after))
+async def missing_numbers(store: Store, *version_vector: CommitId) -> list[int]:
+    rows, _ = await read_all_pages(lambda after: store.missing_rows(version_vector, after))
     return numbers(rows)
 
 
@@ -86,10 +87,10 @@ async def all_numbers(store: Store) -> list[int]:
 # -- State loaded at startup -------------------------------------------------------------------------------------------
 
 
-async def test_a_restart_loads_the_version_vector_and_the_last_purge(open_store: OpenStore):
+async def test_restart_loads_version_vector_and_last_purge(open_store: OpenStore):
     store = open_store()
-    version_vector = [commit_id(2, 7, GREATEST, GREATEST), commit_id(1, 5, 3, 0), commit_id(1, 5, 2, 9)]
-    term = Term(2, 7, GREATEST)
+    version_vector = [commit_id(2, 7, INT64_MAX, INT64_MAX), commit_id(1, 5, 3, 0), commit_id(1, 5, 2, 9)]
+    term = Term(2, 7, INT64_MAX)
     await store.commit(commit(term=term, version_vector=version_vector, last_purge=version_vector[0]))
     store.close()
     loaded = await open_store().load()
@@ -97,7 +98,7 @@ async def test_a_restart_loads_the_version_vector_and_the_last_purge(open_store:
     assert sorted(loaded.version_vector, key=CommitId.rank) == sorted(version_vector, key=CommitId.rank)
 
 
-async def test_the_flag_for_unreplicated_rows_is_stored(open_store: OpenStore):
+async def test_unreplicated_flag_is_persisted(open_store: OpenStore):
     store = open_store()
     assert not (await store.load()).has_unreplicated
     await store.commit(commit(replicated=[task_row(1)], has_unreplicated=True))
@@ -121,12 +122,12 @@ async def test_the_flag_for_unreplicated_rows_is_stored(open_store: OpenStore):
         ({"taken": [task_row(1, S.SUCCEEDED)], "has_unreplicated": True}, True),
     ],
 )
-async def test_a_store_is_empty_until_it_has_caught_up_with_a_leader(store: Store, held, is_empty: bool):
+async def test_store_is_empty_until_caught_up_with_a_leader(store: Store, held, is_empty: bool):
     await store.commit(commit(**held))
     assert (await store.load()).is_empty == is_empty
 
 
-async def test_the_version_vector_never_goes_back(store: Store):
+async def test_version_vector_is_monotonic(store: Store):
     other = commit_id(1, 6, 1, 50)
     for lsn, expected in ((5, 5), (9, 9), (7, 9), (0, 9), (10, 10)):
         await store.commit(commit(version_vector=[commit_id(1, 5, 1, lsn), other]))
@@ -135,7 +136,7 @@ async def test_the_version_vector_never_goes_back(store: Store):
     assert commit_id(1, 5, 1, 11) in (await store.load()).version_vector
 
 
-async def test_a_failed_commit_changes_no_replication_state(store: Store):
+async def test_failed_commit_changes_no_replication_state(store: Store):
     await store.commit(commit([task_row(1), task_row(2)]))
     before = await store.load()
     with pytest.raises(StoreError):
@@ -144,7 +145,7 @@ async def test_a_failed_commit_changes_no_replication_state(store: Store):
                 updated=[task_row(99)],
                 replicated=[task_row(1, S.SUCCEEDED, lsn=9), task_row(3)],
                 purged=[task_id(2)],
-                purges=[Purge(b"", b"", (), (commit_id(1, 5, GREATEST, 99),))],
+                purges=[Purge(b"", b"", (), (commit_id(1, 5, INT64_MAX, 99),))],
                 version_vector=[commit_id(1, 5, 1, 7)],
                 last_purge=commit_id(1, 5, 1, 7),
             )
@@ -163,11 +164,11 @@ async def test_a_failed_commit_changes_no_replication_state(store: Store):
         (commit_id(1, 5, 9, 9), commit_id(2, 5, 1, 1)),
         (commit_id(1, 6, 9, 9), commit_id(1, 5, 1, 1)),  # Within an epoch, the lower node ID has the higher term.
         (commit_id(1, 5, 1, 9), commit_id(1, 5, 2, 1)),
-        (commit_id(9, GREATEST, GREATEST, GREATEST), commit_id(10, GREATEST, 0, 0)),
-        (commit_id(1, GREATEST, GREATEST, GREATEST), commit_id(1, 0, 0, 0)),
+        (commit_id(9, INT64_MAX, INT64_MAX, INT64_MAX), commit_id(10, INT64_MAX, 0, 0)),
+        (commit_id(1, INT64_MAX, INT64_MAX, INT64_MAX), commit_id(1, 0, 0, 0)),
     ],
 )
-async def test_a_row_is_taken_where_it_is_new_or_newer(store: Store, older: CommitId, newer: CommitId):
+async def test_replicated_row_is_stored_only_if_new_or_newer(store: Store, older: CommitId, newer: CommitId):
     assert older.rank() < newer.rank()
     await store.commit(commit(replicated=[version(1, older), version(2, newer)]))
     await store.commit(commit(replicated=[version(1, newer), version(2, older)]))
@@ -176,7 +177,7 @@ async def test_a_row_is_taken_where_it_is_new_or_newer(store: Store, older: Comm
     assert await store.rows([task_id(1)]) == [version(1, newer)]
 
 
-async def test_taken_rows_are_as_good_as_our_own(store: Store):
+async def test_replicated_rows_can_be_loaded_and_updated_like_local_ones(store: Store):
     await store.commit(commit(replicated=[version(1, commit_id(1, 5, 1, 2)), version(2, commit_id(1, 5, 1, 3))]))
     assert numbers(await unfinished(store)) == [1]
     ours = version(1, commit_id(2, 4, 1, 1))
@@ -186,7 +187,7 @@ async def test_taken_rows_are_as_good_as_our_own(store: Store):
     assert await unfinished(store) == []
 
 
-async def test_a_row_can_be_taken_and_changed_in_one_commit(store: Store):
+async def test_row_can_be_replicated_and_updated_in_one_commit(store: Store):
     await store.commit(
         commit([task_row(2)], [task_row(1, S.SUCCEEDED, lsn=8)], replicated=[task_row(1, S.RUNNING, lsn=7)])
     )
@@ -198,7 +199,7 @@ commit_ids = st.builds(commit_id, small, small, small, small)
 groups_of_rows = st.lists(st.lists(st.tuples(st.integers(0, 3), commit_ids), max_size=6), min_size=1, max_size=4)
 
 
-def test_rows_in_any_order_any_groups_and_repeated_give_the_same_table(store: Store):
+def test_replication_is_idempotent_and_independent_of_order_and_batching(store: Store):
     bases = itertools.count(0, 10)  # Each example uses separate tasks in the same database.
 
     async def outcome(groups: Iterable[Iterable[tuple[int, CommitId]]]) -> list[TaskRow]:
@@ -230,7 +231,7 @@ def test_rows_in_any_order_any_groups_and_repeated_give_the_same_table(store: St
 # -- Purges ------------------------------------------------------------------------------------------------------------
 
 
-async def test_purged_tasks_are_gone_and_unknown_ones_do_no_harm(store: Store):
+async def test_purge_deletes_tasks_and_ignores_unknown_ids(store: Store):
     await store.commit(commit([task_row(number) for number in range(10)]))
     await store.commit(commit([task_row(20)], purged=[task_id(number) for number in (0, 3, 99, 3, 9)]))
     assert await all_numbers(store) == [1, 2, 4, 5, 6, 7, 8, 20]
@@ -240,7 +241,7 @@ async def test_purged_tasks_are_gone_and_unknown_ones_do_no_harm(store: Store):
     assert (await store.load()).newest_id == bytes(16)
 
 
-async def test_a_purge_has_the_last_word_in_a_commit(store: Store):
+async def test_purge_overrides_other_writes_in_same_commit(store: Store):
     await store.commit(commit([task_row(1)]))
     await store.commit(
         commit(
@@ -269,16 +270,16 @@ async def test_a_purge_has_the_last_word_in_a_commit(store: Store):
         (Purge(task_id(4), task_id(2), (), (commit_id(1, 5, 1, 6),)), [1, 2, 3, 4, 5, 6]),
     ],
 )
-async def test_a_range_purge_removes_rows_that_the_leader_has_deleted(store: Store, purge: Purge, left: list[int]):
+async def test_range_purge_removes_rows_that_leader_deleted(store: Store, purge: Purge, left: list[int]):
     await store.commit(commit([version(number, commit_id(1, 5, 1, number)) for number in range(1, 7)]))
     await store.commit(commit(purges=[purge]))
     assert await all_numbers(store) == left
 
 
-async def test_range_purges_and_the_version_vector_share_one_commit(store: Store):
-    await store.commit(commit([version(number, commit_id(1, 5, GREATEST, number)) for number in range(50_000)]))
+async def test_range_purges_and_version_vector_share_one_commit(store: Store):
+    await store.commit(commit([version(number, commit_id(1, 5, INT64_MAX, number)) for number in range(50_000)]))
     ids = [task_id(number) for number in range(50_000)]
-    version_vector = (commit_id(1, 5, GREATEST, 49_990),)
+    version_vector = (commit_id(1, 5, INT64_MAX, 49_990),)
     halves = [
         Purge(b"", ids[24_999], tuple(ids[:20_000]), version_vector),
         Purge(ids[24_999], b"", tuple(ids[30_000:49_000]), version_vector),
@@ -291,22 +292,22 @@ async def test_range_purges_and_the_version_vector_share_one_commit(store: Store
 # -- Rows that peers are missing ---------------------------------------------------------------------------------------
 
 
-async def test_missing_rows_depend_on_the_term_and_its_lsn(store: Store):
-    first, second, third = commit_id(1, 5, 1, 2), commit_id(2, 4, 1, 7), commit_id(2, 4, GREATEST, GREATEST)
+async def test_missing_rows_depend_on_term_and_lsn(store: Store):
+    first, second, third = commit_id(1, 5, 1, 2), commit_id(2, 4, 1, 7), commit_id(2, 4, INT64_MAX, INT64_MAX)
     await store.commit(commit([version(1, first), version(2, second), version(3, third)]))
-    assert await lacking(store) == [1, 2, 3]
-    assert await lacking(store, first) == [2, 3]
-    assert await lacking(store, commit_id(1, 5, 1, 1)) == [1, 2, 3]
-    assert await lacking(store, first, second, third) == []
-    assert await lacking(store, third, commit_id(2, 4, 1, GREATEST), commit_id(7, 7, 7, 7)) == [1]
-    assert await lacking(store, commit_id(2, 4, GREATEST, GREATEST - 1), first, second) == [3]
+    assert await missing_numbers(store) == [1, 2, 3]
+    assert await missing_numbers(store, first) == [2, 3]
+    assert await missing_numbers(store, commit_id(1, 5, 1, 1)) == [1, 2, 3]
+    assert await missing_numbers(store, first, second, third) == []
+    assert await missing_numbers(store, third, commit_id(2, 4, 1, INT64_MAX), commit_id(7, 7, 7, 7)) == [1]
+    assert await missing_numbers(store, commit_id(2, 4, INT64_MAX, INT64_MAX - 1), first, second) == [3]
 
 
-def test_missing_rows_are_those_that_the_version_vector_does_not_cover(store: Store):
+def test_missing_rows_are_those_not_covered_by_version_vector(store: Store):
     with asyncio.Runner() as runner:
         versions = [
             version(number, at)
-            for number, at in enumerate(commit_id(*parts) for parts in itertools.product(range(3), repeat=4))
+            for number, at in enumerate(commit_id(*fields) for fields in itertools.product(range(3), repeat=4))
         ]
         runner.run(store.commit(commit(versions)))
 
@@ -319,56 +320,57 @@ def test_missing_rows_are_those_that_the_version_vector_does_not_cover(store: St
                 if row.lsn > version_vector.get((row.epoch, row.node_id, row.boot), -1)
             ]
             assert (
-                runner.run(lacking(store, *(commit_id(*term, lsn) for term, lsn in version_vector.items()))) == expected
+                runner.run(missing_numbers(store, *(commit_id(*term, lsn) for term, lsn in version_vector.items())))
+                == expected
             )
 
         check()
 
 
-async def test_lacking_rows_come_in_bounded_slices_by_id(store: Store):
+async def test_missing_rows_are_paginated_by_id(store: Store):
     await store.commit(commit([version(number, commit_id(1, 5, 1, number % 100)) for number in range(45_000)]))
-    rows, slices = await walk(lambda after: store.missing_rows((commit_id(1, 5, 1, 98),), after))
+    rows, slices = await read_all_pages(lambda after: store.missing_rows((commit_id(1, 5, 1, 98),), after))
     assert numbers(rows) == list(range(99, 45_000, 100))
     assert slices >= 3  # No single page scans the whole table.
     rows, _ = await store.missing_rows((), b"")
     assert 0 < len(rows) <= 500
-    rows, going_on = await store.missing_rows((commit_id(1, 5, 1, 99),), b"")
+    rows, cursor = await store.missing_rows((commit_id(1, 5, 1, 99),), b"")
     assert rows == []
-    assert going_on is not None
+    assert cursor is not None
 
 
-async def test_large_rows_make_short_slices(store: Store):
+async def test_large_rows_shorten_pages(store: Store):
     many = [task_row(number, record=bytes(300_000)) for number in range(20)]
     await store.commit(commit(many))
     rows, _ = await store.missing_rows((), b"")
     assert len(rows) == 4
-    assert (await walk(lambda after: store.missing_rows((), after)))[0] == many
+    assert (await read_all_pages(lambda after: store.missing_rows((), after)))[0] == many
     assert await store.rows([row.id for row in many]) == many
 
 
 # -- Reading by ID -----------------------------------------------------------------------------------------------------
 
 
-async def test_the_backlog_comes_by_id_in_slices(store: Store):
+async def test_backlog_is_paginated_by_id(store: Store):
     states = [S.QUEUED, S.SUCCEEDED, S.RUNNING, S.FAILED]
     await store.commit(commit([task_row(number, states[number % 4]) for number in reversed(range(25_000))]))
-    parts, ends = await backlog(store)
-    assert ends == [task_id(2 * 9_999)]
-    timed_ids = b"".join(part.ready[0].timed_ids for part in parts)
+    pages, cursors = await backlog(store)
+    assert cursors == [task_id(2 * 9_999)]
+    timed_ids = b"".join(part.ready[0].timed_ids for part in pages)
     assert timed_ids == b"".join(pack_timed_id(SUBMITTED_S, task_id(number)) for number in range(0, 25_000, 4))
-    assert numbers(row for part in parts for row in part.rows) == list(range(2, 25_000, 4))
+    assert numbers(row for part in pages for row in part.rows) == list(range(2, 25_000, 4))
     assert await store.backlog(task_id(25_000)) == (Backlog([], [], [], b""), None)
 
 
-async def test_large_rows_make_short_slices_of_the_backlog(store: Store):
+async def test_large_rows_shorten_backlog_pages(store: Store):
     running = [task_row(number, S.RUNNING, record=encode(Record([], reason="x" * 300_000))) for number in range(20)]
     await store.commit(commit(running))
-    parts, ends = await backlog(store)
-    assert len(ends) == 1
-    assert [row for part in parts for row in part.rows] == running
+    pages, cursors = await backlog(store)
+    assert len(cursors) == 1
+    assert [row for part in pages for row in part.rows] == running
 
 
-async def test_the_backlog_returns_compact_entries(store: Store):
+async def test_backlog_returns_waiting_tasks_in_compact_form(store: Store):
     due = encode(Record([], due_utc=5.0))
     rows = [
         task_row(1, priority=7, spec=encode(TaskSpec("noop", priority=7))),
@@ -394,23 +396,23 @@ async def test_the_backlog_returns_compact_entries(store: Store):
     assert part.deadlines == pack_timed_id(9.0, task_id(2)) + pack_timed_id(8.0, task_id(4))
 
 
-async def test_rows_of_any_number_of_ids_come_once_and_in_their_order(store: Store):
+async def test_rows_are_deduplicated_and_returned_in_request_order(store: Store):
     many = [task_row(number, spec=encode(number)) for number in range(0, 10_000, 2)]
     await store.commit(commit(many))
-    asked = [task_id(number) for number in (*range(10_000), 5, 6, 6)]
-    assert await store.rows(asked[:-3][::-1] + asked[-3:]) == many[::-1]
+    requested = [task_id(number) for number in (*range(10_000), 5, 6, 6)]
+    assert await store.rows(requested[:-3][::-1] + requested[-3:]) == many[::-1]
     assert await store.rows([task_id(4), task_id(4), task_id(2)]) == [many[2], many[1]]
     assert await store.rows([task_id(1)]) == []
     assert await store.rows([]) == []
 
 
-async def test_all_ids_ascend_in_slices(store: Store):
+async def test_ids_are_paginated_in_ascending_order(store: Store):
     assert await store.ids(b"") == ([], None)
     await store.commit(commit([task_row(number) for number in reversed(range(45_000))]))
     assert await all_numbers(store) == list(range(45_000))
-    first, going_on = await store.ids(b"")
+    first, cursor = await store.ids(b"")
     assert len(first) < 45_000
-    assert going_on == first[-1]
+    assert cursor == first[-1]
     assert await store.ids(task_id(44_998)) == ([task_id(44_999)], None)
     assert await store.ids(task_id(44_999)) == ([], None)
 
@@ -425,13 +427,13 @@ def id_at(time_s: float, number: int = 0) -> bytes:
     return int(time_s * 1000).to_bytes(6) + number.to_bytes(10)
 
 
-def task_at(number: int, begun_utc: float, ended_utc: float) -> TaskRow:
+def task_at(number: int, started_utc: float, ended_utc: float) -> TaskRow:
     """Return a task with these times. It is still running if `ended_utc` is 0."""
-    row = task_row(number, S.SUCCEEDED if ended_utc else S.RUNNING, submitted_s=begun_utc, finished_s=ended_utc)
-    return msgspec.structs.replace(row, id=id_at(begun_utc, number))
+    row = task_row(number, S.SUCCEEDED if ended_utc else S.RUNNING, submitted_s=started_utc, finished_s=ended_utc)
+    return msgspec.structs.replace(row, id=id_at(started_utc, number))
 
 
-async def test_ended_before_finds_the_tasks_that_ended_before_a_time(store: Store):
+async def test_purge_scan_finds_tasks_finished_before_cutoff(store: Store):
     rows = [
         task_at(1, TODAY_S - 100, TODAY_S - 90),
         task_at(2, TODAY_S - 99, 0.0),
@@ -451,7 +453,7 @@ async def test_ended_before_finds_the_tasks_that_ended_before_a_time(store: Stor
     assert len((await store.finished_before(float("inf"), ALL_OLD, b""))[0]) == 4
 
 
-async def test_purging_continues_after_rows_that_must_stay(store: Store):
+async def test_purge_scan_continues_past_retained_rows(store: Store):
     old = [task_at(number, TODAY_S - 1000 + number / 1000, TODAY_S - 500) for number in range(12_000)]
     rest = [task_at(number, TODAY_S - 1000 + number / 1000, 0.0) for number in range(12_000, 12_010)]
     await store.commit(commit(old + rest))
@@ -467,13 +469,13 @@ async def test_purging_continues_after_rows_that_must_stay(store: Store):
     assert await store.finished_before(TODAY_S - 400, ALL_OLD, b"") == (kept, None)
 
 
-async def test_old_tasks_are_found_behind_many_unfinished_ones(store: Store, monkeypatch: pytest.MonkeyPatch):
+async def test_purge_scan_finds_old_tasks_after_many_unfinished_ones(store: Store, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("taskd.store.sqlite.store.PURGEABLE_SLICES_MAX", 1)
-    going_on = [task_at(number, TODAY_S - 1000 + number / 1000, 0.0) for number in range(45_000)]
+    running = [task_at(number, TODAY_S - 1000 + number / 1000, 0.0) for number in range(45_000)]
     late = task_at(50_000, TODAY_S - 900, TODAY_S - 800)
-    await store.commit(commit([*going_on, late]))
+    await store.commit(commit([*running, late]))
     first, after = await store.finished_before(TODAY_S - 700, ALL_OLD, b"")
-    assert (first, after) == ([], going_on[19_999].id)
+    assert (first, after) == ([], running[19_999].id)
     second, after = await store.finished_before(TODAY_S - 700, ALL_OLD, after)
-    assert (second, after) == ([], going_on[39_999].id)
+    assert (second, after) == ([], running[39_999].id)
     assert await store.finished_before(TODAY_S - 700, ALL_OLD, after) == ([late.id], None)

@@ -25,7 +25,7 @@ from taskd.store.sqlite import process, queries, schema, wire
 from taskd.store.sqlite.channel import WAITING_MAX
 from taskd.store.sqlite.reserve import SHARED_MEMORY_BYTES
 from taskd.store.sqlite.store import SQLiteStore
-from tests.support.stage import until
+from tests.support.runner_harness import until
 from tests.support.store_samples import ALL_OLD, commit, numbers, task_id, task_row, unfinished
 
 
@@ -55,22 +55,22 @@ def write(*rows: TaskRow) -> wire.Write:
 
 
 @pytest.mark.parametrize("version", ["3.44.6", "3.44.9", "3.50.7", "3.51.3", "3.54.1", "4.0.0"])
-def test_versions_without_the_bug_are_used(version: str):
+def test_fixed_sqlite_versions_are_accepted(version: str):
     schema.check_library(version, ("ENABLE_CARRAY",))
 
 
 @pytest.mark.parametrize("version", ["3.7.0", "3.40.1", "3.44.5", "3.45.0", "3.50.6", "3.51.0", "3.51.2"])
-def test_versions_that_can_lose_commits_are_refused(version: str):
+def test_sqlite_versions_that_can_lose_commits_are_rejected(version: str):
     with pytest.raises(StoreError, match="apsw"):
         schema.check_library(version, ("ENABLE_CARRAY",))
 
 
-def test_a_build_without_carray_is_refused():
+def test_sqlite_build_without_carray_is_rejected():
     with pytest.raises(StoreError, match="carray"):
         schema.check_library("3.54.1", ())
 
 
-def test_the_durability_settings_are_in_effect(path: Path):
+def test_durability_pragmas_are_set(path: Path):
     identity = schema.prepare(path)
     writer = process.Writer(path, identity.writer)
     try:
@@ -81,7 +81,7 @@ def test_the_durability_settings_are_in_effect(path: Path):
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
 
 
-async def test_closing_leaves_one_file(path: Path):
+async def test_close_leaves_only_the_database_file(path: Path):
     with opened(path) as store:
         await store.commit(commit([task_row(1)]))
         assert len(os.listdir(path.parent)) == 4
@@ -92,18 +92,18 @@ async def test_closing_leaves_one_file(path: Path):
     assert os.listdir(path.parent) == [path.name]
 
 
-def test_a_directory_that_is_not_there(path: Path):
+def test_open_fails_if_directory_is_missing(path: Path):
     with pytest.raises(StoreError, match="cannot be created"):
         SQLiteStore(path.parent / "no" / "taskd.db")
 
 
-def test_a_directory_in_the_place_of_the_file(path: Path):
+def test_open_fails_if_path_is_a_directory(path: Path):
     path.mkdir()
     with pytest.raises(StoreError):
         SQLiteStore(path)
 
 
-def test_a_file_that_is_no_database_is_left_alone(path: Path):
+def test_non_database_file_is_rejected_and_unchanged(path: Path):
     path.write_bytes(b"minutes of the meeting\n" * 1000)
     before = path.read_bytes()
     with pytest.raises(StoreError, match="not a database"):
@@ -112,7 +112,7 @@ def test_a_file_that_is_no_database_is_left_alone(path: Path):
 
 
 @pytest.mark.parametrize("make", ["CREATE TABLE notes (text)", "PRAGMA user_version = 3"])
-def test_another_programs_database_is_left_alone(path: Path, make: str):
+def test_foreign_database_is_rejected_and_unchanged(path: Path, make: str):
     connection = apsw.Connection(os.fspath(path))
     connection.execute(make)
     connection.close()
@@ -137,22 +137,20 @@ def test_another_programs_database_is_left_alone(path: Path, make: str):
     ],
 )
 @pytest.mark.parametrize("array", [b"", array_id(task_id(2), bytes(16))], ids=["tasks", "entries"])
-def test_lists_by_state_walk_along_the_smallest_index(
-    path: Path, states: tuple[TaskState, ...], index: str, array: bytes
-):
+def test_listing_by_state_uses_smallest_index(path: Path, states: tuple[TaskState, ...], index: str, array: bytes):
     fill(path)
-    queries_made: list[tuple[str, apsw.Bindings | None]] = []
+    statements: list[tuple[str, apsw.Bindings | None]] = []
 
-    def note(_cursor: apsw.Cursor, sql: str, values: apsw.Bindings | None) -> bool:
-        queries_made.append((sql, values))
+    def record_statement(_cursor: apsw.Cursor, sql: str, values: apsw.Bindings | None) -> bool:
+        statements.append((sql, values))
         return True
 
     with contextlib.closing(schema.open_reader(path)) as connection:
-        connection.exec_trace = note
+        connection.exec_trace = record_statement
         queries.scan(connection, Query(states=states, skips_retried=True, array=array), 10)
         connection.exec_trace = None
-        assert len(queries_made) == 2, "one query for the page boundary and one for its rows"
-        for sql, values in queries_made:
+        assert len(statements) == 2, "one query for the page boundary and one for its rows"
+        for sql, values in statements:
             plan = [row[-1] for row in connection.execute(f"EXPLAIN QUERY PLAN {sql}", values)]
             assert f"INDEX {index} (id" in plan[0], plan
 
@@ -167,7 +165,7 @@ def test_lists_by_state_walk_along_the_smallest_index(
     ],
     ids=["all", "unfinished", "failed", "labelled"],
 )
-def test_a_page_by_position_needs_no_sorting(path: Path, query: Query):
+def test_listing_by_position_needs_no_sort(path: Path, query: Query):
     fill(path, task_row(1))
     statements = []
     with contextlib.closing(schema.open_reader(path)) as connection:
@@ -197,7 +195,7 @@ Slice = tuple[list[TaskRow] | list[bytes], bytes]
     ],
     ids=["list", "failed", "unfinished", "short ids", "by position", "purge"],
 )
-def test_fifty_thousand_entries_are_passed_over_in_one_step(
+def test_scans_skip_large_array_without_visiting_its_tasks(
     path: Path, monkeypatch: pytest.MonkeyPatch, read: Callable[[apsw.Connection, bytes], Slice]
 ):
     monkeypatch.setattr(queries, "SLICE_TASKS", 1000)
@@ -208,9 +206,9 @@ def test_fifty_thousand_entries_are_passed_over_in_one_step(
     rows = [replace(task_row(1, TaskState.FAILED, finished_s=2.0), id=id) for id in (task_id(1), *failed, task_id(3))]
     rows += [replace(task_row(1), id=id) for id in (array, task_id(0), *queued, task_id(4))]
     fill(path, *rows)
-    made: list[dict[str, Any]] = []
+    profiles: list[dict[str, Any]] = []
     with contextlib.closing(schema.open_reader(path)) as connection:
-        connection.trace_v2(apsw.SQLITE_TRACE_PROFILE, made.append)
+        connection.trace_v2(apsw.SQLITE_TRACE_PROFILE, profiles.append)
         found, end = read(connection, b"")
         slices = 1
         while end:
@@ -219,7 +217,7 @@ def test_fifty_thousand_entries_are_passed_over_in_one_step(
     assert found
     assert not {getattr(each, "id", each) for each in found} & {*failed, *queued}
     assert slices <= 4
-    assert sum(each["stmt_status"]["SQLITE_STMTSTATUS_VM_STEP"] for each in made) < len(failed)
+    assert sum(each["stmt_status"]["SQLITE_STMTSTATUS_VM_STEP"] for each in profiles) < len(failed)
 
 
 # -- Corruption --------------------------------------------------------------------------------------------------------
@@ -235,7 +233,7 @@ def damaged(path: Path) -> Path:
     return path
 
 
-async def test_damaged_pages_are_reported(damaged: Path):
+async def test_corrupt_pages_are_reported(damaged: Path):
     with opened(damaged) as store:
         with pytest.raises(StoreError, match="damaged"):
             await store.backlog(b"")
@@ -249,7 +247,7 @@ async def test_damaged_pages_are_reported(damaged: Path):
             await store.commit(commit([task_row(3000)]))
 
 
-async def test_a_damaged_spec_or_term_is_reported(path: Path):
+async def test_corrupt_spec_or_term_is_reported(path: Path):
     fill(path, task_row(1, spec=b"\xc1" + b"\xa6labels\xa1a\xa1b"))
     connection = apsw.Connection(os.fspath(path))
     connection.execute("INSERT INTO meta VALUES ('term', x'00')")
@@ -261,7 +259,7 @@ async def test_a_damaged_spec_or_term_is_reported(path: Path):
             await store.list(Query(labels=(("a", "b"),)))
 
 
-async def test_invalid_text_is_reported(path: Path):
+async def test_invalid_utf8_is_reported(path: Path):
     fill(path, task_row(1), task_row(2))
     with contextlib.closing(apsw.Connection(str(path))) as connection:
         connection.execute("UPDATE tasks SET owner = CAST(x'ff' AS TEXT) WHERE id = ?", (task_id(1),))
@@ -273,7 +271,7 @@ async def test_invalid_text_is_reported(path: Path):
         assert numbers(await store.rows([task_id(2)])) == [2]
 
 
-def test_a_database_without_its_id_is_refused(path: Path):
+def test_database_without_store_id_is_rejected(path: Path):
     schema.prepare(path)
     connection = apsw.Connection(os.fspath(path))
     connection.execute("DELETE FROM meta")
@@ -302,7 +300,7 @@ def ids_in(path: Path) -> list[int]:
         connection.close()
 
 
-def test_a_full_disk_fails_the_commit_alone(writer: process.Writer, path: Path):
+def test_full_disk_fails_only_the_current_commit(writer: process.Writer, path: Path):
     writer.commit(write(task_row(1)))
     pages = writer.connection.pragma("page_count")
     writer.connection.pragma("max_page_count", pages)
@@ -318,7 +316,7 @@ def test_a_full_disk_fails_the_commit_alone(writer: process.Writer, path: Path):
     assert ids_in(path) == [1, 2]
 
 
-def test_a_disk_that_became_read_only_fails_the_commit(writer: process.Writer, path: Path):
+def test_read_only_disk_fails_the_commit(writer: process.Writer, path: Path):
     writer.commit(write(task_row(1)))
     writer.connection.pragma("query_only", True)
     with pytest.raises(StoreError, match="cannot be written"):
@@ -332,7 +330,7 @@ class FaultyDisk(apsw.VFS):
 
     def __init__(self) -> None:
         super().__init__("faulty", "unix", makedefault=True)
-        self.fails: int | None = None
+        self.failing_kind: int | None = None
         self.fsyncs = 0
 
     def xOpen(self, name, flags):  # noqa: N802 - apsw's name
@@ -347,7 +345,7 @@ class FaultyFile(apsw.VFSFile):
 
     def xSync(self, flags):  # noqa: N802 - apsw's name
         self.disk.fsyncs += 1
-        if self.kind == self.disk.fails:
+        if self.kind == self.disk.failing_kind:
             raise apsw.IOError("the disk says no")
         super().xSync(flags)
 
@@ -370,15 +368,15 @@ def test_every_commit_is_synced_before_it_is_acknowledged(path: Path):
             assert disk.fsyncs > fsyncs
 
 
-def test_after_a_failed_fsync_nothing_is_written_or_synced_again(path: Path):
+def test_failed_fsync_disables_further_writes(path: Path):
     with faulty_disk() as disk:
         writer = process.Writer(path, schema.prepare(path).writer)
         writer.commit(write(task_row(1)))
-        disk.fails = apsw.SQLITE_OPEN_WAL
+        disk.failing_kind = apsw.SQLITE_OPEN_WAL
         with pytest.raises(StoreError, match="check the disk"):
             writer.commit(write(task_row(2)))
         assert not writer.connection.in_transaction
-        disk.fails = None
+        disk.failing_kind = None
         fsyncs = disk.fsyncs
         with pytest.raises(StoreError, match="check the disk"):
             writer.commit(write(task_row(3)))
@@ -389,13 +387,13 @@ def test_after_a_failed_fsync_nothing_is_written_or_synced_again(path: Path):
     assert ids_in(path) in ([1], [1, 2])
 
 
-def test_a_failed_checkpoint_ends_writing(path: Path):
+def test_failed_checkpoint_disables_further_writes(path: Path):
     with faulty_disk() as disk:
         writer = process.Writer(path, schema.prepare(path).writer)
         writer.commit(write(task_row(1, record=bytes(process.CHECKPOINT_PAGES * schema.PAGE_BYTES))))
-        disk.fails = apsw.SQLITE_OPEN_MAIN_DB
+        disk.failing_kind = apsw.SQLITE_OPEN_MAIN_DB
         writer.checkpoint()
-        disk.fails = None
+        disk.failing_kind = None
         with pytest.raises(StoreError, match="check the disk"):
             writer.commit(write(task_row(2)))
         writer.close()
@@ -403,7 +401,7 @@ def test_a_failed_checkpoint_ends_writing(path: Path):
     assert ids_in(path) == [1]
 
 
-def test_a_long_log_is_emptied_between_commits(writer: process.Writer, path: Path):
+def test_large_wal_is_checkpointed_between_commits(writer: process.Writer, path: Path):
     for number in range(30):
         writer.commit(write(task_row(number, record=bytes(process.CHECKPOINT_PAGES * schema.PAGE_BYTES // 10))))
         writer.checkpoint()
@@ -411,7 +409,7 @@ def test_a_long_log_is_emptied_between_commits(writer: process.Writer, path: Pat
     assert log_bytes < 1.5 * process.CHECKPOINT_PAGES * schema.PAGE_BYTES
 
 
-def test_a_checkpoint_that_a_reader_holds_up_fails_nothing(writer: process.Writer, path: Path):
+def test_checkpoint_blocked_by_reader_is_harmless(writer: process.Writer, path: Path):
     writer.commit(write(task_row(1)))
     reader = schema.open_reader(path)
     with reader:
@@ -423,7 +421,7 @@ def test_a_checkpoint_that_a_reader_holds_up_fails_nothing(writer: process.Write
     assert ids_in(path) == [1, 2, 3, 4, 5]
 
 
-async def test_a_write_error_in_the_real_process_ends_writing_and_leaves_reading(path: Path):
+async def test_write_error_in_store_process_disables_writes_but_not_reads(path: Path):
     with opened(path) as store:
         await store.commit(commit([task_row(1)]))
         pid = store._process.pid
@@ -440,7 +438,7 @@ async def test_a_write_error_in_the_real_process_ends_writing_and_leaves_reading
 # -- Concurrent access -------------------------------------------------------------------------------------------------
 
 
-async def test_reading_goes_on_while_a_commit_waits(path: Path):
+async def test_reads_proceed_while_commit_is_blocked(path: Path):
     with opened(path) as store:
         await store.commit(commit([task_row(1)]))
         other = apsw.Connection(os.fspath(path))
@@ -463,7 +461,7 @@ def searcher_of(store: SQLiteStore) -> int:
     return int(searcher)
 
 
-async def test_reads_of_the_node_do_not_wait_for_searches(path: Path):
+async def test_scheduler_reads_do_not_wait_for_searches(path: Path):
     with opened(path) as store:
         await store.commit(commit([task_row(1)]))
         assert numbers(await store.list(Query())) == [1]
@@ -478,13 +476,13 @@ async def test_reads_of_the_node_do_not_wait_for_searches(path: Path):
             assert len((await store.backlog(b""))[0].ready) == 1
             assert await store.ids(b"") == ([task_id(1)], None)
             assert await store.finished_before(1.0, ALL_OLD, b"") == ([], None)
-            assert not any(asked.done() for asked in waiting)
+            assert not any(request.done() for request in waiting)
         finally:
             os.kill(searcher, signal.SIGCONT)
         assert {tuple(numbers(rows)) for rows in await asyncio.gather(*waiting)} == {(1,)}
 
 
-async def test_only_the_last_opener_may_write(path: Path):
+async def test_only_latest_opener_may_write(path: Path):
     with opened(path) as old:
         await old.commit(commit([task_row(1)]))
         with opened(path) as new:
@@ -500,7 +498,7 @@ async def test_only_the_last_opener_may_write(path: Path):
 # -- Process crashes ---------------------------------------------------------------------------------------------------
 
 
-async def test_when_its_process_is_killed_commits_fail_and_reading_goes_on(path: Path):
+async def test_killed_writer_fails_commits_but_not_reads(path: Path):
     with opened(path) as store:
         await store.commit(commit([task_row(1)]))
         waiting = [
@@ -517,7 +515,7 @@ async def test_when_its_process_is_killed_commits_fail_and_reading_goes_on(path:
         assert numbers(await store.rows([task_id(1)])) == [1]
 
 
-async def test_the_end_of_the_store_process_is_reported_without_a_commit(path: Path):
+async def test_store_process_exit_is_reported_without_a_commit(path: Path):
     lost: asyncio.Future[str] = asyncio.get_running_loop().create_future()
     with opened(path) as store:
         store.watch_writer(lambda reason: lost.done() or lost.set_result(reason))
@@ -529,7 +527,7 @@ async def test_the_end_of_the_store_process_is_reported_without_a_commit(path: P
 
 @pytest.mark.parametrize("which", ["writer", "searcher"])
 @pytest.mark.usefixtures("quick_hangs")
-async def test_a_process_that_hangs_is_lost_without_any_request(path: Path, which: str):
+async def test_hung_process_is_detected_without_any_request(path: Path, which: str):
     lost: list[str] = []
     with opened(path) as store:
         store.watch_writer(lost.append)
@@ -544,7 +542,7 @@ async def test_a_process_that_hangs_is_lost_without_any_request(path: Path, whic
         await asyncio.wait([watching])
 
 
-async def test_a_store_that_is_closed_was_not_lost(path: Path):
+async def test_closed_store_is_not_reported_as_lost(path: Path):
     lost: list[str] = []
     with opened(path) as store:
         store.watch_writer(lost.append)
@@ -553,7 +551,7 @@ async def test_a_store_that_is_closed_was_not_lost(path: Path):
     assert lost == []
 
 
-async def test_signals_meant_for_the_daemon_do_not_end_the_process(path: Path):
+async def test_store_process_ignores_signals_meant_for_daemon(path: Path):
     with opened(path) as store:
         await store.commit(commit([task_row(1)]))  # Ensures that the process has set up its signal handling.
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
@@ -564,10 +562,10 @@ async def test_signals_meant_for_the_daemon_do_not_end_the_process(path: Path):
         assert os.getsid(store._process.pid) == os.getsid(0)
 
 
-async def test_large_rows_are_not_read_on_the_event_loop(path: Path, monkeypatch: pytest.MonkeyPatch):
+async def test_large_rows_are_not_read_on_event_loop(path: Path, monkeypatch: pytest.MonkeyPatch):
     rows = [task_row(number, env={"LARGE": "x" * (1 << 20)}) for number in range(1, 11)]
     with opened(path) as store:
         await store.commit(commit(rows))
         monkeypatch.delattr(queries, "get")
-        wanted = [row.id for row in reversed(rows)]
-        assert await asyncio.gather(*(store.rows(wanted) for _ in range(3))) == [rows[::-1]] * 3
+        ids = [row.id for row in reversed(rows)]
+        assert await asyncio.gather(*(store.rows(ids) for _ in range(3))) == [rows[::-1]] * 3

@@ -31,7 +31,7 @@ async def path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.parametrize("upgrade", [schema.prepare, prepare_restored], ids=["start", "restore"])
-async def test_each_step_runs_once_and_the_tasks_stay(path, upgrade):
+async def test_upgrade_runs_each_migration_once_and_keeps_tasks(path, upgrade):
     upgrade(path)
     with contextlib.closing(schema.open_reader(path)) as connection:
         assert connection.pragma("user_version") == schema.MIGRATIONS.latest_version
@@ -40,30 +40,30 @@ async def test_each_step_runs_once_and_the_tasks_stay(path, upgrade):
         assert await store.list(Query()) == [task_row(1)]
 
 
-async def test_an_upgrade_is_logged_because_it_can_take_long(path, caplog):
+async def test_upgrade_is_logged(path, caplog):
     caplog.set_level("INFO", "taskd")
     schema.prepare(path)
     assert "is being upgraded" in caplog.text
 
 
-def test_steps_that_an_earlier_build_has_left_in_the_package_are_ignored(tmp_path, monkeypatch):
-    folder = tmp_path / "rebuilt_store/sql"
-    folder.mkdir(parents=True)
-    folder.with_name("__init__.py").touch()
+def test_stale_migration_files_from_earlier_build_are_ignored(tmp_path, monkeypatch):
+    directory = tmp_path / "rebuilt_store/sql"
+    directory.mkdir(parents=True)
+    directory.with_name("__init__.py").touch()
     for number in (11, 12, 13):
-        (folder / f"{number:04}.sql").write_text(f"step {number}")
+        (directory / f"{number:04}.sql").write_text(f"step {number}")
     monkeypatch.syspath_prepend(tmp_path)
     migrations = Migrations("rebuilt_store", first=12, expressions={}, obsolete_advice="")
     assert migrations.steps_after(0, "a database") == ["step 12", "step 13"]
     assert migrations.is_obsolete(11)
 
 
-def test_no_step_has_the_number_of_a_development_build():
+def test_migrations_do_not_reuse_development_version_numbers():
     assert min(schema.MIGRATIONS.steps) > LAST_OBSOLETE_VERSION
 
 
 @pytest.mark.parametrize(("version", "words"), [(99, "newer taskd"), (LAST_OBSOLETE_VERSION, "development build")])
-async def test_a_database_that_is_too_new_or_too_old_is_left_alone(path, version, words):
+async def test_too_new_or_too_old_database_is_rejected_and_unchanged(path, version, words):
     with contextlib.closing(apsw.Connection(str(path))) as connection:
         connection.pragma("user_version", version)
     before = dump(path)
@@ -73,7 +73,7 @@ async def test_a_database_that_is_too_new_or_too_old_is_left_alone(path, version
     assert dump(path) == before
 
 
-async def test_a_failed_step_leaves_the_old_version(path, monkeypatch):
+async def test_failed_migration_leaves_database_unchanged(path, monkeypatch):
     monkeypatch.setitem(schema.MIGRATIONS.steps, schema.MIGRATIONS.latest_version + 1, "CREATE TABLE tasks (oops)")
     before = dump(path)
     with pytest.raises(StoreError):

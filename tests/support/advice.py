@@ -22,21 +22,21 @@ class Case(NamedTuple):
     succeed.
     """
 
-    trouble: str
+    failing_command: str
     advice: str
-    mended: str
+    fixed_command: str
 
 
 class Remedy(NamedTuple):
     """Like Case, but for a function that parses text. `values` has the expected result for each group of `advice`."""
 
-    refused: str
+    invalid_input: str
     advice: str
-    mended: str
+    fixed_input: str
     values: list[object]
 
     def inputs_after(self, message: str) -> list[str]:
-        return [self.mended.replace("ADVICE", advice) for advice in advice_in(message, self.advice)]
+        return [self.fixed_input.replace("ADVICE", advice) for advice in advice_in(message, self.advice)]
 
 
 def advice_in(message: str, pattern: str) -> tuple[str, ...]:
@@ -46,20 +46,20 @@ def advice_in(message: str, pattern: str) -> tuple[str, ...]:
     return found.groups() or (found[0],)
 
 
-def follow(case: Case, bash: Bash) -> str:
+def follow_advice(case: Case, bash: Bash) -> str:
     """Run the fixed command for each suggestion, assert that it succeeds, and return the combined output."""
-    _, message = bash(case.trouble)
+    _, message = bash(case.failing_command)
     printed = ""
     for advice in advice_in(message, case.advice):
-        code, said = bash(case.mended.replace("ADVICE", advice))
-        assert code == 0, said
-        printed += said
+        code, output = bash(case.fixed_command.replace("ADVICE", advice))
+        assert code == 0, output
+        printed += output
     return printed
 
 
-def cure(case: Case, bash: Bash) -> None:
+def assert_advice_fixes(case: Case, bash: Bash) -> None:
     """Follow the advice and also check that the message is gone, since a command can succeed despite a warning."""
-    printed = follow(case, bash)
+    printed = follow_advice(case, bash)
     assert re.search(case.advice, printed) is None, printed
 
 
@@ -81,23 +81,23 @@ def bash_in(directory: Path, **more_variables: str) -> Bash:
     variables = {**os.environ, "PATH": _path(), "NO_COLOR": "1", **more_variables}
 
     def run(line: str) -> tuple[int, str]:
-        ours, theirs = os.openpty()
+        master_fd, slave_fd = os.openpty()
         with subprocess.Popen(
             ["timeout", str(LINE_S_MAX), "bash", "-c", line],
             cwd=directory,
             env=variables,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
-            stderr=theirs,
+            stderr=slave_fd,
         ) as process:
-            os.close(theirs)
-            said = b""
+            os.close(slave_fd)
+            output = b""
             with suppress(OSError):  # The terminal has no writers left.
-                while part := os.read(ours, 65536):
-                    said += part
-            os.close(ours)
-            said += process.communicate()[0]
-        return process.returncode, said.decode(errors="replace").replace("\r", "\n")
+                while part := os.read(master_fd, 65536):
+                    output += part
+            os.close(master_fd)
+            output += process.communicate()[0]
+        return process.returncode, output.decode(errors="replace").replace("\r", "\n")
 
     return run
 

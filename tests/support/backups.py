@@ -19,5 +19,5 @@ def taskd(*args: str, socket: Path | None = None) -> subprocess.CompletedProcess
 
 def restore(daemon: Daemon, backup: Path, *options: str) -> None:
     """Restore a stopped daemon's state from a backup."""
-    done = taskd("restore", str(backup), "--state-dir", str(daemon.home), "--key-file", str(daemon.key), *options)
-    assert done.returncode == 0, done.stderr
+    result = taskd("restore", str(backup), "--state-dir", str(daemon.home), "--key-file", str(daemon.key), *options)
+    assert result.returncode == 0, result.stderr

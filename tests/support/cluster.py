@@ -74,10 +74,10 @@ class Events:
 
 def eventually(check: Callable[[], Value], timeout_s: float = START_TIMEOUT_S) -> Value:
     """Poll `check` and return its first truthy value. Fail on timeout."""
-    began = time.monotonic()
+    started_at = time.monotonic()
     while True:
         value = check()
-        waited_s = time.monotonic() - began
+        waited_s = time.monotonic() - started_at
         if value or waited_s > timeout_s:
             assert value, "timed out waiting for the condition"
             return value
@@ -141,16 +141,16 @@ class Daemon:
 
     def offers_handlers(self) -> bool:
         """Whether the daemon's handlers are loaded, which happens after it reports ready."""
-        own_id = self.ok("GET", "/v1/cluster")["node_id"]
-        return any(own_id in handler["nodes"] for handler in self.ok("GET", "/v1/handlers")["handlers"])
+        node_id = self.ok("GET", "/v1/cluster")["node_id"]
+        return any(node_id in handler["nodes"] for handler in self.ok("GET", "/v1/handlers")["handlers"])
 
     def is_ready(self) -> bool:
         try:
-            return self.ask("GET", "/readyz", timeout_s=5)[0] == 200
+            return self.request("GET", "/readyz", timeout_s=5)[0] == 200
         except OSError:
             return False
 
-    def ask(self, method: str, path: str, body: Any = None, timeout_s: float = 60) -> tuple[int, Any]:
+    def request(self, method: str, path: str, body: Any = None, timeout_s: float = 60) -> tuple[int, Any]:
         """Send an HTTP request to the daemon's socket. Return the status and the decoded JSON or text."""
         connection = UnixConnection(self.socket, timeout_s)
         try:
@@ -164,9 +164,9 @@ class Daemon:
 
     def ok(self, method: str, path: str, body: Any = None, timeout_s: float = 60) -> Any:
         """Send a request that must succeed, and return the response body."""
-        status, answer = self.ask(method, path, body, timeout_s)
-        assert status == 200, (status, answer)
-        return answer
+        status, response = self.request(method, path, body, timeout_s)
+        assert status == 200, (status, response)
+        return response
 
     def submit(self, *tasks: dict[str, Any]) -> list[str]:
         """Submit tasks and return their IDs."""
@@ -176,18 +176,18 @@ class Daemon:
     def wait(self, ids: list[str], timeout_s: float = 60) -> dict[str, dict[str, Any]]:
         """Wait for the tasks to finish, and return their results by ID."""
         results: dict[str, dict[str, Any]] = {}
-        end = time.monotonic() + timeout_s
-        open_ids = list(ids)
-        while open_ids:
-            left_s = end - time.monotonic()
-            assert left_s > 0, f"{len(open_ids)} tasks have not finished: {open_ids[:5]}"
+        deadline = time.monotonic() + timeout_s
+        pending = list(ids)
+        while pending:
+            remaining_s = deadline - time.monotonic()
+            assert remaining_s > 0, f"{len(pending)} tasks have not finished: {pending[:5]}"
             try:
-                answer = self.ok("POST", "/v1/tasks/wait", {"ids": open_ids, "timeout": min(left_s, 10)})
+                response = self.ok("POST", "/v1/tasks/wait", {"ids": pending, "timeout": min(remaining_s, 10)})
             except (OSError, AssertionError, http.client.HTTPException):
                 time.sleep(0.1)  # The leader may be temporarily down.
                 continue
-            results.update((result["id"], result) for result in answer["results"])
-            open_ids = [task for task in open_ids if task not in results]
+            results.update((result["id"], result) for result in response["results"])
+            pending = [task for task in pending if task not in results]
         return results
 
     def kill(self) -> None:
@@ -277,10 +277,10 @@ class Cluster:
                     daemon.process.wait()
                 daemon.process = None
         for daemon in self.daemons:
-            end_supervisor(daemon.home)
+            stop_supervisor(daemon.home)
 
 
-def end_supervisor(home: Path) -> None:
+def stop_supervisor(home: Path) -> None:
     """Stop the supervisor left by a killed or restarting worker, and all its tasks."""
     if not (home / "worker" / SOCKET_NAME).exists():
         return
@@ -344,8 +344,8 @@ def _port_locks() -> int:
 @contextmanager
 def cluster(directory: Path, workers: int = 1, *options: str, env: dict[str, str] | None = None) -> Iterator[Cluster]:
     """Start a cluster, and stop it on exit."""
-    made = Cluster(directory)
+    instance = Cluster(directory)
     try:
-        yield made.start(workers, *options, env=env)
+        yield instance.start(workers, *options, env=env)
     finally:
-        made.close()
+        instance.close()

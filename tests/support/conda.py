@@ -7,24 +7,24 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.machine import cache, cache_lock
+from tests.support.machine import cache_directory, cache_lock
 
 TIMEOUT_S = 900
 
 
-def why_no_conda() -> str:
+def conda_skip_reason() -> str:
     """Return why conda is unavailable, or "" if it is available."""
     return "" if shutil.which("micromamba") else "micromamba is not installed"
 
 
-def conda_python(version: str, processor: str = "x86_64") -> Path:
+def conda_python(version: str, architecture: str = "x86_64") -> Path:
     """Return the prefix of a Python installation, which is cached across runs."""
-    prefix = cache() / f"conda-{version}-{processor}"
+    prefix = cache_directory() / f"conda-{version}-{architecture}"
     with cache_lock("conda"):
         if (prefix / "complete").exists():
             return prefix
         shutil.rmtree(prefix, ignore_errors=True)
-        platform = "linux-64" if processor == "x86_64" else f"linux-{processor}"
+        platform = "linux-64" if architecture == "x86_64" else f"linux-{architecture}"
         options = ["--quiet", "--yes", "--root-prefix", prefix.with_name("mamba"), "--platform", platform]
         command = [
             "micromamba",

@@ -26,11 +26,11 @@ class Channel(ThreadingHTTPServer):
         self.worker_downloads = Counter[str]()  # By package name.
         self.held: set[str] = set()  # Packages whose download blocks.
 
-    def add(self, name: str, *depends: str, says: str = "", padding: int = 0) -> str:
+    def add(self, name: str, *depends: str, output: str = "", padding: int = 0) -> str:
         """Add a package with one executable of the same name, which prints `output` or its name. Return the package
         URL.
         """
-        program = f"#!/bin/sh\necho {says or name}\nexit\n".encode() + bytes(padding)
+        program = f"#!/bin/sh\necho {output or name}\nexit\n".encode() + bytes(padding)
         index = {"name": name, "version": "1", "build": "0", "build_number": 0, "subdir": "noarch", "depends": depends}
         listed = {"_path": f"bin/{name}", "path_type": "hardlink", "size_in_bytes": len(program)}
         paths = {"paths_version": 1, "paths": [listed | {"sha256": sha256(program).hexdigest()}]}
@@ -43,9 +43,9 @@ class Channel(ThreadingHTTPServer):
         self.packages[f"{name}-1-0.tar.bz2"] = content.getvalue()
         return f"{self.url}/noarch/{name}-1-0.tar.bz2"
 
-    def record(self, prefix: Path, name: str, *depends: str, says: str = "", padding: int = 0) -> None:
+    def record(self, prefix: Path, name: str, *depends: str, output: str = "", padding: int = 0) -> None:
         """Add a package, and write the record that conda would have in an environment with it."""
-        url = self.add(name, *depends, says=says, padding=padding)
+        url = self.add(name, *depends, output=output, padding=padding)
         digest = sha256(self.packages[url.rpartition("/")[2]]).hexdigest()
         (prefix / "conda-meta").mkdir(parents=True, exist_ok=True)
         record = {"name": name, "url": url, "sha256": digest, "depends": depends}

@@ -23,8 +23,8 @@ COLLECTION = "collection"
 
 def used_s() -> float:
     """Return the CPU seconds used so far by this process and its children."""
-    ended = [resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
-    return sum(one.ru_utime + one.ru_stime for one in ended) + sum(_used_by_running_s())
+    usages = [resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
+    return sum(one.ru_utime + one.ru_stime for one in usages) + sum(_used_by_running_s())
 
 
 def _used_by_running_s() -> Iterator[float]:
@@ -49,11 +49,11 @@ class CpuTable:
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_protocol(self, item: pytest.Item) -> Iterator[None]:
-        begun_s = used_s()
+        before_s = used_s()
         try:
             return (yield)
         finally:
-            self._used_s[item.nodeid.partition("::")[0]] += used_s() - begun_s
+            self._used_s[item.nodeid.partition("::")[0]] += used_s() - before_s
 
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
         if (output := getattr(session.config, "workeroutput", None)) is not None:

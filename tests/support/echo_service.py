@@ -21,19 +21,19 @@ class EchoService:
         self.status = 200
         self.calls = 0
         self.headers: list[dict[str, str]] = []  # of each call
-        self.may_answer = threading.Event()
-        self.may_answer.set()
-        self.most_at_once = 0
+        self.may_respond = threading.Event()
+        self.may_respond.set()
+        self.peak_concurrency = 0
         self.running = 0
         self._lock = threading.Lock()
         self._server: ThreadingHTTPServer | None = None
 
     def start(self) -> None:
-        answer = self._answer
+        respond = self._respond
 
         class Handler(BaseHTTPRequestHandler):
             def do_POST(self) -> None:
-                answer(self)
+                respond(self)
 
             def log_message(self, format: str, *args: object) -> None:
                 pass
@@ -42,20 +42,20 @@ class EchoService:
         threading.Thread(target=self._server.serve_forever, args=(0.01,)).start()
 
     def stop(self) -> None:
-        self.may_answer.set()
+        self.may_respond.set()
         if self._server is not None:
             self._server.shutdown()
             self._server.server_close()
         self._server = None
 
-    def _answer(self, request: BaseHTTPRequestHandler) -> None:
+    def _respond(self, request: BaseHTTPRequestHandler) -> None:
         with self._lock:
             self.calls += 1
             self.headers.append(dict(request.headers))
             self.running += 1
-            self.most_at_once = max(self.most_at_once, self.running)
+            self.peak_concurrency = max(self.peak_concurrency, self.running)
         body = request.rfile.read(int(request.headers["Content-Length"]))
-        self.may_answer.wait()
+        self.may_respond.wait()
         with self._lock:
             self.running -= 1
         if self.status:

@@ -70,7 +70,7 @@ class FakeDaemon:
         self.bodies: list[Any] = []
         self.submitted: list[dict[str, Any]] = []  # the accepted tasks, as they were sent
         self._connections: set[web.RequestHandler] = set()
-        self._answers: dict[str, list[ApiResponse]] = defaultdict(list)  # by path
+        self._stubbed_responses: dict[str, list[ApiResponse]] = defaultdict(list)  # by path
         self._break_after: list[int] = []
         self._server: app.ApiServer | None = None
 
@@ -118,27 +118,29 @@ class FakeDaemon:
         """The tasks by ID, oldest first."""
         return {id_text(row.id): task_view(row, self.service.api) for row in list(self.service.stored.values())}
 
-    def answer(self, path: str, response: ApiResponse, times: int = 1) -> None:
+    def stub_response(self, path: str, response: ApiResponse, times: int = 1) -> None:
         """Return this response to the next `times` requests to the path, bypassing the API."""
-        self._answers[path] += [response] * times
+        self._stubbed_responses[path] += [response] * times
 
-    def refuse(self, path: str, status: int, code: str, message: str = "no", times: int = 1, advice: str = "") -> None:
+    def stub_error(
+        self, path: str, status: int, code: str, message: str = "no", times: int = 1, advice: str = ""
+    ) -> None:
         """Return an error to the next `times` requests to the path."""
         error = TaskdError(message, advice=advice)
         error.status, error.code = status, code
-        self.answer(path, error_response(error), times)
+        self.stub_response(path, error_response(error), times)
 
-    def answer_normally(self, path: str) -> None:
+    def clear_stubs(self, path: str) -> None:
         """Drop the remaining stubbed responses for the path."""
-        self._answers[path] = []
+        self._stubbed_responses[path] = []
 
     def break_stream(self, *lines: int) -> None:
         """Cut each of the next JSON-lines streams after the given number of lines; 0 cuts it immediately."""
         self._break_after += lines
 
-    def begin(self) -> None:
+    def start_tasks(self) -> None:
         """Start the queued tasks."""
-        self.run(self.service.begin())
+        self.run(self.service.run_queued())
 
     def write(self, text: str, stream: str = "stdout") -> None:
         """Make all held tasks write output."""
@@ -170,8 +172,8 @@ class FakeDaemon:
         self.requests.append(f"{request.method} {request.path}?{urlencode(request.query)}".removesuffix("?"))
         self.bodies.append(body)
         await self.service.notify()
-        if answers := self._answers[request.path]:
-            return answers.pop(0)
+        if stubbed := self._stubbed_responses[request.path]:
+            return stubbed.pop(0)
         response = await dispatch(request, service)
         if (request.method, request.path, response.status) == ("POST", "/v1/tasks", 200):
             self.submitted += body if isinstance(body, list) else [body]
@@ -192,16 +194,16 @@ async def _broken(stream: AsyncIterator[bytes], lines_left: int) -> AsyncIterato
 @contextmanager
 def _loop_in_thread() -> Iterator[asyncio.AbstractEventLoop]:
     loop = asyncio.new_event_loop()
-    ended = asyncio.Event()
+    stop_event = asyncio.Event()
 
     def run() -> None:
         with asyncio.Runner(loop_factory=lambda: loop) as runner:
-            runner.run(ended.wait())
+            runner.run(stop_event.wait())
 
     thread = threading.Thread(target=run)
     thread.start()
     try:
         yield loop
     finally:
-        loop.call_soon_threadsafe(ended.set)
+        loop.call_soon_threadsafe(stop_event.set)
         thread.join()

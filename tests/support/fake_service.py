@@ -83,7 +83,7 @@ from taskd.schema.services import ServiceList
 from taskd.schema.tasks import Explanation, NodeFit, ProgressView
 from taskd.store.base import Query
 from taskd.store.usage import UsageColumns, UsageQuery, UsageSlice, WorkerSize, sum_usage
-from tests.sim.disk import count_entries
+from tests.sim.disk import count_array_tasks
 
 NOW_UTC = 1_800_000_000.0
 TERM = Term(3, 7, 99)
@@ -97,7 +97,7 @@ class FakeWatch:
 
     def __init__(self, service: FakeService, ids: list[bytes]) -> None:
         self._service = service
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
         self._ended: list[Change] = []
         self.waiting: set[bytes] = set()
         for task_id in ids:
@@ -114,26 +114,26 @@ class FakeWatch:
 
     async def next(self, timeout_s: float) -> list[Change]:
         if not self._ended and self.waiting and timeout_s > 0:
-            self._service.looked.set()
+            self._service.has_waiter.set()
             try:
                 async with asyncio.timeout(timeout_s):
-                    await self._news.wait()
+                    await self._changed.wait()
             except TimeoutError:
                 pass
-        self._news.clear()
+        self._changed.clear()
         ended, self._ended = self._ended, []
         return ended
 
-    def tell(self, change: Change) -> None:
+    def notify(self, change: Change) -> None:
         if change.id in self.waiting:
             self.waiting.discard(change.id)
             self._ended.append(change)
-            self._news.set()
+            self._changed.set()
 
     def stop(self) -> None:
         """End the watch, as a daemon shutdown does."""
         self.waiting.clear()
-        self._news.set()
+        self._changed.set()
 
     @property
     def open(self) -> int:
@@ -179,14 +179,14 @@ class FakeService:
         self.audited: list[tuple[ApiRequest, ApiResponse]] = []
         self.allowed_reads = LocalReads.NOTHING
         self.durability: Literal["local", "replicated"] = "local"
-        self.doubted: set[int] = set()  # Leaders whose decisions may be superseded.
+        self.provisional_leaders: set[int] = set()  # Leaders whose decisions may be superseded.
         self.node = self.cluster = self.tasks = self
         self.stored: dict[bytes, TaskRow] = {}
         self.counts: dict[bytes, dict[str, int]] = {}  # of open arrays
         self.reports: dict[bytes, ProgressView] = {}  # progress of running tasks
-        self.why = "busy"  # Reported by explain().
+        self.wait_reason = "busy"  # Reported by explain().
         self.watches: list[FakeWatch] = []
-        self.looked = asyncio.Event()  # Set when a request waits for a task.
+        self.has_waiter = asyncio.Event()  # Set when a request waits for a task.
         self.nodes_by_id: dict[int, NodeView] = {7: node_view(7, "head", ["scheduler"]), 8: node_view(8, "worker-a")}
         self.node_views: list[NodeView] = list(self.nodes_by_id.values())
         self.wrong_params: dict[str, str] = {}
@@ -200,20 +200,20 @@ class FakeService:
         self.event_queue: asyncio.Queue[EventView | None] = asyncio.Queue()
         self.open_streams = 0
         self.is_ready = True
-        self.refuses = ""  # If set, new tasks are rejected.
+        self.rejection_reason = ""  # If set, new tasks are rejected.
         self.archives: dict[str, bytes] = {}
         self.download_ended = asyncio.Event()
         self.pause: PauseRequest | None = None
         self.named_rows: dict[tuple[str, str, str], MetadataRow] = {}
         self.marks: dict[tuple[str, str], float] = {}
         self.node_id = 7
-        self.without_access: set[str] = set()  # Users and token IDs.
+        self.revoked: set[str] = set()  # Users and token IDs.
         self.now = NOW_UTC
         self._last = 0
 
     # -- Test controls -------------------------------------------------------------------------------------------------
 
-    async def ask(
+    async def call(
         self,
         method: str,
         target: str,
@@ -251,16 +251,16 @@ class FakeService:
 
     async def add(self, task: dict[str, Any] | None = None, caller: Caller = ALICE) -> str:
         """Submit one task and return its ID."""
-        status, answer = await self.ask("POST", "/v1/tasks", task or {"argv": ["true"]}, caller)
-        assert status == 200, answer
-        task_id: str = answer["ids"][0]
+        status, response = await self.call("POST", "/v1/tasks", task or {"argv": ["true"]}, caller)
+        assert status == 200, response
+        task_id: str = response["ids"][0]
         return task_id
 
     def write(self, array: str, *numbers: int) -> list[str]:
         """Materialize the array tasks with these indexes, and return their IDs."""
         row = self.stored[raw_id(array)]
-        entries = ArrayTaskBuilder(row.id, decode_spec(row.spec))
-        specs = {array_task_id(row.id, number): entries.spec(number) for number in numbers}
+        array_tasks = ArrayTaskBuilder(row.id, decode_spec(row.spec))
+        specs = {array_task_id(row.id, number): array_tasks.spec(number) for number in numbers}
         new = [NewTask(task_id, spec, encode(spec)) for task_id, spec in specs.items()]
         self.stored.update({task.id: row_of(task) for task in new})
         return [id_text(task.id) for task in new]
@@ -275,7 +275,7 @@ class FakeService:
 
         self._change(task_id, change)
 
-    def end(
+    def finish(
         self,
         task_id: str,
         report: Report | bytes = Report(exit_code=0),  # noqa: B008 (frozen)
@@ -326,7 +326,7 @@ class FakeService:
         row = self.stored[row.id] = msgspec.structs.replace(row, **changes)
         if state.is_final:
             for watch in list(self.watches):
-                watch.tell(change_of(row))
+                watch.notify(change_of(row))
 
     # -- Service -------------------------------------------------------------------------------------------------------
 
@@ -391,7 +391,7 @@ class FakeService:
         return self.signer.key_ids()
 
     async def is_access_revoked(self, access: Access, /) -> bool:
-        return (access.token or access.user) in self.without_access
+        return (access.token or access.user) in self.revoked
 
     async def protect_files(self, tasks: list[NewTask], /) -> bool:
         return True
@@ -408,8 +408,8 @@ class FakeService:
         for task in tasks:
             if task.id not in known:
                 self.stored[task.id] = row_of(task)
-            if repeated := self.stored.get(task.spec.retry_of):
-                self.stored[repeated.id] = replace(repeated, retried_as=task.id)
+            if original := self.stored.get(task.spec.retry_of):
+                self.stored[original.id] = replace(original, retried_as=task.id)
         return Receipt(known, self.durability)
 
     async def cancel(self, ids: list[bytes], user: str, *, is_by_id: bool) -> list[bytes]:
@@ -473,7 +473,7 @@ class FakeService:
         return None if is_hidden else self.reports.get(id)
 
     async def count(self, array: TaskRow) -> dict[str, int]:
-        states, _ = count_entries(self.stored, array.id)
+        states, _ = count_array_tasks(self.stored, array.id)
         counts = [states.get(state, 0) for state in range(max(TaskState) + 1)]
         return self.counts.get(array.id) or asdict(progress_of(decode_spec(array.spec), counts))
 
@@ -494,14 +494,16 @@ class FakeService:
         return FakeWatch(self, ids)
 
     def is_provisional(self, commit_id: CommitId) -> bool:
-        return commit_id.term.node_id in self.doubted
+        return commit_id.term.node_id in self.provisional_leaders
 
     async def explain(self, id: bytes) -> Explanation | None:
         row = self.stored.get(id)
         if row is None or TaskState(row.state).is_final:
             return None
         fit = NodeFit(8, "worker-a", False, True, "all 2 slots are busy")
-        return Explanation(id_text(id), TaskState(row.state).display_name, "Resources", self.why, 0, None, [fit])
+        return Explanation(
+            id_text(id), TaskState(row.state).display_name, "Resources", self.wait_reason, 0, None, [fit]
+        )
 
     def explain_spec(self, spec: TaskSpec) -> Explanation:
         return Explanation("", "queued", "Resources", "every worker is busy", None, None, [])
@@ -553,9 +555,10 @@ class FakeService:
         return {row.name: row.value for row in self.named_rows.values() if row.kind == "queue"}
 
     def queues(self) -> list[QueueView]:
-        plain = QueueView("", max_concurrent=None, paused=False, priority=0, running=1, waiting=2)
+        default = QueueView("", max_concurrent=None, paused=False, priority=0, running=1, waiting=2)
         return [
-            replace(plain, name=name, **asdict(decode_queue_settings(fields))) for name, fields in self.settings.items()
+            replace(default, name=name, **asdict(decode_queue_settings(fields)))
+            for name, fields in self.settings.items()
         ]
 
     def limits(self) -> list[LimitView]:
@@ -590,7 +593,7 @@ class FakeService:
         own, replica = (7, "head") if self.is_leader else (9, "second"), SchedulerView(7, "head", "leading", 0, 0, True)
         return ClusterView(
             "default", *own, ["scheduler"], 7, "head", 3, "ok", "", self.durability, 1, 1, 2, 0, {"queued": 1}, "0",
-            [replica], self.is_leader, self.refuses, read=("own" if self.reads_only_own_tasks else "all",),
+            [replica], self.is_leader, self.rejection_reason, read=("own" if self.reads_only_own_tasks else "all",),
         )  # fmt: skip
 
     def ready(self) -> Ready:

@@ -25,10 +25,10 @@ from taskd.transport.tls import Key, SchedulerKey
 
 KEY = SchedulerKey(bytes(range(32)))
 SECRET = "secret-of-the-daemon"
-TASK = {"Authorization": f"Bearer {task_key(SECRET, 'ana', 'scheduler')}"}
+TASK_HEADERS = {"Authorization": f"Bearer {task_key(SECRET, 'ana', 'scheduler')}"}
 
 
-def named(content: bytes) -> str:
+def sha256_hex(content: bytes) -> str:
     return hashlib.sha256(content).hexdigest()
 
 
@@ -49,7 +49,7 @@ class Node:
         if "scheduler" in roles:
             listeners.append(socket.create_server(("127.0.0.1", 0)))
             self.port = listeners[1].getsockname()[1]
-        self._control, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._control, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         info = NodeInfo(node_id, f"n{node_id}", roles, b"s" * 16, 1, "1")
         config = Config(NodeSection(files_max=files_max), scheduler=SchedulerSection(free_disk_min_bytes=0))
         self._control.send(msgspec.msgpack.encode(Setup(info, Keys(key).text, str(self.files), config, SECRET)))
@@ -61,10 +61,10 @@ class Node:
                 web_fileresponse.NOSENDFILE = True  # The daemon sets this through an environment variable.
                 for each in listeners:
                     each.setblocking(False)
-                main([str(each.detach()) for each in (theirs, *listeners)])
+                main([str(each.detach()) for each in (child_end, *listeners)])
             finally:
                 os._exit(1)
-        for each in (theirs, *listeners):
+        for each in (child_end, *listeners):
             each.close()
 
     def stop(self) -> None:
@@ -86,7 +86,7 @@ class Node:
         """Simulate an unresponsive machine."""
         os.kill(self._pid, signal.SIGSTOP)
 
-    def tell(self, leader: Node | None, *schedulers: Node) -> None:
+    def send_cluster_state(self, leader: Node | None, *schedulers: Node) -> None:
         """Send the file server the current leader and the connected schedulers, as the daemon would."""
         ports = (
             FilesPort(it.node_id, f"n{it.node_id}", "127.0.0.1", it.port, KEY.fingerprint, boot=1)
@@ -99,7 +99,7 @@ class Node:
         self._control.settimeout(30)
         return msgspec.msgpack.decode(self._control.recv(MESSAGE_BYTES_MAX), type=Comparison)
 
-    def answer_claim(self, row: TaskRow) -> None:
+    def respond_to_claim(self, row: TaskRow) -> None:
         """Respond to the next attempt claim as a daemon that has `row` would."""
         self._control.settimeout(30)
         claim = None
@@ -110,11 +110,13 @@ class Node:
     def wait_for_report(self, text: str) -> None:
         """Wait for a comparison with other schedulers that reports a problem containing `text` (none, if empty)."""
         while True:
-            found = self.next_comparison()
-            if found.cluster.schedulers and (text in "".join(found.problems.values()) if text else not found.problems):
+            comparison = self.next_comparison()
+            if comparison.cluster.schedulers and (
+                text in "".join(comparison.problems.values()) if text else not comparison.problems
+            ):
                 return
 
-    def ask(
+    def request(
         self, method: str, name: str, content: bytes | None = None, *, at: Node | None = None, **headers: str
     ) -> tuple[int, bytes]:
         """Send a request to the local socket or, with `at`, to another node's port using this node's certificate."""
@@ -124,16 +126,16 @@ class Node:
             if not at:
                 connection.sock.connect(self.socket)
             connection.request(method, f"/v1/files/{name}", content, headers)
-            answer = connection.getresponse()
-            return answer.status, answer.read()
+            response = connection.getresponse()
+            return response.status, response.read()
         finally:
             connection.close()
 
     def connect(self, other: Node, source: str = "127.0.0.1") -> ssl.SSLSocket:
         """Open a TLS connection from the address `source` to another node's port."""
-        end = socket.create_connection(("127.0.0.1", other.port), source_address=(source, 0))
-        return self._ring.current.client.wrap_socket(end, server_hostname=server_name(self._ring.current))
+        tcp_socket = socket.create_connection(("127.0.0.1", other.port), source_address=(source, 0))
+        return self._ring.current.client.wrap_socket(tcp_socket, server_hostname=server_name(self._ring.current))
 
     def has(self, content: bytes) -> bool:
-        path = self.files / named(content)
+        path = self.files / sha256_hex(content)
         return path.exists() and path.read_bytes() == content

@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import Any
 
 from taskd.schema.tasks import UNFINISHED
-from tests.support.cluster import START_TIMEOUT_S, Cluster, end_supervisor, eventually, free_port, supervisor_pid
-from tests.support.file_processes import file_process
-from tests.support.stage import descendants
+from tests.support.cluster import START_TIMEOUT_S, Cluster, eventually, free_port, stop_supervisor, supervisor_pid
+from tests.support.file_server_pid import find_file_server_pid
+from tests.support.runner_harness import descendants
 
 PROGRAM = Path(__file__).parents[1] / "e2e/programs/remote_controlled.py"
 DISK_BYTES = 64 << 20
@@ -93,7 +93,7 @@ class RebootableCluster:
         yield
         eventually(lambda: re.search("waiting for the files|info stopped", self.worker.log.read_text()[logged:]))
         self.worker.stop()  # A real shutdown gives up on the uploads in the same way, but only after a minute.
-        end_supervisor(self.worker.home)
+        stop_supervisor(self.worker.home)
 
     def cut_power(self) -> None:
         """Kill all processes. Unlike in a real power cut, unsynced data survives."""
@@ -119,12 +119,12 @@ class RebootableCluster:
     @contextmanager
     def stalled_uploads(self) -> Iterator[None]:
         """Stall uploads, so that small files take as long as large ones would."""
-        store = file_process(self.head)
-        os.kill(store, signal.SIGSTOP)
+        file_server_pid = find_file_server_pid(self.head)
+        os.kill(file_server_pid, signal.SIGSTOP)
         try:
             yield
         finally:
-            os.kill(store, signal.SIGCONT)
+            os.kill(file_server_pid, signal.SIGCONT)
 
     def task(self, program: Program) -> Any:
         return self.head.ok("GET", f"/v1/tasks/{program.task_id}")

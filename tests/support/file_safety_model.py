@@ -92,10 +92,10 @@ class FileSafetyModel:
 
     def check_local_files(self, before: Files, after: Files, output: str) -> None:
         """Check that each local file survives a command, in place or in a backup that its output mentions."""
-        places = ["", *_BACKUP_DIRECTORY.findall(output)]
+        directories = ["", *_BACKUP_DIRECTORY.findall(output)]
         for path, content in before.items():
             if content not in self._superseded:
-                require(_is_in(after, places, path, content), "a local file was destroyed", path, content)
+                require(_is_in(after, directories, path, content), "a local file was destroyed", path, content)
 
     def check_edits(self, job: JobModel, before: Files, after: Files) -> None:
         """Check that a fetch leaves edits made after the latest submission or retry in place, as conflicts."""
@@ -106,9 +106,9 @@ class FileSafetyModel:
     def check_outputs(self, outputs: Files, project: Files, output: str) -> None:
         """Check that each task output reaches its destination, or a conflict directory that the command mentions."""
         conflicts = _CONFLICT_DIRECTORY.findall(output)
-        places = ["", *conflicts, *(f"{directory}/{index}" for directory in conflicts for index in (1, 2))]
+        directories = ["", *conflicts, *(f"{directory}/{index}" for directory in conflicts for index in (1, 2))]
         for path, content in outputs.items():
-            require(_is_in(project, places, path, content), "a declared output was lost", path, content)
+            require(_is_in(project, directories, path, content), "a declared output was lost", path, content)
 
     def check_deletions(self, job: JobModel, project: Files) -> None:
         """Check that a sent file that a successful single task deleted is absent from its results."""

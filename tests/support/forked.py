@@ -100,10 +100,12 @@ def _run(arguments: list[str], env: dict[str, str], log: Path, directory: str, n
         # On a busy machine a snapshot can take seconds, and the pause after it minutes.
         snapshotter.SNAPSHOT_SHARE = 1.0
     if year_s := float(env.get("ALTERED_HISTORY_S", 0)):
-        usual = startup.scheduler_settings
-        startup.scheduler_settings = lambda config: msgspec.structs.replace(usual(config), history_age_max_s=year_s)
-    if group := env.get("ALTERED_CGROUP"):
-        supervisor_main.set_up_delegated_tree = lambda *_: CgroupTree(Path(group), frozenset())  # type: ignore[attr-defined]
+        default_settings = startup.scheduler_settings
+        startup.scheduler_settings = lambda config: msgspec.structs.replace(
+            default_settings(config), history_age_max_s=year_s
+        )
+    if cgroup := env.get("ALTERED_CGROUP"):
+        supervisor_main.set_up_delegated_tree = lambda *_: CgroupTree(Path(cgroup), frozenset())  # type: ignore[attr-defined]
     if env.get("ALTERED_LATE_FILE_PROCESS"):
         FileServerMonitor._should_start_eagerly = lambda self: False  # type: ignore[method-assign]
     if boot_id := env.get("ALTERED_BOOT_ID"):
@@ -118,16 +120,16 @@ def _fork_supervisor() -> None:
 
     Fork now, while the daemon has no threads or open files.
     """
-    order, orders = os.pipe()
+    read_fd, write_fd = os.pipe()
     pid = os.fork()
     if pid == 0:
-        _become_supervisor(order)
-    os.close(order)
-    start_as_usual = SupervisorClient._spawn_supervisor
+        _become_supervisor(read_fd)
+    os.close(read_fd)
+    original_spawn = SupervisorClient._spawn_supervisor
 
     def start(supervisor: SupervisorClient) -> _ForkedSupervisor:
-        SupervisorClient._spawn_supervisor = start_as_usual  # type: ignore[method-assign]  # for restarts
-        with open(orders, "w") as pipe:
+        SupervisorClient._spawn_supervisor = original_spawn  # type: ignore[method-assign]  # for restarts
+        with open(write_fd, "w") as pipe:
             json.dump([str(supervisor._log_path), msgspec.json.encode(supervisor._settings).decode()], pipe)
         return _ForkedSupervisor(pid)
 
@@ -139,23 +141,23 @@ class _ForkedSupervisor:
 
     def __init__(self, pid: int) -> None:
         self._pid = pid
-        self._has_ended = False
+        self._has_exited = False
 
     def poll(self) -> int | None:
         """Return 0 if the supervisor has exited, else None."""
-        self._has_ended = self._has_ended or os.waitpid(self._pid, os.WNOHANG)[0] != 0
-        return 0 if self._has_ended else None
+        self._has_exited = self._has_exited or os.waitpid(self._pid, os.WNOHANG)[0] != 0
+        return 0 if self._has_exited else None
 
 
-def _become_supervisor(order: int) -> NoReturn:
+def _become_supervisor(request_fd: int) -> NoReturn:
     os.setsid()
-    os.dup2(order, 0)
+    os.dup2(request_fd, 0)
     os.closerange(3, max(map(int, os.listdir("/proc/self/fd"))) + 1)  # conda's Python calls close() per number.
     with open(0, closefd=False) as pipe:
-        wanted = pipe.read()
-    if not wanted:
+        request = pipe.read()
+    if not request:
         sys.exit()  # The daemon exited, or found a running supervisor.
-    log, settings = json.loads(wanted)
+    log, settings = json.loads(request)
     for descriptor, path, flags in ((0, os.devnull, os.O_RDONLY), (1, log, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)):
         opened = os.open(path, flags)
         os.dup2(opened, descriptor)

@@ -12,15 +12,15 @@ from pathlib import Path
 from tests.support.replicas import Replicas
 
 
-def taskd(lab: Replicas, verb: str, *words: str) -> list[str]:
-    return [sys.executable, "-m", "taskd", verb, "--socket", str(lab.schedulers[1].socket), *words]
+def taskd(lab: Replicas, verb: str, *argv: str) -> list[str]:
+    return [sys.executable, "-m", "taskd", verb, "--socket", str(lab.schedulers[1].socket), *argv]
 
 
 @contextmanager
 def forwarded(lab: Replicas, directory: Path, *command: str) -> Iterator[str]:
     """Run a command with --port and yield the forwarded local URL."""
-    words = taskd(lab, "run", "--port", "--", *command)
-    with subprocess.Popen(words, cwd=directory, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
+    argv = taskd(lab, "run", "--port", "--", *command)
+    with subprocess.Popen(argv, cwd=directory, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
         try:
             yield next(found[0] for line in process.stderr if (found := re.search(r"http://\S+/(?= forwards)", line)))
         finally:

@@ -11,7 +11,7 @@ def pickled(value: object) -> tuple[bytes, tuple[()]]:
     return pickle.dumps(value), ()
 
 
-def work(*calls: str, initializer: str = "") -> str:
+def work_param(*calls: str, initializer: str = "") -> str:
     """Return the `work` parameter of a task that evaluates the expressions in `calls`."""
     parts: dict[str, object] = {"function": pickled(eval), "calls": [pickled(((call,), {})) for call in calls]}
     if initializer:

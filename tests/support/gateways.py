@@ -19,7 +19,7 @@ from taskd.dashboard.gateway import Gateway
 PAGE = "<!doctype html><title>taskd</title>"
 
 
-class Asked(NamedTuple):
+class RecordedRequest(NamedTuple):
     """A request as the daemon received it."""
 
     method: str
@@ -33,8 +33,8 @@ class Upstream:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.asked: list[Asked] = []
-        self.answers: dict[str, Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]] = {}
+        self.requests: list[RecordedRequest] = []
+        self.handlers: dict[str, Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]] = {}
         self._http: web.Server | None = None
         self._listener: asyncio.Server | None = None
 
@@ -50,9 +50,11 @@ class Upstream:
         self.path.unlink(missing_ok=True)  # From Python 3.13 on, asyncio has removed it.
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
-        self.asked.append(Asked(request.method, request.raw_path, dict(request.headers), await request.read()))
-        answer = self.answers.get(request.path)
-        return web.json_response({}) if answer is None else await answer(request)
+        self.requests.append(
+            RecordedRequest(request.method, request.raw_path, dict(request.headers), await request.read())
+        )
+        handler = self.handlers.get(request.path)
+        return web.json_response({}) if handler is None else await handler(request)
 
 
 class Dashboard:
@@ -60,9 +62,9 @@ class Dashboard:
 
     def __init__(self, daemon: Upstream, ui: Path) -> None:
         self.daemon = daemon
-        self.said: list[str] = []
+        self.printed: list[str] = []
         files = TaskFiles(Transport(str(daemon.path)))
-        self.gateway = Gateway(AsyncTransport(str(daemon.path)), files, self.said.append, ui)
+        self.gateway = Gateway(AsyncTransport(str(daemon.path)), files, self.printed.append, ui)
         self.browser: aiohttp.ClientSession
 
     @property
@@ -72,13 +74,13 @@ class Dashboard:
 
     async def sign_in(self, code: str) -> str | None:
         """Exchange a sign-in code for the session secret; return None if it is rejected."""
-        async with self.browser.post("/session", json={"code": code}) as answer:
-            return (await answer.json())["secret"] if answer.status == 200 else None
+        async with self.browser.post("/session", json={"code": code}) as response:
+            return (await response.json())["secret"] if response.status == 200 else None
 
-    async def ask(self, method: str, target: str, **options: Any) -> tuple[int, Any]:
+    async def request(self, method: str, target: str, **options: Any) -> tuple[int, Any]:
         """Send a request and return the response status and JSON body."""
-        async with self.browser.request(method, target, **options) as answer:
-            return answer.status, await answer.json()
+        async with self.browser.request(method, target, **options) as response:
+            return response.status, await response.json()
 
 
 @asynccontextmanager
@@ -90,10 +92,10 @@ async def dashboard(directory: Path) -> AsyncIterator[Dashboard]:
     (ui / "lib" / "lit.js").write_text("export {};\n")
     daemon = Upstream(directory / "taskd.sock")
     await daemon.start()
-    made = Dashboard(daemon, ui)
-    await made.gateway.open()
-    async with aiohttp.ClientSession(f"http://127.0.0.1:{made.gateway.port}") as made.browser:
-        made.browser.headers["Authorization"] = f"Bearer {await made.sign_in(made.code)}"
-        yield made
-    await made.gateway.close()
+    instance = Dashboard(daemon, ui)
+    await instance.gateway.open()
+    async with aiohttp.ClientSession(f"http://127.0.0.1:{instance.gateway.port}") as instance.browser:
+        instance.browser.headers["Authorization"] = f"Bearer {await instance.sign_in(instance.code)}"
+        yield instance
+    await instance.gateway.close()
     await daemon.stop()

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from taskd.install.deploy.program import Program
-from tests.support.machine import PACKAGES, Machine, debian_root, why_impossible
-from tests.support.package_index import fill
+from tests.support.machine import PACKAGES, Machine, boot_skip_reason, debian_root
+from tests.support.package_index import write_files
 
 PYTHON = "/opt/taskd/bin/python"
 
@@ -22,10 +22,10 @@ def machine_with_service(shared: Path, packages: str = PACKAGES) -> Iterator[Mac
     """Boot a machine where the users anna and bert can submit, with `shared` at /mnt; skip the test if impossible."""
     if sysconfig.get_python_version() != "3.11":
         pytest.skip("the machine needs packages for Python 3.11")
-    root = why_impossible() or debian_root(packages)
+    root = boot_skip_reason() or debian_root(packages)
     if isinstance(root, str):
         pytest.skip(root)
-    fill(shared, {"taskd.tar.gz": Program().archive(), "taskd": f'#!/bin/sh\nexec {PYTHON} -P -m taskd "$@"\n'})
+    write_files(shared, {"taskd.tar.gz": Program().archive(), "taskd": f'#!/bin/sh\nexec {PYTHON} -P -m taskd "$@"\n'})
     machine = Machine(root, shared)
     try:
         machine.run("python3 -m venv --without-pip /opt/taskd && tar -xf /mnt/taskd.tar.gz -o -C /opt/taskd")

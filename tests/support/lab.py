@@ -1,7 +1,7 @@
 """Two schedulers with real file stores, in one process and on a simulated clock.
 
-The nodes come from core_world.py. Each runs the real archive retention and file server code. The file servers talk TLS
-to each other on loopback.
+The nodes come from core_simulation.py. Each runs the real archive retention and file server code. The file servers talk
+TLS to each other on loopback.
 """
 
 from __future__ import annotations
@@ -39,13 +39,13 @@ from taskd.protocol.messages import TaskRow
 from taskd.scheduler.scheduler import Scheduler
 from taskd.store.base import Query, Store
 from taskd.transport.keyring import Keys
-from tests.support.core_world import Host, World, info, offer
-from tests.support.file_nodes import KEY, named
+from tests.support.core_simulation import CoreSimulation, Host, info, offer
+from tests.support.file_nodes import KEY, sha256_hex
 
 DAY_S = 86_400.0
 
 
-class RowsOfHost:
+class HostStoreReader:
     """The read methods of store.base.Store that archive retention needs, backed by a simulated host."""
 
     def __init__(self, host: Host) -> None:
@@ -69,7 +69,7 @@ class RowsOfHost:
 class LabScheduler:
     """One scheduler's file store. The lab runs the steps that the daemon and file server normally run on timers."""
 
-    def __init__(self, world: World, node_id: int, home: Path, files_max: int) -> None:
+    def __init__(self, world: CoreSimulation, node_id: int, home: Path, files_max: int) -> None:
         home.mkdir(exist_ok=True)
         node = info(node_id, "scheduler")
         scheduler = SchedulerSection(free_disk_min_bytes=0)
@@ -79,7 +79,7 @@ class LabScheduler:
         self.files = Files(self.directory, f"{home}/taskd.sock", config, node, None)
         self.port = FilesPort(node_id, node.name, "127.0.0.1", self.files.process.port, KEY.fingerprint, boot=1)
         self.rows = world.hosts[node_id].rows
-        store = cast("Store", RowsOfHost(world.hosts[node_id]))
+        store = cast("Store", HostStoreReader(world.hosts[node_id]))
         self.retention = ArchiveRetention(self.files, store, self.core.metadata)
         self._control = socket.socket(socket.AF_UNIX)
         setup = Setup(node, Keys(KEY).text, str(self.directory), config, self.files.process.secret)
@@ -99,7 +99,7 @@ class LabScheduler:
         assert scheduler is not None
         return scheduler
 
-    def stored(self) -> dict[str, int]:
+    def stored_sizes(self) -> dict[str, int]:
         """Return the size of every stored archive, including evictable ones."""
         paths = [*self.directory.glob("?" * 64), *self.directory.glob("old-*/" + "?" * 64)]
         return {path.name: path.stat().st_size for path in paths}
@@ -114,7 +114,7 @@ class LabScheduler:
         for port in self.files.process.cluster.schedulers:
             await self.process._evictable_replicas.sync_with(port)
 
-    async def ask(self, method: str, name: str, content: bytes | None = None, **headers: str) -> ApiResponse:
+    async def request(self, method: str, name: str, content: bytes | None = None, **headers: str) -> ApiResponse:
         async with (
             open_session(self.files.process.socket) as session,
             session.request(method, archive_url(name), data=content, headers=headers) as response,
@@ -133,7 +133,7 @@ class SimulatedLab:
     """Schedulers 1 and 2, and a worker."""
 
     def __init__(self, home: Path, files_max: Sequence[int], settings: SchedulerSettings) -> None:
-        self.world = World()
+        self.world = CoreSimulation()
         self.world.utc_offset_s = time.time()
         self.world.cluster(settings=settings, offer=offer(8)).add(2, "scheduler", settings=settings)
         self.world.run(2.0)
@@ -152,35 +152,35 @@ class SimulatedLab:
     async def connect(self) -> None:
         """Let the cluster settle after a scheduler joined or left."""
         self.world.run(30.0)
-        for each in self.running:
-            others = tuple(it.port for it in self.running if it is not each)
-            await each.connect(Cluster(self.leader.port.node_id, others))
+        for scheduler in self.running:
+            others = tuple(it.port for it in self.running if it is not scheduler)
+            await scheduler.connect(Cluster(self.leader.port.node_id, others))
 
-    async def pass_days(self, days: int) -> None:
+    async def advance_days(self, days: int) -> None:
         for _ in range(days):
             self.world.leap(60.0)  # The leader timestamps the day's work.
             self.world.leap(DAY_S - 65.0)
             self.world.run(5.0)
-            for each in self.running:
-                await each.compare()
-            for each in self.running:
-                await each.retention.purge()
+            for scheduler in self.running:
+                await scheduler.compare()
+            for scheduler in self.running:
+                await scheduler.retention.purge()
 
     async def send(self, owner: str, content: bytes) -> str:
         """Upload an input archive for a task about to be submitted, and return its digest."""
-        answer = await self.leader.ask("PUT", named(content), content, **sender_headers(Sender(owner)))
-        assert answer.status == 200, answer.body
-        assert (await self.leader.ask("POST", named(content))).status == 200
-        return named(content)
+        response = await self.leader.request("PUT", sha256_hex(content), content, **sender_headers(Sender(owner)))
+        assert response.status == 200, response.body
+        assert (await self.leader.request("POST", sha256_hex(content))).status == 200
+        return sha256_hex(content)
 
     async def finish(self, task: bytes, content: bytes) -> str:
         """Finish a running task with `content` as its result archive, and return the digest."""
         key = task_key(self.leader.files.process.secret, self.leader.rows[task].owner, "scheduler")
-        answer = await self.leader.ask("PUT", named(content), content, Authorization=f"Bearer {key}")
-        assert answer.status == 200, answer.body
+        response = await self.leader.request("PUT", sha256_hex(content), content, Authorization=f"Bearer {key}")
+        assert response.status == 200, response.body
         self.world.run(0.1)
-        self.world.end(task, report=Report(files=ReturnedFiles(named(content), len(content), 1)))
-        return named(content)
+        self.world.exit_task(task, report=Report(files=ReturnedFiles(sha256_hex(content), len(content), 1)))
+        return sha256_hex(content)
 
     async def run(self, owner: str, content: bytes, *sent: str) -> bytes:
         """Run a task that returns `content` as its result archive."""
@@ -213,5 +213,5 @@ async def simulated_lab(
             await lab.connect()
             yield lab
         finally:
-            await asyncio.gather(*(each.connect(Cluster(None, ())) for each in lab.schedulers))
-            await asyncio.gather(*(each.close() for each in lab.schedulers))
+            await asyncio.gather(*(scheduler.connect(Cluster(None, ())) for scheduler in lab.schedulers))
+            await asyncio.gather(*(scheduler.close() for scheduler in lab.schedulers))

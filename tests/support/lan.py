@@ -18,21 +18,21 @@ import threading
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
-NOBODY = "02:00:00:00:00:01"
+UNUSED_MAC = "02:00:00:00:00:01"
 
 _numbers = itertools.count(1)
 
 
-def why_not() -> str | None:
+def lan_skip_reason() -> str | None:
     """Return the reason why this machine cannot build a LAN, or None."""
     if os.geteuid() != 0:
         return "network namespaces need root"
     if shutil.which("ip") is None:
         return "the program `ip` (package iproute2) is missing"
     probe = f"taskd-probe-{os.getpid()}"
-    made = subprocess.run(["ip", "netns", "add", probe], capture_output=True, text=True, check=False)
-    if made.returncode != 0:
-        return f"network namespaces are not permitted: {made.stderr.strip()}"
+    completed = subprocess.run(["ip", "netns", "add", probe], capture_output=True, text=True, check=False)
+    if completed.returncode != 0:
+        return f"network namespaces are not permitted: {completed.stderr.strip()}"
     try:
         veth = ["ip", "-n", probe, "link", "add", "one", "type", "veth", "peer", "name", "two"]
         bridge = ["ip", "-n", probe, "link", "add", "three", "type", "bridge"]
@@ -49,7 +49,7 @@ def _ip(*arguments: str) -> None:
     subprocess.run(["ip", *arguments], check=True, capture_output=True)
 
 
-def _limit(namespace: str, interface: str, bytes_per_s: int) -> None:
+def _limit_rate(namespace: str, interface: str, bytes_per_s: int) -> None:
     rule = (
         "root",
         "tbf",
@@ -71,7 +71,7 @@ class Lan:
         self._switch = f"{self._prefix}-sw"
         self._count = count
         self._bridges = 0
-        self._one_way: list[tuple[int, int]] = []
+        self._one_way_cuts: list[tuple[int, int]] = []
 
     def host(self, number: int) -> str:
         """Return the name of a host's namespace."""
@@ -107,11 +107,11 @@ class Lan:
 
     def limit(self, number: int, bytes_per_s: int) -> None:
         """Limit a host's upload rate."""
-        _limit(self.host(number), "eth0", bytes_per_s)
+        _limit_rate(self.host(number), "eth0", bytes_per_s)
 
     def limit_download(self, number: int, bytes_per_s: int) -> None:
         """Limit a host's download rate."""
-        _limit(self._switch, f"p{number}", bytes_per_s)
+        _limit_rate(self._switch, f"p{number}", bytes_per_s)
 
     def traffic(self) -> dict[int, tuple[int, int]]:
         """Return the bytes sent and received per host."""
@@ -124,34 +124,34 @@ class Lan:
         """Disconnect a host from the switch."""
         _ip("-n", self._switch, "link", "set", f"p{number}", "down")
 
-    def mend(self, number: int) -> None:
+    def reconnect(self, number: int) -> None:
         _ip("-n", self._switch, "link", "set", f"p{number}", "up")
 
     @contextmanager
     def flapping(self, number: int, period_s: float = 1.0) -> Iterator[None]:
         """Disconnect and reconnect a host repeatedly, leaving it connected on exit."""
-        is_over = threading.Event()
+        stop = threading.Event()
 
         def flap() -> None:
-            while not is_over.is_set():
+            while not stop.is_set():
                 self.cut(number)
-                is_over.wait(period_s / 2)
-                self.mend(number)
-                is_over.wait(period_s / 2)
+                stop.wait(period_s / 2)
+                self.reconnect(number)
+                stop.wait(period_s / 2)
 
         thread = threading.Thread(target=flap)
         thread.start()
         try:
             yield
         finally:
-            is_over.set()
+            stop.set()
             thread.join()
 
     def cut_one_way(self, sender: int, receiver: int) -> None:
         """Silently drop packets from `sender` to `receiver`; the other direction still works."""
-        self._one_way.append((sender, receiver))
+        self._one_way_cuts.append((sender, receiver))
         _ip(
-            "-n", self.host(sender), "neigh", "replace", f"10.99.0.{receiver}", "lladdr", NOBODY,
+            "-n", self.host(sender), "neigh", "replace", f"10.99.0.{receiver}", "lladdr", UNUSED_MAC,
             "nud", "permanent", "dev", "eth0",
         )  # fmt: skip
 
@@ -167,7 +167,7 @@ class Lan:
             _ip("-n", self.host(number), "addr", "add", f"10.99.{subnet}.{number}/24", "dev", "eth0")
             _ip("-n", self.host(number), "route", "add", "10.99.0.0/16", "via", f"10.99.{subnet}.254")
 
-    def divide(self, *groups: Collection[int]) -> None:
+    def partition(self, *groups: Collection[int]) -> None:
         """Let hosts reach only their own group. Unlisted hosts stay with the first group."""
         for index, group in enumerate(groups):
             bridge = self._bridge(index)
@@ -176,9 +176,9 @@ class Lan:
 
     def heal(self) -> None:
         """Undo all disconnections, one-way cuts and partitions."""
-        for sender, receiver in self._one_way:
+        for sender, receiver in self._one_way_cuts:
             _ip("-n", self.host(sender), "neigh", "del", f"10.99.0.{receiver}", "dev", "eth0")
-        self._one_way.clear()
+        self._one_way_cuts.clear()
         for number in range(1, self._count + 1):
             _ip("-n", self._switch, "link", "set", f"p{number}", "master", "br0", "up")
 
@@ -190,9 +190,9 @@ class Lan:
 
 @contextmanager
 def lan(count: int) -> Iterator[Lan]:
-    made = Lan(count)
+    network = Lan(count)
     try:
-        made.up()
-        yield made
+        network.up()
+        yield network
     finally:
-        made.down()
+        network.down()

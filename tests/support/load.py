@@ -29,14 +29,14 @@ class Load:
         tasks_per_request: int = 1,
         path: str = "/v1/tasks",
     ) -> None:
-        self.answers: list[tuple[float, float]] = []  # (sent at, responded at) per successful request
+        self.response_times: list[tuple[float, float]] = []  # (sent at, responded at) per successful request
         self._history = history
         self._node = node
         self._task = task or history.handler
         self._pause_s = pause_s
         self._count = tasks_per_request
         self._path = path
-        self._is_over = threading.Event()
+        self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"load through {node.home.name}")
 
     def __enter__(self) -> Load:
@@ -46,27 +46,29 @@ class Load:
     def __exit__(
         self, kind: type[BaseException] | None, value: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._is_over.set()
+        self._stop.set()
         self._thread.join()
 
     def _run(self) -> None:
         with closing(UnixConnection(self._node.socket, 60)) as connection:
-            while not self._is_over.wait(self._pause_s):
+            while not self._stop.wait(self._pause_s):
                 tasks = [self._task() for _ in range(self._count)]
                 first, *_ = self._history.submit_on(connection, self._node.home.name, tasks, self._path)
                 if first.id:
-                    self.answers.append((first.asked, first.answered))
+                    self.response_times.append((first.sent_at, first.responded_at))
 
     def wait_for(self, count: int, timeout_s: float = 60) -> None:
         """Wait for `count` more responses."""
-        wanted = len(self.answers) + count
-        eventually(lambda: len(self.answers) >= wanted, timeout_s)
+        target = len(self.response_times) + count
+        eventually(lambda: len(self.response_times) >= target, timeout_s)
 
-    def first_answer_after(self, at: float, timeout_s: float = 60) -> float:
+    def first_response_after(self, at: float, timeout_s: float = 60) -> float:
         """Wait for a response to a request sent after `at`, and return its arrival time. Both times are monotonic."""
 
-        def found() -> float:
+        def earliest() -> float:
             # The list is chronological, so only its tail needs searching.
-            return min((answered for asked, answered in self.answers[-100:] if asked > at), default=0.0)
+            return min(
+                (responded_at for sent_at, responded_at in self.response_times[-100:] if sent_at > at), default=0.0
+            )
 
-        return eventually(found, timeout_s)
+        return eventually(earliest, timeout_s)

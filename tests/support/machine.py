@@ -17,33 +17,33 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from taskd.worker.supervisor.process_tree import name_of
-from tests.support.stage import descendants
+from tests.support.runner_harness import descendants
 
 SUITE = "bookworm"
 PACKAGES = "systemd,systemd-sysv,dbus,python3"  # Python is for clients and tasks. The package does not need it.
 TOOLS = ("debootstrap", "systemd-nspawn", "nsenter")
 # Real machines permit these system calls, and nspawn by default does not.
-MORE_CALLS = "@debug @pkey landlock_create_ruleset"
-MAKE_TIMEOUT_S = 900
+EXTRA_SYSCALLS = "@debug @pkey landlock_create_ruleset"
+BOOTSTRAP_TIMEOUT_S = 900
 BOOT_TIMEOUT_S = 120.0
 POLL_S_MIN = 0.1
 POLL_S_MAX = 1.0
 COMMAND_TIMEOUT_S = 300.0  # One block of a guide may install on several machines.
 
 
-def why_impossible() -> str:
+def boot_skip_reason() -> str:
     """Return the reason why no machine can be booted here, or an empty string."""
     if os.geteuid() != 0:
         return "booting a machine requires root"
     missing = [tool for tool in TOOLS if shutil.which(tool) is None]
     if missing:
-        return f"there is no {', '.join(missing)}: apt install debootstrap systemd-container"
+        return f"missing {', '.join(missing)}: apt install debootstrap systemd-container"
     if not Path("/run").is_dir() or shutil.which("dpkg-deb") is None:
         return "dpkg-deb is missing"
     return ""
 
 
-def cache() -> Path:
+def cache_directory() -> Path:
     """Return the directory that caches roots between runs."""
     return Path(os.environ.get("TASKD_TESTS_CACHE", "/var/cache/taskd-tests"))
 
@@ -51,35 +51,35 @@ def cache() -> Path:
 @contextlib.contextmanager
 def cache_lock(name: str) -> Iterator[None]:
     """Prevent other test processes from building the same cache entry concurrently."""
-    cache().mkdir(parents=True, exist_ok=True)
-    with (cache() / f"{name}.lock").open("w") as file:
+    cache_directory().mkdir(parents=True, exist_ok=True)
+    with (cache_directory() / f"{name}.lock").open("w") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         yield
 
 
 def debian_root(packages: str = PACKAGES, suite: str = SUITE) -> Path | str:
     """Return the root of a fresh Debian with systemd, building it if necessary, or an error message."""
-    root = cache() / f"{suite}-{packages.replace(',', '-')}"
+    root = cache_directory() / f"{suite}-{packages.replace(',', '-')}"
     with cache_lock(root.name):
         return root if root.exists() else _bootstrap(root, packages, suite)
 
 
 def _bootstrap(root: Path, packages: str, suite: str) -> Path | str:
-    making = root.with_name(f"{root.name}.{os.getpid()}")
+    staging = root.with_name(f"{root.name}.{os.getpid()}")
     # Without Debian's keys, as on Ubuntu, debootstrap would only warn and install packages that it has not verified.
     command = ["debootstrap", "--force-check-gpg", "--variant=minbase", "--components=main,contrib"]
-    command += [f"--include={packages}", suite, str(making)]
+    command += [f"--include={packages}", suite, str(staging)]
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=MAKE_TIMEOUT_S, check=False)
-        if done.returncode:
-            return f"debootstrap failed: {(done.stdout + done.stderr)[-400:]}"
-        making.rename(root)
+        completed = subprocess.run(command, capture_output=True, text=True, timeout=BOOTSTRAP_TIMEOUT_S, check=False)
+        if completed.returncode:
+            return f"debootstrap failed: {(completed.stdout + completed.stderr)[-400:]}"
+        staging.rename(root)
     finally:
-        shutil.rmtree(making, ignore_errors=True)
+        shutil.rmtree(staging, ignore_errors=True)
     return root
 
 
-def _own_cgroup() -> Path:
+def _current_cgroup() -> Path:
     """Return this process's cgroup in the unified hierarchy, wherever that is mounted."""
     mounts = (line.split() for line in Path("/proc/self/mounts").read_text().splitlines())
     root = next(path for _, path, kind, *_ in mounts if kind == "cgroup2")
@@ -90,7 +90,7 @@ class Machine:
     """One booted machine."""
 
     def __init__(
-        self, root: Path, shared: Path, name: str = "taskd-test", namespace: str = "", *, keeps_changes: bool = False
+        self, root: Path, shared: Path, name: str = "taskd-test", namespace: str = "", *, is_persistent: bool = False
     ) -> None:
         """Boot the machine.
 
@@ -102,14 +102,14 @@ class Machine:
         self._log = shared.parent / f"{name}.log"
         network = f"--network-namespace-path=/run/netns/{namespace}" if namespace else "--private-network"
         # Each systemd needs a dedicated cgroup, or it would adopt the services of another machine.
-        self._cgroup = _own_cgroup() / f"{name}-{secrets.token_hex(4)}"
+        self._cgroup = _current_cgroup() / f"{name}-{secrets.token_hex(4)}"
         self._cgroup.mkdir()
         command = [
             "sh", "-c", f'echo $$ > {self._cgroup}/cgroup.procs && exec "$@"', "sh",
             "systemd-nspawn", "--quiet", "--boot", f"--directory={root}", network,
-            "--volatile=no" if keeps_changes else "--volatile=overlay",
+            "--volatile=no" if is_persistent else "--volatile=overlay",
             "--register=no", "--keep-unit", "--console=pipe", f"--machine={name}-{os.getpid()}",
-            f"--bind-ro={shared}:/mnt", "--link-journal=no", f"--system-call-filter={MORE_CALLS}",
+            f"--bind-ro={shared}:/mnt", "--link-journal=no", f"--system-call-filter={EXTRA_SYSCALLS}",
         ]  # fmt: skip
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(
@@ -125,25 +125,27 @@ class Machine:
 
     def run(self, command: str, check: bool = True) -> str:
         """Run a shell command and return its stdout. Stderr is omitted because its notes depend on timing."""
-        done = self._shell(command)
-        assert done.returncode == 0 or not check, f"{command}: {done.returncode}\n{done.stdout}{done.stderr}"
-        return done.stdout.strip()
+        completed = self._shell(command)
+        assert completed.returncode == 0 or not check, (
+            f"{command}: {completed.returncode}\n{completed.stdout}{completed.stderr}"
+        )
+        return completed.stdout.strip()
 
     def fails(self, command: str) -> str:
         """Run a shell command that must fail, and return its stdout and stderr."""
-        done = self._shell(command)
-        assert done.returncode != 0, f"{command} did not fail\n{done.stdout}{done.stderr}"
-        return (done.stdout + done.stderr).strip()
+        completed = self._shell(command)
+        assert completed.returncode != 0, f"{command} did not fail\n{completed.stdout}{completed.stderr}"
+        return (completed.stdout + completed.stderr).strip()
 
     def until(self, command: str, timeout_s: float = 60.0) -> str:
         """Poll until a command succeeds, and return its output."""
-        began = time.monotonic()
+        started_at = time.monotonic()
         while True:
-            done = self._shell(command)
-            if done.returncode == 0:
-                return done.stdout.strip()
-            waited_s = time.monotonic() - began
-            assert waited_s < timeout_s, f"{command}: {done.stdout}{done.stderr}"
+            completed = self._shell(command)
+            if completed.returncode == 0:
+                return completed.stdout.strip()
+            waited_s = time.monotonic() - started_at
+            assert waited_s < timeout_s, f"{command}: {completed.stdout}{completed.stderr}"
             time.sleep(min(POLL_S_MIN + waited_s / 10, POLL_S_MAX))  # Back off, to leave the CPU to other tests.
 
     @contextlib.contextmanager
@@ -194,8 +196,8 @@ class Machine:
 
     def _find_init(self) -> int:
         """Wait for the machine's systemd and return its PID. A child named after nspawn briefly precedes it."""
-        end = time.monotonic() + BOOT_TIMEOUT_S
-        while time.monotonic() < end:
+        deadline = time.monotonic() + BOOT_TIMEOUT_S
+        while time.monotonic() < deadline:
             assert self._process.poll() is None, f"systemd-nspawn exited:\n{self._log.read_text()}"
             for pid in descendants(self._process.pid):
                 if name_of(pid) in ("systemd", "init"):
@@ -204,8 +206,8 @@ class Machine:
         raise AssertionError(f"systemd did not start:\n{self._log.read_text()}")
 
     def _wait_for_boot(self) -> None:
-        end = time.monotonic() + BOOT_TIMEOUT_S
+        deadline = time.monotonic() + BOOT_TIMEOUT_S
         while self._shell("systemctl is-system-running").stdout.strip() not in ("running", "degraded"):
             assert self._process.poll() is None, f"systemd-nspawn exited:\n{self._log.read_text()}"
-            assert time.monotonic() < end, f"boot timed out:\n{self._log.read_text()}"
+            assert time.monotonic() < deadline, f"boot timed out:\n{self._log.read_text()}"
             time.sleep(0.05)

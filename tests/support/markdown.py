@@ -17,7 +17,7 @@ class Fence(NamedTuple):
 
     language: str
     text: str
-    why_not_typed: str
+    skip_reason: str
 
 
 def fences(text: str) -> list[Fence]:

@@ -30,27 +30,27 @@ many_gpus = st.lists(gpus, max_size=3).map(tuple)
 device_names = st.dictionaries(names, st.lists(names, max_size=3).map(tuple), max_size=2)
 held_devices = st.builds(msg.AttemptDevices, keys, device_names)
 assignments = st.builds(msg.Assignment, keys, bodies)
-moments = st.floats(0, 1e11)
+timestamps = st.floats(0, 1e11)
 progress = st.builds(msg.AttemptProgress, st.none() | st.floats(0, 1), names)
-copies = st.builds(
+snapshots = st.builds(
     msg.DirectorySnapshot,
     st.just(1),
     st.just("0" * 64),
     st.just(()),
     st.just("1" * 64),
     st.just(9),
-    moments,
-    moments,
+    timestamps,
+    timestamps,
     st.booleans(),
 )
 started = st.builds(
     msg.AttemptStarted,
     keys,
-    moments,
+    timestamps,
     st.none() | progress,
-    st.none() | st.builds(msg.SnapshotStatus, st.just(msg.AttemptOrigin("copy", "", "")), copies, st.just("")),
+    st.none() | st.builds(msg.SnapshotStatus, st.just(msg.AttemptOrigin("copy", "", "")), snapshots, st.just("")),
 )
-ended = st.builds(msg.AttemptEnded, keys, st.integers(0, 255), moments, moments, bodies)
+finished = st.builds(msg.AttemptEnded, keys, st.integers(0, 255), timestamps, timestamps, bodies)
 
 commit_ids = st.builds(msg.CommitId, terms, unsigned)
 many_commit_ids = st.lists(commit_ids, max_size=4).map(tuple)
@@ -67,8 +67,8 @@ many_metadata_rows = st.lists(
 
 BY_KIND: dict[type[msg.Message], st.SearchStrategy[msg.Message]] = {
     msg.Hello: st.builds(msg.Hello, unsigned, names, nodes),
-    msg.Ping: st.builds(msg.Ping, unsigned, moments),
-    msg.Pong: st.builds(msg.Pong, unsigned, moments),
+    msg.Ping: st.builds(msg.Ping, unsigned, timestamps),
+    msg.Pong: st.builds(msg.Pong, unsigned, timestamps),
     msg.Goodbye: st.builds(msg.Goodbye, names),
     msg.Request: st.builds(
         msg.Request, unsigned, names, st.booleans(), st.sampled_from(["GET", "POST"]), names, bodies, st.booleans()
@@ -112,7 +112,7 @@ BY_KIND: dict[type[msg.Message], st.SearchStrategy[msg.Message]] = {
     msg.Register: st.builds(msg.Register, offers, many_keys, many_keys, st.none() | terms),
     msg.Inventory: st.builds(msg.Inventory, unsigned, many_keys),
     msg.Started: st.builds(msg.Started, st.lists(started, max_size=4).map(tuple)),
-    msg.Finished: st.builds(msg.Finished, st.lists(ended, max_size=4).map(tuple)),
+    msg.Finished: st.builds(msg.Finished, st.lists(finished, max_size=4).map(tuple)),
     msg.Offering: st.builds(msg.Offering, offers),
     msg.DevicesHeld: st.builds(msg.DevicesHeld, st.lists(held_devices, max_size=4).map(tuple)),
     msg.Usage: st.builds(
@@ -132,8 +132,10 @@ messages = st.one_of(list(BY_KIND.values()))
 
 _TERM = msg.Term(3, 17, 99)
 _KEYS = (msg.AttemptKey(bytes(16), 1, _TERM, 5),)
-_DOTS = (msg.CommitId(_TERM, 5),)
-_NODE_ROW = msg.MetadataRow("node", "", "7", b'[7,"seven",["worker"],null,1.0]', 0.0, 1.0, _DOTS[0], _DOTS[0])
+_COMMIT_IDS = (msg.CommitId(_TERM, 5),)
+_NODE_ROW = msg.MetadataRow(
+    "node", "", "7", b'[7,"seven",["worker"],null,1.0]', 0.0, 1.0, _COMMIT_IDS[0], _COMMIT_IDS[0]
+)
 _ROW = msg.TaskRow(bytes(16), 3, 0, "default", "command", "", "root", 1.0, 1.0, 0.0, 3, 17, 99, 5, b"", b"")
 _OFFER = msg.Offer(2, {"cpus": 2000}, {"os": "linux"}, ("command",))
 ONE_OF_EACH: tuple[msg.Message, ...] = (
@@ -150,11 +152,11 @@ ONE_OF_EACH: tuple[msg.Message, ...] = (
     msg.Leading(_TERM),
     msg.Problems((Problem("disk", "the disk is full", "df -h", "/var", 5.0, "0 bytes free", "ana"),), "3fa0"),
     msg.Schedulers(7710, (msg.SchedulerAddress(7, "10.0.0.7:7710"),)),
-    msg.Claim(_TERM, _DOTS),
+    msg.Claim(_TERM, _COMMIT_IDS),
     msg.Denied(_TERM, None, _TERM),
-    msg.Attach(_TERM, _DOTS),
+    msg.Attach(_TERM, _COMMIT_IDS),
     msg.Wanted(_TERM, ()),
-    msg.Page(_TERM, 1, (_ROW,), _DOTS, True, (bytes(16),), metadata=(_NODE_ROW,)),
+    msg.Page(_TERM, 1, (_ROW,), _COMMIT_IDS, True, (bytes(16),), metadata=(_NODE_ROW,)),
     msg.PageTaken(_TERM, 1),
     msg.Replicate(_TERM, 1, (_ROW,), (bytes(16),), (), True, (_NODE_ROW,)),
     msg.Replicated(_TERM, 1),

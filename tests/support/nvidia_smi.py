@@ -41,9 +41,9 @@ class NvidiaSmi:
         self.path = f"{directory}:{os.environ['PATH']}"  # a PATH value that finds the fake first
         self.write("nvidia-smi", _PROGRAM)
         (directory / "nvidia-smi").chmod(0o755)
-        self.heal()
+        self.reset()
 
-    def heal(self) -> None:
+    def reset(self) -> None:
         """Report two healthy, idle GPUs."""
         self.gpus(RTX, RTX)
         self.processes()

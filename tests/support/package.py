@@ -7,23 +7,23 @@ import zlib
 from pathlib import Path
 
 from taskd.version import VERSION
-from tests.support.machine import why_impossible
+from tests.support.machine import boot_skip_reason
 
 ROOT = Path(__file__).parents[2]
 PROGRAM = ROOT / "dist" / "taskd-folder"
 
 
-def why_not() -> str:
+def package_skip_reason() -> str:
     """Return the reason why the package tests cannot run here, or an empty string."""
     if not (PROGRAM / "taskd").exists():
         return "dist/taskd-folder is missing: make binary"
     sources = (path for path in (ROOT / "taskd").rglob("*") if path.is_file() and path.suffix != ".pyc")
     if (PROGRAM / "taskd").stat().st_mtime < max(path.stat().st_mtime for path in sources):
         return "dist/taskd-folder is older than the code: make binary"
-    return why_impossible()
+    return boot_skip_reason()
 
 
-def raise_version(program: Path, newer: str) -> None:
+def patch_version(program: Path, newer: str) -> None:
     """Patch an executable's VERSION to another of the same length, because a second build takes a minute."""
     from PyInstaller.archive.readers import CArchiveReader
 
@@ -37,8 +37,8 @@ def raise_version(program: Path, newer: str) -> None:
     program.write_bytes(content[:start] + changed + content[start + len(changed) :])
 
 
-def ran(*command: object) -> str:
+def run_on_host(*command: object) -> str:
     """Run a command in the repository root and return its stdout."""
-    done = subprocess.run([*map(str, command)], cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    completed = subprocess.run([*map(str, command)], cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
+    assert completed.returncode == 0, completed.stderr
+    return completed.stdout

@@ -37,14 +37,17 @@ def write(directory, name, value):
 """
 
 
-def wheel(name: str, version: str, *metadata: str, says: str = "") -> tuple[str, bytes]:
+def wheel(name: str, version: str, *metadata: str, reported_version: str = "") -> tuple[str, bytes]:
     """Return the file name and content of a wheel whose module sets `VERSION` to `reported_version` or `version`."""
     lines = ["Metadata-Version: 2.1", f"Name: {name}", f"Version: {version}", *metadata, ""]
-    files = {f"{name}.py": f"VERSION = {says or version!r}\n", f"{name}-{version}.dist-info/METADATA": "\n".join(lines)}
-    return _packed(name, version, {path: text.encode() for path, text in files.items()})
+    files = {
+        f"{name}.py": f"VERSION = {reported_version or version!r}\n",
+        f"{name}-{version}.dist-info/METADATA": "\n".join(lines),
+    }
+    return _pack_wheel(name, version, {path: text.encode() for path, text in files.items()})
 
 
-def _packed(name: str, version: str, files: dict[str, bytes]) -> tuple[str, bytes]:
+def _pack_wheel(name: str, version: str, files: dict[str, bytes]) -> tuple[str, bytes]:
     info = f"{name}-{version}.dist-info"
     files[f"{info}/WHEEL"] = b"Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
     digests = {
@@ -89,9 +92,15 @@ def installed_wheels(*names: str) -> dict[str, bytes]:
         paths = [path for path in distribution.files or () if path.suffix != ".pyc" and ".." not in path.parts]
         files = {str(path): path.read_binary() for path in paths if path.name not in ("RECORD", "INSTALLER")}
         info = next(path.parent.stem for path in paths if path.name == "METADATA" and len(path.parts) == 2)
-        wheels.update([_packed(info.partition("-")[0], distribution.version, files)])
-        needs = map(Requirement, distribution.requires or ())
-        wheels |= installed_wheels(*(need.name for need in needs if not need.marker or need.marker.evaluate()))
+        wheels.update([_pack_wheel(info.partition("-")[0], distribution.version, files)])
+        requirements = map(Requirement, distribution.requires or ())
+        wheels |= installed_wheels(
+            *(
+                requirement.name
+                for requirement in requirements
+                if not requirement.marker or requirement.marker.evaluate()
+            )
+        )
     return wheels
 
 
@@ -104,7 +113,7 @@ class Index(ThreadingHTTPServer):
         self.worker_url = f"http://127.0.0.1:{self.server_port}/worker"
         self.wheels: dict[str, bytes] = {}
         self.hidden_from_workers: set[str] = set()  # package names
-        self.changing: set[str] = set()  # packages whose files must not be cached
+        self.uncacheable: set[str] = set()  # packages whose files must not be cached
         self.held_wheels: set[str] = set()  # packages whose worker downloads block
         self.worker_requests = Counter[str]()  # by package name
         self.worker_downloads = Counter[str]()  # by file name
@@ -122,9 +131,9 @@ class _IndexHandler(BaseHTTPRequestHandler):
     server: Index
 
     def do_GET(self) -> None:
-        who, name, *file = unquote(self.path).strip("/").split("/")
+        audience, name, *file = unquote(self.path).strip("/").split("/")
         wheels = self.server.wheels
-        if who == "worker":
+        if audience == "worker":
             if not file:
                 self.server.worker_requests[name] += 1
             elif self.command == "GET" and not file[0].endswith(".metadata"):
@@ -133,13 +142,13 @@ class _IndexHandler(BaseHTTPRequestHandler):
                     time.sleep(0.05)
             self.server.is_open_to_workers.wait()
             wheels = {} if name in self.server.hidden_from_workers else wheels
-        own = [file for file in wheels if re.sub(r"[_.]", "-", file.partition("-")[0]).lower() == name]
-        links = [_link(f"/{who}/{name}", file, wheels[file]) for file in own]
+        package_files = [file for file in wheels if re.sub(r"[_.]", "-", file.partition("-")[0]).lower() == name]
+        links = [_link(f"/{audience}/{name}", file, wheels[file]) for file in package_files]
         body = _content(wheels, file[0]) if file else "".join(links).encode()
         self.send_response(200 if body else 404)
         self.send_header("Content-Type", "application/octet-stream" if file else "text/html")
         self.send_header("Content-Length", str(len(body)))
-        is_immutable = file and name not in self.server.changing
+        is_immutable = file and name not in self.server.uncacheable
         self.send_header("Cache-Control", "max-age=86400, immutable" if is_immutable else "max-age=0")
         self.end_headers()
         if self.command == "GET":
@@ -179,7 +188,7 @@ def running_index() -> Iterator[Index]:
             thread.join()
 
 
-def fill(directory: Path, files: dict[str, str | bytes]) -> Path:
+def write_files(directory: Path, files: dict[str, str | bytes]) -> Path:
     """Write `files` under `directory`, and return the directory."""
     for name, content in files.items():
         path = directory / name
@@ -188,6 +197,6 @@ def fill(directory: Path, files: dict[str, str | bytes]) -> Path:
     return directory
 
 
-def pyproject(name: str, *dependencies: str, python: str = ">=3.9", more: str = "") -> str:
+def pyproject(name: str, *dependencies: str, python: str = ">=3.9", extra: str = "") -> str:
     table = f'[project]\nname = "{name}"\nversion = "1.2"\ndescription = ""\nrequires-python = "{python}"\n'
-    return f"{table}dependencies = {list(dependencies)}\n{more}"
+    return f"{table}dependencies = {list(dependencies)}\n{extra}"

@@ -19,7 +19,7 @@ def files(*headings: str) -> dict[str, str]:
     return {path: text for heading in headings for path, text in _FILE.findall(sections[heading])}
 
 
-def listing(words: str) -> str:
+def listing(phrase: str) -> str:
     """Return the only listing that contains `phrase`."""
-    (text,) = (fence.text for fence in fences(GUIDE) if words in fence.text)
+    (text,) = (fence.text for fence in fences(GUIDE) if phrase in fence.text)
     return text

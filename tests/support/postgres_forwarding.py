@@ -27,14 +27,14 @@ class Forwarding:
             self.stop()
 
     @property
-    def said(self) -> str:
+    def output(self) -> str:
         """Everything printed so far."""
         return self._log.read_text()
 
     def wait_for(self, text: str) -> None:
         """Wait until the output contains `text`."""
-        eventually(lambda: text in self.said or self.process.poll() is not None)
-        assert text in self.said
+        eventually(lambda: text in self.output or self.process.poll() is not None)
+        assert text in self.output
 
     def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
         """Signal the process, wait for it, and return its exit code."""

@@ -21,10 +21,10 @@ from tests.support.cluster import eventually
 
 ADMIN = "admin"
 DATABASE = "shop"
-APPLICATION, FORWARDER, STRANGER = "shop", "taskd-forward", "stranger"
+APPLICATION, FORWARDER, OUTSIDER = "shop", "taskd-forward", "stranger"
 
 
-def programs() -> Path | None:
+def find_postgres_bin() -> Path | None:
     """Return the bin directory of the newest installed server, or None."""
     found = sorted(Path("/usr/lib/postgresql").glob("*/bin/postgres"), key=lambda path: int(path.parts[-3]))
     if found:
@@ -36,24 +36,24 @@ def programs() -> Path | None:
 class Server:
     """A server with the database `shop` and a few roles. It runs unprivileged, as PostgreSQL requires."""
 
-    def __init__(self, is_durable: bool = False, copy_of: Server | None = None) -> None:
+    def __init__(self, is_durable: bool = False, standby_of: Server | None = None) -> None:
         """Create and start the server.
 
         Args:
             is_durable: Enable fsync, so that commits survive a crash.
             standby_of: Replicate this server asynchronously until promoted.
         """
-        bin_directory = programs()
+        bin_directory = find_postgres_bin()
         assert bin_directory is not None
-        self._programs = bin_directory
+        self._bin_directory = bin_directory
         self._options = [] if is_durable else ["-c", "fsync=off", "-c", "full_page_writes=off"]
         self._user = "nobody" if os.geteuid() == 0 else None
         self.directory = Path(tempfile.mkdtemp(prefix="taskd-postgres-", dir="/tmp"))
         if self._user is not None:
             os.chown(self.directory, pwd.getpwnam(self._user).pw_uid, -1)
         self._process: subprocess.Popen[bytes] | None = None
-        if copy_of is not None:
-            source = ("-h", str(copy_of.directory), "-U", ADMIN)
+        if standby_of is not None:
+            source = ("-h", str(standby_of.directory), "-U", ADMIN)
             self._run("pg_basebackup", *source, "-D", f"{self.directory}/data", "-R", "-c", "fast")
             self.start()
             return
@@ -68,13 +68,13 @@ class Server:
     def psql(self, sql: str, role: str = ADMIN) -> str:
         """Run SQL with psql and return its output."""
         command = ["psql", "-qAtX", "-v", "ON_ERROR_STOP=1", "-h", str(self.directory), "-U", role, DATABASE]
-        done = subprocess.run(command, input=sql, capture_output=True, text=True, timeout=60, check=False)
-        assert done.returncode == 0, done.stderr
-        return done.stdout.strip()
+        completed = subprocess.run(command, input=sql, capture_output=True, text=True, timeout=60, check=False)
+        assert completed.returncode == 0, completed.stderr
+        return completed.stdout.strip()
 
     def install(self) -> None:
         """Install the schema as an administrator would, and create the application's role and table."""
-        self.psql(f'CREATE ROLE "{APPLICATION}" LOGIN; CREATE ROLE "{STRANGER}" LOGIN;')
+        self.psql(f'CREATE ROLE "{APPLICATION}" LOGIN; CREATE ROLE "{OUTSIDER}" LOGIN;')
         self.psql(f"CREATE TABLE orders (number int, customer text, task uuid); GRANT ALL ON orders TO {APPLICATION}")
         self.psql(outbox_sql(APPLICATION, FORWARDER))
 
@@ -84,12 +84,12 @@ class Server:
     def start(self) -> None:
         """Start the server and wait until it accepts connections."""
         command = [
-            str(self._programs / "postgres"), "-D", f"{self.directory}/data", "-k", str(self.directory), "-h", "",
+            str(self._bin_directory / "postgres"), "-D", f"{self.directory}/data", "-k", str(self.directory), "-h", "",
             "-c", "shared_buffers=32MB", *self._options,
         ]  # fmt: skip
         with (self.directory / "log").open("ab") as log:
             self._process = subprocess.Popen(command, stdout=log, stderr=log, user=self._user, cwd="/")
-        ready = [str(self._programs / "pg_isready"), "-q", "-h", str(self.directory)]
+        ready = [str(self._bin_directory / "pg_isready"), "-q", "-h", str(self.directory)]
         eventually(lambda: subprocess.run(ready, check=False).returncode == 0)
 
     def stop(self) -> None:
@@ -120,6 +120,6 @@ class Server:
         shutil.rmtree(self.directory)
 
     def _run(self, program: str, *arguments: str) -> None:
-        command = [str(self._programs / program), *arguments]
-        done = subprocess.run(command, capture_output=True, text=True, user=self._user, cwd="/", check=False)
-        assert done.returncode == 0, done.stderr
+        command = [str(self._bin_directory / program), *arguments]
+        completed = subprocess.run(command, capture_output=True, text=True, user=self._user, cwd="/", check=False)
+        assert completed.returncode == 0, completed.stderr

@@ -11,8 +11,8 @@ from typing import Any
 
 from tests.support.cluster import Daemon, UnixConnection, eventually
 
-APPEARS_S = 30.0  # The limit documented in docs/reference/problems.md.
-LEAVES_S = 90.0
+APPEAR_TIMEOUT_S = 30.0  # The limit documented in docs/reference/problems.md.
+CLEAR_TIMEOUT_S = 90.0
 LOG_CHARS_MAX = 3000
 
 
@@ -20,34 +20,34 @@ def problems_of(daemon: Daemon, kind: str) -> list[dict[str, Any]]:
     return [problem for problem in daemon.ok("GET", "/v1/cluster")["problems"] if problem["kind"] == kind]
 
 
-def assert_shown(daemon: Daemon, kind: str, words: str) -> None:
+def assert_shown(daemon: Daemon, kind: str, text: str) -> None:
     """Wait for a problem of `kind`, and assert that `status`, `doctor` and the dashboard data contain `text`."""
-    eventually(lambda: words in json.dumps(problems_of(daemon, kind)), APPEARS_S)
-    eventually(lambda: words in json.dumps(_dashboard_data(daemon)["problems"]), APPEARS_S)
+    eventually(lambda: text in json.dumps(problems_of(daemon, kind)), APPEAR_TIMEOUT_S)
+    eventually(lambda: text in json.dumps(_dashboard_data(daemon)["problems"]), APPEAR_TIMEOUT_S)
     status = _taskd(daemon, "status")
     assert "healthy" not in status.stdout
-    assert words in " ".join(status.stdout.split())
+    assert text in " ".join(status.stdout.split())
     assert f'taskd_problems{{kind="{kind}"' in daemon.ok("GET", "/metrics")
     # Check doctor last: it runs a task on each worker, and a finishing task can briefly hide a problem.
     doctor = _taskd(daemon, "doctor", "--json")
     assert doctor.returncode == 1
-    assert any(words in it["text"] for it in json.loads(doctor.stdout) if it["level"] == "fail"), doctor.stdout
+    assert any(text in it["text"] for it in json.loads(doctor.stdout) if it["level"] == "fail"), doctor.stdout
 
 
-def assert_in_status(daemon: Daemon, words: str) -> None:
+def assert_in_status(daemon: Daemon, text: str) -> None:
     """Wait until `taskd status` prints `text`. Unlike `assert_shown`, this works without a leader."""
-    eventually(lambda: words in " ".join(_taskd(daemon, "status").stdout.split()), APPEARS_S)
+    eventually(lambda: text in " ".join(_taskd(daemon, "status").stdout.split()), APPEAR_TIMEOUT_S)
 
 
-def assert_leaves(daemon: Daemon, kind: str) -> None:
+def assert_clears(daemon: Daemon, kind: str) -> None:
     """Wait until no problem of this kind is left."""
-    eventually(lambda: not problems_of(daemon, kind), LEAVES_S)
+    eventually(lambda: not problems_of(daemon, kind), CLEAR_TIMEOUT_S)
 
 
 def assert_healthy(daemon: Daemon) -> None:
     """Wait until no problem is left."""
     try:
-        eventually(lambda: not daemon.ok("GET", "/v1/cluster")["problems"], LEAVES_S)
+        eventually(lambda: not daemon.ok("GET", "/v1/cluster")["problems"], CLEAR_TIMEOUT_S)
     except BaseException as error:  # includes the test timeout
         error.add_note(f"The daemon's log lists the problems:\n{daemon.log.read_text()[-LOG_CHARS_MAX:]}")
         raise
@@ -55,14 +55,14 @@ def assert_healthy(daemon: Daemon) -> None:
 
 
 def _dashboard_data(daemon: Daemon) -> dict[str, Any]:
-    with closing(UnixConnection(daemon.socket, APPEARS_S)) as connection:
+    with closing(UnixConnection(daemon.socket, APPEAR_TIMEOUT_S)) as connection:
         connection.request("GET", "/v1/live")
         line = next(line for line in connection.getresponse() if line.startswith(b"data:"))
-    digest: dict[str, Any] = json.loads(line.removeprefix(b"data:"))
-    return digest
+    summary: dict[str, Any] = json.loads(line.removeprefix(b"data:"))
+    return summary
 
 
 def _taskd(daemon: Daemon, *arguments: str) -> subprocess.CompletedProcess[str]:
     env = {**os.environ, "TASKD_SOCKET": str(daemon.socket), "TASKD_NETWORK_MDNS": "false"}
     command = [sys.executable, "-m", "taskd", *arguments]
-    return subprocess.run(command, env=env, capture_output=True, text=True, timeout=LEAVES_S, check=False)
+    return subprocess.run(command, env=env, capture_output=True, text=True, timeout=CLEAR_TIMEOUT_S, check=False)

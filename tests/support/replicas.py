@@ -14,7 +14,7 @@ from tests.support.lan import Lan
 WORKER_ID = 100  # Worker IDs are above this; scheduler IDs are 1, 2, 3, ...
 
 # These waits do not affect the behavior under test.
-QUICK = {"TASKD_SCHEDULER_HAND_OVER_AFTER_S": "0", "TASKD_SCHEDULER_EMPTY_WAIT_S": "2"}
+SHORT_WAITS = {"TASKD_SCHEDULER_HAND_OVER_AFTER_S": "0", "TASKD_SCHEDULER_EMPTY_WAIT_S": "2"}
 
 
 class Replicas(Cluster):
@@ -34,7 +34,7 @@ class Replicas(Cluster):
         On a LAN, the schedulers take hosts 1, 2, ... and the workers follow. They discover each other by mDNS, as in
         production.
         """
-        self.env = {**QUICK, **HANDLERS, **(env or {})}
+        self.env = {**SHORT_WAITS, **HANDLERS, **(env or {})}
         if self._lan is None:
             ports = [free_port() for _ in range(schedulers)]
             self._join = [f"127.0.0.1:{port}" for port in ports]
@@ -48,7 +48,7 @@ class Replicas(Cluster):
             daemon.start(wait=False)
         for daemon in self.daemons[1:]:
             daemon.wait_ready()
-        self.wait_until_whole()
+        self.wait_until_converged()
         return self
 
     def add_scheduler(self, number: int, name: str = "", host: int = 0) -> Daemon:
@@ -59,10 +59,10 @@ class Replicas(Cluster):
         options = [option for address in others for option in ("--join", address)]
         if self._join and not name:
             options += ["--listen", self._join[number - 1]]
-        made = self._add(name or f"scheduler{number}", "scheduler", number, host or number, *options)
+        daemon = self._add(name or f"scheduler{number}", "scheduler", number, host or number, *options)
         if not name:
-            self.schedulers.append(made)
-        return made
+            self.schedulers.append(daemon)
+        return daemon
 
     def add_worker(self, number: int, host: int) -> Daemon:
         """Add a worker without starting it."""
@@ -104,7 +104,7 @@ class Replicas(Cluster):
         """Wait until the given standbys are in sync with their leader."""
         eventually(lambda: all(replication(self.schedulers[number - 1], number) == "in_sync" for number in numbers))
 
-    def wait_until_whole(self) -> None:
+    def wait_until_converged(self) -> None:
         """Wait until scheduler 1 leads, all standbys are in sync and all workers have joined."""
         self.wait_leader(1)
         self.wait_in_sync(*range(2, len(self.schedulers) + 1))
@@ -116,8 +116,8 @@ class Replicas(Cluster):
         divergent.
         """
         report = self.history.settle(self.stores, timeout_s)
-        print(report.figures)
-        assert not report.faults, (report.faults, report.figures)
+        print(report.counters)
+        assert not report.violations, (report.violations, report.counters)
         return report
 
 
@@ -148,8 +148,8 @@ def leader_at(node: Daemon) -> int | None:
 def replication(leader: Daemon, standby: int) -> str | None:
     """Return a scheduler's replication state according to the leader: leading, in_sync, catching_up or away."""
     views = leader.ok("GET", "/v1/cluster")["replicas"]
-    word: str | None = next((view["replication"] for view in views if view["node_id"] == standby), None)
-    return word
+    state: str | None = next((view["replication"] for view in views if view["node_id"] == standby), None)
+    return state
 
 
 def long_command(pids: Path, release: Path) -> str:
@@ -162,8 +162,8 @@ def replicas(
     directory: Path, schedulers: int, workers: int, lan: Lan | None = None, env: dict[str, str] | None = None
 ) -> Iterator[Replicas]:
     """Yield a running, converged cluster."""
-    made = Replicas(directory, lan)
+    cluster = Replicas(directory, lan)
     try:
-        yield made.build(schedulers, workers, env)
+        yield cluster.build(schedulers, workers, env)
     finally:
-        made.close()
+        cluster.close()

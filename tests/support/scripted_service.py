@@ -55,7 +55,7 @@ _CLUSTER = ClusterView(
     durability="local", schedulers=1, workers=1, slots=4, running=1, tasks={"queued": 2, "running": 1},
     version=VERSION, replicas=[SchedulerView(HEAD, "head", "leading", 0, 0.0, True)],
 )  # fmt: skip
-_NO_LUCK = ErrorInfo("ValueError", "no luck", "Traceback …\nValueError: no luck\n")
+_HANDLER_ERROR = ErrorInfo("ValueError", "no luck", "Traceback …\nValueError: no luck\n")
 
 
 def problem(kind: str, text: str, node: str = "", *, advice: str = "repair it", detail: str = "") -> ProblemView:
@@ -74,7 +74,7 @@ class ScriptedService(FakeService):
         self.explanations: list[dict[str, Any]] = []  # fields of the next explanations; the last repeats
         self.durabilities: list[Literal["local", "replicated"]] = ["replicated"]  # likewise, per submission
         self.event_views: list[EventView] = []  # Every subscriber receives all of them.
-        self.events_end = True  # close the stream after those
+        self.should_end_events = True  # close the stream after those
         self.runs_as_owner: bool | None = None  # reported for the worker in plans
         self.is_busy = False  # new tasks wait for `run_queued`
         self._status = _CLUSTER
@@ -87,10 +87,10 @@ class ScriptedService(FakeService):
     def change_cluster(self, **fields: Any) -> None:
         self._status = replace(self._status, **fields)
 
-    async def begin(self) -> None:
+    async def run_queued(self) -> None:
         self.is_busy = False
         for task_id in self._queued:
-            self._work(task_id)
+            self._run_task(task_id)
         self._queued.clear()
         await self._settle()
 
@@ -116,21 +116,21 @@ class ScriptedService(FakeService):
 
     # -- Task behavior -------------------------------------------------------------------------------------------------
 
-    def _work(self, task_id: bytes) -> None:
+    def _run_task(self, task_id: bytes) -> None:
         if self.stored[task_id].state in FINAL:
             return
         spec = decode_spec(self.stored[task_id].spec)
         if spec.array is not None:
             self.change(id_text(task_id), TaskState.OPEN)
-            for entry in self.write(id_text(task_id), *indexes_from(spec.array, 0)):
-                self._work(raw_id(entry))
+            for array_task in self.write(id_text(task_id), *indexes_from(spec.array, 0)):
+                self._run_task(raw_id(array_task))
             return
         match spec.argv or spec.shell.split() or [spec.type]:
             case ["echo", *_]:
                 value = msgspec.json.decode(spec.params or b"{}").get("value")
                 self._finish(task_id, Report(result=msgspec.json.encode(value)))
             case ["fail"]:
-                self._finish(task_id, Report(error=_NO_LUCK), Outcome.EXCEPTION, TaskState.FAILED)
+                self._finish(task_id, Report(error=_HANDLER_ERROR), Outcome.EXCEPTION, TaskState.FAILED)
             case ["hold" | "stubborn", *_]:
                 self.start(id_text(task_id), ARM)
             case ["print", text, *errors]:
@@ -166,7 +166,9 @@ class ScriptedService(FakeService):
     ) -> None:
         out, err = self._printed(task_id, "stdout"), self._printed(task_id, "stderr")
         report = replace(report, stdout_tail=out, stdout_bytes=len(out), stderr_tail=err, stderr_bytes=len(err))
-        self.end(id_text(task_id), replace(report, memory_peak_bytes=12 << 20, cpu_s=0.5), outcome, state, worker=ARM)
+        self.finish(
+            id_text(task_id), replace(report, memory_peak_bytes=12 << 20, cpu_s=0.5), outcome, state, worker=ARM
+        )
 
     async def _settle(self) -> None:
         """Finish the arrays whose tasks have all finished, and notify waiters."""
@@ -191,10 +193,10 @@ class ScriptedService(FakeService):
     async def submit(
         self, tasks: list[NewTask], run: ScheduledRun | None = None, *, may_use_reserve: bool = False
     ) -> Receipt:
-        self.durability = _take(self.durabilities)
+        self.durability = _next_scripted(self.durabilities)
         receipt = await super().submit(tasks, run)
         self._queued += [task.id for task in tasks if task.id not in receipt.known]
-        await (self.notify() if self.is_busy else self.begin())
+        await (self.notify() if self.is_busy else self.run_queued())
         return receipt
 
     async def cancel(self, ids: list[bytes], user: str, *, is_by_id: bool) -> list[bytes]:
@@ -212,12 +214,12 @@ class ScriptedService(FakeService):
     async def output(
         self, id: bytes, attempt: int, worker: int, stream: str, offset: int, follow: bool
     ) -> AsyncIterator[tuple[int, bytes]]:
-        def has_news() -> bool:
+        def has_update() -> bool:
             return len(self._printed(id, stream)) > offset or self.stored[id].state in FINAL
 
         while True:
             if follow:
-                await self.wait_for(has_news)
+                await self.wait_for(has_update)
             if not (data := self._printed(id, stream)[offset:]):
                 return
             yield offset, data
@@ -227,9 +229,9 @@ class ScriptedService(FakeService):
         row = self.stored[id]
         if row.state in FINAL:
             return None
-        fields = _take(self.explanations) if self.explanations else {}
-        usual = self.explain_spec(decode_spec(row.spec))
-        return replace(usual, id=id_text(id), state=TaskState(row.state).display_name, **fields)
+        fields = _next_scripted(self.explanations) if self.explanations else {}
+        default = self.explain_spec(decode_spec(row.spec))
+        return replace(default, id=id_text(id), state=TaskState(row.state).display_name, **fields)
 
     def explain_spec(self, spec: TaskSpec) -> Explanation:
         text = "every worker that could run it is busy, and 3 tasks come first"
@@ -246,7 +248,7 @@ class ScriptedService(FakeService):
 
     async def events(self, event_filter: EventFilter) -> AsyncIterator[list[EventView]]:
         yield self.event_views
-        await self.wait_for(lambda: self.events_end)
+        await self.wait_for(lambda: self.should_end_events)
 
     async def live(self, caller: Caller, /) -> AsyncIterator[bytes]:
         """Yield a summary now and whenever the worker changes."""
@@ -255,10 +257,10 @@ class ScriptedService(FakeService):
             node = LiveNode(
                 ARM, arm.name, arm.state, arm.slots, arm.running, arm.drain_reason or arm.unavailable_reason
             )
-            digest = Live(self.now_utc(), "default", "ok", (), "head", disks=1, tasks=self._status.tasks, nodes=[node])
-            yield msgspec.json.encode(replace(digest, slots=(1, 4), reserved={"cpus": (1.0, 4.0)}))
+            summary = Live(self.now_utc(), "default", "ok", (), "head", disks=1, tasks=self._status.tasks, nodes=[node])
+            yield msgspec.json.encode(replace(summary, slots=(1, 4), reserved={"cpus": (1.0, 4.0)}))
             await self.wait_for(lambda shown=arm: self.nodes_by_id[ARM] != shown)
 
 
-def _take(script: list[Any]) -> Any:
+def _next_scripted(script: list[Any]) -> Any:
     return script.pop(0) if len(script) > 1 else script[0]

@@ -29,7 +29,7 @@ def small_ext4(disk: Path, size_bytes: int) -> Iterator[Path]:
         subprocess.run(["umount", "--lazy", disk], check=True)
 
 
-def fill(disk: Path) -> None:
+def fill_disk(disk: Path) -> None:
     """Use up every free byte."""
     with (disk / "big").open("ab", buffering=0) as file:
         for size in (1 << 20, 1 << 10):
@@ -41,6 +41,6 @@ def fill(disk: Path) -> None:
 
 
 def _run_or_skip(*command: str | Path) -> None:
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode:
-        pytest.skip(f"cannot mount a file system: {done.stderr.strip()}")
+    completed = subprocess.run(command, capture_output=True, text=True, check=False)
+    if completed.returncode:
+        pytest.skip(f"cannot mount a file system: {completed.stderr.strip()}")

@@ -51,10 +51,10 @@ def commit(
     inserted: Iterable[TaskRow] = (),
     updated: Iterable[TaskRow] = (),
     term: Term | None = None,
-    **more: Any,
+    **fields: Any,
 ) -> Commit:
     """Build a Commit with the given field overrides."""
-    return Commit(1, term, list(inserted), list(updated), **more)
+    return Commit(1, term, list(inserted), list(updated), **fields)
 
 
 def commit_id(epoch: int, node_id: int, boot: int, lsn: int) -> CommitId:
@@ -69,13 +69,13 @@ async def unfinished(store: Store) -> list[TaskRow]:
 
 async def backlog(store: Store) -> tuple[list[Backlog], list[bytes]]:
     """Load the backlog as a leader does; return the slices and the cursor after each but the last."""
-    parts, ends = [], []
+    slices, ends = [], []
     after: bytes | None = b""
     while after is not None:
         part, after = await store.backlog(after)
-        parts.append(part)
+        slices.append(part)
         ends += [after] if after is not None else []
-    return parts, ends
+    return slices, ends
 
 
 def numbers(rows: Iterable[TaskRow]) -> list[int]:

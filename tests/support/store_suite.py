@@ -34,20 +34,20 @@ def finished(number: int, state: TaskState = S.SUCCEEDED, **columns):
 # -- Persistence -------------------------------------------------------------------------------------------------------
 
 
-async def test_a_new_store_is_empty(store: Store):
+async def test_new_store_is_empty(store: Store):
     loaded = await store.load()
     assert loaded == Loaded(None, [], None, is_empty=True)
     assert len(store.store_id) == 16
     assert await store.rows([task_id(1)]) == []
 
 
-def test_the_store_id_is_made_once(open_store: OpenStore, tmp_path):
+def test_store_id_persists_across_reopen(open_store: OpenStore, tmp_path):
     first = open_store()
     first.close()
     assert open_store().store_id == first.store_id
 
 
-async def test_a_row_comes_back_as_it_was(open_store: OpenStore):
+async def test_row_round_trips_across_reopen(open_store: OpenStore):
     attempt = Attempt(1, Term(7, 5, 3), 9, 12, 1.25, 2.5, 3.75, Outcome.EXIT_NONZERO, b"\x00report\xff", "lost")
     row = task_row(
         1, S.FAILED, priority=-1_000_000, queue="ünï", type="çall", name="", owner="user\x01", finished_s=1e-9,
@@ -59,7 +59,7 @@ async def test_a_row_comes_back_as_it_was(open_store: OpenStore):
     assert await open_store().rows([row.id]) == [row]
 
 
-async def test_an_update_changes_the_task_and_keeps_its_spec(store: Store):
+async def test_update_changes_task_and_preserves_spec(store: Store):
     row = task_row(1, S.QUEUED, labels={"a": "b"})
     changed = msgspec.structs.replace(
         row, state=int(S.SUCCEEDED), changed_s=2.0, finished_s=3.0, epoch=2, node_id=6, boot=7, lsn=8, record=b"new",
@@ -83,7 +83,7 @@ async def test_removed_metadata_leaves_no_row(store: Store):
     assert (await store.load()).metadata == [two]
 
 
-async def test_a_restart_loads_unfinished_tasks_nodes_and_the_term(open_store: OpenStore):
+async def test_restart_loads_unfinished_tasks_nodes_and_term(open_store: OpenStore):
     store = open_store()
     rows = [task_row(number, state) for number, state in enumerate(S)]
     first = node_row(NodeRow(2, "a", ("scheduler", "worker"), "to be\0 repaired", 2.5, True, 7.5))
@@ -99,13 +99,13 @@ async def test_a_restart_loads_unfinished_tasks_nodes_and_the_term(open_store: O
     assert loaded.term == Term(4, 2, (1 << 63) - 1)
 
 
-async def test_a_task_that_ends_is_no_longer_unfinished(store: Store):
+async def test_finished_task_leaves_unfinished_list(store: Store):
     await store.commit(commit([task_row(1), task_row(2)]))
     await store.commit(commit(updated=[finished(1)]))
     assert numbers(await unfinished(store)) == [2]
 
 
-async def test_commits_larger_than_any_buffer(store: Store):
+async def test_large_commit_round_trips(store: Store):
     rows = [task_row(number, spec=bytes(3000), record=number.to_bytes(4) * 500) for number in range(3000)]
     await store.commit(commit(rows))
     assert await store.rows([row.id for row in rows]) == rows
@@ -115,7 +115,7 @@ async def test_commits_larger_than_any_buffer(store: Store):
 # -- Atomicity ---------------------------------------------------------------------------------------------------------
 
 
-async def test_a_failed_commit_leaves_nothing_and_the_next_one_works(store: Store):
+async def test_failed_commit_rolls_back_and_store_remains_usable(store: Store):
     await store.commit(commit([task_row(1)]))
     with pytest.raises(StoreError):
         await store.commit(
@@ -127,28 +127,28 @@ async def test_a_failed_commit_leaves_nothing_and_the_next_one_works(store: Stor
     assert numbers(await unfinished(store)) == [1, 2]
 
 
-async def test_changing_a_task_that_is_not_there_fails(store: Store):
+async def test_updating_missing_task_fails(store: Store):
     with pytest.raises(StoreError, match="1 of 2"):
         await store.commit(commit([task_row(1)], [task_row(1, S.RUNNING), task_row(2, S.RUNNING)]))
     assert await unfinished(store) == []
 
 
-async def test_a_number_too_large_for_the_database_fails(store: Store):
+async def test_integer_overflow_fails_commit(store: Store):
     with pytest.raises(StoreError):
         await store.commit(commit([task_row(1, lsn=1 << 63)]))
     await store.commit(commit([task_row(1)]))
 
 
-async def test_a_commit_continues_when_its_caller_is_cancelled(store: Store):
-    asking = asyncio.ensure_future(store.commit(commit([task_row(1)])))
+async def test_commit_completes_when_caller_is_cancelled(store: Store):
+    committing = asyncio.ensure_future(store.commit(commit([task_row(1)])))
     await asyncio.sleep(0)  # The commit is now in flight.
-    asking.cancel()
-    await asyncio.wait([asking])
+    committing.cancel()
+    await asyncio.wait([committing])
     await store.commit(commit(updated=[task_row(1, S.RUNNING)]))
     assert [row.state for row in await unfinished(store)] == [S.RUNNING]
 
 
-async def test_a_closed_store_refuses(store: Store):
+async def test_closed_store_rejects_reads_and_writes(store: Store):
     await store.commit(commit([task_row(1)]))
     store.close()
     store.close()
@@ -161,28 +161,28 @@ async def test_a_closed_store_refuses(store: Store):
 # -- Lookup by ID ------------------------------------------------------------------------------------------------------
 
 
-async def test_rows_come_in_the_order_asked_and_unknown_ones_are_left_out(store: Store):
+async def test_rows_preserves_request_order_and_omits_unknown_ids(store: Store):
     await store.commit(commit([task_row(number) for number in range(10)]))
     assert numbers(await store.rows([task_id(number) for number in (7, 99, 0, 9, 3)])) == [7, 0, 9, 3]
     assert await store.rows([]) == []
 
 
-async def test_jobs_by_their_number(store: Store):
+async def test_lookup_by_job_number(store: Store):
     job_numbers = (0, 100_000_000, 100_000_010, 100_000_000)
-    await store.commit(commit([task_row(place, job_number=number) for place, number in enumerate(job_numbers)]))
+    await store.commit(commit([task_row(index, job_number=number) for index, number in enumerate(job_numbers)]))
     assert await store.jobs(100_000_000, 5) == [task_id(3), task_id(1)]
     assert await store.jobs(100_000_000, 1) == [task_id(3)]
     assert await store.jobs(0, 5) == await store.jobs(9_999_999_999, 5) == []
 
 
-async def test_existing_ids_are_found_among_any_number_of_ids(store: Store):
+async def test_existing_handles_large_id_lists(store: Store):
     await store.commit(commit([task_row(number) for number in range(0, 2000, 2)]))
-    asked = [task_id(number) for number in range(40_000)]
-    assert await store.existing(asked) == {task_id(number) for number in range(0, 2000, 2)}
+    ids = [task_id(number) for number in range(40_000)]
+    assert await store.existing(ids) == {task_id(number) for number in range(0, 2000, 2)}
     assert await store.existing([]) == set()
 
 
-async def test_the_newest_id_is_the_greatest(store: Store):
+async def test_newest_id_is_maximum_id(store: Store):
     await store.commit(commit([task_row(5), task_row(3)]))
     assert (await store.load()).newest_id == task_id(5)
 
@@ -230,7 +230,7 @@ PAGE = [
         (Query(finished_after_utc=2.1, owners=("ann", "bob")), [4, 1]),
     ],
 )
-async def test_lists_match_their_query(store: Store, query: Query, expected: list[int]):
+async def test_list_applies_query_filters(store: Store, query: Query, expected: list[int]):
     await store.commit(commit(PAGE))
     assert numbers(await store.list(query)) == expected
 
@@ -251,7 +251,7 @@ QUERIES = st.builds(
 ANY_INPUT = settings(max_examples=300, suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None)
 
 
-def can_be_said(query: Query) -> bool:
+def is_encodable(query: Query) -> bool:
     """Whether all of a query's strings are valid Unicode and all of its integers fit in 64 bits."""
     try:
         "".join((*query.queues, *query.types, *query.owners, *query.names, *sum(query.labels, ()))).encode()
@@ -263,8 +263,8 @@ def can_be_said(query: Query) -> bool:
 def is_match(number: int, row: TaskRow, query: Query) -> bool:
     return (
         all(
-            not wanted or value in wanted
-            for value, wanted in (
+            not allowed or value in allowed
+            for value, allowed in (
                 (row.state, query.states), (row.queue, query.queues), (row.type, query.types),
                 (row.owner, query.owners), (row.name, query.names),
             )
@@ -274,7 +274,7 @@ def is_match(number: int, row: TaskRow, query: Query) -> bool:
     )  # fmt: skip
 
 
-def test_any_query_is_answered_and_none_ends_the_store(store: Store):
+def test_arbitrary_query_matches_model_and_never_breaks_store(store: Store):
     with asyncio.Runner() as runner:
         runner.run(store.commit(commit(PAGE)))
 
@@ -284,7 +284,7 @@ def test_any_query_is_answered_and_none_ends_the_store(store: Store):
             try:
                 found = numbers(runner.run(store.list(query)))
             except StoreError:
-                assert not can_be_said(query)
+                assert not is_encodable(query)
                 return
             expected = [number for number, row in enumerate(PAGE, start=1) if is_match(number, row, query)]
             assert found == expected[::-1][: query.limit]
@@ -293,7 +293,7 @@ def test_any_query_is_answered_and_none_ends_the_store(store: Store):
         assert numbers(runner.run(store.list(Query()))) == [5, 4, 3, 2, 1]
 
 
-def test_any_end_of_an_id_is_looked_for_and_none_ends_the_store(store: Store):
+def test_arbitrary_id_suffix_matches_model_and_never_breaks_store(store: Store):
     with asyncio.Runner() as runner:
         runner.run(store.commit(commit(PAGE)))
 
@@ -321,13 +321,13 @@ async def test_labels_of_any_length_are_found(store: Store, length: int):
     assert numbers(await store.list(Query(labels=((key, value),)))) == [1]
 
 
-async def test_one_step_finds_a_label_behind_many_tasks_that_have_none(store: Store):
+async def test_single_scan_finds_label_past_many_unlabeled_tasks(store: Store):
     await store.commit(commit([task_row(1, labels={"a": "b"}), *map(task_row, range(2, 21_000))]))
     rows, _ = await store.scan(Query(labels=(("a", "b"),)))
     assert numbers(rows) == [1]
 
 
-async def test_an_environment_variable_is_not_matched_as_a_label(store: Store):
+async def test_label_filter_ignores_environment_variables(store: Store):
     pair = {"team": "red"}
     await store.commit(
         commit([task_row(1, env=pair), task_row(2, labels=pair), task_row(3, env=pair, labels={"a": "b"})])
@@ -335,17 +335,17 @@ async def test_an_environment_variable_is_not_matched_as_a_label(store: Store):
     assert numbers(await store.list(Query(labels=(("team", "red"),)))) == [2]
 
 
-async def test_pages_follow_each_other_without_gap_or_repetition(store: Store):
+async def test_pagination_has_no_gaps_or_duplicates(store: Store):
     await store.commit(commit([task_row(number, queue="ab"[number % 2]) for number in range(500)]))
-    version_vector: list[int] = []
+    seen: list[int] = []
     query = Query(queues=("b",), limit=37)
     while page := await store.list(query):
-        version_vector += numbers(page)
+        seen += numbers(page)
         query = msgspec.structs.replace(query, before=page[-1].id)
-    assert version_vector == list(range(499, 0, -2))
+    assert seen == list(range(499, 0, -2))
 
 
-async def test_a_few_tasks_among_many_are_found_however_deep(store: Store):
+async def test_sparse_matches_are_found_across_scan_slices(store: Store):
     many = 45_000  # More than two slices.
     rows = [finished(number) for number in range(many)]
     rows[3] = finished(3, S.FAILED, labels={"rare": "yes"}, owner="eve")
@@ -359,25 +359,25 @@ async def test_a_few_tasks_among_many_are_found_however_deep(store: Store):
     assert await store.ids_with_suffix(task_id(2).hex()[-12:]) == [task_id(2)]
 
 
-async def test_a_list_of_large_tasks_is_whole(store: Store):
+async def test_list_of_large_tasks_is_not_truncated(store: Store):
     rows = [task_row(number, record=bytes(1 << 20)) for number in range(12)]
     await store.commit(commit(rows))
     assert await store.list(Query()) == rows[::-1]
 
 
-async def test_many_readers_at_once(store: Store):
+async def test_concurrent_readers(store: Store):
     await store.commit(commit([task_row(number) for number in range(100)]))
     pages = await asyncio.gather(*(store.list(Query(limit=number)) for number in range(1, 50)))
     assert [len(page) for page in pages] == list(range(1, 50))
 
 
-async def test_a_cancelled_reader_does_not_shift_later_answers(store: Store):
+async def test_cancelled_read_does_not_misalign_later_responses(store: Store):
     await store.commit(commit([task_row(number) for number in range(10)]))
-    gone = asyncio.ensure_future(store.list(Query(limit=3)))
-    stays = asyncio.ensure_future(store.list(Query(limit=4)))
+    cancelled = asyncio.ensure_future(store.list(Query(limit=3)))
+    surviving = asyncio.ensure_future(store.list(Query(limit=4)))
     await asyncio.sleep(0)
-    gone.cancel()
-    assert len(await stays) == 4
+    cancelled.cancel()
+    assert len(await surviving) == 4
 
 
 @pytest.mark.parametrize(
@@ -394,19 +394,19 @@ async def test_a_cancelled_reader_does_not_shift_later_answers(store: Store):
         ("'--", 5, []),
     ],
 )
-async def test_ids_by_their_end(store: Store, suffix: str, limit: int, expected: list[int]):
+async def test_lookup_by_id_suffix(store: Store, suffix: str, limit: int, expected: list[int]):
     await store.commit(commit([task_row(number) for number in range(40)]))
     assert await store.ids_with_suffix(suffix, limit) == [task_id(number) for number in expected]
 
 
-async def test_the_newest_task_of_a_user(store: Store):
+async def test_newest_filters_by_owner(store: Store):
     await store.commit(commit([task_row(1, owner="ann"), task_row(2, owner="bob"), task_row(3, owner="ann")]))
     assert await store.newest("ann", LATER_S) == task_id(3)
     assert await store.newest("bob", LATER_S) == task_id(2)
     assert await store.newest("eve", LATER_S) is None
 
 
-async def test_a_notify_task_is_never_the_newest(store: Store):
+async def test_newest_ignores_notify_tasks(store: Store):
     await store.commit(commit([task_row(1), *(task_row(number, type="notify") for number in range(2, 20))]))
     assert await store.newest("ann", LATER_S) == task_id(1)
 
@@ -414,12 +414,12 @@ async def test_a_notify_task_is_never_the_newest(store: Store):
 @pytest.mark.parametrize(
     "made_ms", [7 * KEY_WINDOW_MS + 100, 8 * KEY_WINDOW_MS + 100], ids=["same window", "clock ahead"]
 )
-async def test_a_task_whose_id_carries_the_beginning_of_a_window_can_be_the_newest(store: Store, made_ms: int):
-    plain, *keyed = (time_ms.to_bytes(6) + bytes([number] * 10) for number, time_ms in enumerate(
+async def test_newest_considers_keyed_ids_stamped_with_window_start(store: Store, made_ms: int):
+    unkeyed, *keyed = (time_ms.to_bytes(6) + bytes([number] * 10) for number, time_ms in enumerate(
         [made_ms, 7 * KEY_WINDOW_MS, 7 * KEY_WINDOW_MS, 7 * KEY_WINDOW_MS]
     ))  # fmt: skip
     rows = [task_row(1, submitted_s=50.0), task_row(2, submitted_s=40.0), task_row(3, submitted_s=60.0)]
-    rows = [replace(row, id=id) for row, id in zip(rows, [plain, *keyed], strict=False)]
+    rows = [replace(row, id=id) for row, id in zip(rows, [unkeyed, *keyed], strict=False)]
     other = replace(task_row(4, submitted_s=70.0, owner="bob"), id=keyed[2])
     await store.commit(commit([*rows, other]))
     assert await store.newest("ann", LATER_S) == keyed[1]
@@ -427,25 +427,25 @@ async def test_a_task_whose_id_carries_the_beginning_of_a_window_can_be_the_newe
 
 async def test_pages_by_position_are_in_submission_order(store: Store):
     """Keyed and ordinary tasks alternate in runs, some longer than a slice. Each submission has three tasks."""
-    chance = random.Random(0)
+    rng = random.Random(0)
     rows: list[TaskRow] = []
-    entries: list[TaskRow] = []
+    array_tasks: list[TaskRow] = []
     time_ms = 1_767_225_600_000
-    for is_keyed, count in [(True, 7000), (False, 7000), *((chance.random() < 0.5, 2) for _ in range(100))]:
+    for is_keyed, count in [(True, 7000), (False, 7000), *((rng.random() < 0.5, 2) for _ in range(100))]:
         for _ in range(count):
-            time_ms += chance.randrange(2, 1000)
+            time_ms += rng.randrange(2, 1000)
             id_ms = time_ms // KEY_WINDOW_MS * KEY_WINDOW_MS if is_keyed else time_ms
-            first = id_ms << 80 | 0x7 << 76 | chance.getrandbits(76)
+            first = id_ms << 80 | 0x7 << 76 | rng.getrandbits(76)
             ids = [(first + index).to_bytes(16) for index in range(3)]
-            if chance.random() < 0.01:
-                ids = [array_id(ids[0], chance.randbytes(16))]
-                entries.append(replace(task_row(1, submitted_s=time_ms / 1000), id=array_task_id(ids[0], 1)))
-            state = chance.choices([TaskState.SUCCEEDED, TaskState.FAILED, TaskState.QUEUED], [98, 1, 1])[0]
-            labels = {"a": "b"} if chance.random() < 0.01 else {}
-            name = "rare" if chance.random() < 0.002 else ""
+            if rng.random() < 0.01:
+                ids = [array_id(ids[0], rng.randbytes(16))]
+                array_tasks.append(replace(task_row(1, submitted_s=time_ms / 1000), id=array_task_id(ids[0], 1)))
+            state = rng.choices([TaskState.SUCCEEDED, TaskState.FAILED, TaskState.QUEUED], [98, 1, 1])[0]
+            labels = {"a": "b"} if rng.random() < 0.01 else {}
+            name = "rare" if rng.random() < 0.002 else ""
             row = task_row(1, state, submitted_s=time_ms / 1000, name=name, labels=labels)
             rows += [replace(row, id=id) for id in ids]
-    await store.commit(commit([*rows, *entries]))
+    await store.commit(commit([*rows, *array_tasks]))
     cases: list[tuple[Query, Callable[[TaskRow], bool]]] = [
         (Query(limit=997), lambda row: True),
         (Query(names=("rare",), limit=7), lambda row: row.name == "rare"),
@@ -465,7 +465,7 @@ async def test_pages_by_position_are_in_submission_order(store: Store):
 
 
 @pytest.mark.parametrize("ahead_s", [600, 365 * 86_400], ids=["minutes", "a year"])
-async def test_tasks_from_a_clock_that_was_ahead_are_not_the_newest(store: Store, ahead_s: int):
+async def test_newest_ignores_tasks_with_future_timestamps(store: Store, ahead_s: int):
     now_utc = 1_767_225_600
     times_s = [now_utc - 5, now_utc, *range(now_utc + ahead_s, now_utc + ahead_s + 25)]
     rows = [

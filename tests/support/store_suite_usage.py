@@ -13,7 +13,7 @@ from taskd.store.base import Store
 from taskd.store.usage import SLICE_BYTES, UsageQuery, UsageSums, WorkerSize
 from tests.support.store_samples import commit, task_row
 
-LARGE, SMALL, AWAY = 1, 2, 3  # node IDs
+LARGE, SMALL, ABSENT = 1, 2, 3  # node IDs
 SIZES = {LARGE: WorkerSize(4.0, 16.0, 2.0, {"fetch": 8}), SMALL: WorkerSize(1.0, 2.0, 0.0, {})}
 PERIOD = UsageQuery(1000.0, 2000.0, "user", workers=SIZES)
 
@@ -24,7 +24,7 @@ def attempt(
     return Attempt(1, Term(1, 5, 1), 1, worker, started_utc, started_utc, ended_utc, outcome, encode(Report(**report)))
 
 
-def ran(number: int, *attempts: Attempt, spec: TaskSpec | None = None, **columns: Any) -> TaskRow:
+def task_with_attempts(number: int, *attempts: Attempt, spec: TaskSpec | None = None, **columns: Any) -> TaskRow:
     """Return the row of a task with these attempts; it is running if the last one has not finished."""
     finished_s = attempts[-1].ended_utc
     state = TaskState.SUCCEEDED if finished_s else TaskState.RUNNING
@@ -36,20 +36,20 @@ async def sums_of(store: Store, query: UsageQuery = PERIOD) -> dict[str | int, U
     groups: defaultdict[str | int, UsageSums] = defaultdict(UsageSums)
     after: bytes | None = b""
     while after is not None:
-        part = await store.usage(query, after)
-        for name, sums in part.groups.items():
+        usage_slice = await store.usage(query, after)
+        for name, sums in usage_slice.groups.items():
             groups[name].add(sums)
-        after = part.last_id
+        after = usage_slice.last_id
     return groups
 
 
 async def test_failed_lost_and_running_attempts_count(store: Store) -> None:
     spec = TaskSpec("command", resources={"cpus": 2000, "gpus": 1000, "memory": 500_000})
     failed = attempt(1100, 1200, Outcome.EXIT_NONZERO, cpu_s=150.0, memory_peak_bytes=300)
-    given_back = attempt(0, 1250, Outcome.PREEMPTED)
+    requeued = attempt(0, 1250, Outcome.PREEMPTED)
     lost = attempt(1300, 1350, Outcome.LOST)
     running = attempt(1900, 0, None, LARGE)
-    await store.commit(commit([ran(1, failed, given_back, lost, running, spec=spec), task_row(2)]))
+    await store.commit(commit([task_with_attempts(1, failed, requeued, lost, running, spec=spec), task_row(2)]))
     expected = UsageSums(
         tasks=1,
         attempts=3,
@@ -66,7 +66,7 @@ async def test_failed_lost_and_running_attempts_count(store: Store) -> None:
     assert {node: (sums.tasks, sums.attempts) for node, sums in by_machine.items()} == {SMALL: (0, 2), LARGE: (1, 1)}
 
 
-async def test_only_the_part_within_the_period_counts(store: Store) -> None:
+async def test_attempts_are_prorated_to_the_period(store: Store) -> None:
     times = {
         "before": (100, 900),
         "start": (900, 1300),
@@ -74,7 +74,10 @@ async def test_only_the_part_within_the_period_counts(store: Store) -> None:
         "both": (500, 2500),
         "after": (2000, 2100),
     }
-    rows = [ran(number, attempt(*times[queue], cpu_s=80.0), queue=queue) for number, queue in enumerate(times, start=1)]
+    rows = [
+        task_with_attempts(number, attempt(*times[queue], cpu_s=80.0), queue=queue)
+        for number, queue in enumerate(times, start=1)
+    ]
     await store.commit(commit(rows))
     found = await sums_of(store, replace(PERIOD, by="queue"))
     seconds = {queue: (sums.cpu_reserved_s, sums.cpu_used_s) for queue, sums in found.items()}
@@ -82,7 +85,7 @@ async def test_only_the_part_within_the_period_counts(store: Store) -> None:
     assert (await store.usage(PERIOD, b"")).first_finished_utc == 900
 
 
-async def test_the_size_of_the_worker_decides_what_is_reserved(store: Store) -> None:
+async def test_reserved_usage_depends_on_worker_size(store: Store) -> None:
     specs = {
         "slot": TaskSpec("command"),
         "whole machine": TaskSpec("command", exclusive=True),
@@ -91,10 +94,10 @@ async def test_the_size_of_the_worker_decides_what_is_reserved(store: Store) -> 
         "message": TaskSpec("notify"),
     }
     rows = [
-        ran(number, attempt(1100, 1110, worker=LARGE), spec=specs[owner], owner=owner)
+        task_with_attempts(number, attempt(1100, 1110, worker=LARGE), spec=specs[owner], owner=owner)
         for number, owner in enumerate(specs, start=1)
     ]
-    await store.commit(commit([*rows, ran(9, attempt(1100, 1110, worker=AWAY), owner="away")]))
+    await store.commit(commit([*rows, task_with_attempts(9, attempt(1100, 1110, worker=ABSENT), owner="away")]))
     found = await sums_of(store)
     assert {name: (it.cpu_reserved_s, it.gpu_reserved_s, it.estimated_attempts) for name, it in found.items()} == {
         "slot": (40, 0, 0),
@@ -105,20 +108,22 @@ async def test_the_size_of_the_worker_decides_what_is_reserved(store: Store) -> 
     }
 
 
-async def test_the_report_of_a_broken_worker_spoils_no_sum(store: Store) -> None:
+async def test_corrupt_reports_do_not_corrupt_sums(store: Store) -> None:
     damaged = attempt(1100, 1110)
     damaged.report = b"\xc1"
     absurd = [attempt(1100, 1110, cpu_s=cpu_s) for cpu_s in (float("nan"), float("inf"), -5.0)]
-    timeless = [attempt(float("nan"), 1110), attempt(1100, float("nan"))]
-    await store.commit(commit([ran(1, damaged, *absurd, *timeless, attempt(1100, 1110, cpu_s=7.0))]))
+    nan_times = [attempt(float("nan"), 1110), attempt(1100, float("nan"))]
+    await store.commit(commit([task_with_attempts(1, damaged, *absurd, *nan_times, attempt(1100, 1110, cpu_s=7.0))]))
     sums = (await sums_of(store))["ann"]
     assert (sums.cpu_reserved_s, sums.cpu_used_s, sums.cpu_unknown_attempts) == (50, 7, 4)
 
 
 async def test_slices_are_bounded_and_count_each_task_once(store: Store) -> None:
     large = attempt(1100, 1101, result=bytes(SLICE_BYTES * 2 // 3))
-    rows = [ran(number, large) for number in range(1, 6)]
-    rows += [ran(number, attempt(1100, 1101), owner=("ann", "bob")[number % 2]) for number in range(6, 2506)]
+    rows = [task_with_attempts(number, large) for number in range(1, 6)]
+    rows += [
+        task_with_attempts(number, attempt(1100, 1101), owner=("ann", "bob")[number % 2]) for number in range(6, 2506)
+    ]
     await store.commit(commit(rows))
     assert (await store.usage(PERIOD, b"")).last_id == rows[1].id
     assert (await store.usage(PERIOD, rows[4].id)).last_id in [row.id for row in rows[:1005]]

@@ -17,19 +17,30 @@ from contextlib import closing
 from pathlib import Path
 from random import Random
 
-WAYS = ("renamed", "in_place", "kept_open", "appended", "mapped", "remapped", "sqlite", "directory", "link", "child")
+WRITE_METHODS = (
+    "renamed",
+    "in_place",
+    "kept_open",
+    "appended",
+    "mapped",
+    "remapped",
+    "sqlite",
+    "directory",
+    "link",
+    "child",
+)
 PROCESSES = 3
 
 
 def names_for(seed: int) -> list[str]:
     """Return the file names in write order. Each suffix is the file's write method."""
     random = Random(seed)
-    ways = [*WAYS, *random.choices(WAYS, k=2)]
-    random.shuffle(ways)
-    return [f"{place}.{way}" for place, way in enumerate(ways)]
+    methods = [*WRITE_METHODS, *random.choices(WRITE_METHODS, k=2)]
+    random.shuffle(methods)
+    return [f"{index}.{method}" for index, method in enumerate(methods)]
 
 
-def check_one_instant(directory: Path, seed: int) -> int:
+def assert_consistent_snapshot(directory: Path, seed: int) -> int:
     """Assert that the files could have coexisted at one instant, and return the highest number."""
     numbers = [_read_number(directory / name) for name in names_for(seed)]
     assert numbers == sorted(numbers, reverse=True), numbers
@@ -115,8 +126,8 @@ def main(seed: int) -> None:
     rank = 0
     while rank + 1 < PROCESSES and os.fork() == 0:
         rank += 1
-    each = len(names) // PROCESSES
-    writers = [_writer(Path(name)) for name in names[rank * each : (rank + 1) * each]]
+    files_per_process = len(names) // PROCESSES
+    writers = [_writer(Path(name)) for name in names[rank * files_per_process : (rank + 1) * files_per_process]]
     random = Random(seed + rank)
     for number in itertools.count(1):
         os.read(pipes[rank][0], 1)

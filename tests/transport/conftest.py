@@ -11,6 +11,6 @@ from tests.transport.peers import Peers
 
 @pytest.fixture
 async def peers() -> AsyncIterator[Peers]:
-    made = Peers()
-    yield made
-    await made.close()
+    nodes = Peers()
+    yield nodes
+    await nodes.close()

@@ -77,14 +77,14 @@ class Node:
     def downs(self) -> list[PeerDown]:
         return [event for event in self.events if isinstance(event, PeerDown)]
 
-    def refusals(self) -> list[str]:
+    def rejections(self) -> list[str]:
         """Return the logged reasons for rejecting peers, in order."""
         return [fields["reason"] for _, text, fields in self.lines if text == "peer refused"]
 
-    async def until(self, is_so: Callable[[], Any]) -> None:
+    async def until(self, predicate: Callable[[], Any]) -> None:
         """Wait until `predicate` is true, re-evaluating it after each event, call or log line."""
         async with asyncio.timeout(WAIT_S):
-            while not is_so():
+            while not predicate():
                 self._changed.clear()
                 await self._changed.wait()
 
@@ -129,8 +129,8 @@ class Peers:
             await node.mesh.stop("the test is over")
 
 
-async def until(is_so: Callable[[], Any]) -> None:
+async def until(predicate: Callable[[], Any]) -> None:
     """Poll until `predicate` is true."""
     async with asyncio.timeout(WAIT_S):
-        while not is_so():  # noqa: ASYNC110
+        while not predicate():  # noqa: ASYNC110
             await asyncio.sleep(0.002)

@@ -29,7 +29,7 @@ def admitted(handshake_limiter: HandshakeLimiter, host: str, tries: int, now: fl
 # -- Handshake limiter -------------------------------------------------------------------------------------------------
 
 
-def test_one_address_has_a_budget_that_comes_back_slowly() -> None:
+def test_per_address_budget_refills_slowly() -> None:
     handshake_limiter = HandshakeLimiter(0.0)
     assert admitted(handshake_limiter, "10.0.0.1", 1000) == SOURCE_BURST
     assert handshake_limiter.admit("10.0.0.1", 0.0) == "starts too many handshakes"
@@ -42,7 +42,7 @@ def test_all_unknown_addresses_share_one_budget() -> None:
     assert "unknown peers" in handshake_limiter.admit("10.1.0.1", 0.0)
 
 
-def test_a_node_that_came_before_is_kept_out_by_no_flood() -> None:
+def test_flood_does_not_lock_out_known_node() -> None:
     handshake_limiter = HandshakeLimiter(0.0)
     assert handshake_limiter.admit("10.0.0.7", 0.0) == ""
     handshake_limiter.on_hello("10.0.0.7", 0.0)
@@ -56,14 +56,14 @@ def test_a_node_that_came_before_is_kept_out_by_no_flood() -> None:
     )
 
 
-def test_good_hellos_cost_nothing() -> None:
+def test_successful_hello_refunds_budget() -> None:
     handshake_limiter = HandshakeLimiter(0.0)
     for _ in range(1000):
         assert handshake_limiter.admit("10.0.0.1", 0.0) == ""
         handshake_limiter.on_hello("10.0.0.1", 0.0)
 
 
-def test_handshakes_of_a_member_are_limited_too() -> None:
+def test_member_handshakes_are_also_limited() -> None:
     handshake_limiter = HandshakeLimiter(0.0)
     greeted = 0
     while not handshake_limiter.admit("10.0.0.1", 0.0):
@@ -72,7 +72,7 @@ def test_handshakes_of_a_member_are_limited_too() -> None:
     assert greeted < gate_module.REFUNDS_BURST + SOURCE_BURST + KNOWN_BURST + 1
 
 
-def test_sources_are_forgotten_before_they_fill_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tracked_sources_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gate_module, "SOURCES_MAX", 10)
     handshake_limiter = HandshakeLimiter(0.0)
     for number in range(100):
@@ -101,34 +101,34 @@ def test_addresses_are_grouped_into_sources(host: str, source: str) -> None:
 
 # -- Address book ------------------------------------------------------------------------------------------------------
 
-OWN, FALSE = "a" * 32, "f" * 32
+GENUINE, FORGED = "a" * 32, "f" * 32
 
 
-def test_a_verified_address_comes_before_announced_addresses() -> None:
+def test_verified_address_precedes_announced_addresses() -> None:
     address_book = AddressBook()
-    address_book.add(1, OWN, ["10.0.0.1:7710"])
-    address_book.on_reached(1, OWN, "10.0.0.1:7710", 0.0)
-    address_book.add(1, FALSE, ["6.6.6.6:7710"])
-    address_book.add(1, OWN, ["6.6.6.7:7710"])  # Under its genuine name.
+    address_book.add(1, GENUINE, ["10.0.0.1:7710"])
+    address_book.on_reached(1, GENUINE, "10.0.0.1:7710", 0.0)
+    address_book.add(1, FORGED, ["6.6.6.6:7710"])
+    address_book.add(1, GENUINE, ["6.6.6.7:7710"])  # Under its genuine name.
     assert address_book.addresses(1, 0.0) == ("10.0.0.1:7710", "6.6.6.7:7710", "6.6.6.6:7710")
 
 
-def test_a_withdrawn_announcement_removes_only_its_own_addresses() -> None:
+def test_withdrawn_announcement_removes_only_its_addresses() -> None:
     address_book = AddressBook()
-    address_book.add(1, OWN, ["10.0.0.1:7710"])
-    address_book.add(1, FALSE, ["6.6.6.6:7710"])
-    address_book.remove(1, FALSE)
+    address_book.add(1, GENUINE, ["10.0.0.1:7710"])
+    address_book.add(1, FORGED, ["6.6.6.6:7710"])
+    address_book.remove(1, FORGED)
     assert address_book.addresses(1, 0.0) == ("10.0.0.1:7710",)
-    address_book.on_reached(1, OWN, "10.0.0.1:7710", 0.0)
-    address_book.remove(1, OWN)  # Sent under its name, possibly spoofed.
+    address_book.on_reached(1, GENUINE, "10.0.0.1:7710", 0.0)
+    address_book.remove(1, GENUINE)  # Sent under its name, possibly spoofed.
     assert address_book.addresses(1, REDIAL_VERIFIED_S) == ("10.0.0.1:7710",)
     assert address_book.addresses(1, REDIAL_VERIFIED_S + 1) == ()
 
 
-def test_names_of_one_node_are_bounded_and_its_own_stays() -> None:
+def test_announcements_per_node_are_bounded_and_verified_one_is_kept() -> None:
     address_book = AddressBook()
-    address_book.add(1, OWN, ["10.0.0.1:7710"])
-    address_book.on_reached(1, OWN, "10.0.0.9:7710", 0.0)
+    address_book.add(1, GENUINE, ["10.0.0.1:7710"])
+    address_book.on_reached(1, GENUINE, "10.0.0.9:7710", 0.0)
     for number in range(100):
         address_book.add(1, f"{number:032x}", [f"6.6.6.{number}:1"] * 100)
     addresses = address_book.addresses(1, 0.0)
@@ -139,8 +139,8 @@ def test_names_of_one_node_are_bounded_and_its_own_stays() -> None:
 def test_announced_nodes_evict_each_other_but_not_verified_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hints_module, "UNVERIFIED_MAX", 3)
     address_book = AddressBook()
-    address_book.on_reached(1, OWN, "10.0.0.1:7710", 0.0)
-    dropped = [address_book.add(number, FALSE, ["6.6.6.6:1"]) for number in range(2, 10)]
+    address_book.on_reached(1, GENUINE, "10.0.0.1:7710", 0.0)
+    dropped = [address_book.add(number, FORGED, ["6.6.6.6:1"]) for number in range(2, 10)]
     assert [node_id for node_id in dropped if node_id is not None] == [2, 3, 4, 5, 6]
     assert address_book.addresses(1, 0.0)
     assert not address_book.addresses(2, 0.0)
@@ -153,13 +153,13 @@ def test_announced_nodes_evict_each_other_but_not_verified_nodes(monkeypatch: py
 def test_each_source_is_logged_at_most_once_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(refusals_module, "LINES_MAX", 3)
     lines: list[dict[str, Any]] = []
-    refusals = RejectionLog(lambda level, event, **fields: lines.append(fields))
+    rejections = RejectionLog(lambda level, event, **fields: lines.append(fields))
     for number in range(1000):
-        refusals.record("10.0.0.1", "10.0.0.1:99", f"reason {number}", now=number / 100)
+        rejections.record("10.0.0.1", "10.0.0.1:99", f"reason {number}", now=number / 100)
     assert [line["before"] for line in lines] == [0]
     for number in range(10):
-        refusals.record(f"10.0.1.{number}", "", "", now=11.0)
+        rejections.record(f"10.0.1.{number}", "", "", now=11.0)
     assert len(lines) == 3
-    refusals.record("10.0.0.1", "10.0.0.1:99", "again", now=LOG_INTERVAL_S)
+    rejections.record("10.0.0.1", "10.0.0.1:99", "again", now=LOG_INTERVAL_S)
     assert lines[3:] == [{"address": "10.0.0.1:99", "reason": "again", "before": 999, "others": 8}]
-    assert refusals.count == 1011
+    assert rejections.count == 1011

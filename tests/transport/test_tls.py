@@ -37,7 +37,7 @@ def der(pem: bytes) -> bytes:
 # -- Key serialization -------------------------------------------------------------------------------------------------
 
 
-def test_key_texts_come_back_as_the_same_keys() -> None:
+def test_key_text_round_trips() -> None:
     key = parse_key(f"  {KEY.text}\n")
     assert isinstance(key, SchedulerKey)
     assert key.secret == KEY.secret
@@ -49,13 +49,13 @@ def test_key_texts_come_back_as_the_same_keys() -> None:
     assert "\n" not in worker_key.text
 
 
-def test_two_clusters_share_nothing() -> None:
+def test_generated_keys_are_independent() -> None:
     other = SchedulerKey.generate()
     assert other.fingerprint != KEY.fingerprint
     assert other.worker_key.secret != KEY.worker_key.secret
 
 
-def test_the_worker_key_does_not_hold_the_secret() -> None:
+def test_worker_key_does_not_contain_scheduler_secret() -> None:
     assert KEY.secret not in KEY.worker_key.secret + KEY.worker_key.scheduler_certificate
     assert _derive_secret(KEY.secret, b"scheduler authority") not in KEY.worker_key.secret
 
@@ -76,14 +76,14 @@ def test_the_worker_key_does_not_hold_the_secret() -> None:
         KEY.text.replace("scheduler", "worker"),
     ],
 )
-def test_an_invalid_key_is_refused_without_being_printed(text: str) -> None:
+def test_invalid_key_is_rejected_without_echoing_it(text: str) -> None:
     with pytest.raises(ConfigError, match="is truncated" if "-key-v1:" in text else "not a cluster key") as caught:
         parse_key(text)
     secret = text.partition(":")[2]
     assert not secret or secret not in caught.value.message
 
 
-def test_authorities_are_the_same_on_every_node_byte_for_byte() -> None:
+def test_authority_derivation_is_deterministic() -> None:
     again = SchedulerKey(KEY.secret)
     assert KEY.worker_key.scheduler_certificate == again.worker_key.scheduler_certificate
     mine, theirs = worker_authority(KEY.worker_key), worker_authority(again.worker_key)
@@ -96,7 +96,7 @@ def test_authorities_are_the_same_on_every_node_byte_for_byte() -> None:
 
 
 @pytest.mark.parametrize("key", [KEY, KEY.worker_key], ids=["scheduler", "worker"])
-def test_a_key_file_is_private_and_comes_back(tmp_path: Path, key: SchedulerKey | WorkerKey) -> None:
+def test_key_file_is_private_and_round_trips(tmp_path: Path, key: SchedulerKey | WorkerKey) -> None:
     path = tmp_path / "etc" / "cluster.key"
     before = os.umask(0)
     try:
@@ -110,12 +110,12 @@ def test_a_key_file_is_private_and_comes_back(tmp_path: Path, key: SchedulerKey 
     assert list(path.parent.iterdir()) == [path]
 
 
-def test_no_file_is_no_key(tmp_path: Path) -> None:
+def test_missing_key_file_loads_as_none(tmp_path: Path) -> None:
     assert load_keys(tmp_path / "cluster.key") is None
 
 
 @pytest.mark.parametrize("mode", [0o640, 0o604, 0o620, 0o666])
-def test_a_file_that_others_can_open_is_refused(tmp_path: Path, mode: int) -> None:
+def test_key_file_accessible_to_others_is_rejected(tmp_path: Path, mode: int) -> None:
     path = tmp_path / "cluster.key"
     KEY.save(path)
     path.chmod(mode)
@@ -123,7 +123,7 @@ def test_a_file_that_others_can_open_is_refused(tmp_path: Path, mode: int) -> No
         load_keys(path)
 
 
-def test_a_file_that_holds_no_key_is_named(tmp_path: Path) -> None:
+def test_invalid_key_file_error_includes_path(tmp_path: Path) -> None:
     path = tmp_path / "cluster.key"
     path.write_bytes(b"\xff\xfe")
     path.chmod(0o600)
@@ -134,7 +134,7 @@ def test_a_file_that_holds_no_key_is_named(tmp_path: Path) -> None:
         load_keys(path)
 
 
-def test_another_key_is_not_overwritten_unless_asked(tmp_path: Path) -> None:
+def test_different_key_is_overwritten_only_with_force(tmp_path: Path) -> None:
     path = tmp_path / "cluster.key"
     KEY.save(path)
     KEY.save(path)  # Saving the same key is idempotent.
@@ -147,32 +147,32 @@ def test_another_key_is_not_overwritten_unless_asked(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == [path]
 
 
-def test_an_unwritable_key_path_is_reported(tmp_path: Path) -> None:
+def test_unwritable_key_path_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match="cannot be written"):
         KEY.save(tmp_path / "file" / "cluster.key")
 
 
-def test_of_first_schedulers_at_the_same_moment_one_makes_the_key(tmp_path: Path) -> None:
+def test_concurrent_key_creation_has_one_winner(tmp_path: Path) -> None:
     path = tmp_path / "cluster.key"
     keys = [SchedulerKey.generate() for _ in range(8)]
     barrier = threading.Barrier(len(keys))
-    won: list[SchedulerKey] = []
+    winners: list[SchedulerKey] = []
 
-    def first(key: SchedulerKey) -> None:
+    def try_save(key: SchedulerKey) -> None:
         barrier.wait()
         try:
             key.save(path)
         except ConfigError:
             return
-        won.append(key)
+        winners.append(key)
 
-    threads = [threading.Thread(target=first, args=(key,)) for key in keys]
+    threads = [threading.Thread(target=try_save, args=(key,)) for key in keys]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    (winner,) = won
+    (winner,) = winners
     loaded = load_keys(path)
     assert loaded is not None
     assert loaded.text == winner.text
@@ -183,18 +183,18 @@ def test_of_first_schedulers_at_the_same_moment_one_makes_the_key(tmp_path: Path
 
 
 @pytest.mark.parametrize("node", [SCHEDULER, BOTH], ids=["scheduler", "both"])
-def test_a_worker_key_makes_no_scheduler(node: NodeInfo) -> None:
+def test_scheduler_role_requires_scheduler_key(node: NodeInfo) -> None:
     with pytest.raises(ConfigError, match="needs the cluster's scheduler key"):
         Credentials(KEY.worker_key, node)
 
 
 @pytest.mark.parametrize("key", [KEY, KEY.worker_key], ids=["scheduler key", "worker key"])
-def test_a_worker_never_listens(key: SchedulerKey | WorkerKey) -> None:
+def test_worker_has_no_server_context(key: SchedulerKey | WorkerKey) -> None:
     assert Credentials(key, WORKER).server is None
 
 
 @pytest.mark.parametrize("roles", [("scheduler",), ("worker",), ("scheduler", "worker")], ids=",".join)
-def test_a_certificate_says_id_and_roles(roles: tuple[str, ...]) -> None:
+def test_certificate_identifies_node_id_and_roles(roles: tuple[str, ...]) -> None:
     authority = KEY.authority if "scheduler" in roles else worker_authority(KEY.worker_key)
     certificate = authority.issue(f"taskd://{KEY.fingerprint}/{','.join(roles)}/42")
     assert Credentials(KEY, SCHEDULER).identify(der(certificate)) == (42, roles, roles[0])
@@ -215,7 +215,7 @@ def test_a_certificate_says_id_and_roles(roles: tuple[str, ...]) -> None:
         ("taskd://{fingerprint}/worker/2/3", "does not identify a node"),
     ],
 )
-def test_certificates_forged_with_a_worker_key_are_refused(uri: str, complaint: str) -> None:
+def test_certificates_forged_with_worker_key_are_rejected(uri: str, complaint: str) -> None:
     certificate = worker_authority(KEY.worker_key).issue(uri.format(fingerprint=KEY.fingerprint))
     with pytest.raises(Refused, match=complaint):
         Credentials(KEY, SCHEDULER).identify(der(certificate))
@@ -225,7 +225,7 @@ def forged(extensions: list[x509.ExtensionType]) -> bytes:
     """Return a certificate with arbitrary extensions, signed by the worker authority."""
     authority = worker_authority(KEY.worker_key)
     now = datetime.now(UTC)
-    made = (
+    builder = (
         x509.CertificateBuilder()
         .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "node")]))
         .issuer_name(authority.certificate.subject)
@@ -235,8 +235,8 @@ def forged(extensions: list[x509.ExtensionType]) -> bytes:
         .not_valid_after(now + timedelta(days=1))
     )
     for extension in extensions:
-        made = made.add_extension(extension, critical=False)
-    return made.sign(authority.key, None).public_bytes(Encoding.DER)
+        builder = builder.add_extension(extension, critical=False)
+    return builder.sign(authority.key, None).public_bytes(Encoding.DER)
 
 
 WORKER_URI = x509.UniformResourceIdentifier(f"taskd://{KEY.fingerprint}/worker/2")
@@ -253,19 +253,19 @@ WORKER_URI = x509.UniformResourceIdentifier(f"taskd://{KEY.fingerprint}/worker/2
     ],
     ids=["nothing", "no URI", "two", "garbage", "an odd kind of name"],
 )
-def test_odd_certificates_are_refused_and_break_nothing(extensions: list[x509.ExtensionType]) -> None:
+def test_certificates_with_malformed_names_are_rejected(extensions: list[x509.ExtensionType]) -> None:
     with pytest.raises(Refused, match="does not identify a node"):
         Credentials(KEY, SCHEDULER).identify(forged(extensions))
 
 
 @pytest.mark.parametrize("key", [SchedulerKey(bytes(32)), WorkerKey(bytes(32), KEY.worker_key.scheduler_certificate)])
-def test_a_key_of_zeros_is_refused(key: Key) -> None:
+def test_all_zero_key_is_rejected(key: Key) -> None:
     """Such a key comes from a disk image or a broken generator, and is trivial to guess."""
     with pytest.raises(ConfigError, match="all zeros"):
         parse_key(key.text)
 
 
-def test_no_certificate_and_garbage_are_refused() -> None:
+def test_missing_or_garbage_certificate_is_rejected() -> None:
     with pytest.raises(Refused, match="no certificate"):
         Credentials(KEY, SCHEDULER).identify(None)
     with pytest.raises(Refused, match="does not identify a node"):

@@ -11,7 +11,7 @@ import pytest
 from taskd.util.system import event_loop
 
 
-def test_an_ip_address_is_resolved_without_a_thread() -> None:
+def test_ip_address_is_resolved_without_thread() -> None:
     """uvloop's `sock_connect` makes this call for every connection."""
     pytest.importorskip("uvloop")
 

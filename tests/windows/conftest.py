@@ -19,7 +19,7 @@ from tests.support.cluster import LOOPBACK, Daemon, free_port
 from tests.support.pins import UV_PINS
 
 ROOT = Path(__file__).parent.parent.parent
-KEPT = Path(sys.prefix) / "windows"
+CACHE_DIR = Path(sys.prefix) / "windows"
 TIMEOUT_S = 100
 
 
@@ -28,12 +28,12 @@ class WindowsPython:
 
     def __init__(self, packages: Path, access: Path, directory: Path) -> None:
         self.directory = directory
-        self.command = ["wine", str(KEPT / "python/python.exe")]
+        self.command = ["wine", str(CACHE_DIR / "python/python.exe")]
         self.env = {
             **wine_environment(),
             "PYTHONPATH": f"{windows_path(ROOT)};{windows_path(packages)}",
-            "PYTHONPYCACHEPREFIX": windows_path(KEPT / "pycache"),
-            "WINEPATH": windows_path(KEPT / "python/Library/bin"),
+            "PYTHONPYCACHEPREFIX": windows_path(CACHE_DIR / "pycache"),
+            "WINEPATH": windows_path(CACHE_DIR / "python/Library/bin"),
             "TASKD_ACCESS": windows_path(access),
         }
 
@@ -58,9 +58,9 @@ class WindowsPython:
     def program(self, source: str) -> str:
         """Run a program that must succeed, and return what it prints."""
         (self.directory / "program.py").write_text(source)
-        ran = self.run("program.py")
-        assert ran.returncode == 0, ran.stderr.decode(errors="replace")
-        return ran.stdout.decode().strip()
+        completed = self.run("program.py")
+        assert completed.returncode == 0, completed.stderr.decode(errors="replace")
+        return completed.stdout.decode().strip()
 
 
 def windows_path(path: Path) -> str:
@@ -71,9 +71,9 @@ def windows_path(path: Path) -> str:
 def wine_environment() -> dict[str, str]:
     return {
         "PATH": os.environ["PATH"],
-        "HOME": str(KEPT),
+        "HOME": str(CACHE_DIR),
         "LC_ALL": "C.UTF-8",
-        "WINEPREFIX": str(KEPT / "prefix"),
+        "WINEPREFIX": str(CACHE_DIR / "prefix"),
         "WINEDEBUG": "-all",
         "WINEDLLOVERRIDES": "mscoree,mshtml=",  # Otherwise Wine offers to download .NET and a browser.
     }
@@ -86,12 +86,12 @@ def wine() -> Iterator[None]:
         pytest.skip("Windows Python needs an x86-64 CPU")
     if not shutil.which("wine"):
         pytest.skip("wine is missing: apt install wine wine64")
-    if not (KEPT / "python/python.exe").exists():
+    if not (CACHE_DIR / "python/python.exe").exists():
         if not shutil.which("micromamba"):
             pytest.skip("micromamba is missing; it is needed to install Windows Python from conda-forge")
-        create = ["micromamba", "create", "--yes", "--quiet", "--platform", "win-64", "--prefix", KEPT / "python"]
+        create = ["micromamba", "create", "--yes", "--quiet", "--platform", "win-64", "--prefix", CACHE_DIR / "python"]
         subprocess.run([*create, "--file", Path(__file__).with_name("environment.yml")], check=True)
-    (KEPT / "prefix").mkdir(exist_ok=True)
+    (CACHE_DIR / "prefix").mkdir(exist_ok=True)
     # Start the background processes now, or they would inherit a test's pipes and hold them open.
     subprocess.run(["wineserver", "--persistent"], env=wine_environment(), check=False)
     try:
@@ -106,8 +106,10 @@ def packages(wine: None) -> Path:
     """Install the project's dependencies for Windows with uv; pip would evaluate their markers for Linux."""
     install = [sys.executable, "-m", "uv", "pip", "install", "--quiet", "--only-binary", ":all:", *UV_PINS]
     for_windows = ["--python-platform", "windows", "--python-version", "3.11"]
-    subprocess.run([*install, *for_windows, "--target", KEPT / "packages", "-r", ROOT / "pyproject.toml"], check=True)
-    return KEPT / "packages"
+    subprocess.run(
+        [*install, *for_windows, "--target", CACHE_DIR / "packages", "-r", ROOT / "pyproject.toml"], check=True
+    )
+    return CACHE_DIR / "packages"
 
 
 @pytest.fixture(scope="package")

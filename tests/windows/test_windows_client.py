@@ -32,8 +32,8 @@ def test_run_sends_and_fetches_files(windows: WindowsPython, tmp_path: Path) -> 
     (tmp_path / "in/job").write_text("#!/bin/sh\nmkdir out; cp data/a.bin out/b.bin; stat -c %a $0 data/a.bin\n")
     directory = windows_path(tmp_path / "in/data") + "\\"  # as PowerShell completes it
     files = ("--send", r".\in\job", "--send", directory, "--fetch", r"out\*.bin")
-    ran = windows.taskd("run", *files, "--", "in/job")
-    assert (ran.returncode, ran.stdout) == (0, b"755\n644\n"), ran.stderr
+    completed = windows.taskd("run", *files, "--", "in/job")
+    assert (completed.returncode, completed.stdout) == (0, b"755\n644\n"), completed.stderr
     assert (tmp_path / "out/b.bin").read_bytes() == data
     for _ in range(2):  # The second time, the file is replaced.
         fetched = windows.taskd("fetch", "last", "--to", windows_path(tmp_path / "again"))
@@ -41,60 +41,66 @@ def test_run_sends_and_fetches_files(windows: WindowsPython, tmp_path: Path) -> 
     assert (tmp_path / "again/out/b.bin").read_bytes() == data
 
 
-def test_a_project_starts_in_the_same_subdirectory(windows: WindowsPython, tmp_path: Path) -> None:
+def test_project_task_starts_in_same_subdirectory(windows: WindowsPython, tmp_path: Path) -> None:
     for name in (".git", "runs/deep", "data"):
         (tmp_path / name).mkdir(parents=True)
     (tmp_path / ".gitignore").write_bytes(b"*.log\r\n")
     for name in ("runs/deep/kept.txt", "runs/deep/old.log", "data/in.csv"):
         (tmp_path / name).touch()
     windows.directory = tmp_path / "runs/deep"
-    ran = windows.taskd("run", "--project", "--data", r"..\..\data", "--shell", "ls; ls ../../data/")
-    assert ran.stdout == b"kept.txt\nin.csv\n", ran.stderr
+    completed = windows.taskd("run", "--project", "--data", r"..\..\data", "--shell", "ls; ls ../../data/")
+    assert completed.stdout == b"kept.txt\nin.csv\n", completed.stderr
 
 
-def test_input_and_output_are_bytes(windows: WindowsPython) -> None:
+def test_stdin_and_stdout_are_binary_safe(windows: WindowsPython) -> None:
     assert windows.taskd("run", "--", "cat", input=ALL_BYTES).stdout == ALL_BYTES
 
 
-def test_a_closed_pipe_ends_the_command_quietly(windows: WindowsPython) -> None:
+def test_closed_stdout_exits_quietly(windows: WindowsPython) -> None:
     with windows.start("-m", "taskd", "run", "-n", "--", "yes") as process:
         assert process.stdout.readline() == b"y\n"
         process.stdout.close()
         assert (process.wait(TIMEOUT_S), process.stderr.read()) == (141, b"")
 
 
-def test_the_working_directory_is_one_of_the_worker(windows: WindowsPython) -> None:
+def test_cwd_must_be_a_linux_path(windows: WindowsPython) -> None:
     assert windows.taskd("run", "--cwd", "/usr/share", "--", "pwd").stdout == b"/usr/share\n"
-    refused = windows.taskd("run", "--cwd", r"C:\work", "--", "pwd")
-    assert (refused.returncode, b"workers run Linux" in refused.stderr) == (2, True)
+    rejected = windows.taskd("run", "--cwd", r"C:\work", "--", "pwd")
+    assert (rejected.returncode, b"workers run Linux" in rejected.stderr) == (2, True)
 
 
-def test_habits_of_windows_are_explained(windows: WindowsPython, tmp_path: Path) -> None:
+def test_common_windows_mistakes_get_hints(windows: WindowsPython, tmp_path: Path) -> None:
     (tmp_path / "job").write_bytes(b"#!/usr/bin/env sh\r\ntrue\r\n")
     assert b"write ./job" in windows.taskd("run", "--send", "job", "--", r".\job").stderr
     assert b"CR LF" in windows.taskd("run", "--send", "job", "--", "./job").stderr
     assert b"add --send job" in windows.taskd("run", "--", "sh", "job").stderr
 
 
-def test_names_that_windows_would_misread_are_not_written(windows: WindowsPython, tmp_path: Path) -> None:
+def test_fetch_skips_names_unsafe_on_windows(windows: WindowsPython, tmp_path: Path) -> None:
     (tmp_path / "here").mkdir()
     windows.directory = tmp_path / "here"
     line = r"echo first >A; for name in a '..\up' C:drive ok:stream NUL aux.txt dot. ok; do echo x >$name; done"
-    ran = windows.taskd("run", "--fetch", "*", "--fetch", "..*", "--shell", line)
-    assert (ran.returncode, b"was not written" in ran.stderr) == (125, True), ran.stderr
-    (aside,) = tmp_path.glob("here/task-*")
-    assert set(tmp_path.rglob("*")) == {aside.parent, tmp_path / "here/A", tmp_path / "here/ok", aside, aside / "a"}
+    completed = windows.taskd("run", "--fetch", "*", "--fetch", "..*", "--shell", line)
+    assert (completed.returncode, b"was not written" in completed.stderr) == (125, True), completed.stderr
+    (conflict_directory,) = tmp_path.glob("here/task-*")
+    assert set(tmp_path.rglob("*")) == {
+        conflict_directory.parent,
+        tmp_path / "here/A",
+        tmp_path / "here/ok",
+        conflict_directory,
+        conflict_directory / "a",
+    }
     assert (tmp_path / "here/A").read_text() == "first\n"
 
 
-def test_a_short_name_does_not_lead_into_a_hidden_directory(windows: WindowsPython, tmp_path: Path) -> None:
+def test_fetch_cannot_reach_hidden_directory_through_short_name(windows: WindowsPython, tmp_path: Path) -> None:
     (tmp_path / ".hidden").mkdir()
     short = windows.program(
         "import ctypes\nname = ctypes.create_unicode_buffer(99)\n"
         "ctypes.windll.kernel32.GetShortPathNameW('.hidden', name, 99)\nprint(name.value)"
     )
-    ran = windows.taskd("run", "--fetch", "*", "--shell", f"mkdir '{short}'; touch '{short}/hook'")
-    assert b"short name" in ran.stderr
+    completed = windows.taskd("run", "--fetch", "*", "--shell", f"mkdir '{short}'; touch '{short}/hook'")
+    assert b"short name" in completed.stderr
     assert not any((tmp_path / ".hidden").iterdir())
 
 
@@ -109,7 +115,7 @@ def test_ctrl_c_cancels_the_task(windows: WindowsPython) -> None:
     assert json.loads(windows.taskd("show", "last", "--json").stdout)["state"] == "cancelled"
 
 
-def test_ctrl_c_ends_a_wait_for_a_result(windows: WindowsPython) -> None:
+def test_ctrl_c_interrupts_waiting_for_result(windows: WindowsPython) -> None:
     source = (
         "import taskd\nhandle = taskd.Client().submit_command('sleep 1000')\n"
         "try:\n  print('waits', flush=True); handle.result()\nexcept KeyboardInterrupt:\n  handle.cancel()"
@@ -124,19 +130,19 @@ def test_ctrl_c_ends_a_wait_for_a_result(windows: WindowsPython) -> None:
             process.kill()
 
 
-def test_a_console_gets_unicode_but_no_control_sequences(windows: WindowsPython) -> None:
+def test_console_output_keeps_unicode_and_escapes_control_sequences(windows: WindowsPython) -> None:
     source = (
         "import click\nfrom taskd.util.system import standard_streams\nstandard_streams.prepare_standard_streams()\n"
         "click.echo('gr\\u00f6\\u00dfe\\u2192\\x1b]0;title\\x07')"
     )
-    ours, theirs = pty.openpty()
+    master, slave = pty.openpty()
     shown = b""
-    with windows.start("-c", source, streams=theirs):
-        os.close(theirs)
+    with windows.start("-c", source, streams=slave):
+        os.close(slave)
         with suppress(OSError):  # Linux reports EOF on a pty as an error.
-            while part := os.read(ours, 4096):
+            while part := os.read(master, 4096):
                 shown += part
-    os.close(ours)
+    os.close(master)
     assert "größe→\\x1b]0;title\\x07" in shown.decode()
 
 
@@ -157,24 +163,24 @@ def test_a_console_gets_unicode_but_no_control_sequences(windows: WindowsPython)
 def test_other_commands_work(windows: WindowsPython, line: str) -> None:
     if "last" in line:
         windows.taskd("run", "--", "true")
-    ran = windows.taskd(*line.split())
-    assert ran.returncode == 0, ran
+    completed = windows.taskd(*line.split())
+    assert completed.returncode == 0, completed
 
 
-def test_a_schedule_follows_the_local_clock(windows: WindowsPython) -> None:
+def test_schedule_uses_local_utc_offset(windows: WindowsPython) -> None:
     windows.env["TZ"] = "JST-9"  # Sets the UTC offset, but is not a zone name.
     added = windows.taskd("schedule", "add", "nightly", "--cron", "30 4 * * *", "--", "true")
     assert b"T04:30:00+09:00" in added.stdout, added
 
 
-def test_what_needs_linux_says_so(windows: WindowsPython) -> None:
+def test_linux_only_features_fail_with_explanation(windows: WindowsPython) -> None:
     assert b"runs on Linux only" in windows.taskd("start").stderr
     del windows.env["TASKD_ACCESS"]
-    ran = windows.taskd("list")
-    assert (ran.returncode, b"taskd token create" in ran.stderr) == (3, True)
+    completed = windows.taskd("list")
+    assert (completed.returncode, b"taskd token create" in completed.stderr) == (3, True)
 
 
-def test_both_clients_work(windows: WindowsPython, tmp_path: Path) -> None:
+def test_sync_and_async_clients_send_and_fetch_files(windows: WindowsPython, tmp_path: Path) -> None:
     (tmp_path / "in.txt").write_text("5")
     source = r"""
 import asyncio, os, pathlib, taskd
@@ -200,7 +206,7 @@ asyncio.run(main())
 
 
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the worker needs the same Python version as Windows")
-def test_the_executor_sends_own_modules(windows: WindowsPython, tmp_path: Path) -> None:
+def test_executor_sends_local_modules(windows: WindowsPython, tmp_path: Path) -> None:
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine/__init__.py").write_text("")
     (tmp_path / "mine/sums.py").write_text("def double(number):\n    return 2 * number\n")

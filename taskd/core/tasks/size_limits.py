@@ -1,8 +1,8 @@
 """Size limits on everything that users, their code and workers can put into a task's row.
 
 A row is replicated in one message, and a report is sent in one message. Stored data that does not fit in a message
-would block replication, or a worker, forever. tests/core/test_bounds.py sums these limits and compares them with the
-frame size.
+would block replication, or a worker, forever. tests/core/test_size_limits.py sums these limits and compares them with
+the frame size.
 
 The worker enforces the limits on a report before writing its journal, so no runner can skip them. The leader enforces
 them again, because it does not trust a worker key. Splitting a row across messages would not help: it is also read and

@@ -7,7 +7,7 @@ import heapq
 from taskd.client.futures.batch_size import BatchSizer
 
 
-def tasks_of(call_s: float, calls: int, slots: int = 2) -> list[int]:
+def batch_sizes(call_s: float, calls: int, slots: int = 2) -> list[int]:
     """Simulate one `map` and return the size of each batch."""
     sizer, now_utc, sizes = BatchSizer(slots), 0.0, []
     running: list[tuple[float, int]] = []
@@ -24,27 +24,27 @@ def tasks_of(call_s: float, calls: int, slots: int = 2) -> list[int]:
     return sizes
 
 
-def test_long_calls_are_alone():
-    assert set(tasks_of(0.11, 100)) == {1}
+def test_long_calls_are_not_batched():
+    assert set(batch_sizes(0.11, 100)) == {1}
 
 
-def test_short_calls_share_few_tasks():
-    sizes = tasks_of(1e-7, 100_000)
+def test_short_calls_are_batched_into_few_tasks():
+    sizes = batch_sizes(1e-7, 100_000)
     assert sum(sizes) == 100_000
     assert len(sizes) < 100
     assert sizes[:8] == [1] * 8
 
 
-def test_a_task_takes_about_200_ms():
-    sizes = tasks_of(0.001, 100_000)
+def test_batches_target_200_ms():
+    sizes = batch_sizes(0.001, 100_000)
     assert sorted(sizes)[len(sizes) // 2] == 200
 
 
-def test_the_last_tasks_are_small_so_that_no_slot_waits_long():
-    assert tasks_of(1e-7, 100_000)[-1] < 100
+def test_final_batch_is_small():
+    assert batch_sizes(1e-7, 100_000)[-1] < 100
 
 
-def test_calls_that_become_long_get_smaller_tasks():
+def test_batches_shrink_when_calls_slow_down():
     sizer = BatchSizer(2)
     for _ in range(8):
         sizer.on_finished(400, 0.2)
@@ -56,6 +56,6 @@ def test_calls_that_become_long_get_smaller_tasks():
     assert sizer.next_size(10_000) == 25
 
 
-def test_a_loop_of_submit_pauses_a_few_times_and_only_when_all_slots_have_work():
+def test_submit_loop_pauses_only_a_few_times_once_slots_are_full():
     sizer = BatchSizer(100)
     assert [task for task in range(1, 10_000) if sizer.next_pause_s()] == [400, 800, 1200]

@@ -17,27 +17,27 @@ from taskd.client.futures.serialization import Pickled
 CALL = PickledCall("abs", Pickled(b"function"), Pickled(b"arguments"), NO_VARIABLES, 9)
 
 
-def add(batch: CallBatch, count: int, size_max: int = 8) -> list[Future]:
+def add_calls(batch: CallBatch, count: int, size_max: int = 8) -> list[Future]:
     """Add up to `count` calls and return the futures of those that the batch accepted."""
-    made = [Future() for _ in range(count)]
-    return [future for future in made if batch.add(CALL, size_max, future)]
+    futures = [Future() for _ in range(count)]
+    return [future for future in futures if batch.add(CALL, size_max, future)]
 
 
-def test_calls_are_added_until_the_batch_is_full_or_sent():
+def test_batch_accepts_calls_until_full_or_closed():
     batch = CallBatch(BatchSizer(2), print)
-    assert len(add(batch, 100)) == 8
+    assert len(add_calls(batch, 100)) == 8
     assert len(batch.close()) == 8
-    assert add(batch, 1, size_max=100) == []
+    assert add_calls(batch, 1, size_max=100) == []
 
 
-def test_calls_of_a_batch_have_one_function_and_the_same_global_variables():
+def test_batch_requires_same_function_and_globals():
     batch = CallBatch(BatchSizer(2), print)
-    add(batch, 1)
+    add_calls(batch, 1)
     assert not batch.add(replace(CALL, function=Pickled(b"other")), 8)
     assert not batch.add(replace(CALL, variables=VariableSnapshot()), 8)
 
 
-def test_a_batch_has_a_bounded_number_of_bytes_and_files():
+def test_batch_limits_bytes_and_blobs():
     batch = CallBatch(BatchSizer(2), print)
     large = replace(CALL, new_bytes=2 * batches.BYTES_MAX)
     assert [batch.add(large, 8), batch.add(CALL, 8)] == [True, False]
@@ -48,33 +48,33 @@ def test_a_batch_has_a_bounded_number_of_bytes_and_files():
     assert batch.add(calls[0], 100), "this call needs no additional blob"
 
 
-def test_a_cancelled_call_is_not_sent():
-    ended = []
-    batch = CallBatch(BatchSizer(1), ended.append)
-    first, second = add(batch, 2)
+def test_cancelled_call_is_not_sent():
+    cancelled = []
+    batch = CallBatch(BatchSizer(1), cancelled.append)
+    first, second = add_calls(batch, 2)
     assert first.cancel()
     assert first.cancel()
     assert len(batch.close()) == 1
     batch.finish(Outcomes("", 0.1, [(pickle.dumps(7), [])]))
-    assert (second.result(), ended) == (7, [])
+    assert (second.result(), cancelled) == (7, [])
 
 
-def test_a_call_of_its_own_ends_with_its_task():
-    ended = []
-    batch = CallBatch(BatchSizer(1), ended.append)
-    [future] = add(batch, 1)
+def test_cancelling_only_call_cancels_task():
+    cancelled = []
+    batch = CallBatch(BatchSizer(1), cancelled.append)
+    [future] = add_calls(batch, 1)
     batch.close()
     assert future.cancel()
-    assert ended == [batch]
+    assert cancelled == [batch]
 
 
-def test_a_shared_task_ends_when_all_its_calls_are_cancelled():
-    ended = []
-    batch = CallBatch(BatchSizer(1), ended.append)
-    first, second = add(batch, 2)
+def test_shared_task_is_cancelled_only_after_all_its_calls():
+    cancelled = []
+    batch = CallBatch(BatchSizer(1), cancelled.append)
+    first, second = add_calls(batch, 2)
     batch.close()
     assert first.cancel()
     assert first.cancel()
-    assert ended == []
+    assert cancelled == []
     assert second.cancel()
-    assert ended == [batch]
+    assert cancelled == [batch]

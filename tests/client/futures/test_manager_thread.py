@@ -74,7 +74,7 @@ def start_held_call(manager: ManagerThread, daemon: FakeDaemon) -> Future:
     return future
 
 
-def test_each_call_gets_its_own_result_after_streams_were_merged(daemon, monkeypatch):
+def test_each_call_gets_its_result_after_streams_are_merged(daemon, monkeypatch):
     monkeypatch.setattr(manager_thread, "STREAMS_MAX", 2)
     with manager_for(daemon) as manager:
         calls = [start_held_call(manager, daemon) for _ in range(6)]
@@ -83,45 +83,45 @@ def test_each_call_gets_its_own_result_after_streams_were_merged(daemon, monkeyp
         assert [call.result(WAIT_S) for call in calls] == list(daemon.tasks)
 
 
-def test_a_call_waits_for_room_in_a_full_queue(daemon, monkeypatch):
+def test_call_is_retried_while_queue_is_full(daemon, monkeypatch):
     monkeypatch.setattr(manager_thread, "OVERLOADED_DELAY_S", 0.01)
-    daemon.refuse("/v1/tasks", 429, "overloaded", times=SUBMISSIONS_MAX + 1)
+    daemon.stub_error("/v1/tasks", 429, "overloaded", times=SUBMISSIONS_MAX + 1)
     with manager_for(daemon) as manager:
         assert [submit(manager, "echo").result(WAIT_S)] == list(daemon.tasks)
 
 
-def test_calls_that_are_cancelled_while_the_queue_is_full_do_not_run_later(daemon, monkeypatch):
+def test_calls_cancelled_while_queue_is_full_never_run(daemon, monkeypatch):
     monkeypatch.setattr(manager_thread, "OVERLOADED_DELAY_S", 0.01)
-    daemon.refuse("/v1/tasks", 429, "overloaded", times=10_000)
+    daemon.stub_error("/v1/tasks", 429, "overloaded", times=10_000)
     with manager_for(daemon) as manager:
-        alone = submit(manager, "echo")
-        eventually(lambda: alone.task_id)
+        unbatched = submit(manager, "echo")
+        eventually(lambda: unbatched.task_id)
         with manager.lock:  # These two calls share a request.
-            unwanted = submit(manager, "echo")
-            wanted = submit(manager, "echo")
-        eventually(lambda: wanted.task_id)
+            cancelled = submit(manager, "echo")
+            kept = submit(manager, "echo")
+        eventually(lambda: kept.task_id)
         with manager.lock:
-            assert alone.cancel()
-            assert unwanted.cancel()
+            assert unbatched.cancel()
+            assert cancelled.cancel()
         daemon.wait_for(lambda: "POST /v1/tasks/cancel" in daemon.requests)
-        daemon.answer_normally("/v1/tasks")
-        assert [wanted.result(WAIT_S)] == list(daemon.tasks)
+        daemon.clear_stubs("/v1/tasks")
+        assert [kept.result(WAIT_S)] == list(daemon.tasks)
 
 
-def test_a_shutdown_cancels_the_calls_that_a_full_queue_has_refused(daemon, monkeypatch):
+def test_shutdown_cancels_calls_rejected_by_full_queue(daemon, monkeypatch):
     monkeypatch.setattr(manager_thread, "OVERLOADED_DELAY_S", 0.01)
-    daemon.refuse("/v1/tasks", 429, "overloaded", times=10_000)
+    daemon.stub_error("/v1/tasks", 429, "overloaded", times=10_000)
     with manager_for(daemon) as manager:
-        refused = submit(manager, "echo")
-        eventually(lambda: refused.task_id)
+        rejected = submit(manager, "echo")
+        eventually(lambda: rejected.task_id)
         manager.cancel_queued()
         daemon.wait_for(lambda: "POST /v1/tasks/cancel" in daemon.requests)
-        daemon.answer_normally("/v1/tasks")
-        assert refused.cancelled()
+        daemon.clear_stubs("/v1/tasks")
+        assert rejected.cancelled()
     assert not daemon.tasks
 
 
-def test_calls_fail_when_the_daemon_is_gone_and_new_calls_run_when_it_is_back(daemon):
+def test_calls_fail_while_daemon_is_down_and_work_after_restart(daemon):
     with manager_for(daemon) as manager:
         calls = [start_held_call(manager, daemon) for _ in range(2)]
         daemon.stop()
@@ -131,7 +131,7 @@ def test_calls_fail_when_the_daemon_is_gone_and_new_calls_run_when_it_is_back(da
 
 
 @pytest.mark.parametrize(("may_run_twice", "runs"), [(False, 1), (True, SUBMISSIONS_MAX)])
-def test_a_call_whose_results_are_always_lost_fails_in_the_end(daemon, monkeypatch, may_run_twice, runs):
+def test_call_fails_eventually_if_results_are_always_lost(daemon, monkeypatch, may_run_twice, runs):
     lost = TaskdError("the file with the results is lost")
 
     def decode(codec: ScriptedCodec, result: Result) -> Outcomes:

@@ -14,30 +14,30 @@ from taskd.client.responses import Result
 from taskd.schema.tasks import ErrorView
 
 
-def ended(*endings: object) -> Outcomes:
+def make_outcomes(*results: object) -> Outcomes:
     """Build the outcomes of calls that emitted no warnings."""
-    return Outcomes("0" * 36, 0.5, [(ending, []) for ending in endings])
+    return Outcomes("0" * 36, 0.5, [(result, []) for result in results])
 
 
-def test_an_error_is_the_same_exception_with_the_traceback_of_the_worker():
+def test_exception_is_reraised_with_remote_traceback():
     failure = (pickle.dumps(KeyError("x")), "KeyError", "'x'", "Traceback: line 7")
     with pytest.raises(KeyError) as caught:
-        ended(failure).pop()
+        make_outcomes(failure).pop()
     assert "line 7" in str(caught.value.__cause__)
 
 
-def test_a_traceback_gets_the_lines_that_the_worker_did_not_have(tmp_path):
+def test_remote_traceback_gets_missing_source_lines(tmp_path):
     (script := tmp_path / "script.py").write_text("def f():\n    return 1 / 0\n")
     frame = f'  File "{script}", line 2, in f\n'
     rest = f'{frame}    as_on_the_worker()\n  File "<stdin>", line 1, in g\nOdd\n'
     with pytest.raises(TaskFailed) as caught:
-        ended((b"", "Odd", "", frame + rest)).pop()
+        make_outcomes((b"", "Odd", "", frame + rest)).pop()
     assert f"{frame}    return 1 / 0\n{rest}" in str(caught.value.__cause__)
 
 
-def test_an_error_that_cannot_be_pickled_is_described():
+def test_unpicklable_exception_raises_task_failed():
     with pytest.raises(TaskFailed, match="Odd: no luck") as caught:
-        ended((b"", "Odd", "no luck", "Traceback: line 7")).pop()
+        make_outcomes((b"", "Odd", "no luck", "Traceback: line 7")).pop()
     assert caught.value.error_type == "Odd"
 
 
@@ -50,22 +50,22 @@ def test_an_error_that_cannot_be_pickled_is_described():
         ("timed_out", "", TimeoutError),
     ],
 )
-def test_a_task_without_outcomes_raises_what_the_standard_pool_does(state, kind, error):
+def test_task_failure_maps_to_standard_pool_exception(state, kind, error):
     with pytest.raises(error, match="0000"):
         raise error_of_task(Result(id="0" * 36, state=state, error=ErrorView(kind, "why")))
 
 
-def test_a_result_that_cannot_be_read_here_breaks_nothing_else():
+def test_unloadable_result_does_not_affect_other_calls():
     class Exits:
         def __reduce__(self):
             return sys.exit, ()
 
-    outcomes = ended(pickle.dumps(Exits()), pickle.dumps(2))
+    outcomes = make_outcomes(pickle.dumps(Exits()), pickle.dumps(2))
     with pytest.raises(BrokenProcessPool, match="cannot be read here"):
         outcomes.pop()
     assert outcomes.pop() == 2
 
 
-def test_a_warning_whose_class_is_missing_here_arrives_as_text():
+def test_warning_with_unknown_class_becomes_user_warning():
     with pytest.warns(UserWarning, match="Odd: careful"):
         Outcomes("", 0.5, [(pickle.dumps(1), [(b"", "Odd: careful", "library.py", 7, "library")])]).pop()

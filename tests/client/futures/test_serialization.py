@@ -12,7 +12,7 @@ import pytest
 from taskd.client.futures.serialization import CallPickler
 
 
-def test_a_filter_for_a_warning_of_ipython_is_loaded_without_ipython(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ipython_warning_category_unpickles_without_ipython(monkeypatch: pytest.MonkeyPatch) -> None:
     category = type("Provisional", (FutureWarning,), {"__module__": "IPython"})
     kernel = ModuleType("IPython")
     vars(kernel)["Provisional"] = category
@@ -20,7 +20,7 @@ def test_a_filter_for_a_warning_of_ipython_is_loaded_without_ipython(monkeypatch
     file = BytesIO()
     CallPickler(file, lambda buffer: True).dump([category, FutureWarning])
     monkeypatch.setitem(sys.modules, "IPython", None)
-    stand_in, usual = pickle.loads(file.getvalue())
-    assert usual is FutureWarning
+    stand_in, builtin = pickle.loads(file.getvalue())
+    assert builtin is FutureWarning
     assert issubclass(stand_in, Warning)
     assert not issubclass(FutureWarning, stand_in), "the filter must not hide other warnings"

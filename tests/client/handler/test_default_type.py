@@ -45,7 +45,7 @@ if __name__ == "__main__":
     else:
         show()
 """
-WORKER = "import sys; from taskd.client.handler.declaration import load; print(*load(sys.argv[1:])[0])"
+WORKER_SCRIPT = "import sys; from taskd.client.handler.declaration import load; print(*load(sys.argv[1:])[0])"
 WITH_HANDLERS = ("app.py", "shop/tasks.py", "shop/__main__.py", "shop/mail/__init__.py", "loose/tasks.py")
 
 
@@ -60,11 +60,11 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return root
 
 
-def printed(directory: Path, *arguments: str) -> list[str]:
+def run_python(directory: Path, *arguments: str) -> list[str]:
     return subprocess.check_output([sys.executable, *arguments], cwd=directory, text=True).split()
 
 
-def types_in(module: str) -> list[str]:
+def expected_types(module: str) -> list[str]:
     return [*(f"{module}.{name}" for name in ("total", "wrapped", "method", "nested")), "given"]
 
 
@@ -89,16 +89,16 @@ def types_in(module: str) -> list[str]:
         (".", "-m loose.tasks", "loose.tasks"),
     ],
 )
-def test_a_program_and_a_worker_agree(project: Path, directory: str, arguments: str, module: str) -> None:
-    assert printed(project / directory, *arguments.split()) == types_in(module)
-    assert printed(project, "-c", WORKER, module) == types_in(module)
+def test_client_and_worker_derive_same_task_type(project: Path, directory: str, arguments: str, module: str) -> None:
+    assert run_python(project / directory, *arguments.split()) == expected_types(module)
+    assert run_python(project, "-c", WORKER_SCRIPT, module) == expected_types(module)
 
 
-def test_code_without_a_file_can_declare_handlers(project: Path) -> None:
-    assert printed(project, "-c", MODULE) == types_in("__main__")
+def test_handlers_can_be_declared_without_source_file(project: Path) -> None:
+    assert run_python(project, "-c", MODULE) == expected_types("__main__")
 
 
-def test_one_worker_offers_functions_of_the_same_name_from_two_modules(tmp_path: Path) -> None:
+def test_same_function_name_in_two_modules_gives_distinct_types(tmp_path: Path) -> None:
     for name in ("shop", "payroll"):
         (tmp_path / f"{name}.py").write_text("from taskd import task\n@task\ndef total(): ...")
-    assert printed(tmp_path, "-c", WORKER, "shop", "payroll") == ["shop.total", "payroll.total"]
+    assert run_python(tmp_path, "-c", WORKER_SCRIPT, "shop", "payroll") == ["shop.total", "payroll.total"]

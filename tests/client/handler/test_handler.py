@@ -32,16 +32,16 @@ def registry(monkeypatch: pytest.MonkeyPatch) -> dict[str, Handler]:
     return fresh
 
 
-def declared(function: Callable[..., Any], takes_params: bool = False) -> Handler:
+def make_handler(function: Callable[..., Any], takes_params: bool = False) -> Handler:
     return Handler("it", function, takes_params=takes_params)
 
 
-def called(handler: Handler, params: Any) -> Any:
+def call_handler(handler: Handler, params: Any) -> Any:
     arguments, keywords = handler.parameters.bind(json.dumps(params).encode())
     return handler.function(*arguments, **keywords)
 
 
-def refused(handler: Handler, params: Any) -> str:
+def validation_error(handler: Handler, params: Any) -> str:
     with pytest.raises(InvalidParams) as caught:
         handler.parameters.bind(json.dumps(params).encode())
     return str(caught.value)
@@ -50,7 +50,7 @@ def refused(handler: Handler, params: Any) -> str:
 # -- Outside of a worker -----------------------------------------------------------------------------------------------
 
 
-def test_as_task_is_a_task_for_as_long_as_its_block(registry: dict[str, Handler]) -> None:
+def test_as_task_sets_current_task_within_block(registry: dict[str, Handler]) -> None:
     with as_task(attempt=2, secrets={"TOKEN": "x"}) as outer:
         assert (current(), current().attempt, current().secret("TOKEN")) == (outer, 2, "x")
         with contextlib.suppress(ZeroDivisionError), as_task(task_id="inner"):
@@ -65,7 +65,7 @@ def test_as_task_is_a_task_for_as_long_as_its_block(registry: dict[str, Handler]
         outer.secret("TOKEN")
 
 
-def test_as_task_has_what_tasks_of_sweeps_and_chains_have() -> None:
+def test_as_task_provides_index_item_and_inputs() -> None:
     with as_task():
         assert (current().index, current().item, list(current().inputs())) == (None, "", [])
     with as_task(index=3, item="3", inputs=[{"index": 1, "result": 5}, {"state": "failed", "exit_code": 7}]):
@@ -75,14 +75,14 @@ def test_as_task_has_what_tasks_of_sweeps_and_chains_have() -> None:
     assert (other.index, other.state, other.exit_code, other.result) == (None, "failed", 7, None)
 
 
-def test_as_task_keeps_the_progress_that_was_reported() -> None:
+def test_as_task_records_progress() -> None:
     with as_task() as task:
         current().progress(0.5, "epoch 1")
         current().progress(None)
     assert task.reported == [(0.5, "epoch 1"), (None, "")]
 
 
-def test_nan_is_refused_as_progress_and_as_an_input() -> None:
+def test_non_finite_progress_and_inputs_are_rejected() -> None:
     for attempt in (Current("id", 1, "1.1.1"), TaskInTest("id", 1, "1.1.1")):
         with pytest.raises(ValueError, match="not nan; use None"):
             attempt.progress(float("nan"))
@@ -101,51 +101,51 @@ def resize(path: str, width: int = 640, *, modes: tuple[str, ...] = ()) -> Any:
     return path, width, modes
 
 
-def test_hints_and_defaults_are_the_schema() -> None:
-    handler = declared(resize)
-    assert called(handler, {"path": "a"}) == ("a", 640, ())
-    assert called(handler, {"path": "a", "width": 3, "modes": ["x"]}) == ("a", 3, ("x",))
-    assert "path" in refused(handler, {})
-    assert "width" in refused(handler, {"path": "a", "width": "wide"})
-    assert "depth" in refused(handler, {"path": "a", "depth": 3})
-    assert "object" in refused(handler, [1])
+def test_schema_is_derived_from_hints_and_defaults() -> None:
+    handler = make_handler(resize)
+    assert call_handler(handler, {"path": "a"}) == ("a", 640, ())
+    assert call_handler(handler, {"path": "a", "width": 3, "modes": ["x"]}) == ("a", 3, ("x",))
+    assert "path" in validation_error(handler, {})
+    assert "width" in validation_error(handler, {"path": "a", "width": "wide"})
+    assert "depth" in validation_error(handler, {"path": "a", "depth": 3})
+    assert "object" in validation_error(handler, [1])
     schema = json.loads(handler.parameters.schema)["$defs"]["Params"]
     assert (schema["required"], set(schema["properties"])) == (["path"], {"path", "width", "modes"})
     assert handler.summary == "Make it smaller."
     assert (handler.is_async, handler.retries, handler.timeout_s) == (False, 0, 0.0)
 
 
-def test_no_params_are_an_empty_object() -> None:
-    handler = declared(lambda: "called")
+def test_missing_params_are_treated_as_empty_object() -> None:
+    handler = make_handler(lambda: "called")
     assert handler.function(*handler.parameters.bind(b"")[0]) == "called"
-    assert "surplus" in refused(handler, {"surplus": 1})
+    assert "surplus" in validation_error(handler, {"surplus": 1})
 
 
-def test_a_default_is_the_functions_own_object() -> None:
+def test_default_value_is_passed_by_identity() -> None:
     shared: list[int] = []
 
     def gather(number: int, into: list[int] = shared) -> list[int]:
         into.append(number)
         return into
 
-    assert called(declared(gather), {"number": 1}) is shared
+    assert call_handler(make_handler(gather), {"number": 1}) is shared
 
 
-def test_surplus_params_go_to_the_keyword_arguments() -> None:
+def test_extra_params_go_to_var_keyword() -> None:
     def free(known: int, **rest: Any) -> Any:
         return known, rest
 
-    handler = declared(free)
-    assert called(handler, {"known": 1, "other": [2]}) == (1, {"other": [2]})
-    assert called(handler, {"known": 1}) == (1, {})
-    assert "known" in refused(handler, {"other": 1})
+    handler = make_handler(free)
+    assert call_handler(handler, {"known": 1, "other": [2]}) == (1, {"other": [2]})
+    assert call_handler(handler, {"known": 1}) == (1, {})
+    assert "known" in validation_error(handler, {"other": 1})
 
 
-def test_positional_only_is_refused() -> None:
+def test_positional_only_parameters_are_rejected() -> None:
     with pytest.raises(HandlerError, match="'first' cannot be positional only"):
-        declared(lambda first, /: first)
+        make_handler(lambda first, /: first)
     with pytest.raises(HandlerError, match="'rest'"):
-        declared(lambda *rest: rest)
+        make_handler(lambda *rest: rest)
 
 
 class Size(msgspec.Struct):
@@ -158,33 +158,35 @@ class Picture:
     sizes: list[Size]
 
 
-def test_rich_hints_are_made_of_json() -> None:
+def test_nested_types_are_decoded_from_json() -> None:
     def work(picture: Picture, mode: Literal["fast", "good"] = "fast") -> Any:
         return picture, mode
 
-    handler = declared(work)
-    picture, mode = called(handler, {"picture": {"path": "a", "sizes": [{"width": 2}]}})
+    handler = make_handler(work)
+    picture, mode = call_handler(handler, {"picture": {"path": "a", "sizes": [{"width": 2}]}})
     assert (picture, mode) == (Picture("a", [Size(2)]), "fast")
-    assert "params.picture.sizes[0].width" in refused(handler, {"picture": {"path": "a", "sizes": [{"width": 0}]}})
-    assert "mode" in refused(handler, {"picture": {"path": "a", "sizes": []}, "mode": "slow"})
+    assert "params.picture.sizes[0].width" in validation_error(
+        handler, {"picture": {"path": "a", "sizes": [{"width": 0}]}}
+    )
+    assert "mode" in validation_error(handler, {"picture": {"path": "a", "sizes": []}, "mode": "slow"})
 
 
-def test_a_schema_too_large_to_advertise_is_checked_by_the_worker_alone() -> None:
+def test_oversized_schema_is_validated_only_by_worker() -> None:
     kind = Literal[tuple(f"a rather long word number {number}" for number in range(3000))]  # type: ignore[valid-type]
 
     def choose(word: str) -> str:
         return word
 
     choose.__annotations__["word"] = kind
-    handler = declared(choose)
+    handler = make_handler(choose)
     assert handler.parameters.schema == b"{}"
-    assert "word" in refused(handler, {"word": "short"})
+    assert "word" in validation_error(handler, {"word": "short"})
 
 
 # -- The decorator -----------------------------------------------------------------------------------------------------
 
 
-def test_the_decorator_leaves_the_function_as_it_is(registry: dict[str, Handler]) -> None:
+def test_decorator_registers_function_and_keeps_it_callable(registry: dict[str, Handler]) -> None:
     @task("sum", retries=3, timeout="1m30s")
     def add(left: int, right: int) -> int:
         return left + right
@@ -208,18 +210,18 @@ def test_the_decorator_leaves_the_function_as_it_is(registry: dict[str, Handler]
      {"timeout": float("nan")}, {"timeout": float("inf")}, {"timeout": None}],
     ids=str,
 )  # fmt: skip
-def test_impossible_options_are_refused_where_they_are_written(options: dict[str, Any]) -> None:
+def test_invalid_options_are_rejected_at_declaration(options: dict[str, Any]) -> None:
     with pytest.raises(HandlerError, match="it: "):
         task("it", **options)(lambda: None)
 
 
 @pytest.mark.parametrize("name", ["command", "http", "x" * 256, "a\x1b"])
-def test_names_that_no_handler_can_have(name: str) -> None:
+def test_reserved_and_invalid_type_names_are_rejected(name: str) -> None:
     with pytest.raises(HandlerError, match="cannot be the type"):
         task(name)(lambda: None)
 
 
-def test_two_handlers_of_one_type_are_refused_and_the_first_stays(registry: dict[str, Handler]) -> None:
+def test_duplicate_type_is_rejected_and_first_handler_kept(registry: dict[str, Handler]) -> None:
     task("same")(resize)
     with pytest.raises(HandlerError, match="two handlers are of type 'same'"):
         task("same")(lambda: None)
@@ -227,7 +229,7 @@ def test_two_handlers_of_one_type_are_refused_and_the_first_stays(registry: dict
     assert registry["same"].function is resize
 
 
-def test_one_handler_type_in_two_modules_is_a_problem(tmp_path: Path) -> None:
+def test_duplicate_type_across_modules_is_reported(tmp_path: Path) -> None:
     for name in ("one_of_two", "two_of_two"):
         (tmp_path / f"{name}.py").write_text("from taskd import task\n@task('same')\ndef run(): ...\n")
     _, problems = load_from(tmp_path, "one_of_two", "two_of_two")
@@ -237,7 +239,7 @@ def test_one_handler_type_in_two_modules_is_a_problem(tmp_path: Path) -> None:
     )
 
 
-def test_there_is_no_current_attempt_outside_of_one() -> None:
+def test_current_raises_outside_task() -> None:
     with pytest.raises(LookupError):
         current()
 
@@ -249,7 +251,7 @@ class Params(TypedDict):
     number: int
 
 
-def test_classes_are_handlers() -> None:
+def test_task_handler_subclasses_are_loaded() -> None:
     class Base(TaskHandler):
         def execute(self, params: Params) -> Any:
             """Double it."""
@@ -269,16 +271,16 @@ def test_classes_are_handlers() -> None:
     handlers, problems = load([])
     assert problems == []
     assert set(handlers) == {"double", "loose"}
-    assert called(handlers["double"], {"number": 4}) == 8
+    assert call_handler(handlers["double"], {"number": 4}) == 8
     assert (handlers["double"].retries, handlers["double"].timeout_s) == (2, 300.0)
-    assert "number" in refused(handlers["double"], {"number": "four"})
+    assert "number" in validation_error(handlers["double"], {"number": "four"})
     assert handlers["loose"].parameters.schema == b"{}"
     assert handlers["loose"].parameters.bind(b"[1]") == (([1],), {})
     assert handlers["loose"].is_async
     assert "Loose" in TaskHandler.__subclasses__()[-1].__qualname__
 
 
-def test_a_class_that_cannot_be_made_is_a_problem_of_its_own() -> None:
+def test_failing_constructor_affects_only_its_handler() -> None:
     class Bad(TaskHandler):
         type = "bad"
 
@@ -305,7 +307,7 @@ def load_from(directory: Path, *modules: str) -> tuple[dict[str, Handler], list[
             sys.modules.pop(name, None)
 
 
-def test_a_module_that_fails_half_way_offers_nothing(tmp_path: Path) -> None:
+def test_partially_imported_module_registers_no_handlers(tmp_path: Path) -> None:
     (tmp_path / "half.py").write_text(
         "from taskd import TaskHandler, task\n"
         "@task('half')\ndef half(): return LATER\n"
@@ -326,10 +328,10 @@ def test_decorated_functions_keep_their_hints() -> None:
     def wrapper(*arguments: Any, **keywords: Any) -> Any:
         return resize(*arguments, **keywords)
 
-    assert "width" in refused(declared(wrapper), {"path": "a", "width": "wide"})
+    assert "width" in validation_error(make_handler(wrapper), {"path": "a", "width": "wide"})
 
 
-def test_a_hint_that_cannot_be_used_removes_only_its_own_handler(tmp_path: Path) -> None:
+def test_unusable_hint_affects_only_its_handler(tmp_path: Path) -> None:
     (tmp_path / "hinted.py").write_text(
         "from __future__ import annotations\n"
         "import dataclasses, typing\n"
@@ -341,14 +343,14 @@ def test_a_hint_that_cannot_be_used_removes_only_its_own_handler(tmp_path: Path)
     )
     handlers, problems = load_from(tmp_path, "hinted")
     assert set(handlers) == {"hinted.size"}
-    assert called(handlers["hinted.size"], {"job": {"size": 3}}) == 3
+    assert call_handler(handlers["hinted.size"], {"job": {"size": 3}}) == 3
     assert list(map(str, problems)) == [
         "handler hinted.twice: UnusableHint: `amount: Decimal` cannot be used: name 'Decimal' is not defined. "
         "Import or define it at the top of the module, not under `if TYPE_CHECKING:`"
     ]
 
 
-def test_a_class_can_define_the_type_of_its_params() -> None:
+def test_params_type_can_be_nested_in_handler_class() -> None:
     class Nested(TaskHandler):
         type = "nested"
 
@@ -360,10 +362,10 @@ def test_a_class_can_define_the_type_of_its_params() -> None:
             return params.path
 
     handlers, _ = load([])
-    assert called(handlers[Nested.type], {"path": "a"}) == Path("a")
+    assert call_handler(handlers[Nested.type], {"path": "a"}) == Path("a")
 
 
-def test_handlers_of_one_name_from_a_factory_are_not_offered() -> None:
+def test_same_named_handlers_from_factory_are_not_loaded() -> None:
     for factor in (2, 3):
 
         @task

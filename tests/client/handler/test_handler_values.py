@@ -35,7 +35,7 @@ from taskd.worker.runner.handlers.outcomes import describe_failure
 from tests.support.gate import NOT_APPLICABLE
 
 
-class Colour(enum.Enum):
+class Color(enum.Enum):
     RED = "red"
     BLUE = "blue"
 
@@ -63,7 +63,7 @@ class Count(int):
     pass
 
 
-class Metres(float):
+class Meters(float):
     pass
 
 
@@ -154,49 +154,49 @@ def parameters_with(hint: Any) -> Parameters:
     return Parameters(handler, takes_params=False)
 
 
-def received(hint: Any, value: Any) -> Any:
+def round_trip_param(hint: Any, value: Any) -> Any:
     """Pass `value` through the client's encoder, the leader's validation and the worker's decoder, and return it."""
     _, task = submission.encode_task(b'{"type":"it"', {"value": value})
     params = task.partition(b',"params":')[2][:-1]
     parameters = parameters_with(hint)
-    objection = ParamsValidator(parameters.schema).check(params)
+    schema_error = ParamsValidator(parameters.schema).check(params)
     argument = parameters.bind(params)[1]["value"]
-    assert objection is None, "the leader is stricter than the worker"
+    assert schema_error is None, "the leader is stricter than the worker"
     return argument
 
 
-def returned(value: Any) -> Any:
+def round_trip_result(value: Any) -> Any:
     """Return what the client receives when a handler returns `value`."""
     return decode_result(b'{"id":"","state":"","result":%b}' % to_json(value, "result", is_result=True)).result
 
 
-def exact(value: Any) -> Any:
+def strict_key(value: Any) -> Any:
     """Return a type-strict comparison key. Unlike `==`, it distinguishes 1 from 1.0 and 0.0 from -0.0."""
     if isinstance(value, dict):
-        return type(value), [(exact(key), exact(item)) for key, item in value.items()]
+        return type(value), [(strict_key(key), strict_key(item)) for key, item in value.items()]
     if isinstance(value, set | frozenset):
         return type(value), sorted(map(repr, value))
     if isinstance(value, list | tuple):
-        return type(value), [exact(item) for item in value]
+        return type(value), [strict_key(item) for item in value]
     if dataclasses.is_dataclass(value) or isinstance(value, pydantic.BaseModel):
-        return type(value), exact(vars(value))
+        return type(value), strict_key(vars(value))
     if isinstance(value, datetime | time):
         return type(value), value.isoformat()
     return type(value), repr(value)
 
 
-def has_reason_for_refusal(value: Any) -> bool:
+def is_unrepresentable(value: Any) -> bool:
     """Whether `value` contains NaN, infinity or a lone surrogate."""
     if isinstance(value, float):
         return not math.isfinite(value)
     if isinstance(value, str | Path):
         return any("\ud800" <= character <= "\udfff" for character in str(value))
     if isinstance(value, dict):
-        return any(map(has_reason_for_refusal, value.items()))
+        return any(map(is_unrepresentable, value.items()))
     if isinstance(value, list | tuple | set | frozenset):
-        return any(map(has_reason_for_refusal, value))
+        return any(map(is_unrepresentable, value))
     if dataclasses.is_dataclass(value) or isinstance(value, pydantic.BaseModel):
-        return has_reason_for_refusal(vars(value))
+        return is_unrepresentable(vars(value))
     return False
 
 
@@ -206,7 +206,7 @@ TEXTS = st.text(max_size=5) | st.sampled_from(["null", "1", 'a1":', "\udcff", "\
 INTEGERS = st.integers() | st.integers(-(10**40), 10**40)
 PATHS = TEXTS.map(Path)
 ZONES = st.none() | st.integers(-1439, 1439).map(lambda minutes: timezone(timedelta(minutes=minutes)))
-PLAIN = st.recursive(
+JSON_VALUES = st.recursive(
     st.none() | st.booleans() | INTEGERS | st.floats() | TEXTS,
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(TEXTS, inner, max_size=3),
     max_leaves=6,
@@ -224,13 +224,13 @@ KEYS: list[tuple[Any, st.SearchStrategy[Any]]] = [
     (int, INTEGERS),
     (uuid.UUID, st.uuids()),
     (date, st.dates()),
-    (Colour, st.sampled_from(Colour)),
+    (Color, st.sampled_from(Color)),
     (Path, PATHS),
 ]
 HINTS: list[tuple[Any, st.SearchStrategy[Any]]] = [
     *KEYS,
-    (Any, PLAIN),
-    (object, PLAIN),
+    (Any, JSON_VALUES),
+    (object, JSON_VALUES),
     (bool, st.booleans()),
     (float, st.floats()),
     (int | float | str, INTEGERS | st.floats() | TEXTS),
@@ -244,7 +244,7 @@ HINTS: list[tuple[Any, st.SearchStrategy[Any]]] = [
     (Access, st.integers(0, 3).map(Access)),
     (Name, TEXTS.map(Name)),
     (Count, INTEGERS.map(Count)),
-    (Metres, st.floats().map(Metres)),
+    (Meters, st.floats().map(Meters)),
     (Job, JOBS),
     (Job | int, JOBS | INTEGERS),
     (Size, st.fixed_dictionaries({}, optional={"width": INTEGERS})),
@@ -274,23 +274,23 @@ def hints_and_values(draw: st.DrawFn) -> tuple[Any, Any]:
 @given(hints_and_values())
 @example((float | None, math.inf))
 @example((float, -0.0))
-def test_every_parameter_reaches_a_handler_unchanged_or_is_refused(case: tuple[Any, Any]) -> None:
+def test_parameter_round_trips_or_is_rejected(case: tuple[Any, Any]) -> None:
     hint, value = case
-    if has_reason_for_refusal(value):
+    if is_unrepresentable(value):
         with pytest.raises(ValueError, match=r"JSON has no such number|is not valid Unicode"):
-            received(hint, value)
+            round_trip_param(hint, value)
     else:
-        assert exact(received(hint, value)) == exact(value)
+        assert strict_key(round_trip_param(hint, value)) == strict_key(value)
 
 
-@given(PLAIN)
+@given(JSON_VALUES)
 @example({"loss": math.inf})
-def test_every_result_reaches_the_client_unchanged_or_is_refused(value: Any) -> None:
-    if has_reason_for_refusal(value):
+def test_result_round_trips_or_is_rejected(value: Any) -> None:
+    if is_unrepresentable(value):
         with pytest.raises(ValueError, match=r"JSON has no such number|is not valid Unicode"):
-            returned(value)
+            round_trip_result(value)
     else:
-        assert exact(returned(value)) == exact(value)
+        assert strict_key(round_trip_result(value)) == strict_key(value)
 
 
 # -- The table in docs/how-to/python-tasks.md
@@ -317,10 +317,10 @@ class Timestamp(datetime):
 @pytest.mark.parametrize(
     ("value", "form"),
     [
-        ([Name("a"), Count(1), Metres(2)], ["a", 1, 2.0]),
+        ([Name("a"), Count(1), Meters(2)], ["a", 1, 2.0]),
         ([(1, 2), {3}, collections.deque([4]), range(2), {"a": 5}.values()], [[1, 2], [3], [4], [0, 1], [5]]),
         (MappingProxyType({"a": 1}), {"a": 1}),
-        ({1: 0, 1.5: 0, np.int64(2): 0, Path("a"): 0, Colour.RED: 0}, {"1": 0, "1.5": 0, "2": 0, "a": 0, "red": 0}),
+        ({1: 0, 1.5: 0, np.int64(2): 0, Path("a"): 0, Color.RED: 0}, {"1": 0, "1.5": 0, "2": 0, "a": 0, "red": 0}),
         ([Path("/a"), Decimal("1.50"), Fraction(1, 3), b"ab"], ["/a", "1.50", "1/3", "YWI="]),
         (
             [datetime(2026, 1, 2), Timestamp(2026, 1, 2, tzinfo=UTC)],
@@ -335,8 +335,8 @@ class Timestamp(datetime):
         ([np.eye(2, dtype=int), np.array(3), np.array(["a"]), Tensor()], [[[1, 0], [0, 1]], 3, ["a"], 0.5]),
     ],
 )
-def test_json_forms(value: Any, form: Any) -> None:
-    assert exact(returned(value)) == exact(form)
+def test_values_convert_to_documented_json_forms(value: Any, form: Any) -> None:
+    assert strict_key(round_trip_result(value)) == strict_key(form)
 
 
 @pytest.mark.parametrize(
@@ -349,7 +349,7 @@ def test_json_forms(value: Any, form: Any) -> None:
         ({1: "a", "1": "b"}, "two keys of one dict are both '1' in JSON"),
         ([{Path("a"): 1, "a": 2}], "both 'a' in JSON"),
         (Order(amount=Decimal(1), note={1: "a", "1": "b"}), "both '1' in JSON"),
-        ({Colour.RED: 1, "red": 2}, "both 'red' in JSON"),
+        ({Color.RED: 1, "red": 2}, "both 'red' in JSON"),
         ({date(2026, 1, 2): 1, "2026-01-02": 2}, "both '2026-01-02' in JSON"),
         (np.zeros(1, dtype=[("at", "datetime64[ns]")]), r"datetime64\[ns\] has no JSON form"),
         (np.zeros(1, dtype=[("a", [("b", "timedelta64[ns]", 2)])])[0], r"timedelta64\[ns\] has no JSON form"),
@@ -361,9 +361,9 @@ def test_json_forms(value: Any, form: Any) -> None:
         (Login(password=pydantic.SecretStr("x")), "Login.password is a secret"),
     ],
 )
-def test_values_that_are_refused(value: Any, message: str) -> None:
+def test_values_without_json_form_are_rejected(value: Any, message: str) -> None:
     with pytest.raises((TypeError, ValueError), match=message):
-        returned(value)
+        round_trip_result(value)
 
 
 # -- Hints -------------------------------------------------------------------------------------------------------------
@@ -393,8 +393,8 @@ def test_values_that_are_refused(value: Any, message: str) -> None:
         (Order | Login, {"password": "x"}, Login(password=pydantic.SecretStr("x"))),
     ],
 )
-def test_the_hint_decides_the_type(hint: Any, sent: Any, argument: Any) -> None:
-    assert exact(received(hint, sent)) == exact(argument)
+def test_argument_is_converted_to_hinted_type(hint: Any, sent: Any, argument: Any) -> None:
+    assert strict_key(round_trip_param(hint, sent)) == strict_key(argument)
 
 
 @pytest.mark.parametrize(
@@ -422,7 +422,7 @@ def test_the_hint_decides_the_type(hint: Any, sent: Any, argument: Any) -> None:
         (pydantic.PositiveInt, 0, "params.value: input should be greater than 0"),
     ],
 )
-def test_params_that_do_not_fit_their_hint(hint: Any, sent: Any, message: str) -> None:
+def test_params_that_violate_hint_are_rejected(hint: Any, sent: Any, message: str) -> None:
     with pytest.raises(InvalidParams) as caught:
         parameters_with(hint).bind(json.dumps({"value": sent}).encode())
     assert str(caught.value) == message
@@ -443,12 +443,12 @@ def test_params_that_do_not_fit_their_hint(hint: Any, sent: Any, message: str) -
     ],
     ids=str,
 )
-def test_hints_that_cannot_be_used(hint: Any) -> None:
+def test_unsupported_hints_are_rejected(hint: Any) -> None:
     with pytest.raises(UnusableHint, match=r"^`value: .*` cannot be used: .*or `Any` to get the plain JSON value$"):
         parameters_with(hint)
 
 
-def test_the_hint_of_further_keywords_is_used() -> None:
+def test_var_keyword_hint_is_applied() -> None:
     def handler(order: Order | None = None, **amounts: Decimal) -> None: ...
 
     parameters = Parameters(handler, takes_params=False)
@@ -457,7 +457,7 @@ def test_the_hint_of_further_keywords_is_used() -> None:
         parameters.bind(b'{"net": []}')
 
 
-def test_unpacked_keywords_are_parameters() -> None:
+def test_unpacked_typed_dict_keys_become_parameters() -> None:
     def handler(count: int = 1, **options: Unpack[Options]) -> None: ...
 
     parameters = Parameters(handler, takes_params=False)
@@ -471,28 +471,28 @@ def test_unpacked_keywords_are_parameters() -> None:
         parameters.bind(b'{"source": "a", "depth": 2}')
 
 
-def test_constraints_of_pydantic_in_an_attrs_class_are_refused() -> None:
+def test_pydantic_constraints_in_attrs_class_are_rejected() -> None:
     with pytest.raises(UnusableHint, match=r"pydantic, which cannot read .*Box; make it a dataclass"):
         parameters_with(list[Box])
 
 
-def test_a_field_of_pydantic_is_refused_as_a_default() -> None:
+def test_pydantic_field_as_default_is_rejected() -> None:
     def handler(count: int = pydantic.Field(default=3)) -> None: ...
 
     with pytest.raises(UnusableHint, match=r"`count: Annotated\[int, Field\(...\)\] = default`"):
         Parameters(handler, takes_params=False)
 
 
-def test_the_further_fields_of_a_subclass_of_a_model_are_refused() -> None:
+def test_extra_fields_of_model_subclass_are_rejected() -> None:
     with pytest.raises(InvalidParams, match=r"^params\.value\.reason: extra inputs are not permitted"):
-        received(Order, UrgentOrder(amount=Decimal(1), reason="late"))
+        round_trip_param(Order, UrgentOrder(amount=Decimal(1), reason="late"))
 
 
-def test_a_model_that_allows_further_fields_gets_them() -> None:
-    assert received(Parcel, {"labels": {"colour": "red"}}).labels.colour == "red"
+def test_model_with_extra_allow_keeps_extra_fields() -> None:
+    assert round_trip_param(Parcel, {"labels": {"colour": "red"}}).labels.colour == "red"
 
 
-def test_neither_pydantic_nor_numpy_is_imported_for_a_handler() -> None:
+def test_handlers_do_not_import_pydantic_or_numpy() -> None:
     program = (
         "import sys, pathlib, taskd.client.handler.hints, taskd.util.formats.json_form\n"
         "def handler(path: pathlib.Path): ...\n"
@@ -503,7 +503,7 @@ def test_neither_pydantic_nor_numpy_is_imported_for_a_handler() -> None:
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
-def test_a_deeply_nested_group_is_the_error_of_its_call() -> None:
+def test_deeply_nested_exception_group_is_reported() -> None:
     error: Exception = ValueError()
     for _ in range(1500):
         error = ExceptionGroup("group", [error])

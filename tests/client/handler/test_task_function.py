@@ -32,7 +32,7 @@ async def remind(order: int) -> str:
     return current().task_id
 
 
-def test_arguments_get_their_names_and_declared_options_travel_with_the_task() -> None:
+def test_submit_binds_arguments_and_sends_declared_options() -> None:
     with recorded_tasks() as tasks:
         bill.with_options(delay=60, retries=9).submit(7, date(2027, 1, 2), after="lunch")
     (recorded,) = tasks.submitted
@@ -41,7 +41,7 @@ def test_arguments_get_their_names_and_declared_options_travel_with_the_task() -
     assert recorded.options == {"retries": 9, "queue": "mail", "backoff": backoff, "delay": 60}
 
 
-async def test_the_recorder_runs_tasks_and_those_that_they_submit() -> None:
+async def test_recorder_runs_tasks_and_their_subtasks() -> None:
     with recorded_tasks() as tasks:
         handle = await bill.asubmit(7, date(2027, 1, 2), 2)
         assert tasks.run() == [[7, 2027, ""], tasks.submitted[1].id]
@@ -51,18 +51,18 @@ async def test_the_recorder_runs_tasks_and_those_that_they_submit() -> None:
             tasks.run()
 
 
-def test_the_recorder_rejects_what_the_daemon_would_reject() -> None:
-    wrong: Any = remind
+def test_recorder_rejects_invalid_submissions() -> None:
+    untyped: Any = remind
     with recorded_tasks():
         with pytest.raises(TypeError, match="remind: too many positional arguments"):
-            wrong.submit(1, 2)
+            untyped.submit(1, 2)
         with pytest.raises(TypeError, match="no such option: countdown"):
-            wrong.with_options(countdown=1).submit(1)
+            untyped.with_options(countdown=1).submit(1)
         with pytest.raises(ApiError, match="order"):
-            wrong.submit("seven")
+            untyped.submit("seven")
 
 
-def test_a_declared_function_is_still_a_function() -> None:
+def test_declared_function_is_callable_and_picklable() -> None:
     assert pickle.loads(pickle.dumps(bill))(1, date(2027, 1, 2)) == [1, 2027, ""]
 
 
@@ -77,12 +77,12 @@ def test_a_declared_function_is_still_a_function() -> None:
         ({"queue": ""}, "not a valid queue name"),
     ],
 )
-def test_wrong_options_are_refused(options: Any, advice: str) -> None:
+def test_invalid_options_are_rejected(options: Any, advice: str) -> None:
     with pytest.raises(HandlerError, match=advice):
         task("wrong", **options)(lambda: None)
 
 
-def test_wrong_hooks_and_waits_are_refused() -> None:
+def test_invalid_hook_and_retry_delay_are_rejected() -> None:
     with pytest.raises(HandlerError, match="one `yield`"):
         around_calls(lambda call: iter([None]))
     with pytest.raises(ValueError, match="duration"):
@@ -90,12 +90,12 @@ def test_wrong_hooks_and_waits_are_refused() -> None:
 
 
 @pytest.mark.parametrize("text", ["10/s", "10/m", "7/h", "1/d"])
-def test_rates_are_shown_as_they_were_written(text: str) -> None:
+def test_rate_format_round_trips(text: str) -> None:
     assert format_rate(parse_rate_per_s(text)) == text
 
 
 @pytest.mark.slow
-def test_mypy_checks_the_arguments_of_submit(tmp_path: Path) -> None:
+def test_mypy_checks_submit_arguments(tmp_path: Path) -> None:
     (tmp_path / "app.py").write_text(
         "from taskd import task\n"
         "@task(retries=1)\n"
@@ -105,6 +105,6 @@ def test_mypy_checks_the_arguments_of_submit(tmp_path: Path) -> None:
         "mail.with_options(delay=5).submit()\n"
         "mail.with_options(countdown=5)\n"
     )
-    words = [sys.executable, "-m", "mypy", "--follow-imports=silent", str(tmp_path / "app.py")]
-    found = subprocess.run(words, cwd=Path(__file__).parents[3], capture_output=True, text=True, check=False).stdout
-    assert {line.split(":")[1] for line in found.splitlines() if ": error:" in line} == {"5", "6", "7"}, found
+    command = [sys.executable, "-m", "mypy", "--follow-imports=silent", str(tmp_path / "app.py")]
+    output = subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True, check=False).stdout
+    assert {line.split(":")[1] for line in output.splitlines() if ": error:" in line} == {"5", "6", "7"}, output

@@ -49,9 +49,9 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         "TASKD_WORKER_HANDLER_PATH": str(directory),
         "TASKD_WORKER_SECRETS_DIR": str(directory / "secrets"),
     }
-    with cluster(directory, env=settings) as made:
+    with cluster(directory, env=settings) as running:
         write_commands(str(directory / "slurm"))
-        yield made
+        yield running
 
 
 @pytest.fixture

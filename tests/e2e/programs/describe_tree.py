@@ -7,9 +7,9 @@ import stat
 import sys
 
 
-def describe(top):
+def describe(root):
     found = {}
-    for parent, directories, files in os.walk(top):
+    for parent, directories, files in os.walk(root):
         for path in (os.path.join(parent, name) for name in (*directories, *files)):
             status = os.lstat(path)
             content = ""
@@ -18,7 +18,7 @@ def describe(top):
             elif stat.S_ISREG(status.st_mode):
                 with open(path, "rb") as file:
                     content = hashlib.sha256(file.read()).hexdigest()
-            found[os.path.relpath(path, top)] = [stat.filemode(status.st_mode), status.st_mtime_ns, content]
+            found[os.path.relpath(path, root)] = [stat.filemode(status.st_mode), status.st_mtime_ns, content]
     return found
 
 

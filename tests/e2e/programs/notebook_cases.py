@@ -72,12 +72,12 @@ def calls_see_variables_as_they_were_at_submit(executor):
 
 @case
 def a_change_is_noticed_wherever_it_is(executor):
-    def look():
+    def read_all():
         return Settings.lambda_, Settings.Inner.rate, scaled(), sum([1, 2])
 
     for change in ("Settings.lambda_ = 2", "Settings.Inner.rate = 2", "factors[0] = 2", "sum = len", "del sum"):
         exec(change, globals())
-        assert executor.submit(look).result() == look(), change
+        assert executor.submit(read_all).result() == read_all(), change
 
 
 @case
@@ -86,7 +86,7 @@ def a_large_variable_can_be_changed_between_calls(executor):
         large[0] = number
         assert executor.submit(lambda: large[0]).result() == number
         large[1] = number
-        assert list(executor.map(lambda place: large[place], [1])) == [number]
+        assert list(executor.map(lambda index: large[index], [1])) == [number]
 
 
 @case
@@ -97,7 +97,7 @@ def a_change_is_noticed_at_the_moment_when_a_map_has_ended(_):
 
     threading.setprofile(let_the_main_thread_go_first)
     with Executor(1, python=sys.executable) as executor:
-        assert list(executor.map(lambda place: large[place], [2])) == [0]
+        assert list(executor.map(lambda index: large[index], [2])) == [0]
         large[2] = 7
         assert executor.submit(lambda: large[2]).result() == 7
     threading.setprofile(None)

@@ -336,8 +336,8 @@ def initialize(size):
     initializations += 1
 
 
-def look_up(place):
-    return table[place], initializations
+def look_up(index):
+    return table[index], initializations
 
 
 def read_cache():

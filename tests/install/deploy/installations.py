@@ -12,8 +12,8 @@ import shutil
 import sys
 
 from taskd.version import VERSION
-from tests.install.deploy.lab import Lab, at_login
-from tests.support.package import PROGRAM, raise_version, ran
+from tests.install.deploy.lab import Lab, run_in_login_shell
+from tests.support.package import PROGRAM, patch_version, run_on_host
 
 BOTH = "scheduler,worker"
 ROLE_CHOICES = (BOTH, BOTH, "scheduler", "worker")
@@ -40,7 +40,7 @@ grep -lsz -e '^--rol[e]$' /proc/[0-9]*/cmdline
 """
 
 
-class Installations:
+class InstallationModel:
     """The installation steps, and a model of the resulting state of lab1."""
 
     def __init__(self, lab: Lab) -> None:
@@ -54,7 +54,7 @@ class Installations:
         self._has_kept_data = False  # Whether an uninstall kept the key and the tasks of this kind of service.
         lab[1].run("useradd --create-home --shell /bin/bash bert")
 
-    def take_random_step(self, chance: random.Random) -> None:
+    def take_random_step(self, rng: random.Random) -> None:
         """Take a random step that is possible in the current state."""
         possible = ["install"]
         if self._roles:
@@ -63,19 +63,19 @@ class Installations:
             possible += ["node add"]
         if "package" in self._source_versions and not (self._roles and self._source == "package"):
             possible += ["remove package"]
-        match chance.choice(possible):
+        match rng.choice(possible):
             case "install":
-                wants_system = chance.random() < 0.5
+                wants_system = rng.random() < 0.5
                 is_system = self._is_system or (wants_system and not self._has_kept_data)
-                self.install(chance.choice(list(SOURCES)), chance.choice(ROLE_CHOICES), is_system=is_system)
+                self.install(rng.choice(list(SOURCES)), rng.choice(ROLE_CHOICES), is_system=is_system)
             case "again":
-                self.install_again()
+                self.reinstall()
             case "remove role":
-                self.remove_role(chance.choice(sorted(self._roles)))
+                self.remove_role(rng.choice(sorted(self._roles)))
             case "upgrade":
                 self.upgrade()
             case "uninstall":
-                self.uninstall(is_purge=chance.random() < 0.5)
+                self.uninstall(is_purge=rng.random() < 0.5)
             case "node add":
                 self.add_node()
             case "remove package":
@@ -83,28 +83,28 @@ class Installations:
 
     def install(self, source: str, roles: str, *, is_system: bool) -> None:
         line = f"{'sudo ' if is_system else ''}{self._provide(source)} install --now"
-        said = self._type(f"{line} --role {roles} || echo refused")
-        if said.endswith("refused"):  # A service can only take over all roles of an earlier one together.
-            assert f"use --role {BOTH}" in said
+        output = self._run_as_anna(f"{line} --role {roles} || echo refused")
+        if output.endswith("refused"):  # A service can only take over all roles of an earlier one together.
+            assert f"use --role {BOTH}" in output
             roles = BOTH
-            said = self._type(f"{line} --role {roles}")
+            output = self._run_as_anna(f"{line} --role {roles}")
         for other in self._roles - set(roles.split(",")):
-            assert f"the role {other} stays enabled" in said
+            assert f"the role {other} stays enabled" in output
         if is_system:
             self._lab[1].run("gpasswd -a bert taskd")
         self._roles |= set(roles.split(","))
         self._source = source
         self._is_system = is_system
         self._has_kept_data = False
-        self._check_last_line(said)
+        self._check_last_line(output)
         self._check()
 
-    def install_again(self) -> None:
+    def reinstall(self) -> None:
         """Reinstall with the original taskd and with the installed command, and assert that nothing changes."""
         before = self._lab[1].run(_SNAPSHOT, check=False)
         for taskd in (SOURCES[self._source][0], self._installed_command()):
-            said = self._type(f"{self._sudo}{taskd} install --now --role {','.join(sorted(self._roles))}")
-            self._check_last_line(said)
+            output = self._run_as_anna(f"{self._sudo}{taskd} install --now --role {','.join(sorted(self._roles))}")
+            self._check_last_line(output)
             assert self._lab[1].run(_SNAPSHOT, check=False) == before
         self._check()
 
@@ -112,13 +112,13 @@ class Installations:
         if self._roles == {role}:
             self.uninstall(is_purge=False)
             return
-        said = self._type(f"{self._sudo}{self._installed_command()} uninstall --role {role}")
-        assert f"tasks need a {role} on another machine" in said
+        output = self._run_as_anna(f"{self._sudo}{self._installed_command()} uninstall --role {role}")
+        assert f"tasks need a {role} on another machine" in output
         self._roles.remove(role)
         self._check()
 
     def add_node(self) -> None:
-        assert "lab2 ready" in self._type(f"{SOURCES[self._source][0]} node add lab2")
+        assert "lab2 ready" in self._run_as_anna(f"{SOURCES[self._source][0]} node add lab2")
         self._has_lab2 = True
         self._check()
 
@@ -128,10 +128,10 @@ class Installations:
         taskd = self._provide(self._source)
         has_leader = "scheduler" in self._roles
         if self._source in RUN_IN_PLACE or not has_leader:
-            said = self._type(f"{self._sudo}{taskd} install --now --role {','.join(sorted(self._roles))}")
-            self._check_last_line(said)
+            output = self._run_as_anna(f"{self._sudo}{taskd} install --now --role {','.join(sorted(self._roles))}")
+            self._check_last_line(output)
         if has_leader:
-            self._type(f"{taskd} node upgrade")
+            self._run_as_anna(f"{taskd} node upgrade")
         self._check()
 
     def uninstall(self, *, is_purge: bool) -> None:
@@ -139,8 +139,8 @@ class Installations:
             self._lab.anna(f"sudo taskd uninstall --role {BOTH} --purge", number=2)
             self._lab.anna("rm .config/taskd/machines.json")
         purge = " --purge" if is_purge else ""
-        said = self._type(f"{self._sudo}{self._installed_command()} uninstall --role {BOTH}{purge}")
-        assert "lab1 no longer runs taskd as a service" in said
+        output = self._run_as_anna(f"{self._sudo}{self._installed_command()} uninstall --role {BOTH}{purge}")
+        assert "lab1 no longer runs taskd as a service" in output
         self._lab[1].until("! grep -lsz '[t]askd' /proc/[0-9]*/cmdline | grep .")
         self._lab[1].fails("test -L /usr/local/bin/taskd || test -e /usr/local/lib/taskd")
         self._roles.clear()
@@ -152,11 +152,11 @@ class Installations:
     def remove_unused_package(self) -> None:
         """Remove the Debian package. Even a purge must not affect a service that runs another installation."""
         if self._roles and self._is_system:
-            assert "sudo taskd install" in self._type("sudo dpkg --purge taskd-cluster")
+            assert "sudo taskd install" in self._run_as_anna("sudo dpkg --purge taskd-cluster")
             self._check()
-            self._type(f"sudo taskd install --now --role {','.join(sorted(self._roles))}")
+            self._run_as_anna(f"sudo taskd install --now --role {','.join(sorted(self._roles))}")
         else:
-            self._type("sudo dpkg --remove taskd-cluster")
+            self._run_as_anna("sudo dpkg --remove taskd-cluster")
         del self._source_versions["package"]
         if self._roles:
             self._check()
@@ -174,23 +174,23 @@ class Installations:
             return "taskd"  # with the PATH of sudo
         return "/usr/bin/taskd" if self._source == "package" else "~/.local/share/taskd/programs/current"
 
-    def _check_last_line(self, said: str) -> None:
+    def _check_last_line(self, output: str) -> None:
         expected = "ready: lab1 " if self._can_run_tasks else "installed, but .*Next: .*taskd "
-        assert re.match(expected, said.splitlines()[-1]), said
+        assert re.match(expected, output.splitlines()[-1]), output
 
     def _check(self) -> None:
         lab = self._lab
         user = "bert" if self._is_system else "anna"
         if self._is_system:
-            assert at_login(lab, user, "taskd --version").split()[-1] == self._version
+            assert run_in_login_shell(lab, user, "taskd --version").split()[-1] == self._version
         if not self._can_run_tasks:
             return
-        at_login(lab, user, "timeout 60 taskd run -- true")
+        run_in_login_shell(lab, user, "timeout 60 taskd run -- true")
         if "worker" in self._roles:
-            at_login(lab, user, "timeout 60 taskd run --constraint node=lab1 --send .profile -- cat .profile")
+            run_in_login_shell(lab, user, "timeout 60 taskd run --constraint node=lab1 --send .profile -- cat .profile")
         if self._has_lab2:
             lab.anna("timeout 60 taskd run --constraint node=lab2 -- true", number=2)
-        for line in at_login(lab, user, "taskd node list --json").splitlines():
+        for line in run_in_login_shell(lab, user, "taskd node list --json").splitlines():
             if '"name": "lab1"' in line and '"state": "up"' in line:
                 assert f'"version": "{self._version}"' in line
 
@@ -200,30 +200,30 @@ class Installations:
         if self._source_versions.get(source) == self._version:
             return path
         if source in ("executable", "package"):
-            folder = self._lab.shared / "folder"
-            shutil.rmtree(folder, ignore_errors=True)
-            shutil.copytree(PROGRAM, folder, symlinks=True)
-            raise_version(folder / "taskd", self._version)
+            bundle_dir = self._lab.shared / "folder"
+            shutil.rmtree(bundle_dir, ignore_errors=True)
+            shutil.copytree(PROGRAM, bundle_dir, symlinks=True)
+            patch_version(bundle_dir / "taskd", self._version)
             if source == "package":
-                ran(
+                run_on_host(
                     sys.executable,
                     "packaging/deb.py",
                     "--program",
-                    folder,
+                    bundle_dir,
                     "--output",
-                    folder.parent,
+                    bundle_dir.parent,
                     "--compression=none",
                 )
         else:
             self._lab.anna("sudo rm -rf taskd && cp -r /mnt/taskd .")
             self._lab.anna(f"""sed -i 's/^VERSION = .*/VERSION = "{self._version}"/' taskd/taskd/version.py""")
-        self._type(line)
+        self._run_as_anna(line)
         self._source_versions[source] = self._version
         return path
 
-    def _type(self, line: str) -> str:
+    def _run_as_anna(self, line: str) -> str:
         """Run a command in anna's login shell and return its output. pytest shows the transcript if a step fails."""
         print(f"$ {line}", flush=True)
-        said = at_login(self._lab, "anna", line)
-        print(said, flush=True)
-        return said
+        output = run_in_login_shell(self._lab, "anna", line)
+        print(output, flush=True)
+        return output

@@ -19,10 +19,10 @@ from taskd.install.deploy.program import Program
 from tests.support.lan import Lan, lan
 from tests.support.machine import Machine, debian_root
 from tests.support.package import PROGRAM
-from tests.support.package_index import fill
+from tests.support.package_index import write_files
 
 PACKAGES = "systemd,systemd-sysv,dbus,python3,openssh-server,sudo,libpam-systemd,polkitd,curl"
-COUNT = 5
+MACHINE_COUNT = 5
 IN_OTHER_SUBNET = (4, 5)
 WITHOUT_SUDO = (5,)
 TOOLS = "/home/anna/tools"
@@ -47,7 +47,7 @@ class Lab:
 
     def boot(self, number: int) -> None:
         root = self.directory / f"lab{number}/root"
-        machine = Machine(root, self.shared, f"lab{number}", self.network.host(number), keeps_changes=True)
+        machine = Machine(root, self.shared, f"lab{number}", self.network.host(number), is_persistent=True)
         self._machines[number] = machine
         machine.until("systemctl is-active ssh")
 
@@ -72,9 +72,9 @@ class Lab:
         """Install a new taskd for anna on lab1. `edit` is a shell command that modifies its package."""
         (self.shared / "taskd.tar.gz").write_bytes(self.program.archive())
         (self.shared / "unpack.sh").write_text(self.program.unpack_script(f"{TOOLS}/{name}", "/usr/bin/python3"))
-        copy = f"{TOOLS}/{name}/{self.program.name}"
-        self.anna(f"sh /mnt/unpack.sh < /mnt/taskd.tar.gz && cd {copy}/lib/*/site-packages/taskd && {edit}")
-        self.anna(f"mkdir -p .local/bin && ln -sf {copy}/taskd .local/bin/taskd")
+        installation = f"{TOOLS}/{name}/{self.program.name}"
+        self.anna(f"sh /mnt/unpack.sh < /mnt/taskd.tar.gz && cd {installation}/lib/*/site-packages/taskd && {edit}")
+        self.anna(f"mkdir -p .local/bin && ln -sf {installation}/taskd .local/bin/taskd")
 
 
 def as_anna(line: str) -> str:
@@ -83,7 +83,7 @@ def as_anna(line: str) -> str:
     return f"cd /home/anna && {as_user} env {environment} sh -c {shlex.quote(line)} 2>&1"
 
 
-def at_login(lab: Lab, user: str, *lines: str) -> str:
+def run_in_login_shell(lab: Lab, user: str, *lines: str) -> str:
     """Run commands in a new login shell on lab1 and return their output. Each must succeed."""
     script = "\n".join(["set -e", "export XDG_RUNTIME_DIR=/run/user/$(id -u)", *lines])
     return lab[1].run(f"runuser --login {user} --command {shlex.quote(script)} 2>&1")
@@ -94,7 +94,7 @@ def share_checkout(lab: Lab) -> None:
     root = Path(__file__).parents[3]
     names = subprocess.check_output(["git", "ls-files", "-co", "--exclude-standard"], cwd=root, text=True)
     files = filter(Path.is_file, (root / name for name in names.splitlines()))
-    fill(lab.shared / "taskd", {str(file.relative_to(root)): file.read_bytes() for file in files})
+    write_files(lab.shared / "taskd", {str(file.relative_to(root)): file.read_bytes() for file in files})
 
 
 def wait_until_up(lab: Lab, nodes: int) -> None:
@@ -110,7 +110,7 @@ def start_long_commands(lab: Lab, names: list[str]) -> list[str]:
     return ids
 
 
-def end_long_commands(lab: Lab, numbers: list[int], ids: list[str]) -> None:
+def finish_long_commands(lab: Lab, numbers: list[int], ids: list[str]) -> None:
     for number in numbers:
         lab[number].run("touch /var/lib/released")
     lab.anna(f"taskd wait --timeout 1m {' '.join(ids)}")
@@ -125,12 +125,12 @@ def booted_lab(roots: Sequence[Path], directory: Path) -> Iterator[Lab]:
     """Boot one machine per root file system in `roots` (usually MACHINE_COUNT of them), none with taskd installed."""
     with ExitStack() as stack:
         network = stack.enter_context(lan(len(roots)))
-        if len(roots) == COUNT:
+        if len(roots) == MACHINE_COUNT:
             network.route(IN_OTHER_SUBNET)
         lab = Lab(directory, network)
         lab.shared.mkdir()
         for number, base in enumerate(roots, 1):
-            stack.enter_context(_own_root(base, directory / f"lab{number}"))
+            stack.enter_context(_overlay_root(base, directory / f"lab{number}"))
         stack.callback(lab.kill_all)
         for number in range(1, len(roots) + 1):
             _configure(directory / f"lab{number}/root", number)
@@ -152,14 +152,14 @@ def lab_with_executable(directory: Path) -> Iterator[Lab]:
     base = debian_root(PACKAGES)
     if isinstance(base, str):
         pytest.skip(base)
-    with booted_lab([base] * 2, directory) as made:
-        shutil.copytree(PROGRAM, made.shared / "folder", symlinks=True)
-        yield made
-    shutil.rmtree(made.shared)
+    with booted_lab([base] * 2, directory) as lab:
+        shutil.copytree(PROGRAM, lab.shared / "folder", symlinks=True)
+        yield lab
+    shutil.rmtree(lab.shared)
 
 
 @contextmanager
-def _own_root(base: Path, directory: Path) -> Iterator[None]:
+def _overlay_root(base: Path, directory: Path) -> Iterator[None]:
     for name in ("root", "upper", "work"):
         (directory / name).mkdir(parents=True)
     options = f"lowerdir={base},upperdir={directory}/upper,workdir={directory}/work"

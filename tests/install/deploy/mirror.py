@@ -19,15 +19,15 @@ from tests.support.pins import PIP_PINS
 RELEASES = "https://github.com/astral-sh/python-build-standalone/releases/download"
 
 
-def fill_mirror(directory: Path, processor: str, seen_as: Path) -> dict[str, str]:
+def fill_mirror(directory: Path, architecture: str, seen_as: Path) -> dict[str, str]:
     """Populate the mirror and return the environment variables that point uv at it, where it is mounted at
     `seen_as`.
     """
-    download_wheels(directory / "wheels", processor)
+    download_wheels(directory / "wheels", architecture)
     with tarfile.open(directory / "python.tar.gz", "w:gz", compresslevel=1) as archive:
-        archive.add(conda_python(PYTHON_VERSION, processor), "python", filter=_as_in_uvs_download)
+        archive.add(conda_python(PYTHON_VERSION, architecture), "python", filter=_filter_like_uv_download)
     major, minor = map(int, PYTHON_VERSION.split("."))
-    download = {"name": "cpython", "arch": {"family": processor, "variant": None}, "os": "linux", "libc": "gnu"}
+    download = {"name": "cpython", "arch": {"family": architecture, "variant": None}, "os": "linux", "libc": "gnu"}
     download |= {"major": major, "minor": minor, "patch": 0, "url": f"{RELEASES}/python.tar.gz"}
     (directory / "downloads.json").write_text(json.dumps({"stand-in": download}))
     (directory / "uv.toml").write_text(f"no-index = true\nfind-links = ['{seen_as}/wheels']\n")
@@ -38,15 +38,15 @@ def fill_mirror(directory: Path, processor: str, seen_as: Path) -> dict[str, str
     }
 
 
-def download_wheels(directory: Path, processor: str, *others: str) -> None:
+def download_wheels(directory: Path, architecture: str, *others: str) -> None:
     """Download the wheels needed to build and run taskd, and those of `others`."""
     tags = ["manylinux_2_28", "manylinux_2_27", "manylinux_2_26", "manylinux_2_24", "manylinux2014", "manylinux1"]
-    platforms = [f"--platform={tag}_{processor}" for tag in tags]
+    platforms = [f"--platform={tag}_{architecture}" for tag in tags]
     options = ["--quiet", "--quiet", "--only-binary=:all:", "--no-deps", f"--dest={directory}", *platforms]
     options += PIP_PINS
-    wanted = ["setuptools", *pinned_dependencies(), *others]
-    subprocess.run([sys.executable, "-m", "pip", "download", *options, *wanted], timeout=TIMEOUT_S, check=True)
+    requirements = ["setuptools", *pinned_dependencies(), *others]
+    subprocess.run([sys.executable, "-m", "pip", "download", *options, *requirements], timeout=TIMEOUT_S, check=True)
 
 
-def _as_in_uvs_download(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
+def _filter_like_uv_download(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
     return None if member.name.rpartition("/")[2] in ("__pycache__", "conda-meta", "share") else member

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeVar
 
-from tests.e2e.terminal import Step, Terminal, changed, is_like, steps_of
+from tests.e2e.terminal import Step, Terminal, screen_matches, steps_of, with_replacements
 from tests.install.deploy.lab import Lab, as_anna
 from tests.support.machine import COMMAND_TIMEOUT_S
 
@@ -23,7 +23,7 @@ Value = TypeVar("Value")
 
 
 @dataclass(frozen=True)
-class Story:
+class GuideScenario:
     """The setup that a guide assumes, and how to run and check it. Commands are matched by prefix.
 
     Attributes:
@@ -40,9 +40,9 @@ class Story:
     """
 
     files: Mapping[str, str] = field(default_factory=dict)
-    changes: Mapping[str, str] = field(default_factory=dict)
+    replacements: Mapping[str, str] = field(default_factory=dict)
     before: Mapping[str, str] = field(default_factory=dict)
-    answers: Mapping[str, tuple[str, str]] = field(default_factory=dict)
+    prompts: Mapping[str, tuple[str, str]] = field(default_factory=dict)
     running: Mapping[str, str] = field(default_factory=dict)
     failing: tuple[str, ...] = ()
     check: str = "true"
@@ -51,39 +51,39 @@ class Story:
     is_root: bool = False
 
     def steps(self, page: str) -> list[Step]:
-        steps = steps_of(changed((GUIDES / page).read_text(), self.changes), self.machine)
-        for start in (*self.before, *self.answers, *self.running, *self.failing):
-            assert any(step.command.startswith(start) for step in steps), f"{page} has no command {start}"
+        steps = steps_of(with_replacements((GUIDES / page).read_text(), self.replacements), self.machine)
+        for prefix in (*self.before, *self.prompts, *self.running, *self.failing):
+            assert any(step.command.startswith(prefix) for step in steps), f"{page} has no command {prefix}"
         return steps
 
 
 class Reader:
     """Runs a guide's commands in one terminal per machine, and opens another when a command keeps running."""
 
-    def __init__(self, lab: Lab, story: Story, directory: str) -> None:
+    def __init__(self, lab: Lab, scenario: GuideScenario, directory: str) -> None:
         self._lab = lab
-        self._story = story
+        self._scenario = scenario
         self._directory = directory
-        self._before = dict(story.before)
+        self._before = dict(scenario.before)
         self._free: dict[str, Terminal] = {}
         self._busy: list[Terminal] = []
         self._daemons: dict[str, Terminal] = {}
         self._key = ""
 
-    def follow(self, steps: list[Step]) -> None:
+    def run_steps(self, steps: list[Step]) -> None:
         try:
             for step in steps:
-                self._follow(step)
-            self._follow(Step(self._story.check, steps[-1].machine, None))
+                self._run_step(step)
+            self._run_step(Step(self._scenario.check, steps[-1].machine, None))
         finally:
             for terminal in self._busy:
                 terminal.type("\x03")
             for terminal in (*self._busy, *self._free.values()):
-                terminal.end(signal.SIGKILL)
+                terminal.stop(signal.SIGKILL)
 
-    def _follow(self, step: Step) -> None:
-        for start in [start for start in self._before if step.command.startswith(start)]:
-            self._lab.anna(f"cd {self._directory} && {self._before.pop(start)}")
+    def _run_step(self, step: Step) -> None:
+        for prefix in [prefix for prefix in self._before if step.command.startswith(prefix)]:
+            self._lab.anna(f"cd {self._directory} && {self._before.pop(prefix)}")
         starts_daemon = "taskd start" in step.command
         if starts_daemon and (earlier := self._daemons.pop(step.machine, None)):
             earlier.type("\x03")
@@ -91,27 +91,29 @@ class Reader:
         terminal = self._free.get(step.machine) or self._open(step.machine)
         terminal.clear()
         terminal.type(step.command)
-        answer = (": ", self._key) if step.command == "taskd key import" else _of(step, self._story.answers)
-        if answer is not None:
-            _wait_for(terminal, answer[0], step)
-            terminal.type(answer[1])
-        if (sign := _of(step, self._story.running)) is not None:
-            _wait_for(terminal, sign, step)
+        reply = (
+            (": ", self._key) if step.command == "taskd key import" else _lookup_by_prefix(step, self._scenario.prompts)
+        )
+        if reply is not None:
+            _wait_for(terminal, reply[0], step)
+            terminal.type(reply[1])
+        if (ready_text := _lookup_by_prefix(step, self._scenario.running)) is not None:
+            _wait_for(terminal, ready_text, step)
             self._busy.append(self._free.pop(step.machine))
             if starts_daemon:
                 self._daemons[step.machine] = terminal
             return
         screen, code = _wait_for_prompt(terminal)
         print(f"{step.machine}$ {step.command}\n{screen}")
-        assert (code != 0) == step.command.startswith(self._story.failing), f"`{step.command}` exited with {code}"
-        assert not step.shown or is_like(screen, step.shown), f"`{step.command}` printed:\n{screen}"
+        assert (code != 0) == step.command.startswith(self._scenario.failing), f"`{step.command}` exited with {code}"
+        assert not step.shown or screen_matches(screen, step.shown), f"`{step.command}` printed:\n{screen}"
         if key := _KEY.search(screen):
             self._key = key[0]
 
     def _open(self, machine: str) -> Terminal:
         prompt = """PROMPT_COMMAND='printf "\\n[exit code %s]\\n" $?; PS1='"""
         shell = f"cd {self._directory} && stty -echo && exec env USER=$(whoami) {prompt} bash --norc --noediting +h -i"
-        line = f"export HOME=/root; {shell}" if self._story.is_root else as_anna(shell)
+        line = f"export HOME=/root; {shell}" if self._scenario.is_root else as_anna(shell)
         inside = self._lab[int(machine.removeprefix("lab"))].inside(line)
         env = {"PATH": "/usr/local/bin:/usr/sbin:/usr/bin", "LANG": "C.UTF-8", "TERM": "xterm", "PAGER": "cat"}
         terminal = self._free[machine] = Terminal(f"exec setsid --ctty --wait {shlex.join(inside)}", Path(os.sep), env)
@@ -119,8 +121,8 @@ class Reader:
         return terminal
 
 
-def _of(step: Step, table: Mapping[str, Value]) -> Value | None:
-    return next((value for start, value in table.items() if step.command.startswith(start)), None)
+def _lookup_by_prefix(step: Step, table: Mapping[str, Value]) -> Value | None:
+    return next((value for prefix, value in table.items() if step.command.startswith(prefix)), None)
 
 
 def _wait_for(terminal: Terminal, text: str, step: Step) -> None:

@@ -13,19 +13,19 @@ from taskd.install.deploy.machine_facts import PYTHON
 from taskd.install.deploy.program import Program
 from taskd.version import VERSION
 from tests.install.deploy.mirror import fill_mirror
-from tests.support.conda import why_no_conda
+from tests.support.conda import conda_skip_reason
 
 QEMU = shutil.which("qemu-aarch64-static")
 LIBRARIES = "/usr/aarch64-linux-gnu"
 NEEDS = "needs x86_64 and: apt install qemu-user-static libc6-arm64-cross libstdc++6-arm64-cross"
 pytestmark = [
     pytest.mark.skipif(not (QEMU and os.path.isdir(LIBRARIES) and os.uname().machine == "x86_64"), reason=NEEDS),
-    pytest.mark.skipif(bool(why_no_conda()), reason=why_no_conda()),
+    pytest.mark.skipif(bool(conda_skip_reason()), reason=conda_skip_reason()),
     pytest.mark.timeout(900),
 ]
 
 
-def test_its_command_starts_and_its_compiled_packages_load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_arm64_bundle_starts_and_loads_compiled_packages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in fill_mirror(tmp_path, "aarch64", tmp_path).items():
         monkeypatch.setenv(name, value)
     bundle = tmp_path / "bundle"

@@ -19,24 +19,24 @@ from tests.e2e.terminal import steps_of
 from tests.install.deploy.lab import (
     PACKAGES,
     Lab,
-    at_login,
     booted_lab,
-    end_long_commands,
+    finish_long_commands,
+    run_in_login_shell,
     share_checkout,
     start_long_commands,
     wait_until_up,
 )
 from tests.install.deploy.mirror import fill_mirror
-from tests.support.conda import why_no_conda
-from tests.support.machine import debian_root, why_impossible
+from tests.support.conda import conda_skip_reason
+from tests.support.machine import boot_skip_reason, debian_root
 from tests.support.markdown import fences
-from tests.support.package_index import fill, wheel
+from tests.support.package_index import wheel, write_files
 
 ROOT = Path(__file__).parents[3]
 NAMES = [f"lab{number}" for number in range(1, 6)]
-WHY_NOT = why_impossible() or why_no_conda() or ("" if PYTHON_VERSION == "3.11" else "lab1 has Python 3.11")
+SKIP_REASON = boot_skip_reason() or conda_skip_reason() or ("" if PYTHON_VERSION == "3.11" else "lab1 has Python 3.11")
 pytestmark = [
-    pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT),
+    pytest.mark.skipif(bool(SKIP_REASON), reason=SKIP_REASON),
     pytest.mark.timeout(1800),
     pytest.mark.xdist_group("different_machines"),
 ]
@@ -44,46 +44,50 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    usual = debian_root(PACKAGES)
+    default_root = debian_root(PACKAGES)
     older = debian_root(PACKAGES.replace("polkitd", "policykit-1"), "bullseye")
-    roots = [usual, usual, debian_root(PACKAGES, "trixie"), usual, older]
-    if why := next((root for root in roots if isinstance(root, str)), ""):
-        pytest.skip(why)
-    with booted_lab(list(map(Path, roots)), tmp_path_factory.mktemp("lab")) as made:
-        made[4].run("rm -r /usr/bin/python3* /usr/lib/python3*")
-        (mirror := made.shared / "mirror").mkdir()
+    roots = [default_root, default_root, debian_root(PACKAGES, "trixie"), default_root, older]
+    if skip_reason := next((root for root in roots if isinstance(root, str)), ""):
+        pytest.skip(skip_reason)
+    with booted_lab(list(map(Path, roots)), tmp_path_factory.mktemp("lab")) as booted:
+        booted[4].run("rm -r /usr/bin/python3* /usr/lib/python3*")
+        (mirror := booted.shared / "mirror").mkdir()
         variables = fill_mirror(mirror, "x86_64", Path("/mnt/mirror"))
-        fill(made.shared, {"mirror.sh": "".join(f"export {name}={value}\n" for name, value in variables.items())})
-        shutil.copy(find_uv(), made.shared)
-        made[1].run("cp /mnt/uv /usr/local/bin && mkdir /etc/uv && cp /mnt/mirror/uv.toml /etc/uv")
-        share_checkout(made)
-        yield made
+        write_files(
+            booted.shared, {"mirror.sh": "".join(f"export {name}={value}\n" for name, value in variables.items())}
+        )
+        shutil.copy(find_uv(), booted.shared)
+        booted[1].run("cp /mnt/uv /usr/local/bin && mkdir /etc/uv && cp /mnt/mirror/uv.toml /etc/uv")
+        share_checkout(booted)
+        yield booted
 
 
-def test_the_lines_of_the_readme_make_a_shared_cluster_and_none_is_undone(lab: Lab) -> None:
+def test_readme_commands_upgrade_user_service_to_shared_cluster(lab: Lab) -> None:
     sections = (ROOT / "README.md").read_text().split("\n## ")
     (section,) = (text for text in sections if text.startswith("Share a machine"))
     (install,) = (text for text in sections if text.startswith("Install"))
-    own = [step.command for step in steps_of(install)]
+    user_install_commands = [step.command for step in steps_of(install)]
     (shared,) = (step.command for step in steps_of(section))
     clone = "cp -r /mnt/taskd . && cd taskd"
     lab[1].run("loginctl disable-linger anna")  # The installer must enable lingering itself, without root.
 
-    said = at_login(lab, "anna", clone, *own, "taskd run --name earlier -- true", "taskd key fingerprint")
-    assert "\nready: lab1 runs tasks for you alone. Next: taskd run -- hostname\n" in said
+    output = run_in_login_shell(
+        lab, "anna", clone, *user_install_commands, "taskd run --name earlier -- true", "taskd key fingerprint"
+    )
+    assert "\nready: lab1 runs tasks for you alone. Next: taskd run -- hostname\n" in output
     lab[1].run("test -e /var/lib/systemd/linger/anna")
-    key = said.splitlines()[-1]
+    key = output.splitlines()[-1]
 
     (functions,) = (text for text in sections if text.startswith("Run Python functions"))
     (program,) = (fence.text for fence in fences(functions))
     (uv_run,) = re.findall(r"`(uv run .*?)`", functions)
-    printed = at_login(lab, "anna", "cd taskd", f"echo {shlex.quote(program)} > squares.py", uv_run)
+    printed = run_in_login_shell(lab, "anna", "cd taskd", f"echo {shlex.quote(program)} > squares.py", uv_run)
     assert printed.splitlines()[-1] == "328350"
 
     (task,) = start_long_commands(lab, ["lab1"])
     assert "is running tasks on this machine: 1" in lab.anna_fails(shared)
     lab[1].fails("test -e /usr/local/lib/taskd")
-    end_long_commands(lab, [1], [task])
+    finish_long_commands(lab, [1], [task])
 
     lab.anna("mv .config/taskd/cluster.key .")
     assert "your own service cannot be taken over" in lab.anna_fails(shared)
@@ -95,38 +99,38 @@ def test_the_lines_of_the_readme_make_a_shared_cluster_and_none_is_undone(lab: L
     expected = (
         "ready: lab1 runs tasks for all users in the group taskd. Next: log in again, and run: taskd run -- hostname"
     )
-    assert at_login(lab, "anna", shared) == expected
-    assert at_login(lab, "anna", "taskd run -- hostname 2>/dev/null") == "lab1"
+    assert run_in_login_shell(lab, "anna", shared) == expected
+    assert run_in_login_shell(lab, "anna", "taskd run -- hostname 2>/dev/null") == "lab1"
     assert (lab[1].run("/usr/local/bin/taskd key fingerprint"), "earlier" in lab.anna("taskd list --all")) == (
         key,
         True,
     )
     assert lab.anna("find .config/systemd -name 'taskd*'") == ""
-    at_login(lab, "anna", "taskd node drain lab1", "taskd node resume lab1")
+    run_in_login_shell(lab, "anna", "taskd node drain lab1", "taskd node resume lab1")
 
     (colleague,) = re.findall(r"`(sudo gpasswd .*?)`", section)
     lab[1].run("useradd --create-home --shell /bin/bash bert")
-    at_login(lab, "anna", colleague)
-    assert at_login(lab, "bert", "taskd run -- whoami 2>/dev/null").startswith("taskd-task-")
+    run_in_login_shell(lab, "anna", colleague)
+    assert run_in_login_shell(lab, "bert", "taskd run -- whoami 2>/dev/null").startswith("taskd-task-")
 
 
-def test_without_the_internet_only_the_machine_that_is_alike_is_added(lab: Lab) -> None:
-    said = lab.anna_fails("UV_HTTP_RETRIES=0 taskd node add lab2 lab3")
-    assert "lab2 ready" in said
-    assert "lab3 failed: it needs Python 3.11 for x86_64, which uv cannot download on this machine" in said
+def test_offline_node_add_succeeds_only_for_matching_machine(lab: Lab) -> None:
+    output = lab.anna_fails("UV_HTTP_RETRIES=0 taskd node add lab2 lab3")
+    assert "lab2 ready" in output
+    assert "lab3 failed: it needs Python 3.11 for x86_64, which uv cannot download on this machine" in output
     lab[3].fails("test -e /usr/local/lib/taskd")
 
 
-def test_one_command_makes_all_machines_ready(lab: Lab) -> None:
-    said = lab.anna(". /mnt/mirror.sh && taskd node add lab2 lab3 lab4 lab5")
-    print(said)
-    assert all(f"{name} ready: " in said for name in NAMES[1:])
-    assert "too, run there: sudo gpasswd -a bert taskd" in said
-    assert (said.count("from a bundle"), said.count("assembling")) == (3, 1)
+def test_single_node_add_sets_up_all_machines(lab: Lab) -> None:
+    output = lab.anna(". /mnt/mirror.sh && taskd node add lab2 lab3 lab4 lab5")
+    print(output)
+    assert all(f"{name} ready: " in output for name in NAMES[1:])
+    assert "too, run there: sudo gpasswd -a bert taskd" in output
+    assert (output.count("from a bundle"), output.count("assembling")) == (3, 1)
     wait_until_up(lab, 6)
 
 
-def test_a_sweep_with_files_runs_on_all_and_sees_each_machines_own_python(lab: Lab) -> None:
+def test_sweep_with_files_runs_on_all_machines_with_their_system_python(lab: Lab) -> None:
     script = 'cat input > "$1"; python3 -c "import sys; print(sys.version_info[1])" >> "$1" || echo none >> "$1"'
     lab.anna(f"mkdir sweep && cd sweep && echo sent > input && echo {shlex.quote(script)} > run.sh")
     for name, python in zip(NAMES, ["11", "11", "13", "none", "9"], strict=True):
@@ -135,10 +139,10 @@ def test_a_sweep_with_files_runs_on_all_and_sees_each_machines_own_python(lab: L
         assert lab.anna(f"cat sweep/{name}-*").split() == ["sent", python] * 3
 
 
-def test_projects_and_executors_work_on_all(lab: Lab) -> None:
+def test_projects_and_executors_work_on_all_machines(lab: Lab) -> None:
     name, content = wheel("leaf", "1.0")
     files = {"requirements.txt": "leaf", f"wheelhouse/{name}": content, ".python-version": "3.11"}
-    fill(lab.shared / "project", {**files})
+    write_files(lab.shared / "project", {**files})
     lab.anna("cp -r /mnt/project .")
     for name in NAMES:
         command = "python -c 'import leaf, sqlite3, ssl; print(leaf.VERSION)' 2>/dev/null"
@@ -151,37 +155,37 @@ def test_projects_and_executors_work_on_all(lab: Lab) -> None:
         assert lab.anna(f".local/share/uv/tools/*/bin/python -c {shlex.quote(program)}") == name
 
 
-def test_an_upgrade_keeps_the_running_commands_of_all(lab: Lab) -> None:
+def test_upgrade_preserves_running_tasks_on_all_machines(lab: Lab) -> None:
     ids = start_long_commands(lab, NAMES)
     lab.anna("""sed -i 's/^VERSION = .*/VERSION = "99.0"/' taskd/taskd/version.py""")
-    at_login(lab, "anna", "cd taskd", "uv tool install --reinstall .")
-    refused = lab.anna_fails("UV_HTTP_RETRIES=0 taskd node upgrade")
-    assert "no daemon was restarted" in refused
-    said = lab.anna(". /mnt/mirror.sh && taskd node upgrade")
-    assert all(f"{name} runs taskd 99.0" in said for name in NAMES)
-    end_long_commands(lab, [1, 2, 3, 4, 5], ids)
+    run_in_login_shell(lab, "anna", "cd taskd", "uv tool install --reinstall .")
+    error_output = lab.anna_fails("UV_HTTP_RETRIES=0 taskd node upgrade")
+    assert "no daemon was restarted" in error_output
+    output = lab.anna(". /mnt/mirror.sh && taskd node upgrade")
+    assert all(f"{name} runs taskd 99.0" in output for name in NAMES)
+    finish_long_commands(lab, [1, 2, 3, 4, 5], ids)
 
 
-def test_the_oldest_systemd_runs_the_service_of_the_system_too(lab: Lab) -> None:
+def test_system_service_runs_on_oldest_systemd(lab: Lab) -> None:
     lab.anna("taskd node remove lab5")
     lab[5].run("echo 'anna ALL=(ALL) NOPASSWD: ALL' > /etc/sudoers.d/anna")
     assert "install the system service from a bundle" in lab.anna(". /mnt/mirror.sh && taskd node add lab5")
     assert lab.anna("taskd run --constraint node=lab5 -- whoami 2>/dev/null").startswith("taskd-task-")
 
 
-def test_a_machine_that_has_lost_its_python_is_repaired(lab: Lab) -> None:
+def test_node_add_repairs_machine_whose_python_was_removed(lab: Lab) -> None:
     lab[2].run("systemctl stop 'taskd*' && rm -r /usr/bin/python3* /usr/lib/python3*")
-    said = lab.anna(". /mnt/mirror.sh && taskd node add lab2")
-    assert ("repair the system service from a bundle" in said, "lab2 ready" in said) == (True, True), said
+    output = lab.anna(". /mnt/mirror.sh && taskd node add lab2")
+    assert ("repair the system service from a bundle" in output, "lab2 ready" in output) == (True, True), output
 
 
-def test_a_first_machine_with_uvs_python_needs_no_download_of_it(lab: Lab) -> None:
+def test_system_install_from_uv_python_needs_no_download(lab: Lab) -> None:
     """The system service cannot use a Python in a home directory, and lab4 has no other."""
     lab.anna("taskd node remove lab4")
     lab[4].run("cp /mnt/uv /usr/local/bin && mkdir /etc/uv && cp /mnt/mirror/uv.toml /etc/uv")
     lab.anna(". /mnt/mirror.sh && cp -r /mnt/taskd . && /mnt/uv tool install --python 3.11 ./taskd", number=4)
-    said = lab.anna('sudo "$(which taskd)" install --role scheduler,worker --now', number=4)
-    assert said.startswith("ready: lab4")
+    output = lab.anna('sudo "$(which taskd)" install --role scheduler,worker --now', number=4)
+    assert output.startswith("ready: lab4")
     # Checks that root left no files in the way.
     lab.anna("/mnt/uv tool install --reinstall --python 3.11 ./taskd", number=4)
     assert lab.anna("taskd run -- hostname 2>/dev/null", number=4) == "lab4"

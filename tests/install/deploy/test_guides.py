@@ -12,21 +12,21 @@ from pathlib import Path
 import pytest
 
 from taskd.util.system.uv_program import find_uv
-from tests.install.deploy.lab import COUNT, PACKAGES, Lab, address, booted_lab, share_checkout
+from tests.install.deploy.guide_scenarios import IN_THE_CLUSTER, ON_NEW_MACHINES, PROGRAMS, SERVICE
+from tests.install.deploy.lab import MACHINE_COUNT, PACKAGES, Lab, address, booted_lab, share_checkout
 from tests.install.deploy.mirror import download_wheels
-from tests.install.deploy.reader import Reader, Story
-from tests.install.deploy.stories import IN_THE_CLUSTER, ON_NEW_MACHINES, PROGRAMS, SERVICE
+from tests.install.deploy.reader import GuideScenario, Reader
 from tests.support.cuda_driver import build_cuda_driver
-from tests.support.machine import debian_root, why_impossible
-from tests.support.package import PROGRAM, ran, why_not
-from tests.support.package_index import fill
+from tests.support.machine import boot_skip_reason, debian_root
+from tests.support.package import PROGRAM, package_skip_reason, run_on_host
+from tests.support.package_index import write_files
 
-MACHINES = range(1, COUNT + 1)
+MACHINES = range(1, MACHINE_COUNT + 1)
 # The guides request more resources than the test host has.
 LARGE_MACHINE = """[Service]
 Environment=TASKD_WORKER_CPUS=16 TASKD_WORKER_MEMORY=64GiB TASKD_WORKER_GPUS=2 TASKD_WORKER_SLOTS=4
 """
-pytestmark = [pytest.mark.skipif(bool(why_impossible()), reason=why_impossible()), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.skipif(bool(boot_skip_reason()), reason=boot_skip_reason()), pytest.mark.timeout(900)]
 
 
 @pytest.fixture(scope="module")
@@ -41,7 +41,7 @@ def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The files that `make deb` and `make binary` write to dist/."""
     directory = tmp_path_factory.mktemp("built") / "dist"
     directory.mkdir()
-    ran(sys.executable, "packaging/deb.py", "--program", PROGRAM, "--output", directory, "--compression=none")
+    run_on_host(sys.executable, "packaging/deb.py", "--program", PROGRAM, "--output", directory, "--compression=none")
     shutil.copy(PROGRAM.with_name("taskd"), directory)
     return directory
 
@@ -64,7 +64,7 @@ def new_lab(directory: Path, wheels: Path) -> Iterator[Lab]:
             "pip.conf": "[global]\nno-index = true\nfind-links = /mnt/wheels\n",
             "uv/uv.toml": 'no-index = true\nfind-links = ["/mnt/wheels"]\n',
         }
-        fill(lab.shared / "etc", {**settings})
+        write_files(lab.shared / "etc", {**settings})
         for number in MACHINES:
             lab[number].run(f"cp -r /mnt/etc / && cp /mnt/uv /usr/local/bin && echo {address(1)} lab1 >> /etc/hosts")
             lab[number].run("loginctl enable-linger anna")
@@ -75,8 +75,8 @@ def new_lab(directory: Path, wheels: Path) -> Iterator[Lab]:
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory, wheels: Path) -> Iterator[Lab]:
     with new_lab(tmp_path_factory.mktemp("lab"), wheels) as lab:
-        fill(lab.shared / "bin", {name: f"#!/bin/sh\n{script}\n" for name, script in PROGRAMS.items()})
-        fill(lab.shared, {"large.conf": LARGE_MACHINE})
+        write_files(lab.shared / "bin", {name: f"#!/bin/sh\n{script}\n" for name, script in PROGRAMS.items()})
+        write_files(lab.shared, {"large.conf": LARGE_MACHINE})
         build_cuda_driver(lab.shared)
         for number in MACHINES:
             lab[number].run("install /mnt/bin/* /usr/local/bin && install /mnt/libcuda.so.1 /usr/lib")
@@ -89,20 +89,20 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, wheels: Path) -> Iterator[
         yield lab
 
 
-def type_page(lab: Lab, page: str, story: Story) -> None:
+def run_guide(lab: Lab, page: str, scenario: GuideScenario) -> None:
     directory = f"/home/anna/{page.removesuffix('.md')}"
-    fill(lab.shared / page, {".keep": "", **story.files})
+    write_files(lab.shared / page, {".keep": "", **scenario.files})
     for number in MACHINES:
         copy = f"mkdir -p {directory} && cd {directory} && cp -r /mnt/{page}/. . && rm .keep"
         lab.anna(f"{copy} && {{ grep -rlZ '^#!/' . | xargs -0r chmod +x; }}", number=number)
-    Reader(lab, story, directory).follow(story.steps(page))
+    Reader(lab, scenario, directory).run_steps(scenario.steps(page))
 
 
-def states_of_tasks(lab: Lab) -> dict[str, str]:
+def task_states(lab: Lab) -> dict[str, str]:
     return {task["id"]: task["state"] for task in map(json.loads, lab.anna("taskd list --all --json").splitlines())}
 
 
-def undo_page(lab: Lab) -> None:
+def reset_cluster(lab: Lab) -> None:
     lab[4].run(
         "pkill -u anna -f 'taskd [s]tart'; rm -rf /home/anna/.config/taskd /home/anna/.local/state/taskd", check=False
     )
@@ -118,22 +118,22 @@ def undo_page(lab: Lab) -> None:
 
 @pytest.mark.xdist_group("guides")
 @pytest.mark.parametrize("page", IN_THE_CLUSTER)
-def test_a_guide_for_a_cluster(cluster: Lab, page: str) -> None:
-    story = IN_THE_CLUSTER[page]
-    earlier = states_of_tasks(cluster)
+def test_guide_works_on_existing_cluster(cluster: Lab, page: str) -> None:
+    scenario = IN_THE_CLUSTER[page]
+    earlier = task_states(cluster)
     try:
-        type_page(cluster, page, story)
-        if not story.has_failed_tasks:
+        run_guide(cluster, page, scenario)
+        if not scenario.has_failed_tasks:
             cluster.anna_until("! taskd list --state unfinished --json | grep .")
-            states = {state for task_id, state in states_of_tasks(cluster).items() if task_id not in earlier}
+            states = {state for task_id, state in task_states(cluster).items() if task_id not in earlier}
             assert states <= {"succeeded", "cancelled"}, cluster.anna("taskd list")
     finally:
-        undo_page(cluster)
+        reset_cluster(cluster)
 
 
-@pytest.mark.skipif(bool(why_not()), reason=why_not())
+@pytest.mark.skipif(bool(package_skip_reason()), reason=package_skip_reason())
 @pytest.mark.parametrize("page", ON_NEW_MACHINES)
-def test_a_guide_for_new_machines(tmp_path: Path, wheels: Path, dist: Path, page: str) -> None:
+def test_guide_works_on_new_machines(tmp_path: Path, wheels: Path, dist: Path, page: str) -> None:
     with new_lab(tmp_path, wheels) as lab:
         shutil.copytree(dist, lab.shared / "dist")
-        type_page(lab, page, ON_NEW_MACHINES[page])
+        run_guide(lab, page, ON_NEW_MACHINES[page])

@@ -16,11 +16,11 @@ import pytest
 from taskd.install.deploy.machine_facts import PYTHON_VERSION
 from taskd.util.system.uv_program import find_uv
 from tests.e2e.terminal import steps_of
-from tests.install.deploy.installations import BOTH, SOURCES, Installations
-from tests.install.deploy.lab import Lab, at_login, lab_with_executable, share_checkout
+from tests.install.deploy.installations import BOTH, SOURCES, InstallationModel
+from tests.install.deploy.lab import Lab, lab_with_executable, run_in_login_shell, share_checkout
 from tests.install.deploy.mirror import download_wheels
 from tests.support.gate import weekly_except
-from tests.support.package import ROOT, why_not
+from tests.support.package import ROOT, package_skip_reason
 
 FIRST_SEED = int(os.environ.get("SEED", "0"))  # `make test-deploy SEED=10` tries other sequences.
 SEEDS = range(FIRST_SEED, FIRST_SEED + 10)
@@ -35,8 +35,8 @@ class Greeter(http.server.BaseHTTPRequestHandler):
         self.wfile.write(f"Hello, {params['name']}".encode())
 http.server.HTTPServer(("127.0.0.1", 8765), Greeter).serve_forever()
 """
-WHY_NOT = why_not() or ("" if PYTHON_VERSION == "3.11" else "the machines have Python 3.11")
-pytestmark = [pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT), pytest.mark.timeout(1200)]
+SKIP_REASON = package_skip_reason() or ("" if PYTHON_VERSION == "3.11" else "the machines have Python 3.11")
+pytestmark = [pytest.mark.skipif(bool(SKIP_REASON), reason=SKIP_REASON), pytest.mark.timeout(1200)]
 
 
 @pytest.fixture(scope="module")
@@ -48,35 +48,37 @@ def wheels(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def lab(tmp_path: Path) -> Iterator[Lab]:
-    with lab_with_executable(tmp_path) as made:
-        yield made
+    with lab_with_executable(tmp_path) as booted:
+        yield booted
 
 
 @pytest.fixture
-def installations(lab: Lab, wheels: Path) -> Installations:
+def installations(lab: Lab, wheels: Path) -> InstallationModel:
     shutil.copytree(wheels, lab.shared / "wheels")
     shutil.copy(find_uv(), lab.shared)
     (lab.shared / "uv.toml").write_text("no-index = true\nfind-links = ['/mnt/wheels']\n")
     share_checkout(lab)
-    return Installations(lab)
+    return InstallationModel(lab)
 
 
-def next_step(said: str) -> str:
+def suggested_command(output: str) -> str:
     """Return the command that the last line of `output` suggests."""
-    assert said.splitlines()[-1].startswith("installed, but "), said
-    return said.rpartition("Next: ")[2]
+    assert output.splitlines()[-1].startswith("installed, but "), output
+    return output.rpartition("Next: ")[2]
 
 
 @pytest.mark.parametrize("seed", weekly_except(SEEDS[1:3], SEEDS))
-def test_after_each_step_a_task_runs_or_the_step_says_what_is_missing(installations: Installations, seed: int) -> None:
-    chance = random.Random(seed)
+def test_each_random_step_leaves_working_service_or_reports_what_is_missing(
+    installations: InstallationModel, seed: int
+) -> None:
+    rng = random.Random(seed)
     # Any ten consecutive seeds cover every combination of distribution format and kind of service.
     installations.install(list(SOURCES)[seed % len(SOURCES)], BOTH, is_system=seed % 2 == 0)
     for _ in range(STEPS):
-        installations.take_random_step(chance)
+        installations.take_random_step(rng)
 
 
-def test_the_readme_leads_to_a_service_that_answers_when_the_leader_has_stopped(lab: Lab) -> None:
+def test_readme_setup_keeps_service_available_after_leader_stops(lab: Lab) -> None:
     """lab2 is the first machine here, because anna can log in to it from lab1."""
     readme = (ROOT / "README.md").read_text()
     commands = [step.command for step in steps_of(readme)]
@@ -103,18 +105,20 @@ def test_the_readme_leads_to_a_service_that_answers_when_the_leader_has_stopped(
     assert "lab1 leads" in lab.anna("taskd status")
 
 
-def test_a_second_installation_changes_nothing_and_mends_the_command(installations: Installations, lab: Lab) -> None:
+def test_reinstall_is_idempotent_and_repairs_command(installations: InstallationModel, lab: Lab) -> None:
     installations.install("uv tool", BOTH, is_system=True)
-    installations.install_again()
+    installations.reinstall()
 
     lab[1].run("ln -sf /usr/bin/python3 /usr/local/bin/taskd")
     assert "/usr/local/bin/taskd does not start taskd" in lab.anna_fails("taskd doctor")
-    said = lab.anna(f'sudo "$(which taskd)" install --role {BOTH} --now')
-    assert lab.anna(next_step(said)).startswith("ready: ")
-    at_login(lab, "bert", "taskd run -- true")
+    output = lab.anna(f'sudo "$(which taskd)" install --role {BOTH} --now')
+    assert lab.anna(suggested_command(output)).startswith("ready: ")
+    run_in_login_shell(lab, "bert", "taskd run -- true")
 
 
-def test_a_machine_goes_from_the_package_to_a_copy_and_back(installations: Installations, lab: Lab) -> None:
+def test_switching_from_package_to_executable_and_back_restores_files(
+    installations: InstallationModel, lab: Lab
+) -> None:
     files = "find /etc /usr/local/bin -path '*taskd*' -printf '%p %l\\n' | sort"
     installations.install("package", BOTH, is_system=True)
     before = lab[1].run(files)
@@ -125,33 +129,33 @@ def test_a_machine_goes_from_the_package_to_a_copy_and_back(installations: Insta
     assert lab[1].run(files) == before
 
 
-def test_the_advice_leads_from_a_worker_without_a_key_to_a_second_scheduler(lab: Lab) -> None:
+def test_advice_leads_from_keyless_worker_to_second_scheduler(lab: Lab) -> None:
     install = "sudo /mnt/folder/taskd install"
     assert "but no worker takes tasks" in lab.anna(f"{install} --role scheduler --now", number=2)
 
-    said = lab.anna(f"{install} --role worker --now")
-    (show,) = re.findall("`(.*?)`", said)
-    lab.anna(f"ssh lab2 {show} | {next_step(said)}")
+    output = lab.anna(f"{install} --role worker --now")
+    (show,) = re.findall("`(.*?)`", output)
+    lab.anna(f"ssh lab2 {show} | {suggested_command(output)}")
     lab.anna_until("taskd run -- true")
 
     show, store = re.findall("`(.*?)`", lab.anna_fails(f"{install} --role scheduler --now"))
     lab.anna(f"ssh lab2 {show} | {store}")
-    said = lab.anna(f"{install} --role scheduler --now")
-    assert "the role worker stays enabled. To remove it: sudo taskd uninstall --role worker\nready: " in said
+    output = lab.anna(f"{install} --role scheduler --now")
+    assert "the role worker stays enabled. To remove it: sudo taskd uninstall --role worker\nready: " in output
 
     assert " restart " not in lab.anna(f"ssh lab2 {show} | {install} --role {BOTH} --key-from-stdin --now --verbose")
     assert "no such program" in lab.anna_fails(f"{install} --role worker --program /usr/local/bin/tskd")
 
     for command, reason in (("node drain lab1", "drained"), ("pause", "paused")):
         lab.anna(f"sudo taskd {command}")
-        said = lab.anna(f"{install} --role worker --now")
-        assert reason in said
-        lab.anna(next_step(said))
+        output = lab.anna(f"{install} --role worker --now")
+        assert reason in output
+        lab.anna(suggested_command(output))
         lab.anna("timeout 60 taskd run -- true")
 
 
 @pytest.mark.parametrize("has_settings", [False, True])
-def test_a_key_that_root_has_imported_before_the_installation_is_used(lab: Lab, has_settings: bool) -> None:
+def test_install_uses_key_previously_imported_by_root(lab: Lab, has_settings: bool) -> None:
     if has_settings:
         lab[1].run("mkdir /etc/taskd && echo '[worker]' > /etc/taskd/taskd.toml")
     lab.anna("/mnt/folder/taskd key create --key-file key && sudo /mnt/folder/taskd key import < key")
@@ -159,13 +163,13 @@ def test_a_key_that_root_has_imported_before_the_installation_is_used(lab: Lab, 
     assert lab.anna("sudo taskd key fingerprint") == lab.anna("taskd key fingerprint --key-file key")
 
 
-def test_settings_of_an_earlier_command_apply_and_a_failed_start_gives_its_reason(lab: Lab) -> None:
+def test_install_applies_pending_settings_and_reports_startup_failure(lab: Lab) -> None:
     install = f"sudo /mnt/folder/taskd install --role {BOTH}"
     lab.anna(f"{install} --now")
-    refusal = lab.anna_fails(f"{install} --cluster other")
-    assert "belongs to the cluster 'default'" in refusal
-    lab.anna(refusal.strip().splitlines()[-1])
-    assert lab.anna(next_step(lab.anna(f"{install} --cluster other"))).startswith("ready: ")
+    error_output = lab.anna_fails(f"{install} --cluster other")
+    assert "belongs to the cluster 'default'" in error_output
+    lab.anna(error_output.strip().splitlines()[-1])
+    assert lab.anna(suggested_command(lab.anna(f"{install} --cluster other"))).startswith("ready: ")
     assert "cluster other" in lab.anna("taskd status")
 
     lab[1].run("systemctl stop taskd@worker && echo '{' > /var/lib/taskd/worker/node.json")
@@ -173,7 +177,7 @@ def test_settings_of_an_earlier_command_apply_and_a_failed_start_gives_its_reaso
 
 
 @pytest.mark.parametrize("is_system", [True, False])
-def test_each_damage_is_found_and_its_advice_mends_it(lab: Lab, is_system: bool) -> None:
+def test_broken_installation_is_detected_and_advice_repairs_it(lab: Lab, is_system: bool) -> None:
     sudo = "sudo " if is_system else ""
     systemctl = "sudo systemctl" if is_system else "systemctl --user"
     worker = "taskd@worker" if is_system else "taskd-lab1@worker"
@@ -186,7 +190,7 @@ def test_each_damage_is_found_and_its_advice_mends_it(lab: Lab, is_system: bool)
     lab.anna(f"{systemctl} stop 'taskd*@*' && {systemctl} mask {worker} && {sudo}mkdir {socket}")
     (unmask,) = re.findall("`(.*?)`", lab.anna_fails(install))
     lab.anna(unmask)
-    lab.anna(next_step(lab.anna(install)))
+    lab.anna(suggested_command(lab.anna(install)))
     lab.anna_until(f"taskd run --socket {socket} -- true")
 
     lab.anna(f"{sudo}rm {programs}/*-*/_internal/base_library.zip")

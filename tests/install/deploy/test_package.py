@@ -7,25 +7,27 @@ from pathlib import Path
 
 import pytest
 
-from tests.install.deploy.lab import COUNT, PACKAGES, booted_lab
+from tests.install.deploy.lab import MACHINE_COUNT, PACKAGES, booted_lab
 from tests.support.machine import debian_root
-from tests.support.package import PROGRAM, ran, why_not
+from tests.support.package import PROGRAM, package_skip_reason, run_on_host
 
-pytestmark = [pytest.mark.skipif(bool(why_not()), reason=why_not()), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.skipif(bool(package_skip_reason()), reason=package_skip_reason()), pytest.mark.timeout(900)]
 
 
-def test_machines_without_python_get_the_program_of_the_package(tmp_path: Path) -> None:
+def test_node_add_installs_packaged_program_on_machines_without_python(tmp_path: Path) -> None:
     base = debian_root(PACKAGES)
     if isinstance(base, str):
         pytest.skip(base)
-    with booted_lab([base] * COUNT, tmp_path) as lab:
-        ran(sys.executable, "packaging/deb.py", "--program", PROGRAM, "--output", lab.shared, "--compression=none")
+    with booted_lab([base] * MACHINE_COUNT, tmp_path) as lab:
+        run_on_host(
+            sys.executable, "packaging/deb.py", "--program", PROGRAM, "--output", lab.shared, "--compression=none"
+        )
         lab.anna("sudo dpkg -i /mnt/*.deb")
         lab.anna("sudo taskd install --role scheduler,worker --now")
         for number in (2, 5):
             lab[number].run("rm /usr/bin/python3*")
-        said = lab.anna("taskd node add lab2 lab5")
-        assert ("lab2 ready" in said, "lab5 ready" in said) == (True, True)
+        output = lab.anna("taskd node add lab2 lab5")
+        assert ("lab2 ready" in output, "lab5 ready" in output) == (True, True)
         assert "already run" in lab.anna("taskd node upgrade")
         assert "no longer accepted" in lab.anna("taskd key rotate")
         for name in ("lab2", "lab5"):

@@ -15,15 +15,15 @@ from typing import Any
 
 import pytest
 
+from tests.install.deploy.guide_scenarios import SERVICE
 from tests.install.deploy.lab import PACKAGES, Lab, booted_lab, share_checkout, wait_until_up
-from tests.install.deploy.stories import SERVICE
 from tests.support import php_guide
 from tests.support.cluster import eventually
-from tests.support.machine import debian_root, why_impossible
-from tests.support.package_index import fill
+from tests.support.machine import boot_skip_reason, debian_root
+from tests.support.package_index import write_files
 
 pytestmark = [
-    pytest.mark.skipif(bool(why_impossible()), reason=why_impossible()),
+    pytest.mark.skipif(bool(boot_skip_reason()), reason=boot_skip_reason()),
     pytest.mark.timeout(1800),
     pytest.mark.xdist_group("php"),
 ]
@@ -64,44 +64,46 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
     root = debian_root(f"{PACKAGES},nginx-light,php-fpm,php-curl,composer")
     if isinstance(root, str):
         pytest.skip(root)
-    with booted_lab([root] * len(MACHINES), tmp_path_factory.mktemp("lab")) as made:
-        share_checkout(made)
-        made.install_tool("first")
-        made.anna(SERVICE)
-        made.anna("taskd node add lab2 --role scheduler,worker && taskd node add lab3")
-        fill(made.shared, {"submit.php": SUBMIT, "collect.php": COLLECT})
-        fill(made.shared / "project", php_guide.files("Write a service", "Submit from PHP"))
-        fill(made.shared / "system", {path[1:]: text for path, text in php_guide.files("Run it in production").items()})
-        wait_until_up(made, NODE_COUNT)
-        yield made
+    with booted_lab([root] * len(MACHINES), tmp_path_factory.mktemp("lab")) as booted:
+        share_checkout(booted)
+        booted.install_tool("first")
+        booted.anna(SERVICE)
+        booted.anna("taskd node add lab2 --role scheduler,worker && taskd node add lab3")
+        write_files(booted.shared, {"submit.php": SUBMIT, "collect.php": COLLECT})
+        write_files(booted.shared / "project", php_guide.files("Write a service", "Submit from PHP"))
+        write_files(
+            booted.shared / "system", {path[1:]: text for path, text in php_guide.files("Run it in production").items()}
+        )
+        wait_until_up(booted, NODE_COUNT)
+        yield booted
 
 
-def type_listings(lab: Lab, number: int, *lines: str) -> str:
+def run_script(lab: Lab, number: int, *lines: str) -> str:
     """Run `lines` as one bash script as anna, and return the last line of its output."""
-    fill(lab.shared, {"typed.sh": "\n".join(["set -em", *lines])})
+    write_files(lab.shared, {"typed.sh": "\n".join(["set -em", *lines])})
     return lab.anna("bash /mnt/typed.sh", number=number).rpartition("\n")[2]
 
 
-def test_composer_installs_the_package_into_an_empty_project(lab: Lab) -> None:
+def test_composer_installs_package_into_empty_project(lab: Lab) -> None:
     for number in MACHINES:
         offline = "composer config --global repo.packagist false"
-        type_listings(
+        run_script(
             lab, number, "cp -r /mnt/taskd .", offline, php_guide.listing("composer init"), "cp -r /mnt/project/* ."
         )
         lab.anna("rm -r taskd && test ! -e shop/vendor/taskd/taskd/tests", number=number)
 
 
-def test_the_development_server(lab: Lab) -> None:
+def test_example_works_with_development_server(lab: Lab) -> None:
     steps = [php_guide.listing("php -S"), "php order.php > receipt", php_guide.listing("kill %1")]
-    assert type_listings(lab, 1, "cd shop", *steps, "wait; cat receipt") == RECEIPT
+    assert run_script(lab, 1, "cd shop", *steps, "wait; cat receipt") == RECEIPT
 
 
-def test_production_as_a_restricted_user(lab: Lab) -> None:
-    fill(lab.shared, {"restricted.toml": php_guide.listing("[api.restricted_users]")})
+def test_production_setup_works_as_restricted_user(lab: Lab) -> None:
+    write_files(lab.shared, {"restricted.toml": php_guide.listing("[api.restricted_users]")})
     for number in MACHINES:
         lab[number].run("cp -r /mnt/system/etc / && cat /mnt/restricted.toml >> /etc/taskd/taskd.toml")
         lab[number].run("sed -i 's/^#slots = 0/slots = 64/' /etc/taskd/taskd.toml")
-        assert type_listings(lab, number, "cd shop", php_guide.listing("systemctl enable")) == RECEIPT
+        assert run_script(lab, number, "cd shop", php_guide.listing("systemctl enable")) == RECEIPT
     assert "[api.restricted_users]" in lab.anna_fails("sudo -u www-data taskd run -- true")
     assert lab[1].run("curl --silent --output /dev/null --write-out '%{http_code}' -d {} 127.0.0.1:8765") == "401"
 
@@ -173,7 +175,7 @@ def take_php_down(lab: Lab) -> None:
         lab[number].run(f"rm -r {directory} && systemctl daemon-reload && systemctl start shop-tasks")
 
 
-def test_chains_survive_crashes_and_an_outage(lab: Lab) -> None:
+def test_chains_survive_crashes_and_outage(lab: Lab) -> None:
     faults: dict[str, Callable[[], None]] = {
         "php-fpm": lambda: kill(lab, 2, "shop-tasks"),
         "worker": lambda: kill(lab, 3, "taskd@worker"),
@@ -185,11 +187,11 @@ def test_chains_survive_crashes_and_an_outage(lab: Lab) -> None:
         wait_for_all_instances(lab)
         assert request(lab, "/v1/cluster")["leader_name"] == "lab1" or name == "outage"
         orders = all_orders[index * CHAINS_PER_FAULT : (index + 1) * CHAINS_PER_FAULT]
-        began = time.monotonic()
+        started_at = time.monotonic()
         with submitting(lab, orders):
             inject()
         assert results_of(lab, orders) == receipts_of(orders)
-        print(f"{name}: {len(orders)} chains in {time.monotonic() - began:.0f} s")
+        print(f"{name}: {len(orders)} chains in {time.monotonic() - started_at:.0f} s")
 
     tasks = [task for task in all_tasks(lab) if task["name"].startswith("order-")]
     print("tasks by attempts:", sorted(Counter(task["attempts_begun"] for task in tasks).items()))
@@ -197,10 +199,10 @@ def test_chains_survive_crashes_and_an_outage(lab: Lab) -> None:
 
 
 def deploy(lab: Lab, number: int) -> None:
-    type_listings(lab, number, "cd shop", php_guide.listing("systemctl stop"))
+    run_script(lab, number, "cd shop", php_guide.listing("systemctl stop"))
 
 
-def test_a_rolling_deploy_and_a_reboot_fail_no_task_without_retries(lab: Lab) -> None:
+def test_rolling_deploy_and_reboot_fail_no_task_even_without_retries(lab: Lab) -> None:
     wait_for_all_instances(lab)
     orders = range(10_000, 11_500)
     with submitting(lab, orders, retries="0"):
@@ -212,7 +214,7 @@ def test_a_rolling_deploy_and_a_reboot_fail_no_task_without_retries(lab: Lab) ->
     wait_for_all_instances(lab)
 
 
-def test_a_restart_of_nginx_waits_for_a_running_job_whose_output_is_in_the_journal(lab: Lab) -> None:
+def test_nginx_restart_waits_for_running_job_and_output_reaches_journal(lab: Lab) -> None:
     slow = 'echo "stray output"; touch("/var/tmp/started"); sleep(3); return'
     lab.anna(f"cp shop/src/Price.php . && sed -i 's|return|{slow}|' shop/src/Price.php")
     deploy(lab, 1)
@@ -227,7 +229,7 @@ def test_a_restart_of_nginx_waits_for_a_running_job_whose_output_is_in_the_journ
     deploy(lab, 1)
 
 
-def test_a_release_that_does_not_load_receives_no_calls(lab: Lab) -> None:
+def test_release_that_fails_to_load_receives_no_calls(lab: Lab) -> None:
     lab.anna("cd shop && cp src/Mail.php .. && echo '}' >> src/Mail.php", number=3)
     with pytest.raises(AssertionError, match=r"shop-tasks\.service failed"):
         deploy(lab, 3)
@@ -236,7 +238,7 @@ def test_a_release_that_does_not_load_receives_no_calls(lab: Lab) -> None:
     deploy(lab, 3)
 
 
-def test_a_retry_resumes_the_chains_that_a_release_has_failed(lab: Lab) -> None:
+def test_retry_resumes_chains_failed_by_bad_release(lab: Lab) -> None:
     def release(old: str, new: str) -> None:
         for number in MACHINES:
             lab.anna(f"sed -i s/{old}/{new}/ shop/src/Invoice.php", number=number)
@@ -250,7 +252,7 @@ def test_a_retry_resumes_the_chains_that_a_release_has_failed(lab: Lab) -> None:
     assert "/srv/shop/src/Invoice.php:" in lab.anna(f"sudo taskd show {failed['id']}")
 
     release("no_such_function", "sprintf")
-    type_listings(lab, 1, php_guide.listing("taskd retry"))
+    run_script(lab, 1, php_guide.listing("taskd retry"))
     cancelled = lab[1].run("cat /var/tmp/20000.ids").split()
     retries = [request(lab, f"/v1/tasks/{task_id}")["retried_as"] for task_id in cancelled]
     assert [request(lab, f"/v1/tasks/{it}/result?wait=30")["result"] for it in retries] == receipts_of(orders)

@@ -19,14 +19,14 @@ from typing import Any
 
 import pytest
 
-from tests.install.deploy.lab import PACKAGES, Lab, at_login, booted_lab, wait_until_up
-from tests.install.deploy.stories import SERVICE
+from tests.install.deploy.guide_scenarios import SERVICE
+from tests.install.deploy.lab import PACKAGES, Lab, booted_lab, run_in_login_shell, wait_until_up
 from tests.support.cluster import eventually
-from tests.support.machine import Machine, debian_root, why_impossible
-from tests.support.package_index import fill
+from tests.support.machine import Machine, boot_skip_reason, debian_root
+from tests.support.package_index import write_files
 
 pytestmark = [
-    pytest.mark.skipif(bool(why_impossible()), reason=why_impossible()),
+    pytest.mark.skipif(bool(boot_skip_reason()), reason=boot_skip_reason()),
     pytest.mark.timeout(1800),
     pytest.mark.xdist_group("services"),
 ]
@@ -151,17 +151,17 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
     root = debian_root(f"{PACKAGES},nginx-light,php-fpm,php-curl,nodejs")
     if isinstance(root, str):
         pytest.skip(root)
-    with booted_lab([root] * len(MACHINES), tmp_path_factory.mktemp("lab")) as made:
-        made.install_tool("first")
-        made.anna(SERVICE)
-        at_login(made, "anna", "taskd node add lab2 --role scheduler,worker", "taskd node add lab3")
-        fill(made.shared, {"setup.sh": SETUP, "restricted.toml": RESTRICTED_USERS})
-        fill(made.shared, {"tasks.php": SHOP_PROGRAM, "shop.conf": NGINX_SITE, "order.conf": WORKER_DROP_IN})
-        fill(made.shared, {"server.js": THUMBS_PROGRAM, "thumbs.service": THUMBS_UNIT})
+    with booted_lab([root] * len(MACHINES), tmp_path_factory.mktemp("lab")) as booted:
+        booted.install_tool("first")
+        booted.anna(SERVICE)
+        run_in_login_shell(booted, "anna", "taskd node add lab2 --role scheduler,worker", "taskd node add lab3")
+        write_files(booted.shared, {"setup.sh": SETUP, "restricted.toml": RESTRICTED_USERS})
+        write_files(booted.shared, {"tasks.php": SHOP_PROGRAM, "shop.conf": NGINX_SITE, "order.conf": WORKER_DROP_IN})
+        write_files(booted.shared, {"server.js": THUMBS_PROGRAM, "thumbs.service": THUMBS_UNIT})
         for number in MACHINES:
-            made[number].run("sh /mnt/setup.sh")
-        wait_until_healthy(made)
-        yield made
+            booted[number].run("sh /mnt/setup.sh")
+        wait_until_healthy(booted)
+        yield booted
 
 
 def wait_until_healthy(lab: Lab) -> None:
@@ -184,8 +184,8 @@ def request(machine: Machine, user: str, method: str, path: str, body: Any = Non
 
 def health(machine: Machine, service: str) -> dict[str, str]:
     """Return the health of a service's instances by node, as seen by the service's user."""
-    found = json.loads(machine.until(curl(USERS[service], "GET", "/v1/services")))
-    return {instance["node"]: instance["health"] for instance in found["instances"]}
+    response = json.loads(machine.until(curl(USERS[service], "GET", "/v1/services")))
+    return {instance["node"]: instance["health"] for instance in response["instances"]}
 
 
 def wait_for_all_instances(lab: Lab) -> None:
@@ -199,12 +199,12 @@ def calls(lab: Lab, service: str) -> list[str]:
     return [task_id for log in logs for task_id in log.read_text().split()]
 
 
-def submit_until(is_over: threading.Event, machine: Machine, service: str) -> list[str]:
+def submit_until(stop_event: threading.Event, machine: Machine, service: str) -> list[str]:
     """Submit batches as the service's user. The idempotency key makes it safe to repeat one while taskd restarts."""
     batch = [{"type": LOAD_TYPES[service], "retries": 0}] * BATCH_SIZE
     submit = curl(USERS[service], "POST", "/v1/tasks?wait=1", batch)
     ids = []
-    while not is_over.is_set():
+    while not stop_event.is_set():
         ids += json.loads(machine.until(f"{submit} --header 'Idempotency-Key: {uuid.uuid4()}'"))["ids"]
     return ids
 
@@ -213,13 +213,13 @@ def submit_until(is_over: threading.Event, machine: Machine, service: str) -> li
 def load(lab: Lab, *services: str, number: int = 1) -> Iterator[None]:
     """Keep submitting tasks during the block, then assert that each succeeded and reached its service exactly once."""
     earlier = {service: Counter(calls(lab, service)) for service in services}
-    is_over = threading.Event()
+    stop_event = threading.Event()
     with ThreadPoolExecutor(len(services)) as threads:
-        submitters = {service: threads.submit(submit_until, is_over, lab[number], service) for service in services}
+        submitters = {service: threads.submit(submit_until, stop_event, lab[number], service) for service in services}
         try:
             yield
         finally:
-            is_over.set()
+            stop_event.set()
     for service, submitter in submitters.items():
         ids = submitter.result()
         results = wait_for_results(lab[number], service, ids)
@@ -269,7 +269,7 @@ def stop_with_open_calls(lab: Lab, number: int, service: str, stop: Callable[[],
     assert has_waited
 
 
-def wait_for_a_call(lab: Lab, number: int, *services: str) -> None:
+def wait_for_call(lab: Lab, number: int, *services: str) -> None:
     with open_calls(lab, number, *services):
         pass
 
@@ -295,7 +295,7 @@ def test_instances_register_without_root(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("number", MACHINES)
-def test_the_web_server_can_neither_run_a_command_nor_use_the_files_socket(lab: Lab, number: int) -> None:
+def test_web_server_user_cannot_run_commands_or_use_files_socket(lab: Lab, number: int) -> None:
     machine = lab[number]
     assert "[api.restricted_users]" in machine.fails(f"runuser --user www-data -- {TASKD} run -- true")
     for socket in machine.run("cd /run/taskd && ls taskd*.sock").split():
@@ -309,7 +309,7 @@ def test_the_web_server_can_neither_run_a_command_nor_use_the_files_socket(lab: 
 
 
 @pytest.mark.parametrize("number", MACHINES)
-def test_a_php_step_reads_the_result_of_its_upstream_task(lab: Lab, number: int) -> None:
+def test_php_step_reads_upstream_result(lab: Lab, number: int) -> None:
     submit = partial(request, lab[number], "www-data", "POST")
     upstream = submit("/v1/tasks", {"type": "shop.mail", "params": {"order": 17}})["ids"]
     invoice = {"type": "shop.invoice", "after": upstream, "constraints": [f"node=lab{number}"]}
@@ -318,15 +318,15 @@ def test_a_php_step_reads_the_result_of_its_upstream_task(lab: Lab, number: int)
     assert result["result"]["upstream"] == [{"params": {"order": 17}, "upstream": []}]
 
 
-def test_a_rolling_deploy_under_load_fails_no_task_and_runs_none_twice(lab: Lab) -> None:
+def test_rolling_deploy_under_load_fails_no_task_and_runs_none_twice(lab: Lab) -> None:
     with load(lab, "shop", "thumbs"):
         for number in MACHINES * 2:
             stop_with_open_calls(lab, number, "shop", partial(deploy_shop, lab[number]))
             stop_with_open_calls(lab, number, "thumbs", partial(deploy_thumbs, lab[number]))
-            wait_for_a_call(lab, number, "shop", "thumbs")
+            wait_for_call(lab, number, "shop", "thumbs")
 
 
-def test_draining_before_a_restart_of_taskd_repeats_no_call(lab: Lab) -> None:
+def test_draining_before_taskd_restart_repeats_no_call(lab: Lab) -> None:
     with load(lab, "shop", "thumbs"), ThreadPoolExecutor(1) as thread:
         for number in MACHINES:
             with open_calls(lab, number, "shop", "thumbs"):
@@ -335,7 +335,7 @@ def test_draining_before_a_restart_of_taskd_repeats_no_call(lab: Lab) -> None:
                 assert not draining.done()
             draining.result()
             lab.anna(f"sudo systemctl restart 'taskd@*' && sudo taskd node resume lab{number}", number=number)
-            wait_for_a_call(lab, number, "shop", "thumbs")
+            wait_for_call(lab, number, "shop", "thumbs")
             wait_until_healthy(lab)
 
 
@@ -343,11 +343,11 @@ def test_rebooting_one_machine_under_load_fails_no_task(lab: Lab) -> None:
     with load(lab, "shop", "thumbs"):
         stop_with_open_calls(lab, 2, "thumbs", partial(lab.power_off, 2))
         lab.boot(2)
-        wait_for_a_call(lab, 2, "shop", "thumbs")
+        wait_for_call(lab, 2, "shop", "thumbs")
     wait_until_healthy(lab)
 
 
-def test_after_rebooting_everything_nothing_has_to_register_again(lab: Lab) -> None:
+def test_registrations_survive_reboot_of_all_machines(lab: Lab) -> None:
     lab[1].kill()
     lab.power_off(2)
     lab.power_off(3)
@@ -357,10 +357,10 @@ def test_after_rebooting_everything_nothing_has_to_register_again(lab: Lab) -> N
     wait_for_all_instances(lab)
     with load(lab, "shop", "thumbs", number=3):
         for number in MACHINES:
-            wait_for_a_call(lab, number, "shop", "thumbs")
+            wait_for_call(lab, number, "shop", "thumbs")
 
 
-def test_the_same_restart_without_deregistration_fails_the_open_call(lab: Lab) -> None:
+def test_restart_without_deregistration_fails_open_call(lab: Lab) -> None:
     """Control experiment for the rolling deploy: php-fpm drops its open requests when it restarts."""
     task = {"type": "shop.mail", "constraints": ["node=lab1"]}
     lab[1].run("touch /srv/shop/hold")  # Before the submission, or the only call could finish too early.

@@ -31,11 +31,11 @@ SLACK = "T1JJ3T3L2/A1BRTD4JD/TIiajkdnlazkcOXrIdevi7FQ"
         "jsons://example.org/path",
     ],
 )
-def test_the_addresses_of_the_docs_are_accepted(address: str) -> None:
+def test_documented_addresses_are_accepted(address: str) -> None:
     load_notify_service(address)
 
 
-def test_each_allowed_scheme_belongs_to_its_plugin() -> None:
+def test_allowed_schemes_map_to_expected_apprise_plugins() -> None:
     from apprise import NotificationManager
 
     load_notify_service(EXAMPLE)  # This loads the plugins.
@@ -60,14 +60,14 @@ def test_each_allowed_scheme_belongs_to_its_plugin() -> None:
         "mailto://ana:pw@example.org?pgppub=/etc/s3cret",
     ],
 )
-def test_other_addresses_are_refused_and_not_repeated(address: str) -> None:
+def test_unsupported_address_is_rejected_without_leaking_it(address: str) -> None:
     with pytest.raises(ConfigError) as caught:
         notify_address(address)
     assert "s3cret" not in str(caught.value)
 
 
 @pytest.mark.parametrize("text", [None, "", "notify = 1", "notify = s3cret", 'notfy = "x"', 'notify = "ana@s3cret"'])
-def test_a_bad_setting_is_refused_with_the_line_to_write(
+def test_invalid_setting_error_shows_the_line_to_add(
     text: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
@@ -93,7 +93,9 @@ def test_a_bad_setting_is_refused_with_the_line_to_write(
         ("cancelled", "administrator", True, True),
     ],
 )
-def test_which_ends_send_a_message(state: str, reason_code: str, is_sent: bool, is_sent_by_schedule: bool) -> None:
+def test_notification_depends_on_final_state(
+    state: str, reason_code: str, is_sent: bool, is_sent_by_schedule: bool
+) -> None:
     results = [Result("id", state, reason_code=reason_code)]
     assert (compose_message(MessageSubject("job"), results, only_failures=False) is not None) == is_sent
     assert (compose_message(MessageSubject("job"), results, only_failures=True) is not None) == is_sent_by_schedule
@@ -116,7 +118,7 @@ SKIPPED = Result("b", "cancelled", reason_code="dependency")
         ([Result("c", "succeeded"), Result("a", "cancelled"), SKIPPED], True, "cancelled", False),
     ],
 )
-def test_only_a_failed_task_makes_the_message_a_failure(
+def test_verdict_is_failed_only_if_a_task_failed(
     results: list[Result], is_self_contained: bool, verdict: str, is_sent_by_schedule: bool
 ) -> None:
     subject = MessageSubject("job", "run", is_self_contained)
@@ -125,29 +127,29 @@ def test_only_a_failed_task_makes_the_message_a_failure(
 
 
 @pytest.mark.parametrize(("state", "verdict"), [("cancelled", "cancelled"), ("timed_out", "failed")])
-def test_the_entries_decide_whether_a_sweep_has_failed(state: str, verdict: str) -> None:
+def test_sweep_verdict_comes_from_its_array_tasks(state: str, verdict: str) -> None:
     results = [Result("a", "failed"), Result("", "succeeded", index=1), Result("", state, index=2)]
     assert compose_message(MessageSubject("sweep"), results, only_failures=False).verdict == verdict
 
 
-def test_a_skipped_task_gets_no_advice_that_cannot_work() -> None:
+def test_message_for_skipped_task_suggests_taskd_show() -> None:
     message = compose_message(MessageSubject("alarm"), [SKIPPED], only_failures=False)
     assert message.body.splitlines()[-1].startswith("Details: taskd show ")
 
 
-def test_the_message_about_a_large_array_is_short() -> None:
-    entries = [
-        Result("", "failed", index=number, reason=f"error {number}\x1b" + "x" * 1000, parameters={"n": str(number)})
-        for number in range(1000)
+def test_message_for_large_array_is_short() -> None:
+    array_tasks = [
+        Result("", "failed", index=index, reason=f"error {index}\x1b" + "x" * 1000, parameters={"n": str(index)})
+        for index in range(1000)
     ]
-    message = compose_message(MessageSubject("job"), [Result("0a1b2c3d", "failed"), *entries], only_failures=False)
+    message = compose_message(MessageSubject("job"), [Result("0a1b2c3d", "failed"), *array_tasks], only_failures=False)
     assert message is not None
     assert len(message.body) < 1200
     assert "\x1b" not in message.body
     assert "all 1,000 failed: error {n} x" in message.body
 
 
-def test_no_retry_is_suggested_that_would_run_other_tasks_too() -> None:
+def test_retry_is_not_suggested_if_it_would_rerun_other_tasks() -> None:
     message = compose_message(
         MessageSubject("list"), [Result("a", "failed"), Result("b", "failed")], only_failures=False
     )
@@ -155,21 +157,21 @@ def test_no_retry_is_suggested_that_would_run_other_tasks_too() -> None:
     assert "taskd retry" not in message.body
 
 
-def test_the_query_of_a_webhook_is_sent_or_refused() -> None:
+def test_webhook_query_is_forwarded_or_rejected() -> None:
     with pytest.raises(ValueError, match="write a minus"):
         load_notify_service("json://example.org/hook?token=abc")
     assert load_notify_service("json://example.org/hook?-token=abc&method=put&+X-A=1").params == {"token": "abc"}
 
 
 @pytest.mark.slow
-def test_a_slow_server_gets_its_time() -> None:
-    class Slow(BaseHTTPRequestHandler):
+def test_send_waits_for_slow_server() -> None:
+    class SlowHandler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
             self.rfile.read(int(self.headers["Content-Length"]))
             time.sleep(5)  # longer than Apprise's default timeout
             self.send_response(200)
             self.end_headers()
 
-    with HTTPServer(("127.0.0.1", 0), Slow) as server, ThreadPoolExecutor() as pool:
+    with HTTPServer(("127.0.0.1", 0), SlowHandler) as server, ThreadPoolExecutor() as pool:
         pool.submit(server.handle_request)
         send(NotifyMessage("title", "body", "succeeded"), f"json://127.0.0.1:{server.server_port}/")

@@ -19,7 +19,7 @@ NODE = {"name": "lab1", "capacity": {"cpus": 4}, "reserved": {}, "usage": None, 
         ("lost", "new disk", "", "lost"),
     ],
 )
-def test_each_machine_that_takes_no_jobs_has_a_reason(state: str, message: str, closed: str, reason: str):
+def test_unavailable_machine_has_a_reason(state: str, message: str, closed: str, reason: str):
     assert (
         _machine_from_node(NODE | {"state": state, "drain_reason": message, "unavailable_reason": closed}).reason
         == reason

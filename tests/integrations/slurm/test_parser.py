@@ -24,17 +24,17 @@ from taskd.integrations.slurm.parser import HelpRequested
         ("--tasks=3 --priority=TOP -n 1 -n 5", {opt.NTASKS_PER_NODE: 3, opt.PRIORITY: 1_000_000, opt.NTASKS: 5}, ""),
     ],
 )
-def test_options_are_read_as_slurm_reads_them(line, expected, others):
-    options, words = opt.SBATCH.parse(line.split())
-    assert ({option: options.get(option) for option in expected}, words) == (expected, others.split())
+def test_option_parsing_matches_slurm(line, expected, others):
+    options, positionals = opt.SBATCH.parse(line.split())
+    assert ({option: options.get(option) for option in expected}, positionals) == (expected, others.split())
 
 
-def test_options_may_follow_other_words():
-    options, words = scancel.COMMAND.parse(["1", "-u", "anna", "2"])
-    assert (options.get(scancel.USER), words) == (["anna"], ["1", "2"])
+def test_options_may_follow_positional_arguments():
+    options, positionals = scancel.COMMAND.parse(["1", "-u", "anna", "2"])
+    assert (options.get(scancel.USER), positionals) == (["anna"], ["1", "2"])
 
 
-def test_repeated_lists_of_jobs_add_up():
+def test_repeated_job_lists_accumulate():
     options, _ = sacct.COMMAND.parse(["-j", "5_[1,3]", "--job", "7.batch,8"])
     assert options.get(JOBS) == [(5, {1, 3}, ""), (7, None, "batch"), (8, None, "")]
 
@@ -50,13 +50,13 @@ def test_repeated_lists_of_jobs_add_up():
         ("--priority=high", "--priority=high: specify an integer"),
     ],
 )
-def test_an_error_says_what_to_write(word, advice):
+def test_parse_error_suggests_a_fix(word, advice):
     with pytest.raises(InvalidRequest, match=advice):
         opt.SBATCH.parse([word])
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_each_command_has_a_help_a_version_and_no_name_twice(name):
+def test_command_has_help_version_and_unique_option_names(name):
     command = import_module(f"taskd.integrations.slurm.commands.{name}").COMMAND
     for word, text in (("--help", f"Usage: {name}"), ("--version", r"^slurm-taskd \d+\.\d+\.\d+$")):
         with pytest.raises(HelpRequested, match=text):

@@ -21,9 +21,11 @@ JOB = 100000420
 MAIN = "import sys; from taskd.integrations.slurm.main import main; main(sys.argv[1:])"
 
 
-def job_for(words: str, header: str = "", environ: Mapping[str, str] | None = None) -> tuple[Json, JobInput]:
+def job_for(arguments: str, header: str = "", environ: Mapping[str, str] | None = None) -> tuple[Json, JobInput]:
     script = JobScript(f"#!/bin/sh\n{header}\n", "/home/ann/job.sh", ())
-    return build_job(script, merge_options(script.text, SBATCH.parse(words.split())[0], environ or {}), environ or {})
+    return build_job(
+        script, merge_options(script.text, SBATCH.parse(arguments.split())[0], environ or {}), environ or {}
+    )
 
 
 @pytest.mark.parametrize(
@@ -50,7 +52,7 @@ def job_for(words: str, header: str = "", environ: Mapping[str, str] | None = No
         ("-A physics", {"labels": {"slurm": "job", "account": "physics"}}),
     ],
 )
-def test_options_become_fields_of_a_task(words, fields):
+def test_options_map_to_task_fields(words, fields):
     task, _ = job_for(words)
     assert {name: task[name] for name in fields} == fields
 
@@ -81,12 +83,12 @@ def test_hundreds_of_excluded_hosts_fit_into_constraints():
         ("-t 60 --deadline=now+10minutes", "shorten --time"),
     ],
 )
-def test_what_cannot_work_is_refused_with_advice(words, advice):
+def test_unsupported_options_are_rejected_with_advice(words, advice):
     with pytest.raises(InvalidRequest, match=advice):
         job_for(words)
 
 
-def test_the_limit_of_a_singleton_belongs_to_its_user_and_does_not_show_its_name():
+def test_singleton_limit_is_per_user_and_hides_job_name():
     first, same, other = (job_for(f"-d singleton -J {name}")[0]["limits"] for name in ("secret", "secret", "other"))
     assert first == same != other
     assert "secret" not in str(first)
@@ -103,7 +105,7 @@ def test_the_limit_of_a_singleton_belongs_to_its_user_and_does_not_show_its_name
         ("#SBATCH --job-name=a\\ b# it's a comment", "a b"),
     ],
 )
-def test_the_header_is_read_as_slurm_reads_it(header, name):
+def test_header_parsing_matches_slurm(header, name):
     assert job_for("", header)[0]["name"] == name
 
 
@@ -120,18 +122,18 @@ def test_the_header_is_read_as_slurm_reads_it(header, name):
         ("#!/bin/sh\n#PBS -t 1-9\n", "rewrite them as #SBATCH lines"),
     ],
 )
-def test_a_script_that_cannot_run_is_refused(script, advice):
+def test_invalid_script_is_rejected(script, advice):
     with pytest.raises(InvalidRequest, match=advice):
         merge_options(script, SBATCH.parse([])[0], {})
 
 
-def test_variables_override_the_script_and_the_command_line_overrides_both():
+def test_command_line_overrides_environment_which_overrides_script():
     header = "#SBATCH -p script -J script -t 1 --mem=1G --no-requeue"
     task, _ = job_for(
         "-J line --mem-per-cpu=5 --requeue", header, {"SBATCH_PARTITION": "set", "SBATCH_JOB_NAME": "set"}
     )
-    found = [task[name] for name in ("timeout", "queue", "name", "memory", "on_lost")]
-    assert found == [60, "set", "line", 5 << 20, "retry"]
+    actual = [task[name] for name in ("timeout", "queue", "name", "memory", "on_lost")]
+    assert actual == [60, "set", "line", 5 << 20, "retry"]
 
 
 @pytest.mark.parametrize(
@@ -143,15 +145,15 @@ def test_variables_override_the_script_and_the_command_line_overrides_both():
         ("B=2,A", {"A": "1", "B": "2"}, True),
     ],
 )
-def test_the_environment_is_that_of_the_user_without_that_of_another_job(export, expected, needs_login):
+def test_export_passes_user_environment_without_parent_job_variables(export, expected, needs_login):
     environ = {"A": "1", "PATH": "/bin", "SLURM_JOB_ID": "5", "SLURM_NTASKS": "9", "TASKD_SOCKET": "/x"}
     _, job = job_for(f"--export={export}", environ=environ)
     assert (job.environment, job.needs_login) == (expected, needs_login)
 
 
-def test_mail_goes_to_the_address_for_notifications(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys):
-    def fields(words: str) -> Json:
-        return notification_fields(SBATCH.parse(words.split())[0], "sbatch")
+def test_mail_options_use_the_notify_address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys):
+    def fields(arguments: str) -> Json:
+        return notification_fields(SBATCH.parse(arguments.split())[0], "sbatch")
 
     settings = tmp_path / "client.toml"
     monkeypatch.setattr(paths, "client_settings_file", lambda: str(settings))
@@ -167,7 +169,7 @@ def test_mail_goes_to_the_address_for_notifications(tmp_path: Path, monkeypatch:
     assert fields("--mail-type=NONE") == {}
 
 
-def test_a_missing_script_is_named_without_numbers_of_errors():
-    words = [sys.executable, "-c", MAIN, "sbatch", "nosuch.sh"]
-    ran = subprocess.run(words, check=False, capture_output=True, text=True)
-    assert (ran.returncode, ran.stderr) == (1, "sbatch: error: nosuch.sh: No such file or directory\n")
+def test_missing_script_error_omits_errno():
+    argv = [sys.executable, "-c", MAIN, "sbatch", "nosuch.sh"]
+    result = subprocess.run(argv, check=False, capture_output=True, text=True)
+    assert (result.returncode, result.stderr) == (1, "sbatch: error: nosuch.sh: No such file or directory\n")

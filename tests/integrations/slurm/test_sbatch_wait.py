@@ -30,18 +30,18 @@ def start_sbatch() -> Future[int]:
     return exit_code
 
 
-def test_a_restart_of_the_daemon_does_not_fail_the_job(daemon: FakeDaemon) -> None:
+def test_wait_survives_daemon_restart(daemon: FakeDaemon) -> None:
     exit_code = start_sbatch()
     daemon.wait_for(lambda: WAIT in daemon.requests)
     daemon.stop()
-    asked_before = daemon.requests.count(WAIT)
+    requests_before = daemon.requests.count(WAIT)
     daemon.start()
-    daemon.wait_for(lambda: daemon.requests.count(WAIT) > asked_before)
+    daemon.wait_for(lambda: daemon.requests.count(WAIT) > requests_before)
     daemon.release()
     assert exit_code.result() == 0
 
 
-def test_a_job_may_run_longer_than_one_request_waits(daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wait_polls_again_after_request_timeout(daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(endpoints, "WAIT_S_MAX", 0.01)
     exit_code = start_sbatch()
     daemon.wait_for(lambda: daemon.requests.count(WAIT) >= 2)
@@ -50,7 +50,7 @@ def test_a_job_may_run_longer_than_one_request_waits(daemon: FakeDaemon, monkeyp
 
 
 @pytest.mark.parametrize(("runs_as_owner", "lines"), [(False, 1), (True, 0), (None, 0)])
-def test_sbatch_says_if_no_worker_can_write_into_this_directory(
+def test_sbatch_warns_if_no_worker_can_write_to_working_directory(
     daemon: FakeDaemon, capsys: pytest.CaptureFixture[str], runs_as_owner: bool | None, lines: int
 ) -> None:
     daemon.service.runs_as_owner = runs_as_owner

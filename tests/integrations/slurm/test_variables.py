@@ -27,15 +27,15 @@ from taskd.integrations.slurm.step import with_defaults
         (srun.run, ["true"], "SLURM_NNODES"),
     ],
 )
-def test_a_refusal_names_the_variable(run, arguments: list[str], variable: str, monkeypatch: pytest.MonkeyPatch):
+def test_rejection_identifies_the_variable(run, arguments: list[str], variable: str, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv(variable, "2")
     with pytest.raises(InvalidRequest, match=variable):
         run(arguments)
 
 
-def test_a_step_takes_the_variables_of_the_user_but_not_all_resources_of_its_job():
-    of_job = {"SLURM_MEM_PER_NODE": "100", "SLURM_GPUS": "2", "SLURM_EXPORT_ENV": "NONE"}
-    options = with_defaults(OptionValues(), of_job | {"SRUN_EXPORT_ENV": "ALL", "SLURM_TIMELIMIT": "2"})
+def test_step_inherits_user_variables_but_not_job_resources():
+    job_environment = {"SLURM_MEM_PER_NODE": "100", "SLURM_GPUS": "2", "SLURM_EXPORT_ENV": "NONE"}
+    options = with_defaults(OptionValues(), job_environment | {"SRUN_EXPORT_ENV": "ALL", "SLURM_TIMELIMIT": "2"})
     assert [options.text(option) for option in (opt.MEM, opt.GPUS, opt.EXPORT, opt.TIME)] == ["", "", "ALL", "2"]
 
 
@@ -59,7 +59,7 @@ def test_times_follow_slurm_time_format(form: str, day: str, expected: str, monk
     assert values.format_time(values.parse_time_utc(f"{day}T12:34")) == expected
 
 
-def test_a_variable_alone_cancels_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scancel_rejects_filter_given_only_by_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SCANCEL_USER", "anna")
     with pytest.raises(InvalidRequest, match="no job specified"):
         scancel.run([])

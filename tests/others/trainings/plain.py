@@ -18,13 +18,13 @@ torch.manual_seed(0)
 data = torch.utils.data.TensorDataset(torch.randn(160, 64), torch.randn(160, 1))
 model = torch.nn.Sequential(torch.nn.Linear(64, 2048), torch.nn.Tanh(), torch.nn.Linear(2048, 1))
 optimizer = torch.optim.Adam(model.parameters())
-first = 0
+first_epoch = 0
 if os.path.exists("ckpt/last.pt"):
-    first, weights, moments = torch.load("ckpt/last.pt")
+    first_epoch, weights, moments = torch.load("ckpt/last.pt")
     model.load_state_dict(weights)
     optimizer.load_state_dict(moments)
 os.makedirs("ckpt", exist_ok=True)
-for epoch in range(first, EPOCHS):
+for epoch in range(first_epoch, EPOCHS):
     torch.manual_seed(epoch)
     batches = iter(torch.utils.data.DataLoader(data, batch_size=16, shuffle=True, num_workers=1))
     pace.begin(epoch)

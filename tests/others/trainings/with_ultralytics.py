@@ -6,11 +6,11 @@ import pace
 from PIL import Image
 from ultralytics import YOLO
 
-for part in ("train", "val"):
-    for colour in ("red", "blue"):
-        folder = Path("colours", part, colour)
-        folder.mkdir(parents=True, exist_ok=True)
-        Image.new("RGB", (32, 32), colour).save(folder / "0.png")
+for split in ("train", "val"):
+    for color in ("red", "blue"):
+        directory = Path("colours", split, color)
+        directory.mkdir(parents=True, exist_ok=True)
+        Image.new("RGB", (32, 32), color).save(directory / "0.png")
 
 last = Path("runs/train/weights/last.pt")
 model = YOLO(last if last.exists() else "tiny-cls.yaml")

@@ -20,13 +20,13 @@ from taskd.util.formats.natural_order import natural_key
         ("Tried to allocate 2{n}.50 MiB at 0x7f{n}a", "Tried to allocate … MiB at …"),
     ],
 )
-def test_the_values_of_a_task_are_not_part_of_its_cause(message: str, cause: str) -> None:
+def test_cause_abstracts_away_task_specific_values(message: str, cause: str) -> None:
     rows = {n: {"fq": f"in/S{n}.fastq.gz", "seed": str(n), "mode": "train" if n % 2 else "eval"} for n in range(1, 31)}
     failures = [(message.format(n=n), placeholder_values(parameters, n)) for n, parameters in rows.items()]
     assert set(causes_of(failures)) == {cause}
 
 
-def test_different_causes_stay_apart_and_a_single_message_stays_whole() -> None:
+def test_distinct_causes_stay_separate_and_unique_message_is_verbatim() -> None:
     messages = ["a: HTTP 404", "b: HTTP 404", "c: HTTP 500"]
     failures = [(message, placeholder_values({"page": message[0]}, None)) for message in messages]
     assert causes_of(failures) == ["{page}: HTTP 404", "{page}: HTTP 404", "c: HTTP 500"]
@@ -41,9 +41,11 @@ def test_different_causes_stay_apart_and_a_single_message_stays_whole() -> None:
         ([(990.0 + second, 990.1 + second) for second in range(10)], [1000.0, 1000.0], 5),
     ],
 )
-def test_the_time_left(successes: list[tuple[float, float]], starts: list[float], left_s: float | None) -> None:
+def test_remaining_time_estimate(
+    successes: list[tuple[float, float]], starts: list[float], left_s: float | None
+) -> None:
     assert estimate_s({"running": 2, "queued": 3, "to_come": 1}, successes, starts, 1000.0) == left_s
 
 
-def test_machines_sort_as_people_count() -> None:
+def test_machine_names_sort_in_natural_order() -> None:
     assert sorted(["m10", "m2", "gpu", "m", "m2b"], key=natural_key) == ["gpu", "m", "m2", "m2b", "m10"]

@@ -46,15 +46,15 @@ NIGHTS = {
 
 
 @pytest.mark.parametrize(("zone", "day"), NIGHTS)
-def test_typical_lines_run_rightly_when_the_clocks_change(zone: str, day: str) -> None:
+def test_patterns_fire_correctly_across_dst_transitions(zone: str, day: str) -> None:
     midnight, end = (
         datetime.fromisoformat(f"{day} {time}").replace(tzinfo=ZoneInfo(zone)) for time in ("00:00", "07:00")
     )
 
     def times(pattern: str) -> str:
-        found, moment_utc = [], midnight.timestamp() - 1
-        while (due_utc := next_after(pattern, zone, moment_utc)) is not None and due_utc < end.timestamp():
-            at, moment_utc = datetime.fromtimestamp(due_utc, ZoneInfo(zone)), due_utc
+        found, after_utc = [], midnight.timestamp() - 1
+        while (due_utc := next_after(pattern, zone, after_utc)) is not None and due_utc < end.timestamp():
+            at, after_utc = datetime.fromtimestamp(due_utc, ZoneInfo(zone)), due_utc
             found.append(f"{at:%H:%M}{'+' * at.fold}")
         return " ".join(found)
 
@@ -69,7 +69,7 @@ def test_typical_lines_run_rightly_when_the_clocks_change(zone: str, day: str) -
         ("0 0 * * *", "berlin", "Europe/Berlin?"), ("0 0 * * *", "america/new york", "America/New_York?"),
     ],
 )  # fmt: skip
-def test_a_pattern_that_never_matches_is_refused(pattern: str, zone: str, advice: str) -> None:
+def test_invalid_pattern_or_zone_is_rejected_with_advice(pattern: str, zone: str, advice: str) -> None:
     with pytest.raises(ValueError, match=advice):
         find_next(pattern, zone, 0.0)
     assert next_after(pattern, zone, 0.0) is None

@@ -42,7 +42,7 @@ VALUES = st.recursive(
 )
 
 
-def is_taken_by_the_worker(handler: Handler, params: bytes) -> bool:
+def is_accepted_by_worker(handler: Handler, params: bytes) -> bool:
     try:
         handler.parameters.bind(params)
     except InvalidParams:
@@ -52,11 +52,11 @@ def is_taken_by_the_worker(handler: Handler, params: bytes) -> bool:
 
 @pytest.mark.parametrize("function", FUNCTIONS, ids=lambda it: it.__name__)
 @given(params=st.dictionaries(NAMES, VALUES, max_size=4))
-def test_the_checker_refuses_no_more_than_the_worker(function: Callable[..., None], params: dict[str, Any]) -> None:
+def test_checker_is_never_stricter_than_worker(function: Callable[..., None], params: dict[str, Any]) -> None:
     handler = Handler("it", function, takes_params=False)
     text = json.dumps(params).encode()
-    wrong = ParamsValidator(handler.parameters.schema).check(text)
-    assert wrong is None or not is_taken_by_the_worker(handler, text), wrong
+    error = ParamsValidator(handler.parameters.schema).check(text)
+    assert error is None or not is_accepted_by_worker(handler, text), error
 
 
 @pytest.mark.parametrize(
@@ -76,7 +76,7 @@ def test_the_checker_refuses_no_more_than_the_worker(function: Callable[..., Non
         (nothing, {"other": 1}, "other"),
     ],
 )
-def test_an_error_names_its_place(function: Callable[..., None], params: Any, place: str) -> None:
+def test_error_includes_field_path(function: Callable[..., None], params: Any, place: str) -> None:
     checker = ParamsValidator(Handler("it", function, takes_params=False).parameters.schema)
     assert place in (checker.check(json.dumps(params).encode()) or "")
 
@@ -101,7 +101,7 @@ def test_valid_params_pass(function: Callable[..., None], params: Any) -> None:
     )
 
 
-def test_limits_of_the_schema_are_enforced() -> None:
+def test_schema_constraints_are_enforced() -> None:
     schema = {
         "type": "object", "properties": {
             "number": {"type": "integer", "minimum": 1, "exclusiveMaximum": 10, "multipleOf": 3},
@@ -135,16 +135,16 @@ def test_limits_of_the_schema_are_enforced() -> None:
     ],
     ids=lambda schema: repr(schema[:40]),
 )  # fmt: skip
-def test_schemas_that_say_nothing_of_use_refuse_nothing_a_worker_might_take(schema: bytes) -> None:
+def test_malformed_schema_is_tolerated(schema: bytes) -> None:
     assert ParamsValidator(schema).check(b'{"anything": [1, "two", null]}') is None or b"type" in schema
 
 
-def test_a_schema_that_branches_without_end_is_cut() -> None:
+def test_infinitely_branching_schema_is_truncated() -> None:
     definition = {"type": "object", "properties": {f"p{n}": {"$ref": "#/$defs/a"} for n in range(50)}}
     schema = json.dumps({"$ref": "#/$defs/a", "$defs": {"a": definition}}).encode()
     assert ParamsValidator(schema).check(b'{"p1": {"p2": {}}}') is None
 
 
 @given(VALUES)
-def test_no_schema_raises(schema: Any) -> None:
+def test_arbitrary_schema_never_raises(schema: Any) -> None:
     ParamsValidator(json.dumps(schema).encode()).check(b'{"a": 1}')

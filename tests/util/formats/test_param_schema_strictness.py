@@ -150,7 +150,7 @@ def params_of(hint: Any, *, optional: bool = False) -> type[msgspec.Struct]:
 
 
 @pytest.mark.parametrize("name", HINTS)
-def test_a_check_is_never_stricter_than_the_handler(name):
+def test_checker_is_never_stricter_than_handler(name):
     hint = HINTS[name]
     record = params_of(hint)
     checker, handler = ParamsValidator(schema_of(record)), msgspec.json.Decoder(record)
@@ -171,18 +171,18 @@ LEFT_TO_THE_HANDLER = {
 
 
 @pytest.mark.parametrize("name", [name for name in HINTS if name not in LEFT_TO_THE_HANDLER])
-def test_a_check_is_as_strict_as_the_handler_wherever_it_can(name):
+def test_checker_is_as_strict_as_handler_for_supported_types(name):
     record = params_of(HINTS[name])
     checker, handler = ParamsValidator(schema_of(record)), msgspec.json.Decoder(record)
-    refused = 0
+    rejected = 0
     for value in VALUES:
         params = msgspec.json.encode({"it": value})
         try:
             handler.decode(params)
         except msgspec.ValidationError:
-            refused += 1
+            rejected += 1
             assert checker.check(params) is not None, value
-    assert refused
+    assert rejected
 
 
 @pytest.mark.parametrize(
@@ -203,41 +203,41 @@ def test_a_check_is_as_strict_as_the_handler_wherever_it_can(name):
         (b'{"path": "\xff"}', "params: no valid UTF-8"),
     ],
 )
-def test_messages_name_the_place(params, message):
+def test_error_messages_include_field_path(params, message):
     fields = [("path", str), ("width", Annotated[int, Meta(ge=1)], 640), ("point", Point | None, None)]
     checker = ParamsValidator(schema_of(msgspec.defstruct("Params", fields, forbid_unknown_fields=True)))
     assert checker.check(params) == message
 
 
-def test_a_handler_without_params_says_that_it_has_none():
+def test_unknown_param_error_for_handler_without_params():
     checker = ParamsValidator(schema_of(msgspec.defstruct("Params", [], forbid_unknown_fields=True)))
     assert checker.check(b"{}") is None
     assert checker.check(b'{"a": 1}') == "params.a: unknown parameter; this task takes none"
 
 
-def test_many_names_are_not_all_listed():
+def test_unknown_param_error_truncates_long_field_list():
     fields = [(f"field{number}", int, 0) for number in range(50)]
-    wrong = ParamsValidator(schema_of(msgspec.defstruct("Params", fields, forbid_unknown_fields=True))).check(
+    error = ParamsValidator(schema_of(msgspec.defstruct("Params", fields, forbid_unknown_fields=True))).check(
         b'{"a": 1}'
     )
-    assert wrong is not None
-    assert "field19, …" in wrong
-    assert "field20" not in wrong
+    assert error is not None
+    assert "field19, …" in error
+    assert "field20" not in error
 
 
-def test_deeply_nested_params_are_refused_not_fatal():
+def test_deeply_nested_params_are_rejected_without_crash():
     record = msgspec.defstruct("Params", [("it", Any)])
-    wrong = ParamsValidator(schema_of(record)).check(b'{"it": ' + b"[" * 200_000 + b"]" * 200_000 + b"}")
-    assert wrong == "params: nested too deeply"
+    error = ParamsValidator(schema_of(record)).check(b'{"it": ' + b"[" * 200_000 + b"]" * 200_000 + b"}")
+    assert error == "params: nested too deeply"
 
 
-def test_a_wrong_alternative_is_named_where_a_field_tells_them_apart():
+def test_tagged_union_error_refers_to_selected_variant():
     checker = ParamsValidator(schema_of(params_of(Cat | Dog)))
     assert checker.check(b'{"it": {"type": "Cat", "lives": "nine"}}') == "params.it.lives: expected `int`, got `str`"
     assert checker.check(b'{"it": {"type": "Cow"}}') == "params.it.type: invalid value 'Cow'"
 
 
-def test_of_alternatives_of_one_kind_only_the_kind_is_checked():
+def test_ambiguous_union_checks_only_json_type():
     schema = {"anyOf": [
         {"type": "array", "items": {"type": "integer"}}, {"type": "array", "items": {"type": "string"}},
         {"type": "object", "properties": {"a": {"type": "integer"}}}, {"type": "object", "properties": {}},
@@ -248,7 +248,7 @@ def test_of_alternatives_of_one_kind_only_the_kind_is_checked():
     assert checker.check(b"1") is not None
 
 
-def test_a_list_of_types_and_a_constant_are_understood():
+def test_type_lists_and_const_are_supported():
     checker = ParamsValidator(
         b'{"type": "object", "properties": {"a": {"type": ["string", "null"]}, "b": {"const": "x"}}}'
     )
@@ -297,18 +297,18 @@ def test_a_list_of_types_and_a_constant_are_understood():
         b' "$defs": {"a": {"type": "object", "properties": {"t": {"enum": ["a"]}}}}}',
     ],
 )
-def test_nonsense_does_no_harm(schema):
+def test_malformed_schema_does_not_raise(schema):
     checker = ParamsValidator(schema)
     for value in ({}, {"a": 1}, [], ["x"], "aaaa", 7, 10, None, {"t": "a"}):
         checker.check(msgspec.json.encode(value))
 
 
-def test_a_pattern_is_never_run():
+def test_regex_pattern_is_never_evaluated():
     checker = ParamsValidator(b'{"type": "object", "properties": {"a": {"type": "string", "pattern": "^(a+)+$"}}}')
     assert checker.check(b'{"a": "' + b"a" * 50 + b'!"}') is None
 
 
-def test_a_schema_too_large_to_be_looked_at_accepts_everything_beyond():
+def test_schema_parts_beyond_size_limits_accept_anything():
     wide = {f"p{n}": {"type": "object", "properties": {"x": {"type": "integer"}}} for n in range(2 * OBJECTS_MAX)}
     checker = ParamsValidator(json.dumps({"type": "object", "properties": wide}).encode())
     assert checker.check(b'{"p0": {"x": "wrong"}}') is not None
@@ -320,7 +320,7 @@ def test_a_schema_too_large_to_be_looked_at_accepts_everything_beyond():
     assert ParamsValidator(json.dumps(deep).encode()).check(json.dumps(value).encode()) is None
 
 
-def test_a_recursive_schema_is_checked_to_a_bounded_depth():
+def test_recursive_schema_is_checked_to_bounded_depth():
     checker = ParamsValidator(schema_of(params_of(Tree)))
     assert checker.check(b'{"it": {"value": "x"}}') == "params.it.value: expected `int`, got `str`"
     assert checker.check(b'{"it": {"value": 1, "children": 7}}') is not None
@@ -331,7 +331,7 @@ def test_a_recursive_schema_is_checked_to_a_bounded_depth():
     assert checker.check(msgspec.json.encode({"it": value})) is None
 
 
-def test_an_error_of_another_kind_is_passed_on_unchanged():
+def test_unrecognized_validation_error_is_passed_through():
     assert describe_params_error(msgspec.ValidationError("odd")) == "params: odd"
 
 
@@ -354,6 +354,6 @@ schema_values = st.recursive(
 
 @given(schema=schema_values, params=json_values)
 @settings(max_examples=300)
-def test_any_schema_and_any_params_end_in_an_answer(schema, params):
-    wrong = ParamsValidator(json.dumps(schema).encode()).check(json.dumps(params).encode())
-    assert wrong is None or wrong.startswith("params")
+def test_arbitrary_schema_and_params_never_raise(schema, params):
+    error = ParamsValidator(json.dumps(schema).encode()).check(json.dumps(params).encode())
+    assert error is None or error.startswith("params")

@@ -18,5 +18,5 @@ from taskd.util.formats.urls import strip_url_credentials
         ("docker://ubuntu:24.04@sha256:0a", "docker://ubuntu:24.04@sha256:0a"),
     ],
 )
-def test_no_url_keeps_its_password(text: str, expected: str) -> None:
+def test_credentials_are_stripped_from_urls(text: str, expected: str) -> None:
     assert strip_url_credentials(text) == expected

@@ -59,7 +59,7 @@ REMEDIES = {
 }
 
 
-def sent(expression: str) -> object:
+def evaluate_as_params(expression: str) -> object:
     import numpy as np
 
     names = {"os": os, "numpy": np, "Grid": Grid, "find_next": find_next, "load_notify_service": load_notify_service}
@@ -68,8 +68,8 @@ def sent(expression: str) -> object:
 
 
 @pytest.mark.parametrize("name", REMEDIES)
-def test_the_advice_works(name: str) -> None:
+def test_following_error_advice_yields_intended_value(name: str) -> None:
     remedy = REMEDIES[name]
-    with pytest.raises((TypeError, ValueError)) as refusal:
-        sent(remedy.refused)
-    assert [sent(expression) for expression in remedy.inputs_after(str(refusal.value))] == remedy.values
+    with pytest.raises((TypeError, ValueError)) as caught:
+        evaluate_as_params(remedy.invalid_input)
+    assert [evaluate_as_params(expression) for expression in remedy.inputs_after(str(caught.value))] == remedy.values

@@ -11,7 +11,7 @@ import pytest
 from taskd.util.system import linux
 
 
-def test_a_sealed_file_in_memory_keeps_its_size_and_is_not_inherited():
+def test_sealed_memfd_cannot_be_resized_or_inherited():
     with open(linux.memfd_create("page", allows_sealing=True), "r+b", buffering=0) as file:
         file.truncate(100)
         linux.seal_size(file.fileno())
@@ -23,7 +23,7 @@ def test_a_sealed_file_in_memory_keeps_its_size_and_is_not_inherited():
                 file.truncate(size)
 
 
-def test_a_pidfd_reaches_its_process_and_no_later_one():
+def test_pidfd_signals_its_process_and_fails_after_exit():
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
         pidfd = linux.pidfd_open(process.pid)
         linux.pidfd_send_signal(pidfd, signal.SIGTERM)

@@ -59,14 +59,14 @@ def loaded(path: Path) -> tuple[Term | None, list[int], list[int]]:
 
 def write(path: Path, *changes: WriteJournal) -> None:
     with opened(path) as journal:
-        for one in changes:
-            journal.append(one)
+        for update in changes:
+            journal.append(update)
 
 
 # -- Persistence -------------------------------------------------------------------------------------------------------
 
 
-def test_a_new_journal_is_empty_and_private(path: Path):
+def test_new_journal_is_empty_and_private(path: Path):
     assert loaded(path) == (None, [], [])
     assert path.read_bytes() == MAGIC
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
@@ -86,26 +86,26 @@ def test_a_new_journal_is_empty_and_private(path: Path):
         ([change(term=Term(2, 3, 1)), change(term=Term(2, 4, 1))], (Term(2, 3, 1), [], [])),
     ],
 )
-def test_the_next_process_loads_the_written_changes(path: Path, changes: list[WriteJournal], expected):
+def test_reopened_journal_reflects_appended_changes(path: Path, changes: list[WriteJournal], expected):
     write(path, *changes)
     assert loaded(path) == expected
     assert loaded(path) == expected  # Loading has no side effects.
 
 
-def test_outcomes_come_back_whole(path: Path):
+def test_large_outcome_round_trips(path: Path):
     write(path, change(ended=[1], report=bytes(range(256)) * 5000))
     with opened(path) as journal:
         assert journal.load().unacknowledged == [outcome(1, bytes(range(256)) * 5000)]
 
 
-def test_appending_goes_on_after_reopening(path: Path):
+def test_append_continues_after_reopen(path: Path):
     write(path, change(begun=[1, 2]))
     write(path, change(ended=[1]))
     write(path, change(ended=[2], acknowledged=[1]))
     assert loaded(path) == (None, [], [2])
 
 
-WORKER = """
+CRASHING_SCRIPT = """
 import os, signal, sys
 from tests.worker.journal.test_journal import *
 journal = Journal.open(sys.argv[1])
@@ -117,10 +117,10 @@ os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
-def test_it_outlives_its_process_without_any_sync(path: Path):
+def test_unsynced_appends_survive_sigkill(path: Path):
     environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[3])}
-    done = subprocess.run([sys.executable, "-c", WORKER, str(path)], env=environment, check=False)
-    assert done.returncode == -9
+    completed = subprocess.run([sys.executable, "-c", CRASHING_SCRIPT, str(path)], env=environment, check=False)
+    assert completed.returncode == -9
     assert loaded(path) == (None, [99], list(range(50)))
 
 
@@ -153,7 +153,7 @@ def reopened(directory: Path, content: bytes) -> tuple[tuple, Path]:
     return found, path.with_name("journal.damaged")
 
 
-def test_a_truncated_journal_loads_its_complete_records(tmp_path: Path, history: bytes):
+def test_truncated_journal_loads_complete_records(tmp_path: Path, history: bytes):
     reached = set()
     for length in range(len(history) + 1):
         found, damaged = reopened(tmp_path, history[:length])
@@ -165,7 +165,7 @@ def test_a_truncated_journal_loads_its_complete_records(tmp_path: Path, history:
 
 @settings(max_examples=150)
 @given(data=st.data())
-def test_a_flipped_bit_loses_at_most_the_later_records(tmp_path_factory, history: bytes, data: st.DataObject):
+def test_bit_flip_loses_only_records_from_the_damage_on(tmp_path_factory, history: bytes, data: st.DataObject):
     at = data.draw(st.integers(0, len(history) - 1))
     bit = data.draw(st.integers(0, 7))
     content = bytearray(history)
@@ -183,7 +183,7 @@ def test_garbage_never_raises(tmp_path_factory, content: bytes, keeps_magic: boo
     reopened(tmp_path_factory.mktemp("garbage"), MAGIC * keeps_magic + content)
 
 
-def test_damage_is_set_aside_and_reported(path: Path, history: bytes):
+def test_corrupt_tail_is_quarantined_and_reported(path: Path, history: bytes):
     garbage = b"\x01garbage" * 200_000
     path.write_bytes(history + garbage)
     with opened(path) as journal:
@@ -197,14 +197,14 @@ def test_damage_is_set_aside_and_reported(path: Path, history: bytes):
         assert journal.damage is None
 
 
-def test_zeros_at_the_end_are_treated_as_a_torn_write(path: Path, history: bytes):
+def test_trailing_zeros_are_treated_as_torn_write(path: Path, history: bytes):
     path.write_bytes(history + bytes(3 << 20))
     with opened(path) as journal:
         assert journal.damage is None
     assert path.read_bytes() == history
 
 
-def test_a_record_of_another_form_is_damage(path: Path):
+def test_record_with_wrong_schema_counts_as_damage(path: Path):
     from taskd.worker.journal.records import pack_record
 
     path.write_bytes(MAGIC + pack_record(b"\x93\x01\x02\x03"))
@@ -213,7 +213,7 @@ def test_a_record_of_another_form_is_damage(path: Path):
 
 
 @pytest.mark.parametrize("make", [lambda path: path.mkdir(), lambda path: path.parent.rmdir()])
-def test_a_journal_that_cannot_be_opened(tmp_path: Path, make):
+def test_open_failure_raises_store_error(tmp_path: Path, make):
     path = tmp_path / "state" / "journal"
     path.parent.mkdir()
     make(path)
@@ -229,19 +229,19 @@ def fsyncs(monkeypatch) -> list[str]:
     """The names of the files synced, in order."""
     names: list[str] = []
 
-    def noting(real):
+    def recording(real):
         def call(fd: int) -> None:
             real(fd)
             names.append(Path(os.readlink(f"/proc/self/fd/{fd}")).name)
 
         return call
 
-    monkeypatch.setattr(os, "fsync", noting(os.fsync))
-    monkeypatch.setattr(os, "fdatasync", noting(os.fdatasync))
+    monkeypatch.setattr(os, "fsync", recording(os.fsync))
+    monkeypatch.setattr(os, "fdatasync", recording(os.fdatasync))
     return names
 
 
-async def test_the_first_sync_makes_the_name_durable_too(path: Path, fsyncs: list[str]):
+async def test_first_sync_also_fsyncs_directory(path: Path, fsyncs: list[str]):
     with opened(path) as journal:
         journal.append(change(begun=[1]))
         assert fsyncs == []
@@ -259,13 +259,13 @@ async def settle(journal: Journal) -> None:
 
 
 @pytest.fixture
-def small(monkeypatch) -> int:
+def compact_bytes(monkeypatch) -> int:
     """Lower the compaction threshold and return it, in bytes."""
     monkeypatch.setattr(journal_module, "COMPACT_BYTES", 20_000)
     return 20_000
 
 
-async def test_a_large_journal_is_compacted(path: Path, small: int, fsyncs: list[str]):
+async def test_large_journal_is_compacted(path: Path, compact_bytes: int, fsyncs: list[str]):
     with opened(path) as journal:
         journal.append(change(begun=[1000, 1001], term=TERM))
         journal.append(change(ended=[2000, 2001]))
@@ -274,7 +274,7 @@ async def test_a_large_journal_is_compacted(path: Path, small: int, fsyncs: list
         for number in range(1000):
             journal.append(change(ended=[number], acknowledged=[number - 1] if number else []))
             await settle(journal)
-        assert os.stat(path).st_size < small + 200
+        assert os.stat(path).st_size < compact_bytes + 200
         assert set(fsyncs) == {"journal.new"}  # Durable before it replaces the old file.
         await journal.sync()
         assert fsyncs[-2:] == ["journal", path.parent.name]  # The directory entry is synced too.
@@ -282,31 +282,33 @@ async def test_a_large_journal_is_compacted(path: Path, small: int, fsyncs: list
     assert loaded(path) == (TERM, [1000, 1001], [2000, 2001, 999])
 
 
-async def test_the_newest_attempt_survives_compaction(path: Path, small: int):
+async def test_newest_attempt_survives_compaction(path: Path, compact_bytes: int):
     with opened(path) as journal:
         journal.append(WriteJournal(None, [], [outcome(7)], [], newest=key(7)))
         journal.append(change(acknowledged=[7]))
-        journal.append(change(ended=[1], report=bytes(small)))
+        journal.append(change(ended=[1], report=bytes(compact_bytes)))
         await settle(journal)
         journal.append(change(acknowledged=[1]))
     with opened(path) as journal:
         assert journal.load().newest == key(7)
 
 
-async def test_entries_appended_during_compaction_are_kept(path: Path, small: int):
+async def test_entries_appended_during_compaction_are_kept(path: Path, compact_bytes: int):
     with opened(path) as journal:
         journal.append(change(ended=[1]))
-        journal.append(change(ended=[2], report=bytes(small)))
+        journal.append(change(ended=[2], report=bytes(compact_bytes)))
         assert journal._job is not None  # Compaction is running.
         journal.append(change(ended=[3], acknowledged=[1]))
         journal.append(change(begun=[4], acknowledged=[2]))
         await settle(journal)
         journal.append(change(ended=[5]))
-    assert os.stat(path).st_size < 2 * small
+    assert os.stat(path).st_size < 2 * compact_bytes
     assert loaded(path) == (None, [4], [3, 5])
 
 
-async def test_many_pending_outcomes_do_not_cause_repeated_compaction(path: Path, small: int, fsyncs: list[str]):
+async def test_many_pending_outcomes_do_not_cause_repeated_compaction(
+    path: Path, compact_bytes: int, fsyncs: list[str]
+):
     with opened(path) as journal:
         for number in range(200):
             journal.append(change(ended=[number], report=bytes(1000)))
@@ -315,7 +317,7 @@ async def test_many_pending_outcomes_do_not_cause_repeated_compaction(path: Path
     assert loaded(path) == (None, [], list(range(200)))
 
 
-async def test_a_large_state_is_compacted_into_several_records(path: Path, monkeypatch):
+async def test_large_state_is_compacted_into_several_records(path: Path, monkeypatch):
     monkeypatch.setattr(journal_module, "COMPACT_BYTES", 1 << 20)
     monkeypatch.setattr(journal_module, "RECORD_BYTES", 1 << 16)
     with opened(path) as journal:
@@ -325,18 +327,18 @@ async def test_a_large_state_is_compacted_into_several_records(path: Path, monke
     assert loaded(path) == (None, [], [number for number in range(30) if number != 3])
 
 
-async def test_closing_during_compaction_keeps_the_old_file(path: Path, small: int):
+async def test_closing_during_compaction_keeps_the_old_file(path: Path, compact_bytes: int):
     with opened(path) as journal:
-        journal.append(change(ended=[1], report=bytes(small)))
+        journal.append(change(ended=[1], report=bytes(compact_bytes)))
         assert journal._job is not None
     assert os.listdir(path.parent) == ["journal"]
     assert loaded(path) == (None, [], [1])
 
 
-async def test_a_leftover_compaction_file_is_ignored(path: Path, small: int):
+async def test_leftover_compaction_file_is_ignored(path: Path, compact_bytes: int):
     path.with_name("journal.new").write_bytes(b"half of it")
     with opened(path) as journal:
-        journal.append(change(ended=[1, 2], report=bytes(small)))
+        journal.append(change(ended=[1, 2], report=bytes(compact_bytes)))
         await settle(journal)
     assert os.listdir(path.parent) == ["journal"]
     assert loaded(path) == (None, [], [1, 2])
@@ -382,7 +384,7 @@ def faults(monkeypatch) -> Faults:
 
 
 @pytest.mark.parametrize("space_bytes", [0, 1, 11, 12, 30])
-def test_a_failed_write_is_repeated_later(path: Path, faults: Faults, space_bytes: int):
+def test_failed_write_is_retried_on_next_append(path: Path, faults: Faults, space_bytes: int):
     with opened(path) as journal:
         journal.append(change(begun=[1, 2]))
         faults.write_bytes = space_bytes
@@ -394,7 +396,7 @@ def test_a_failed_write_is_repeated_later(path: Path, faults: Faults, space_byte
     assert loaded(path) == (None, [], [2])
 
 
-def test_a_process_that_dies_after_a_failed_write_leaves_a_good_file(path: Path, faults: Faults):
+def test_exit_after_failed_write_leaves_valid_journal(path: Path, faults: Faults):
     with opened(path) as journal:
         journal.append(change(begun=[1]))
         faults.write_bytes = 20
@@ -406,7 +408,7 @@ def test_a_process_that_dies_after_a_failed_write_leaves_a_good_file(path: Path,
         assert journal.load().interrupted == [key(1)]
 
 
-async def test_a_sync_first_repeats_a_failed_write(path: Path, faults: Faults):
+async def test_sync_retries_failed_write_first(path: Path, faults: Faults):
     with opened(path) as journal:
         faults.write_bytes = 0
         with pytest.raises(StoreError):
@@ -418,7 +420,7 @@ async def test_a_sync_first_repeats_a_failed_write(path: Path, faults: Faults):
     assert loaded(path) == (None, [], [1])
 
 
-async def test_a_failed_fsync_is_never_tried_again_on_the_same_file(path: Path, faults: Faults):
+async def test_failed_fsync_is_never_retried_on_same_file(path: Path, faults: Faults):
     with opened(path) as journal:
         journal.append(change(ended=[1, 2]))
         file = os.stat(path).st_ino
@@ -439,23 +441,23 @@ async def test_a_failed_fsync_is_never_tried_again_on_the_same_file(path: Path, 
     assert loaded(path) == (None, [], [2])
 
 
-async def test_a_full_disk_postpones_compaction(path: Path, small: int, faults: Faults):
+async def test_full_disk_postpones_compaction(path: Path, compact_bytes: int, faults: Faults):
     with opened(path) as journal:
         faults.fails = {"fsync"}
-        journal.append(change(ended=[1], report=bytes(small)))
+        journal.append(change(ended=[1], report=bytes(compact_bytes)))
         await settle(journal)
         journal.append(change(ended=[2]))
         assert journal._job is None  # Not retried on every append.
         faults.fails = set()
-        journal.append(change(acknowledged=[1], ended=[3], report=bytes(small)))
+        journal.append(change(acknowledged=[1], ended=[3], report=bytes(compact_bytes)))
         await settle(journal)
-        assert os.stat(path).st_size < 2 * small
+        assert os.stat(path).st_size < 2 * compact_bytes
     assert os.listdir(path.parent) == ["journal"]
     assert loaded(path) == (None, [], [2, 3])
 
 
-async def test_syncs_at_the_same_time_take_turns(path: Path, small: int):
+async def test_concurrent_syncs_during_compaction_succeed(path: Path, compact_bytes: int):
     with opened(path) as journal:
-        journal.append(change(ended=[1], report=bytes(small)))  # This starts a compaction.
+        journal.append(change(ended=[1], report=bytes(compact_bytes)))  # This starts a compaction.
         await asyncio.gather(*(journal.sync() for _ in range(5)))
     assert loaded(path) == (None, [], [1])

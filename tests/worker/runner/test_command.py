@@ -16,7 +16,7 @@ from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES, RESULT_BYTES_MAX, ArrayTask
 from taskd.files.directory_query import DirectoryId, StateQuery
 from taskd.protocol.messages import AttemptKey
 from taskd.worker.supervisor.users import TaskIdentity
-from tests.support.stage import Stage, let_go, new_key, open_directory, until
+from tests.support.runner_harness import CommandHarness, new_key, traversable_directory, unblock, until
 from tests.worker.programs import PYTHON
 
 pytestmark = pytest.mark.asyncio(loop_scope="package")
@@ -26,19 +26,24 @@ LIBC_SIGNALS = 1 << 31 | 1 << 32
 
 
 @pytest.fixture
-def place() -> Iterator[Path]:
+def shared_dir() -> Iterator[Path]:
     """A world-writable directory."""
-    with open_directory() as directory:
+    with traversable_directory() as directory:
         directory.chmod(0o777)
         yield directory
 
 
-async def test_an_end_is_reported_with_its_times_and_output(stage: Stage) -> None:
-    end = await stage.run("sh", "-c", "echo out; echo error >&2")
-    assert (end.outcome, end.report.exit_code, end.report.signal, end.report.error) == (Outcome.OK, 0, None, None)
-    assert (end.report.stdout_tail, end.report.stdout_bytes) == (b"out\n", 4)
-    assert (end.report.stderr_tail, end.report.stderr_bytes) == (b"error\n", 6)
-    assert 0 < end.told.started_utc <= end.told.ended_utc
+async def test_outcome_is_reported_with_times_and_output(stage: CommandHarness) -> None:
+    finished = await stage.run("sh", "-c", "echo out; echo error >&2")
+    assert (finished.outcome, finished.report.exit_code, finished.report.signal, finished.report.error) == (
+        Outcome.OK,
+        0,
+        None,
+        None,
+    )
+    assert (finished.report.stdout_tail, finished.report.stdout_bytes) == (b"out\n", 4)
+    assert (finished.report.stderr_tail, finished.report.stderr_bytes) == (b"error\n", 6)
+    assert 0 < finished.event.started_utc <= finished.event.ended_utc
     failed = await stage.run(shell="printf 'b\\na\\n' | sort; exit 7")
     assert (failed.outcome, failed.report.exit_code, failed.stdout) == (Outcome.EXIT_NONZERO, 7, "a\nb\n")
     killed = await stage.run(shell="kill -SEGV $$")
@@ -48,7 +53,7 @@ async def test_an_end_is_reported_with_its_times_and_output(stage: Stage) -> Non
     assert long.stdout.endswith("119998\n119999\n")
 
 
-async def test_a_program_that_asks_its_parent_to_trace_it_gets_its_signals(stage: Stage) -> None:
+async def test_ptrace_traceme_program_still_receives_signals(stage: CommandHarness) -> None:
     trace_me = "import ctypes, os; ctypes.CDLL(None).ptrace(0, 0, 0, 0)"
     killed = await stage.run(PYTHON, "-c", f"{trace_me}; os.kill(os.getpid(), {signal.SIGUSR1})")
     assert (killed.outcome, killed.report.signal) == (Outcome.SIGNAL, signal.SIGUSR1)
@@ -56,70 +61,70 @@ async def test_a_program_that_asks_its_parent_to_trace_it_gets_its_signals(stage
     assert replaced.outcome is Outcome.OK
 
 
-async def test_input_is_empty_or_as_given(stage: Stage) -> None:
+async def test_stdin_is_empty_unless_input_is_given(stage: CommandHarness) -> None:
     assert (await stage.run("cat")).stdout == ""
     assert (await stage.run("cat", input=b"5\n")).stdout == "5\n"
     assert (await stage.run(shell="cat < /dev/stdin")).stdout == "", "stdin must not leak from another task"
 
 
-async def test_a_task_has_only_the_rights_of_its_user(stage: Stage) -> None:
+async def test_task_has_only_its_users_privileges(stage: CommandHarness) -> None:
     script = "id -u; id -g; id -G; umask; ulimit -c; cat /proc/self/oom_score_adj; echo $HOME $USER"
     script += "; grep -E '^(Cap...|NoNewPrivs|Sig(Blk|Ign)):' /proc/self/status; ls /proc/self/fd"
-    end = await stage.run(shell=script)
-    who = TaskIdentity.from_name(stage.user) if stage.user else TaskIdentity.current()
-    uid, gid, groups, umask, core, score, names, *rest = end.stdout.splitlines()
-    assert (int(uid), int(gid), {int(it) for it in groups.split()} - {who.gid}) == (
-        who.uid, who.gid, {*who.groups} - {who.gid},
+    finished = await stage.run(shell=script)
+    identity = TaskIdentity.from_name(stage.user) if stage.user else TaskIdentity.current()
+    uid, gid, groups, umask, core, score, names, *rest = finished.stdout.splitlines()
+    assert (int(uid), int(gid), {int(it) for it in groups.split()} - {identity.gid}) == (
+        identity.uid, identity.gid, {*identity.groups} - {identity.gid},
     )  # fmt: skip
-    assert (umask, core, score, names) == ("0022", "0", "1000", f"{who.home} {who.name}")
+    assert (umask, core, score, names) == ("0022", "0", "1000", f"{identity.home} {identity.name}")
     assert rest[-4:] == ["0", "1", "2", "3"], "3 is the directory that ls is reading"
-    facts = {name: int(value, 16) for name, value in (line.split(":\t") for line in rest[:-4])}
-    assert (facts["SigBlk"], facts["SigIgn"] & ~LIBC_SIGNALS) == (0, 0)
+    status = {name: int(value, 16) for name, value in (line.split(":\t") for line in rest[:-4])}
+    assert (status["SigBlk"], status["SigIgn"] & ~LIBC_SIGNALS) == (0, 0)
     if stage.user:
-        assert facts["NoNewPrivs"] == 1
-        assert {facts[name] for name in ("CapInh", "CapPrm", "CapEff", "CapAmb")} == {0}
+        assert status["NoNewPrivs"] == 1
+        assert {status[name] for name in ("CapInh", "CapPrm", "CapEff", "CapAmb")} == {0}
 
 
-async def test_environment_is_small_and_names_the_attempt(stage: Stage) -> None:
+async def test_environment_is_minimal_and_identifies_attempt(stage: CommandHarness) -> None:
     key = stage.start("env", "-0", env={"COLOR": "blue", "TASKD_ATTEMPT": "forged"})
     found = {}
     output = stage.follow(key)
     for line in (await output.rest()).decode().split("\0")[:-1]:
         name, _, found[name] = line.partition("=")
     directory = found["TASKD_TASK_DIR"]
-    of_shim = os.path.dirname(found["TMPDIR"])
+    shim_directory = os.path.dirname(found["TMPDIR"])
     assert {name: value for name, value in found.items() if name.startswith("TASKD_")} == {
         "TASKD_TASK_ID": key.task_text,
         "TASKD_ATTEMPT": "1",
         "TASKD_FENCE": key.fence,
         "TASKD_SOCKET": "/run/taskd/taskd.sock",
         "TASKD_TASK_DIR": directory,
-        "TASKD_ERROR_FILE": f"{of_shim}/error",
-        "TASKD_RESULT_FILE": f"{of_shim}/result",
-        "TASKD_PROGRESS_FILE": f"{of_shim}/progress",
-        "TASKD_WORKER": stage.place.worker,
+        "TASKD_ERROR_FILE": f"{shim_directory}/error",
+        "TASKD_RESULT_FILE": f"{shim_directory}/result",
+        "TASKD_PROGRESS_FILE": f"{shim_directory}/progress",
+        "TASKD_WORKER": stage.context.worker,
     }
     assert (found["COLOR"], found["PATH"], found["LC_TIME"]) == ("blue", os.environ["PATH"], "C")
     assert "DATABASE_PASSWORD" not in found
     assert (found["PWD"], found["PYTHONUNBUFFERED"]) == (directory, "1")
 
 
-async def test_a_task_overrides_the_variables_that_it_gets_by_default(stage: Stage) -> None:
-    own = {"TMPDIR": "/elsewhere", "PYTHONUNBUFFERED": ""}
-    assert (await stage.run(shell="echo $TMPDIR,$PYTHONUNBUFFERED", env=own)).stdout == "/elsewhere,\n"
+async def test_task_env_overrides_default_variables(stage: CommandHarness) -> None:
+    overrides = {"TMPDIR": "/elsewhere", "PYTHONUNBUFFERED": ""}
+    assert (await stage.run(shell="echo $TMPDIR,$PYTHONUNBUFFERED", env=overrides)).stdout == "/elsewhere,\n"
 
 
-async def test_a_task_has_the_umask_of_its_submitter_and_the_next_one_does_not(stage: Stage) -> None:
+async def test_submitter_umask_applies_only_to_its_task(stage: CommandHarness) -> None:
     script = "umask; touch made; stat -c %a made"
     assert (await stage.run(shell=script, umask=0o002)).stdout == "0002\n664\n"
     assert (await stage.run(shell="umask; pwd >/dev/null", umask=0o777)).stdout == "0777\n"
     assert (await stage.run(shell=script)).stdout == "0022\n644\n"
 
 
-async def test_an_entry_of_an_array_knows_its_number_and_item(stage: Stage) -> None:
-    entry = ArrayTask(UUID("01900000-0000-8000-8000-000000000000").bytes, 17, "a b.jpg")
-    end = await stage.run(shell='echo "$TASKD_ARRAY_ID $TASKD_INDEX $TASKD_ITEM"', array_task=entry)
-    assert end.stdout == "01900000-0000-8000-8000-000000000000 17 a b.jpg\n"
+async def test_array_task_gets_index_and_item_variables(stage: CommandHarness) -> None:
+    array_task = ArrayTask(UUID("01900000-0000-8000-8000-000000000000").bytes, 17, "a b.jpg")
+    finished = await stage.run(shell='echo "$TASKD_ARRAY_ID $TASKD_INDEX $TASKD_ITEM"', array_task=array_task)
+    assert finished.stdout == "01900000-0000-8000-8000-000000000000 17 a b.jpg\n"
 
 
 # -- Directories and programs ------------------------------------------------------------------------------------------
@@ -135,29 +140,31 @@ async def test_an_entry_of_an_array_knows_its_number_and_item(stage: Stage) -> N
     ],
     ids=["closed", "planted", "replaced", "deep"],
 )
-async def test_each_task_has_empty_directories_of_its_own_that_can_be_removed(stage: Stage, leave: str) -> None:
+async def test_each_task_gets_empty_private_removable_directories(stage: CommandHarness, leave: str) -> None:
     names = "pwd; echo $TMPDIR $TASKD_FENCE"
-    look = "stat -c '%a %U' . $TMPDIR; test $PWD != $TMPDIR -a $PWD = $TASKD_TASK_DIR; echo $?"
+    inspect_script = "stat -c '%a %U' . $TMPDIR; test $PWD != $TMPDIR -a $PWD = $TASKD_TASK_DIR; echo $?"
     for script in (leave, "true"):
-        end = await stage.run(shell=f"{names}; {look}; find . $TMPDIR -mindepth 1; ({script}) > /dev/null", owner="ann")
-        directory, temporary, fence, *found = end.stdout.split()
+        finished = await stage.run(
+            shell=f"{names}; {inspect_script}; find . $TMPDIR -mindepth 1; ({script}) > /dev/null", owner="ann"
+        )
+        directory, temporary, fence, *found = finished.stdout.split()
         assert found == [*["700", stage.user or TaskIdentity.current().name] * 2, "0"]
-        assert end.outcome is Outcome.OK
+        assert finished.outcome is Outcome.OK
         await until(lambda temporary=temporary: is_empty(os.path.dirname(temporary)))
         query = StateQuery([DirectoryId("ann", "scheduler", fence)], should_remove=True)
         assert await stage.supervisor.directory_states(query) == ["kept" if script == leave else "gone"]
         await until(lambda directory=directory: not os.path.exists(os.path.dirname(directory)))
-    assert end.report.result == b""
+    assert finished.report.result == b""
 
 
-def _install(directory: Path, words: str) -> None:
+def _install(directory: Path, greeting: str) -> None:
     directory.mkdir(exist_ok=True)
-    (directory / "greet").write_text(f"#!/bin/sh\nsleep 0.05; echo {words}\n")
+    (directory / "greet").write_text(f"#!/bin/sh\nsleep 0.05; echo {greeting}\n")
     (directory / "greet").chmod(0o755)
 
 
-async def test_programs_are_found_by_the_tasks_own_path_and_directory(stage: Stage, place: Path) -> None:
-    first, second = place / "first", place / "second"
+async def test_program_lookup_uses_task_path_and_cwd(stage: CommandHarness, shared_dir: Path) -> None:
+    first, second = shared_dir / "first", shared_dir / "second"
     _install(first, "first")
     _install(second, "second")
     path = {"PATH": f"{first}:{second}:/usr/bin:/bin"}
@@ -170,23 +177,23 @@ async def test_programs_are_found_by_the_tasks_own_path_and_directory(stage: Sta
     assert (await stage.run("greet", env=path)).stdout == "second\n", "a shell skips files that are not executable"
     assert (await stage.run("./greet", cwd=str(second))).stdout == "second\n"
     relative = {**path, "PATH": f"second:{first}:/usr/bin:/bin"}
-    assert (await stage.run("greet", env=relative, cwd=str(place))).stdout == "second\n"
+    assert (await stage.run("greet", env=relative, cwd=str(shared_dir))).stdout == "second\n"
 
 
-async def test_a_failed_start_says_why_and_has_the_exit_code_of_a_shell(stage: Stage, place: Path) -> None:
+async def test_spawn_failure_reports_reason_and_shell_exit_code(stage: CommandHarness, shared_dir: Path) -> None:
     contents = {
         "plain": b"no program\n",
         "broken": b"#!/no/such/interpreter -x\n",
         "windows": b"#!/bin/sh\r\necho hello\r\n",
         "binary": b"\x7fELF\0\0\0\0",
         "foreign": FOREIGN_PROGRAM,
-        "nested": f"#!{place}/plain\n".encode(),
+        "nested": f"#!{shared_dir}/plain\n".encode(),
     }
     for name, content in contents.items():
-        (place / name).write_bytes(content)
-        (place / name).chmod(0o644 if name == "plain" else 0o755)
-    (place / "link").symlink_to("/no/such/target")
-    os.mkfifo(place / "pipe", 0o755)
+        (shared_dir / name).write_bytes(content)
+        (shared_dir / name).chmod(0o644 if name == "plain" else 0o755)
+    (shared_dir / "link").symlink_to("/no/such/target")
+    os.mkfifo(shared_dir / "pipe", 0o755)
     cases: list[tuple[dict[str, Any], int, str]] = [
         ({"argv": ("no-such-program",)}, 127, "no program 'no-such-program' on this worker (PATH is /root/bin:"),
         ({"argv": ("broken",)}, 127, "write ./broken"),
@@ -198,13 +205,13 @@ async def test_a_failed_start_says_why_and_has_the_exit_code_of_a_shell(stage: S
         ({"argv": ("./windows",)}, 127, "CR LF"),
         ({"argv": ("./foreign",)}, 127, "dynamic loader"),
         ({"argv": ("./plain",)}, 126, "chmod +x"),
-        ({"argv": ("plain",), "env": {"PATH": str(place)}}, 126, "chmod +x"),
+        ({"argv": ("plain",), "env": {"PATH": str(shared_dir)}}, 126, "chmod +x"),
         ({"argv": ("./nested",)}, 126, "may not run its interpreter"),
         ({"argv": ("./pipe",)}, 126, "may not run it"),
         ({"argv": ("./binary",)}, 126, "not a program for this kind of machine"),
         ({"argv": ("/",)}, 126, "it is a directory"),
         ({"argv": ("true",), "cwd": "/no/such"}, 1, "cannot enter the working directory '/no/such'"),
-        ({"argv": ("true",), "cwd": f"{place}/plain"}, 1, "Not a directory"),
+        ({"argv": ("true",), "cwd": f"{shared_dir}/plain"}, 1, "Not a directory"),
         ({"argv": ("echo", "a\0b")}, 126, "embedded null"),
         ({"argv": ("true",), "env": {"A=B": "c"}}, 126, "illegal environment variable name"),
         ({"argv": ("echo", "x" * (4 << 20))}, 126, "are too long"),
@@ -214,12 +221,16 @@ async def test_a_failed_start_says_why_and_has_the_exit_code_of_a_shell(stage: S
     if stage.user:
         cases.append(({"argv": ("true",), "cwd": "/root"}, 1, "Permission denied"))
         cases.append(({"argv": ("/root/program",)}, 126, "may not enter one of the directories"))
-    for spec, exit_code, words in cases:
+    for spec, exit_code, message in cases:
         # A directory in PATH that the user may not search is not the cause.
         env = {"PATH": "/root/bin:/usr/bin:/bin", **spec.pop("env", {})}
-        end = await stage.run(*spec.pop("argv"), env=env, **{"cwd": str(place), **spec})
-        assert (end.outcome, end.told.started_utc, end.report.exit_code) == (Outcome.SPAWN_FAILED, 0, exit_code), words
-        assert words in end.error.message
+        finished = await stage.run(*spec.pop("argv"), env=env, **{"cwd": str(shared_dir), **spec})
+        assert (finished.outcome, finished.event.started_utc, finished.report.exit_code) == (
+            Outcome.SPAWN_FAILED,
+            0,
+            exit_code,
+        ), message
+        assert message in finished.error.message
     assert stage.processes() == []
 
 
@@ -235,23 +246,25 @@ async def test_a_failed_start_says_why_and_has_the_exit_code_of_a_shell(stage: S
         ('{"message":"caf\\0351"}', "TaskError", '{"message":"caf\ufffd"}'),
     ],
 )
-async def test_failing_task_may_say_why(stage: Stage, written: str, error_type: str, message: str) -> None:
-    end = await stage.run(shell=f"echo '{written}' > $TASKD_ERROR_FILE; exit 1")
-    assert (end.error.type, end.error.message) == (error_type, message)
+async def test_error_file_sets_error_type_and_message(
+    stage: CommandHarness, written: str, error_type: str, message: str
+) -> None:
+    finished = await stage.run(shell=f"echo '{written}' > $TASKD_ERROR_FILE; exit 1")
+    assert (finished.error.type, finished.error.message) == (error_type, message)
 
 
-async def test_a_command_returns_what_it_writes_as_its_result(stage: Stage) -> None:
-    end = await stage.run(
+async def test_result_file_sets_result(stage: CommandHarness) -> None:
+    finished = await stage.run(
         shell="""echo '{"rows":\n [1, 2]}' > $TASKD_RESULT_FILE; echo almost > $TASKD_ERROR_FILE""", cwd="/"
     )
-    assert (end.outcome, end.report.result, end.report.error) == (Outcome.OK, b'{"rows":[1,2]}', None)
-    end = await stage.run(shell="echo 3 > $TASKD_RESULT_FILE; echo partly > $TASKD_ERROR_FILE; exit 1")
-    assert (end.outcome, end.report.result, end.error.message) == (Outcome.EXIT_NONZERO, b"3", "partly")
+    assert (finished.outcome, finished.report.result, finished.report.error) == (Outcome.OK, b'{"rows":[1,2]}', None)
+    finished = await stage.run(shell="echo 3 > $TASKD_RESULT_FILE; echo partly > $TASKD_ERROR_FILE; exit 1")
+    assert (finished.outcome, finished.report.result, finished.error.message) == (Outcome.EXIT_NONZERO, b"3", "partly")
 
 
-async def test_nan_in_a_result_file_becomes_text_as_in_a_printed_result(stage: Stage) -> None:
-    end = await stage.run(shell="""echo '{"loss": NaN, "best": -Infinity, "acc": 0.9}' > $TASKD_RESULT_FILE""")
-    assert (end.outcome, end.report.result) == (Outcome.OK, b'{"loss":"NaN","best":"-Infinity","acc":0.9}')
+async def test_nan_and_infinity_in_result_file_become_strings(stage: CommandHarness) -> None:
+    finished = await stage.run(shell="""echo '{"loss": NaN, "best": -Infinity, "acc": 0.9}' > $TASKD_RESULT_FILE""")
+    assert (finished.outcome, finished.report.result) == (Outcome.OK, b'{"loss":"NaN","best":"-Infinity","acc":0.9}')
 
 
 @pytest.mark.parametrize(
@@ -263,11 +276,11 @@ async def test_nan_in_a_result_file_becomes_text_as_in_a_printed_result(stage: S
         (f"head -c {RESULT_BYTES_MAX + 1} /dev/zero | tr '\\0' 1", "ResultTooLarge"),
     ],
 )
-async def test_a_result_that_cannot_be_used_is_a_failure(stage: Stage, script: str, error_type: str) -> None:
-    end = await stage.run(shell=f"({script}) > $TASKD_RESULT_FILE")
-    assert (end.outcome, end.error.type, end.report.exit_code) == (Outcome.EXCEPTION, error_type, 0)
-    end = await stage.run(shell=f"({script}) > $TASKD_RESULT_FILE; exit 4")
-    assert (end.outcome, end.report.error, end.report.exit_code) == (Outcome.EXIT_NONZERO, None, 4)
+async def test_invalid_or_oversized_result_fails_task(stage: CommandHarness, script: str, error_type: str) -> None:
+    finished = await stage.run(shell=f"({script}) > $TASKD_RESULT_FILE")
+    assert (finished.outcome, finished.error.type, finished.report.exit_code) == (Outcome.EXCEPTION, error_type, 0)
+    finished = await stage.run(shell=f"({script}) > $TASKD_RESULT_FILE; exit 4")
+    assert (finished.outcome, finished.report.error, finished.report.exit_code) == (Outcome.EXIT_NONZERO, None, 4)
 
 
 @pytest.mark.parametrize(
@@ -278,12 +291,12 @@ async def test_a_result_that_cannot_be_used_is_a_failure(stage: Stage, script: s
         ("(echo 1; head -c 2000000 /dev/zero | tr '\\0' ' '; echo 2) > $FILE", "ResultTooLarge"),
     ],
 )
-async def test_a_result_that_cannot_be_read_whole_is_a_failure(stage: Stage, script: str, error_type: str) -> None:
-    end = await stage.run(shell=f"FILE=$TASKD_RESULT_FILE; {script}")
-    assert (end.outcome, end.error.type) == (Outcome.EXCEPTION, error_type)
+async def test_unreadable_or_truncated_result_fails_task(stage: CommandHarness, script: str, error_type: str) -> None:
+    finished = await stage.run(shell=f"FILE=$TASKD_RESULT_FILE; {script}")
+    assert (finished.outcome, finished.error.type) == (Outcome.EXCEPTION, error_type)
 
 
-async def test_all_output_arrives_from_a_large_pipe_of_small_packets(stage: Stage) -> None:
+async def test_output_from_large_packet_mode_pipe_is_complete(stage: CommandHarness) -> None:
     program = (
         "import fcntl, os, signal; fcntl.fcntl(1, fcntl.F_SETPIPE_SZ, 1 << 20); "
         "fcntl.fcntl(1, fcntl.F_SETFL, os.O_DIRECT); [os.write(1, b'x' * 100) for _ in range(200)]; os._exit(0)"
@@ -291,45 +304,47 @@ async def test_all_output_arrives_from_a_large_pipe_of_small_packets(stage: Stag
     assert len((await stage.run(PYTHON, "-Sc", program)).stdout) == 20_000
 
 
-async def test_files_that_are_not_the_tasks_own_are_not_read(stage: Stage, place: Path) -> None:
+async def test_special_and_foreign_result_and_error_files_are_ignored(stage: CommandHarness, shared_dir: Path) -> None:
     """Covers symlinks, FIFOs, and files that only the supervisor may read."""
     for script in ("mkfifo $FILE", "ln -s /etc/passwd $FILE", ": > $FILE"):
-        end = await stage.run(shell=f"for FILE in $TASKD_ERROR_FILE $TASKD_RESULT_FILE; do {script}; done; exit 1")
-        assert (end.report.exit_code, end.report.error, end.report.result) == (1, None, b"")
+        finished = await stage.run(shell=f"for FILE in $TASKD_ERROR_FILE $TASKD_RESULT_FILE; do {script}; done; exit 1")
+        assert (finished.report.exit_code, finished.report.error, finished.report.result) == (1, None, b"")
     if stage.user:
-        (place / "secret").write_text("root's own")
-        (place / "secret").chmod(0o600)
+        (shared_dir / "secret").write_text("root's own")
+        (shared_dir / "secret").chmod(0o600)
         # Simulate a kernel that allows hard links to any file: root moves the file on the task's behalf.
         key = stage.start(shell="echo $TASKD_ERROR_FILE; until [ -e $TASKD_ERROR_FILE ]; do sleep 0.01; done; exit 1")
-        (place / "secret").rename(await stage.follow(key).line())
-        assert (await stage.end_of(key)).report.error is None
+        (shared_dir / "secret").rename(await stage.follow(key).line())
+        assert (await stage.wait_finished(key)).report.error is None
 
 
-async def test_progress_continues_on_a_worker_where_nothing_else_happens(stage: Stage) -> None:
+async def test_progress_updates_on_otherwise_idle_worker(stage: CommandHarness) -> None:
     key = stage.start(shell="mkfifo go; exec <> go; echo $$; while read n; do echo $n/10 > $TASKD_PROGRESS_FILE; done")
     pid = await stage.follow(key).line()
     for step in (1, 2):
-        let_go(pid, step)
+        unblock(pid, step)
         await stage.until(lambda step=step: stage.progress.get(key) == f"{step}0%")
-    stage.kind.kill(key)
-    await stage.end_of(key)
+    stage.runner.kill(key)
+    await stage.wait_finished(key)
 
 
-async def test_a_running_command_reports_progress(stage: Stage) -> None:
+async def test_running_command_reports_progress(stage: CommandHarness) -> None:
     """Other tasks have invalid progress files at the same time."""
-    wrong = [stage.start(shell=f"{it} $TASKD_PROGRESS_FILE; sleep 99") for it in ("mkfifo", "ln -s /etc/passwd", ": >")]
+    invalid = [
+        stage.start(shell=f"{it} $TASKD_PROGRESS_FILE; sleep 99") for it in ("mkfifo", "ln -s /etc/passwd", ": >")
+    ]
     key = stage.start(shell="echo 3/10 files > $TASKD_PROGRESS_FILE; sleep 99")
-    assert await stage.progress_of(key) == "30% files"
-    assert not stage.progress.keys() & {*wrong}
-    for each in (key, *wrong):
-        stage.kind.kill(each)
-        await stage.end_of(each)
+    assert await stage.wait_progress(key) == "30% files"
+    assert not stage.progress.keys() & {*invalid}
+    for started_key in (key, *invalid):
+        stage.runner.kill(started_key)
+        await stage.wait_finished(started_key)
 
 
 # -- Resource usage and concurrency ------------------------------------------------------------------------------------
 
 
-async def test_usage_is_the_tasks_own(stage: Stage) -> None:
+async def test_usage_excludes_inherited_memory_peak(stage: CommandHarness) -> None:
     grow = "import sys; x = b'x' * int(sys.argv[1])"
     big = await stage.run(PYTHON, "-c", grow, str(99 << 20), resources={"memory": 1000 << 30})
     assert (big.outcome, big.report.memory_peak_bytes > 99 << 20, big.report.cpu_s > 0) == (Outcome.OK, True, True)
@@ -361,7 +376,7 @@ BEYOND_LIMIT = {
 }
 
 
-async def test_without_control_groups_the_memory_that_all_processes_use_is_limited(stage: Stage) -> None:
+async def test_memory_limit_covers_all_processes_without_cgroups(stage: CommandHarness) -> None:
     def start(code: str, sleep_s: float) -> AttemptKey:
         program = (
             f"import ctypes, mmap, os, signal, threading, time; libc = ctypes.CDLL(None); {code}; time.sleep({sleep_s})"
@@ -371,26 +386,26 @@ async def test_without_control_groups_the_memory_that_all_processes_use_is_limit
     within = {name: start(code, 1.2) for name, code in WITHIN_LIMIT.items()}
     beyond = {name: start(code, 99) for name, code in BEYOND_LIMIT.items()}
     for name, key in within.items():
-        end = await stage.end_of(key)
-        assert (end.outcome, end.report.stderr_tail) == (Outcome.OK, b""), name
+        finished = await stage.wait_finished(key)
+        assert (finished.outcome, finished.report.stderr_tail) == (Outcome.OK, b""), name
     for name, key in beyond.items():
-        end = await stage.end_of(key)
-        assert (end.outcome, end.error.message) == (
+        finished = await stage.wait_finished(key)
+        assert (finished.outcome, finished.error.message) == (
             Outcome.OOM,
             "it used more than 100MiB and was killed: raise --memory",
         )
-        assert end.report.memory_peak_bytes > 100 << 20, name
+        assert finished.report.memory_peak_bytes > 100 << 20, name
 
 
-async def test_a_hundred_at_once(stage: Stage) -> None:
-    opened = len(os.listdir("/proc/self/fd"))
+async def test_hundred_concurrent_tasks_succeed_without_leaks(stage: CommandHarness) -> None:
+    open_fds = len(os.listdir("/proc/self/fd"))
     keys = [new_key() for _ in range(100)]
-    stage.kind.start([LaunchRequest(key, TaskSpec("command", argv=("true",))) for key in keys])
-    assert stage.ended.keys().isdisjoint(keys), "start must not report synchronously"
-    await stage.until(lambda: stage.ended.keys() >= {*keys})
-    assert {stage.ended[key].outcome for key in keys} == {Outcome.OK}
+    stage.runner.start([LaunchRequest(key, TaskSpec("command", argv=("true",))) for key in keys])
+    assert stage.finished.keys().isdisjoint(keys), "start must not report synchronously"
+    await stage.until(lambda: stage.finished.keys() >= {*keys})
+    assert {stage.finished[key].outcome for key in keys} == {Outcome.OK}
     assert stage.processes() == []
-    assert len(os.listdir("/proc/self/fd")) == opened
+    assert len(os.listdir("/proc/self/fd")) == open_fds
 
 
 def is_empty(directory: str) -> bool:

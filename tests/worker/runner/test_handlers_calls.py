@@ -25,50 +25,52 @@ from taskd.core.tasks.spec import (
 from taskd.protocol.messages import AttemptProgress
 from taskd.util.system import linux
 from taskd.worker.runner.handlers.messages import ProgressReported
-from tests.support.handler_stage import MODULES, HandlerStage, result_of
-from tests.support.stage import descendants, new_key, until
+from tests.support.handler_harness import MODULES, HandlerHarness, result_of
+from tests.support.runner_harness import descendants, new_key, until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 # Concurrent calls have no separate output, crash together, and must not block the event loop.
-only_one_at_a_time = pytest.mark.parametrize("stage", ["one at a time"], indirect=True)
+serial_only = pytest.mark.parametrize("stage", ["one at a time"], indirect=True)
 
 
 @pytest_asyncio.fixture(loop_scope="module")
-async def plain_stage(shared_handlers: HandlerStage) -> HandlerStage:
-    return await shared_handlers.as_new()
+async def serial_harness(shared_handlers: HandlerHarness) -> HandlerHarness:
+    return await shared_handlers.reset()
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def concurrent_stage(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[HandlerStage]:
-    async with HandlerStage(tmp_path_factory.mktemp("concurrent"), modules=("staged_concurrently",)) as made:
-        yield made
+async def concurrent_harness(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[HandlerHarness]:
+    async with HandlerHarness(tmp_path_factory.mktemp("concurrent"), modules=("staged_concurrently",)) as pool_harness:
+        yield pool_harness
 
 
 @pytest.fixture(params=["one at a time", "concurrency"])
-def stage(request: pytest.FixtureRequest, plain_stage: HandlerStage, concurrent_stage: HandlerStage) -> HandlerStage:
+def stage(
+    request: pytest.FixtureRequest, serial_harness: HandlerHarness, concurrent_harness: HandlerHarness
+) -> HandlerHarness:
     """Run each test with serial and with concurrent handlers, whose separate code paths must behave alike."""
-    return concurrent_stage if request.param == "concurrency" else plain_stage
+    return concurrent_harness if request.param == "concurrency" else serial_harness
 
 
-async def test_the_variables_of_a_failed_call_are_freed(stage: HandlerStage) -> None:
+async def test_locals_of_failed_call_are_freed(stage: HandlerHarness) -> None:
     assert [(await stage.run("fail_with_buffer")).error.message for _ in range(3)] == ["1"] * 3
 
 
-async def test_a_process_stays_in_its_release_when_a_link_is_switched(tmp_path: Path) -> None:
+async def test_process_keeps_its_release_after_symlink_switch(tmp_path: Path) -> None:
     for release in ("1", "2"):
         (tmp_path / release).mkdir()
         (tmp_path / release / "late.py").write_text(f"RELEASE = {release}")
     jobs = "from taskd import task\n@task\ndef release():\n    import late\n    return late.RELEASE"
     (tmp_path / "1/jobs.py").write_text(jobs)
     (current := tmp_path / "current").symlink_to("1")
-    async with HandlerStage(tmp_path, modules=()) as stage:
+    async with HandlerHarness(tmp_path, modules=()) as stage:
         await stage.pool.reload(["jobs"], [str(current)])
         current.unlink()
         current.symlink_to("2")
         assert await stage.result("jobs.release") == 1
 
 
-async def test_functions_and_classes_sync_and_async(stage: HandlerStage) -> None:
+async def test_function_and_class_handlers_run_sync_and_async(stage: HandlerHarness) -> None:
     assert await stage.result("noop") is None
     assert await stage.result("add", left=2) == 3
     assert await stage.result("add_async", left=2, right=5) == 7
@@ -79,21 +81,21 @@ async def test_functions_and_classes_sync_and_async(stage: HandlerStage) -> None
     assert await stage.result("shout_async", any=[1]) == {"any": [1]}
 
 
-async def test_a_class_has_one_instance_in_its_process(stage: HandlerStage) -> None:
+async def test_class_handler_is_instantiated_once_per_process(stage: HandlerHarness) -> None:
     (text, first), *others = [await stage.result("shout", text="hey") for _ in range(3)]
     assert text == "HEY"
     assert others == [["HEY", first + 1], ["HEY", first + 2]]
 
 
-async def test_a_task_without_params_has_none(stage: HandlerStage) -> None:
+async def test_task_without_params_runs(stage: HandlerHarness) -> None:
     key = new_key()
     stage.pool.start([LaunchRequest(key, TaskSpec(type="noop"))])
-    assert result_of(await stage.end_of(key)) is None
+    assert result_of(await stage.wait_finished(key)) is None
 
 
-async def test_start_and_end_times_are_reported(stage: HandlerStage) -> None:
-    told = (await stage.run("noop")).told
-    assert 0 < told.started_utc <= told.ended_utc
+async def test_start_and_end_times_are_reported(stage: HandlerHarness) -> None:
+    event = (await stage.run("noop")).event
+    assert 0 < event.started_utc <= event.ended_utc
 
 
 @pytest.mark.parametrize(
@@ -107,30 +109,34 @@ async def test_start_and_end_times_are_reported(stage: HandlerStage) -> None:
         ("shout", {"text": 1}, "params.text: expected `str`, got `int`"),
     ],
 )
-async def test_params_are_checked(stage: HandlerStage, type: str, params: dict[str, Any], message: str) -> None:
-    end = await stage.run(type, **params)
-    assert (end.outcome, end.error.type, end.error.message) == (Outcome.EXCEPTION, "InvalidParams", message)
+async def test_params_are_checked(stage: HandlerHarness, type: str, params: dict[str, Any], message: str) -> None:
+    finished = await stage.run(type, **params)
+    assert (finished.outcome, finished.error.type, finished.error.message) == (
+        Outcome.EXCEPTION,
+        "InvalidParams",
+        message,
+    )
 
 
 @pytest.mark.parametrize("params", [b"[1]", b"{", b"\xff", b'{"text": "\xff"}', b'{"text": ' + b"[" * 100_000])
-async def test_params_that_are_no_object_cost_an_attempt(stage: HandlerStage, params: bytes) -> None:
+async def test_malformed_params_fail_attempt_without_killing_process(stage: HandlerHarness, params: bytes) -> None:
     pids = stage.pids
     for type in ("add", "others", "shout", "shout_async"):
         key = new_key()
         stage.pool.start([LaunchRequest(key, TaskSpec(type=type, params=params))])
         takes_anything = (type, params) == ("shout_async", b"[1]")
-        assert (await stage.end_of(key)).outcome is (Outcome.OK if takes_anything else Outcome.EXCEPTION)
+        assert (await stage.wait_finished(key)).outcome is (Outcome.OK if takes_anything else Outcome.EXCEPTION)
     assert stage.pids == pids
 
 
-async def test_params_whose_class_raises_anything_cost_an_attempt(stage: HandlerStage) -> None:
-    end = await stage.run("choosy", choice={"number": 1})
-    assert (end.outcome, end.error.type) == (Outcome.EXCEPTION, "KeyError")
+async def test_exception_in_params_class_fails_attempt(stage: HandlerHarness) -> None:
+    finished = await stage.run("choosy", choice={"number": 1})
+    assert (finished.outcome, finished.error.type) == (Outcome.EXCEPTION, "KeyError")
 
 
-async def test_an_unknown_type_is_not_started(stage: HandlerStage) -> None:
-    end = await stage.run("no_such_handler")
-    assert (end.outcome, end.error.type) == (Outcome.EXCEPTION, "NoHandler")
+async def test_unknown_type_fails_with_no_handler(stage: HandlerHarness) -> None:
+    finished = await stage.run("no_such_handler")
+    assert (finished.outcome, finished.error.type) == (Outcome.EXCEPTION, "NoHandler")
 
 
 @pytest.mark.parametrize(
@@ -144,9 +150,9 @@ async def test_an_unknown_type_is_not_started(stage: HandlerStage) -> None:
         ("large", b'"' + b"x" * 1_000_000 + b'"'),
     ],
 )
-async def test_results_are_json(stage: HandlerStage, kind: str, result: bytes) -> None:
-    end = await stage.run("values", kind=kind)
-    assert (end.outcome, end.report.result) == (Outcome.OK, result)
+async def test_results_are_json(stage: HandlerHarness, kind: str, result: bytes) -> None:
+    finished = await stage.run("values", kind=kind)
+    assert (finished.outcome, finished.report.result) == (Outcome.OK, result)
 
 
 @pytest.mark.parametrize(
@@ -159,29 +165,35 @@ async def test_results_are_json(stage: HandlerStage, kind: str, result: bytes) -
         ("huge", "ResultTooLarge", "2097154 bytes of JSON; 1048576 are allowed"),
     ],
 )
-async def test_other_results_cost_an_attempt(stage: HandlerStage, kind: str, type: str, message: str) -> None:
+async def test_unserializable_result_fails_attempt_without_killing_process(
+    stage: HandlerHarness, kind: str, type: str, message: str
+) -> None:
     pids = stage.pids
-    end = await stage.run("values", kind=kind)
-    assert (end.outcome, end.error.type) == (Outcome.EXCEPTION, type)
-    assert message in end.error.message
+    finished = await stage.run("values", kind=kind)
+    assert (finished.outcome, finished.error.type) == (Outcome.EXCEPTION, type)
+    assert message in finished.error.message
     assert await stage.result("add", left=1) == 2
     assert stage.pids == pids
 
 
-async def test_a_result_may_just_reach_the_limit(stage: HandlerStage) -> None:
+async def test_result_size_limit_is_inclusive(stage: HandlerHarness) -> None:
     assert len(await stage.result("large", size=RESULT_BYTES_MAX - 2)) == RESULT_BYTES_MAX - 2
     assert (await stage.run("large", size=RESULT_BYTES_MAX - 1)).error.type == "ResultTooLarge"
 
 
-async def test_an_exception_is_reported_with_the_frames_of_the_handler(stage: HandlerStage) -> None:
-    end = await stage.run("boom", message="no luck")
-    assert (end.outcome, end.error.type, end.error.message) == (Outcome.EXCEPTION, "ValueError", "no luck")
-    frames = [line for line in end.error.traceback.splitlines() if line.startswith("  File ")]
+async def test_traceback_contains_only_handler_frames(stage: HandlerHarness) -> None:
+    finished = await stage.run("boom", message="no luck")
+    assert (finished.outcome, finished.error.type, finished.error.message) == (
+        Outcome.EXCEPTION,
+        "ValueError",
+        "no luck",
+    )
+    frames = [line for line in finished.error.traceback.splitlines() if line.startswith("  File ")]
     frames = [frame for frame in frames if "staged_concurrently.py" not in frame]
-    assert len(frames) == 3, end.error.traceback
+    assert len(frames) == 3, finished.error.traceback
     assert all("staged.py" in frame for frame in frames)
-    assert "During handling of the above exception" in end.error.traceback
-    assert end.error.traceback.endswith("ValueError: no luck\n")
+    assert "During handling of the above exception" in finished.error.traceback
+    assert finished.error.traceback.endswith("ValueError: no luck\n")
 
 
 @pytest.mark.parametrize("type", ["leave", "leave_async"])
@@ -195,13 +207,15 @@ async def test_an_exception_is_reported_with_the_frames_of_the_handler(stage: Ha
         ("half_a_character", "OSError"),
     ],
 )
-async def test_any_exception_costs_one_attempt(stage: HandlerStage, type: str, how: str, name: str) -> None:
+async def test_any_exception_fails_attempt_without_killing_process(
+    stage: HandlerHarness, type: str, how: str, name: str
+) -> None:
     pids = stage.pids
-    end = await stage.run(type, how=how)
-    assert (end.outcome, end.error.type) == (Outcome.EXCEPTION, name)
-    assert len(end.error.message) <= ERROR_TEXT_CHARS_MAX
-    assert len(end.error.traceback) <= ERROR_TEXT_CHARS_MAX
-    assert "taskd/worker/runner" not in end.error.traceback
+    finished = await stage.run(type, how=how)
+    assert (finished.outcome, finished.error.type) == (Outcome.EXCEPTION, name)
+    assert len(finished.error.message) <= ERROR_TEXT_CHARS_MAX
+    assert len(finished.error.traceback) <= ERROR_TEXT_CHARS_MAX
+    assert "taskd/worker/runner" not in finished.error.traceback
     assert await stage.result("add_async", left=1, right=1) == 2
     assert stage.pids == pids
 
@@ -209,90 +223,90 @@ async def test_any_exception_costs_one_attempt(stage: HandlerStage, type: str, h
 # -- Call environment --------------------------------------------------------------------------------------------------
 
 
-async def test_a_process_has_its_own_group_and_inherits_only_the_variables_of_the_daemon(
+async def test_process_has_separate_group_and_inherits_env_but_no_fds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DATABASE_PASSWORD", "secret")
-    of_the_daemon = linux.memfd_create("of_the_daemon")
-    os.set_inheritable(of_the_daemon, True)
+    daemon_fd = linux.memfd_create("of_the_daemon")
+    os.set_inheritable(daemon_fd, True)
     try:
-        async with HandlerStage(tmp_path) as stage:
+        async with HandlerHarness(tmp_path) as stage:
             (child,) = stage.children
             found = await stage.result("process")
     finally:
-        os.close(of_the_daemon)
+        os.close(daemon_fd)
     assert found["pid"] == found["group"] == child.pid
     assert found["session"] != os.getsid(0)
     assert found["main_thread"]
     assert found["stdin"] == ""
     assert Path(found["cwd"]) == MODULES
     assert found["env"]["DATABASE_PASSWORD"] == "secret"
-    assert found["env"]["TASKD_SOCKET"] == stage.place.socket
-    assert found["env"]["TASKD_WORKER"] == stage.place.worker
+    assert found["env"]["TASKD_SOCKET"] == stage.context.socket
+    assert found["env"]["TASKD_WORKER"] == stage.context.worker
     assert not [name for name in found["open"].values() if "of_the_daemon" in name]
     assert found["inheritable"] == [0, 1, 2]
 
 
-async def test_inputs_do_not_use_up_the_open_files_of_a_shared_process(tmp_path: Path) -> None:
-    begins = []
+async def test_inputs_do_not_exhaust_fds_of_concurrent_process(tmp_path: Path) -> None:
+    launches = []
     for number in range(600):
         (inputs := tmp_path / f"inputs-{number}").touch()
-        begins.append(LaunchRequest(new_key(), TaskSpec("gather", env={"TASKD_INPUTS": str(inputs)})))
-    async with HandlerStage(tmp_path, modules=("crowd",)) as stage:
-        assert {(await stage.end_of(key)).outcome for key in stage.start_all(*begins)} == {Outcome.OK}
+        launches.append(LaunchRequest(new_key(), TaskSpec("gather", env={"TASKD_INPUTS": str(inputs)})))
+    async with HandlerHarness(tmp_path, modules=("crowd",)) as stage:
+        assert {(await stage.wait_finished(key)).outcome for key in stage.start_all(*launches)} == {Outcome.OK}
 
 
-async def test_a_call_knows_its_entry_and_the_results_before_it(stage: HandlerStage, tmp_path: Path) -> None:
+async def test_current_exposes_array_index_item_and_inputs(stage: HandlerHarness, tmp_path: Path) -> None:
     inputs = tmp_path / "inputs"
     inputs.write_text('{"id":"a","name":"scan","index":1,"state":"succeeded","result":{"x":2},"attempts":1}\n')
-    entry = LaunchRequest(new_key(), TaskSpec("surroundings", array_task=ArrayTask(bytes(16), 17, "17")))
+    array_task = LaunchRequest(new_key(), TaskSpec("surroundings", array_task=ArrayTask(bytes(16), 17, "17")))
     last = LaunchRequest(new_key(), TaskSpec("surroundings", env={"TASKD_INPUTS": str(inputs)}))
-    keys = stage.start_all(entry, last, stage.begin("surroundings"))
-    assert [result_of(await stage.end_of(key)) for key in keys] == [
+    keys = stage.start_all(array_task, last, stage.launch_request("surroundings"))
+    assert [result_of(await stage.wait_finished(key)) for key in keys] == [
         [17, "17", []], [None, "", [["scan", 1, {"x": 2}]]], [None, "", []],
     ]  # fmt: skip
 
 
 @pytest.mark.parametrize("type", ["who", "who_async"])
-async def test_a_call_knows_its_attempt(stage: HandlerStage, type: str) -> None:
-    keys = stage.start_all(*(stage.begin(type) for _ in range(3)))
+async def test_current_exposes_task_id_attempt_and_fence(stage: HandlerHarness, type: str) -> None:
+    keys = stage.start_all(*(stage.launch_request(type) for _ in range(3)))
     for key in keys:
-        assert result_of(await stage.end_of(key)) == [key.task_text, 1, key.fence]
+        assert result_of(await stage.wait_finished(key)) == [key.task_text, 1, key.fence]
 
 
-async def test_a_call_has_its_own_variables_and_directory(stage: HandlerStage) -> None:
+async def test_env_and_cwd_apply_only_to_their_call(stage: HandlerHarness) -> None:
     before = await stage.result("process")
     key, other = new_key(), new_key()
     spec = TaskSpec(type="process", env={"COLOUR": "red", "HOME": "/tmp"}, cwd="/usr")
     stage.pool.start([LaunchRequest(key, spec), LaunchRequest(other, TaskSpec(type="process"))])
-    found, after = result_of(await stage.end_of(key)), result_of(await stage.end_of(other))
+    found, after = result_of(await stage.wait_finished(key)), result_of(await stage.wait_finished(other))
     assert (found["cwd"], found["env"]["COLOUR"], found["env"]["HOME"]) == ("/usr", "red", "/tmp")
     assert (after["cwd"], after["env"]) == (before["cwd"], before["env"])
 
 
-async def test_a_missing_directory_is_reported(stage: HandlerStage) -> None:
+async def test_missing_cwd_is_reported(stage: HandlerHarness) -> None:
     key = new_key()
     stage.pool.start([LaunchRequest(key, TaskSpec(type="noop", cwd="/no/such/directory"))])
-    end = await stage.end_of(key)
-    assert (end.outcome, end.error.type) == (Outcome.SPAWN_FAILED, "DirectoryNotFound")
-    assert "/no/such/directory" in end.error.message
+    finished = await stage.wait_finished(key)
+    assert (finished.outcome, finished.error.type) == (Outcome.SPAWN_FAILED, "DirectoryNotFound")
+    assert "/no/such/directory" in finished.error.message
     assert await stage.result("add", left=1) == 2
 
 
 # -- Output ------------------------------------------------------------------------------------------------------------
 
 
-@only_one_at_a_time
-async def test_each_call_has_what_it_printed(stage: HandlerStage) -> None:
-    begins = [
-        stage.begin("say", out="one\n", err="bad\n"),
-        stage.begin("noop"),
-        stage.begin("say", out="half a line"),
-        stage.begin("say", raw="raw"),
-        stage.begin("say", child="from a child"),
+@serial_only
+async def test_output_is_captured_per_call(stage: HandlerHarness) -> None:
+    launches = [
+        stage.launch_request("say", out="one\n", err="bad\n"),
+        stage.launch_request("noop"),
+        stage.launch_request("say", out="half a line"),
+        stage.launch_request("say", raw="raw"),
+        stage.launch_request("say", child="from a child"),
     ]
-    ends = [await stage.end_of(key) for key in stage.start_all(*begins)]
-    reports = [end.report for end in ends]
+    finished_attempts = [await stage.wait_finished(key) for key in stage.start_all(*launches)]
+    reports = [finished.report for finished in finished_attempts]
     assert [(report.stdout_tail, report.stderr_tail) for report in reports] == [
         (b"one\n", b"bad\n"),
         (b"", b""),
@@ -310,26 +324,30 @@ async def test_each_call_has_what_it_printed(stage: HandlerStage) -> None:
     ]
 
 
-@only_one_at_a_time
-async def test_of_much_output_the_end_is_kept(stage: HandlerStage) -> None:
+@serial_only
+async def test_large_output_keeps_tail(stage: HandlerHarness) -> None:
     text = "".join(f"{number}\n" for number in range(300_000))
     for _ in range(2):  # The second call writes to an already large file.
-        end = await stage.run("say", out=text)
-        assert end.report.stdout_bytes == len(text)
-        assert end.report.stdout_tail == text[-OUTPUT_TAIL_BYTES:].encode()
+        finished = await stage.run("say", out=text)
+        assert finished.report.stdout_bytes == len(text)
+        assert finished.report.stdout_tail == text[-OUTPUT_TAIL_BYTES:].encode()
     assert (await stage.run("say", out="short")).report.stdout_tail == b"short"
 
 
-@only_one_at_a_time
-async def test_a_failed_call_has_its_output_too(stage: HandlerStage) -> None:
-    end = await stage.run("vanish", how="exit", status=4)
-    assert (end.outcome, end.report.exit_code, end.report.stdout_tail) == (Outcome.EXIT_NONZERO, 4, b"last words\n")
+@serial_only
+async def test_crashed_call_keeps_its_output(stage: HandlerHarness) -> None:
+    finished = await stage.run("vanish", how="exit", status=4)
+    assert (finished.outcome, finished.report.exit_code, finished.report.stdout_tail) == (
+        Outcome.EXIT_NONZERO,
+        4,
+        b"last words\n",
+    )
 
 
 # -- Modules -----------------------------------------------------------------------------------------------------------
 
 
-async def test_handlers_are_offered_with_summary_and_schema(stage: HandlerStage) -> None:
+async def test_handlers_are_offered_with_summary_and_schema(stage: HandlerHarness) -> None:
     offered = {handler.type: handler for handler in stage.pool.handlers}
     assert offered.keys() >= {"noop", "add", "shout", "add_async"}
     assert offered["shout"].summary == "Say it louder."
@@ -346,38 +364,36 @@ async def test_handlers_are_offered_with_summary_and_schema(stage: HandlerStage)
         ("leaving", "module leaving crashed its process: it exited with code 5: this is the end"),
     ],
 )
-async def test_a_module_that_cannot_be_loaded_is_left_out(tmp_path: Path, module: str, problem: str) -> None:
-    async with HandlerStage(tmp_path, modules=(module, "staged")) as stage:
-        (told,) = stage.pool.problems
-        assert problem in str(told)
+async def test_unloadable_module_is_skipped_and_reported(tmp_path: Path, module: str, problem: str) -> None:
+    async with HandlerHarness(tmp_path, modules=(module, "staged")) as stage:
+        (reported,) = stage.pool.problems
+        assert problem in str(reported)
         assert "half" not in {handler.type for handler in stage.pool.handlers}
         assert await stage.result("add", left=1) == 2
 
 
-async def test_a_module_that_never_ends_is_left_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_module_with_hanging_import_is_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("taskd.worker.runner.handlers.pool.LOAD_S_FIRST", 2.0)
     monkeypatch.setattr("taskd.worker.runner.handlers.pool.LOAD_S_MAX", 2.5)
-    async with HandlerStage(tmp_path, modules=("endless", "moody")) as stage:
+    async with HandlerHarness(tmp_path, modules=("endless", "moody")) as stage:
         assert list(map(str, stage.pool.problems)) == ["module endless took more than 2.5 s"]
         assert await stage.result("mood") == "good"
 
 
-async def test_a_replacement_that_hangs_in_an_import_is_replaced(
+async def test_replacement_process_hanging_in_import_is_replaced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("taskd.worker.runner.handlers.process_manager.START_TIMEOUT_S_MIN", 2.0)
-    async with HandlerStage(tmp_path, processes=1, modules=("hangs_once", "moody")) as stage:
+    async with HandlerHarness(tmp_path, processes=1, modules=("hangs_once", "moody")) as stage:
         (tmp_path / "taskd.sock.hang").touch()
         await stage.run("crash")
         assert await stage.result("mood") == "good"
         assert not (tmp_path / "taskd.sock.hang").exists()
 
 
-async def test_a_module_that_takes_long_delays_its_own_handlers_alone(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_slow_module_delays_only_its_handlers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("taskd.worker.runner.handlers.pool.LOAD_S_FIRST", 3.0)
-    stage = HandlerStage(tmp_path, processes=2, modules=("patient", "moody"))
+    stage = HandlerHarness(tmp_path, processes=2, modules=("patient", "moody"))
     await stage.supervisor.open()
     await stage.pool.open()
     offers: asyncio.Queue[set[str]] = asyncio.Queue()
@@ -386,51 +402,51 @@ async def test_a_module_that_takes_long_delays_its_own_handlers_alone(
     )
     early = stage.start("mood")
     assert await offers.get() == {"crash", "mood"}
-    assert result_of(await stage.end_of(early)) == "good", "the call must wait for its handler to load"
+    assert result_of(await stage.wait_finished(early)) == "good", "the call must wait for its handler to load"
     (tmp_path / "taskd.sock.go").touch()
     assert await offers.get() == {"crash", "mood", "patience"}
     assert await stage.result("patience") == "rewarded"
     await loading
-    await stage.until_whole()
+    await stage.wait_for_full_pool()
     assert [await stage.result("patience") for _ in range(4)] == ["rewarded"] * 4
     await stage.pool.close()
     await stage.supervisor.close()
 
 
-async def test_without_handlers_there_are_no_processes(tmp_path: Path) -> None:
-    async with HandlerStage(tmp_path, modules=()) as stage:
+async def test_pool_without_handlers_runs_no_processes(tmp_path: Path) -> None:
+    async with HandlerHarness(tmp_path, modules=()) as stage:
         assert stage.pool.handlers == ()
         await until(lambda: not descendants(stage.supervisor.pid))
-        end = await stage.run("add", left=1)
-        assert (end.outcome, end.error.message) == (Outcome.SPAWN_FAILED, "this worker has no handlers")
+        finished = await stage.run("add", left=1)
+        assert (finished.outcome, finished.error.message) == (Outcome.SPAWN_FAILED, "this worker has no handlers")
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
-async def test_the_pool_works_on_both_event_loops(run: Callable[[Awaitable[None]], None], tmp_path: Path) -> None:
-    async def story() -> None:
-        async with HandlerStage(tmp_path, processes=2) as stage:
-            keys = stage.start_all(*(stage.begin("add", left=number) for number in range(500)))
-            assert [result_of(await stage.end_of(key)) for key in keys] == list(range(1, 501))
+async def test_pool_works_on_asyncio_and_uvloop(run: Callable[[Awaitable[None]], None], tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with HandlerHarness(tmp_path, processes=2) as stage:
+            keys = stage.start_all(*(stage.launch_request("add", left=number) for number in range(500)))
+            assert [result_of(await stage.wait_finished(key)) for key in keys] == list(range(1, 501))
             key = stage.start("spin")
-            await stage.start_of(key)
+            await stage.wait_started(key)
             stage.pool.terminate(key)
-            assert (await stage.end_of(key)).report.signal == signal.SIGTERM
-            await stage.until_whole()
+            assert (await stage.wait_finished(key)).report.signal == signal.SIGTERM
+            await stage.wait_for_full_pool()
 
-    await asyncio.to_thread(run, story())
+    await asyncio.to_thread(run, scenario())
 
 
-@only_one_at_a_time
-async def test_a_running_call_reports_progress_and_its_last_word_counts(stage: HandlerStage) -> None:
+@serial_only
+async def test_progress_updates_are_coalesced_and_stale_ones_ignored(stage: HandlerHarness) -> None:
     calls, key = stage.calls, stage.start("report")
-    assert await stage.progress_of(key) == "100% step 10 ?"
+    assert await stage.wait_progress(key) == "100% step 10 ?"
     assert stage.calls <= calls + 2, "expected one report for the start and one for all progress updates"
     stage.pool.on_progress_reported(stage.children[0], ProgressReported("of an earlier call", AttemptProgress(0.1)))
     assert stage.progress[key] == "100% step 10 ?"
 
 
 @pytest.mark.parametrize(("how", "code"), [("return", 0), ("raise", 1), ("exit", 3)])
-async def test_a_forked_child_ends_as_a_program_does(stage: HandlerStage, how: str, code: int) -> None:
+async def test_forked_child_exits_like_a_normal_program(stage: HandlerHarness, how: str, code: int) -> None:
     await stage.result("noop")
     pids = stage.pids
     assert await stage.result("fork", how=how) == code
@@ -439,8 +455,8 @@ async def test_a_forked_child_ends_as_a_program_does(stage: HandlerStage, how: s
 
 
 @pytest.mark.parametrize("how", ["close", "close descriptor", "wrap", "detach", "reopen"])
-async def test_a_call_cannot_spoil_the_output_of_the_next(tmp_path: Path, how: str) -> None:
-    async with HandlerStage(tmp_path) as stage:
+async def test_tampering_with_stdout_does_not_affect_next_call(tmp_path: Path, how: str) -> None:
+    async with HandlerHarness(tmp_path) as stage:
         pids = stage.pids
         assert (await stage.run("spoil_stdout", how=how)).report.stdout_tail == b"before\n"
         report = (await stage.run("say", out="after")).report
@@ -448,8 +464,8 @@ async def test_a_call_cannot_spoil_the_output_of_the_next(tmp_path: Path, how: s
         assert (stage.pids != pids) == how.startswith("close")
 
 
-async def test_streams_that_an_application_wraps_at_import_are_captured(tmp_path: Path) -> None:
-    async with HandlerStage(tmp_path, modules=("staged", "rewrapping")) as stage:
+async def test_streams_rewrapped_at_import_are_captured(tmp_path: Path) -> None:
+    async with HandlerHarness(tmp_path, modules=("staged", "rewrapping")) as stage:
         for text in ("first", "x" * 9000, "last"):  # The long text makes a buffer overflow.
             report = (await stage.run("say", out=text, err=text)).report
             assert (report.stdout_bytes, report.stderr_bytes, report.warnings) == (len(text), len(text), ())
@@ -459,21 +475,21 @@ def logged_output(caplog: pytest.LogCaptureFixture) -> list[dict[str, Any]]:
     return [record.__dict__["fields"] for record in caplog.records if record.msg == "handler output"]
 
 
-async def test_what_a_shared_process_prints_is_in_the_log(
-    concurrent_stage: HandlerStage, caplog: pytest.LogCaptureFixture
+async def test_output_of_concurrent_process_is_logged(
+    concurrent_harness: HandlerHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "taskd")
-    report = (await concurrent_stage.run("say", out="one\ntwo", err="three\n")).report
+    report = (await concurrent_harness.run("say", out="one\ntwo", err="three\n")).report
     assert (report.stdout_bytes, report.stderr_bytes, report.warnings) == (0, 0, ())
-    wanted = {("stdout", "one"), ("stdout", "two"), ("stderr", "three")}
-    await until(lambda: wanted <= {(fields["stream"], fields["text"]) for fields in logged_output(caplog)})
-    await concurrent_stage.run("say", out="x" * (16 * OUTPUT_TAIL_BYTES) + "\nlast\n")
+    expected = {("stdout", "one"), ("stdout", "two"), ("stderr", "three")}
+    await until(lambda: expected <= {(fields["stream"], fields["text"]) for fields in logged_output(caplog)})
+    await concurrent_harness.run("say", out="x" * (16 * OUTPUT_TAIL_BYTES) + "\nlast\n")
     await until(lambda: any(fields["text"] == "last" for fields in logged_output(caplog)))
     assert any(fields.get("bytes_dropped") for fields in logged_output(caplog))
 
 
-async def test_output_that_goes_elsewhere_is_named_and_never_trimmed(tmp_path: Path) -> None:
-    async with HandlerStage(tmp_path) as stage:
+async def test_redirected_output_warns_and_is_never_truncated(tmp_path: Path) -> None:
+    async with HandlerHarness(tmp_path) as stage:
         await stage.result("redirect_stdout", path=str(tmp_path / "log"), size=2 << 20)
         await stage.result("spoil_stdout", how="replace")
         (warning,) = (await stage.run("say", out="lost")).report.warnings

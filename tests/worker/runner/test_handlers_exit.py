@@ -10,14 +10,14 @@ import pytest
 
 from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.spec import Outcome, TaskSpec
-from tests.support.handler_stage import HandlerStage, result_of, until_gone
-from tests.support.stage import new_key
+from tests.support.handler_harness import HandlerHarness, result_of, wait_until_gone
+from tests.support.runner_harness import new_key
 
 
 @pytest.fixture
-async def stage(directory: Path) -> AsyncIterator[HandlerStage]:
-    async with HandlerStage(directory, modules=("quitting", "blocking")) as made:
-        yield made
+async def harness(directory: Path) -> AsyncIterator[HandlerHarness]:
+    async with HandlerHarness(directory, modules=("quitting", "blocking")) as pool_harness:
+        yield pool_harness
 
 
 @pytest.mark.parametrize(
@@ -29,36 +29,42 @@ async def stage(directory: Path) -> AsyncIterator[HandlerStage]:
         ("quitting.awaited", "in a task"),
     ],
 )
-async def test_the_queued_calls_run_in_a_new_process(stage: HandlerStage, type: str, how: str) -> None:
-    before, exiting, *queued = stage.start_all(*(stage.begin(type, how=each) for each in ("", how, "", "")))
-    pid = result_of(await stage.end_of(before))
-    end = await stage.end_of(exiting)
-    assert end.outcome is Outcome.EXCEPTION
-    assert "SystemExit: 1" in end.error.traceback
-    assert pid not in [result_of(await stage.end_of(key)) for key in queued]
-    await until_gone(pid)
+async def test_queued_calls_run_in_new_process_after_system_exit(harness: HandlerHarness, type: str, how: str) -> None:
+    before, exiting, *queued = harness.start_all(
+        *(harness.launch_request(type, how=mode) for mode in ("", how, "", ""))
+    )
+    pid = result_of(await harness.wait_finished(before))
+    finished = await harness.wait_finished(exiting)
+    assert finished.outcome is Outcome.EXCEPTION
+    assert "SystemExit: 1" in finished.error.traceback
+    assert pid not in [result_of(await harness.wait_finished(key)) for key in queued]
+    await wait_until_gone(pid)
 
 
 @pytest.mark.parametrize("how", ["directly", "in a group", "in a task"])
-async def test_a_shared_process_finishes_its_running_calls(stage: HandlerStage, directory: Path, how: str) -> None:
-    pid = await stage.result("quitting.shared")
-    neighbour = stage.start("neighbour", until=f"{directory}/go")
-    assert (await stage.run("quitting.shared", how=how)).outcome is Outcome.EXCEPTION
-    assert await stage.result("quitting.shared") != pid
+async def test_concurrent_process_finishes_running_calls_before_exiting(
+    harness: HandlerHarness, directory: Path, how: str
+) -> None:
+    pid = await harness.result("quitting.shared")
+    neighbor = harness.start("neighbour", until=f"{directory}/go")
+    assert (await harness.run("quitting.shared", how=how)).outcome is Outcome.EXCEPTION
+    assert await harness.result("quitting.shared") != pid
     (directory / "go").touch()
-    assert result_of(await stage.end_of(neighbour)) == pid
-    await until_gone(pid)
+    assert result_of(await harness.wait_finished(neighbor)) == pid
+    await wait_until_gone(pid)
 
 
-async def test_a_shared_process_gives_back_the_calls_that_were_on_their_way(stage: HandlerStage) -> None:
-    _, later = stage.start_all(stage.begin("quitting.shared", how="directly"), stage.begin("quitting.shared"))
-    assert (await stage.end_of(later)).outcome is Outcome.PREEMPTED
+async def test_exiting_concurrent_process_requeues_in_flight_calls(harness: HandlerHarness) -> None:
+    _, later = harness.start_all(
+        harness.launch_request("quitting.shared", how="directly"), harness.launch_request("quitting.shared")
+    )
+    assert (await harness.wait_finished(later)).outcome is Outcome.PREEMPTED
 
 
-async def test_the_rest_of_a_chunk_is_not_called(stage: HandlerStage) -> None:
+async def test_system_exit_skips_rest_of_chunk(harness: HandlerHarness) -> None:
     spec = TaskSpec(type="quitting.plain", params=b'[{}, {"how": "directly"}, {}]', many=True)
-    (key,) = stage.start_all(LaunchRequest(new_key(), spec))
-    end = await stage.end_of(key)
-    pid, *errors = (value for _, value in json.loads(end.report.result)["calls"])
+    (key,) = harness.start_all(LaunchRequest(new_key(), spec))
+    finished = await harness.wait_finished(key)
+    pid, *errors = (value for _, value in json.loads(finished.report.result)["calls"])
     assert [error["type"] for error in errors] == ["SystemExit", "NotCalled"]
-    assert await stage.result("quitting.plain") != pid
+    assert await harness.result("quitting.plain") != pid

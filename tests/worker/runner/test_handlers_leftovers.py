@@ -10,8 +10,8 @@ import pytest_asyncio
 from msgspec.structs import replace
 
 from taskd.core.tasks.spec import Outcome, to_milli_units
-from tests.support.handler_stage import HandlerStage, result_of
-from tests.support.stage import End, is_alive, until
+from tests.support.handler_harness import HandlerHarness, result_of
+from tests.support.runner_harness import FinishedAttempt, is_alive, until
 
 MIB = 1 << 20
 
@@ -19,84 +19,86 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def untidy_handlers(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[HandlerStage]:
-    async with HandlerStage(tmp_path_factory.mktemp("untidy"), modules=("untidy",)) as stage:
-        yield stage
+async def untidy_handlers(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[HandlerHarness]:
+    async with HandlerHarness(tmp_path_factory.mktemp("untidy"), modules=("untidy",)) as harness:
+        yield harness
 
 
 @pytest_asyncio.fixture(loop_scope="module")
-async def stage(untidy_handlers: HandlerStage) -> HandlerStage:
-    return await untidy_handlers.as_new()
+async def harness(untidy_handlers: HandlerHarness) -> HandlerHarness:
+    return await untidy_handlers.reset()
 
 
 @pytest.mark.parametrize("type", ["use_helper", "use_executor", "use_pool", "use_resource_tracker"])
-async def test_helpers_of_the_module_stay(stage: HandlerStage, type: str) -> None:
-    pids = stage.pids
-    first = await stage.run(type)
-    second = await stage.run(type)
+async def test_module_level_helper_processes_survive_calls(harness: HandlerHarness, type: str) -> None:
+    pids = harness.pids
+    first = await harness.run(type)
+    second = await harness.run(type)
     assert result_of(first) == result_of(second)
     assert first.report.warnings == second.report.warnings == ()
-    assert stage.pids == pids
+    assert harness.pids == pids
 
 
-async def test_a_thread_does_not_keep_an_interrupted_process_alive(stage: HandlerStage, tmp_path: Path) -> None:
-    pids = {*stage.pids, await stage.result("use_helper")}
-    key = stage.start("wait_for_thread", begun=str(tmp_path / "begun"))
+async def test_thread_does_not_keep_interrupted_process_alive(harness: HandlerHarness, tmp_path: Path) -> None:
+    pids = {*harness.pids, await harness.result("use_helper")}
+    key = harness.start("wait_for_thread", begun=str(tmp_path / "begun"))
     await until((tmp_path / "begun").exists)
-    stage.pool.terminate(key)
-    end = await stage.end_of(key)
-    assert (end.outcome, end.error.type) == (Outcome.SIGNAL, "Terminated")
+    harness.pool.terminate(key)
+    finished = await harness.wait_finished(key)
+    assert (finished.outcome, finished.error.type) == (Outcome.SIGNAL, "Terminated")
     assert not any(map(is_alive, pids))
-    assert is_alive(await stage.result("use_helper"))
+    assert is_alive(await harness.result("use_helper"))
 
 
 @pytest.mark.parametrize("type", ["leave_child", "leave_orphan"])
-async def test_a_process_ends_with_the_call_that_left_it(stage: HandlerStage, type: str) -> None:
-    end = await stage.run(type)
-    assert not is_alive(result_of(end))
-    (warning,) = end.report.warnings
+async def test_leftover_process_is_killed_when_call_finishes(harness: HandlerHarness, type: str) -> None:
+    finished = await harness.run(type)
+    assert not is_alive(result_of(finished))
+    (warning,) = finished.report.warnings
     assert "left processes behind" in warning
 
 
-async def test_the_child_of_an_interrupted_async_call_ends(stage: HandlerStage, tmp_path: Path) -> None:
-    begun = tmp_path / "begun"
-    key = stage.start("wait_for_child", begun=str(begun))
-    await until(lambda: begun.exists() and begun.read_text())
-    stage.pool.terminate(key)
-    assert (await stage.end_of(key)).error.type == "CancelledError"
-    assert not is_alive(int(begun.read_text()))
+async def test_child_of_cancelled_async_call_is_killed(harness: HandlerHarness, tmp_path: Path) -> None:
+    pid_file = tmp_path / "begun"
+    key = harness.start("wait_for_child", begun=str(pid_file))
+    await until(lambda: pid_file.exists() and pid_file.read_text())
+    harness.pool.terminate(key)
+    assert (await harness.wait_finished(key)).error.type == "CancelledError"
+    assert not is_alive(int(pid_file.read_text()))
 
 
-async def test_the_rest_of_a_failed_gather_is_cancelled(stage: HandlerStage, tmp_path: Path) -> None:
-    end = await stage.run("fail_in_gather", mark=str(tmp_path / "mark"))
-    assert (end.outcome, end.error.type) == (Outcome.EXCEPTION, "ValueError")
+async def test_leftover_tasks_of_failed_gather_are_cancelled(harness: HandlerHarness, tmp_path: Path) -> None:
+    finished = await harness.run("fail_in_gather", mark=str(tmp_path / "mark"))
+    assert (finished.outcome, finished.error.type) == (Outcome.EXCEPTION, "ValueError")
     assert (tmp_path / "mark").exists()
-    (warning,) = end.report.warnings
+    (warning,) = finished.report.warnings
     assert "which were cancelled" in warning
 
 
 @pytest.mark.parametrize("fails", [False, True])
-async def test_an_async_generator_is_closed_with_its_call(stage: HandlerStage, tmp_path: Path, fails: bool) -> None:
-    end = await stage.run("leave_generator", mark=str(tmp_path / "mark"), fails=fails)
-    assert end.outcome is (Outcome.EXCEPTION if fails else Outcome.OK)
+async def test_async_generator_is_closed_when_call_finishes(
+    harness: HandlerHarness, tmp_path: Path, fails: bool
+) -> None:
+    finished = await harness.run("leave_generator", mark=str(tmp_path / "mark"), fails=fails)
+    assert finished.outcome is (Outcome.EXCEPTION if fails else Outcome.OK)
     assert (tmp_path / "mark").exists()
 
 
-async def test_the_memory_limit_holds_for_its_call_only(stage: HandlerStage) -> None:
-    async def take(size_bytes: int, seconds: float, resources: dict[str, int]) -> End:
-        begin = stage.begin("take_memory", size_bytes=size_bytes, seconds=seconds)
-        (key,) = stage.start_all(replace(begin, spec=replace(begin.spec, resources=resources)))
-        return await stage.end_of(key)
+async def test_memory_limit_applies_only_to_its_call(harness: HandlerHarness) -> None:
+    async def allocate(size_bytes: int, seconds: float, resources: dict[str, int]) -> FinishedAttempt:
+        launch = harness.launch_request("take_memory", size_bytes=size_bytes, seconds=seconds)
+        (key,) = harness.start_all(replace(launch, spec=replace(launch.spec, resources=resources)))
+        return await harness.wait_finished(key)
 
     limit = {"memory": to_milli_units(80 * MIB)}
-    assert result_of(await take(MIB, 0.05, limit)) == MIB
-    assert result_of(await take(100 * MIB, 0.05, {})) == 100 * MIB
-    assert (await take(100 * MIB, 1000, limit)).outcome is Outcome.OOM
-    assert result_of(await take(MIB, 0, limit)) == MIB
+    assert result_of(await allocate(MIB, 0.05, limit)) == MIB
+    assert result_of(await allocate(100 * MIB, 0.05, {})) == 100 * MIB
+    assert (await allocate(100 * MIB, 1000, limit)).outcome is Outcome.OOM
+    assert result_of(await allocate(MIB, 0, limit)) == MIB
 
 
-async def test_a_reservation_protects_a_process_during_its_call_only(stage: HandlerStage) -> None:
+async def test_memory_reservation_lowers_oom_score_only_during_its_call(harness: HandlerHarness) -> None:
     for resources in ({"memory": to_milli_units(500 * MIB)}, {}):
-        begin = stage.begin("wait_for_oom_score", is_high=not resources)
-        (key,) = stage.start_all(replace(begin, spec=replace(begin.spec, resources=resources)))
-        assert (await stage.end_of(key)).outcome is Outcome.OK
+        launch = harness.launch_request("wait_for_oom_score", is_high=not resources)
+        (key,) = harness.start_all(replace(launch, spec=replace(launch.spec, resources=resources)))
+        assert (await harness.wait_finished(key)).outcome is Outcome.OK

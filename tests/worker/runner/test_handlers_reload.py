@@ -60,7 +60,7 @@ async def manager_with_starting_process() -> tuple[ProcessManager, Any, Any]:
 
 @pytest.mark.parametrize("found", [EMPTY, BROKEN], ids=["empty", "broken"])
 @pytest.mark.parametrize("older", [GOOD, EMPTY, BROKEN], ids=["good", "empty", "broken"])
-async def test_a_process_from_before_a_reload_does_not_change_why_the_reload_failed(found: Ready, older: Ready) -> None:
+async def test_process_started_before_reload_does_not_change_failure_reason(found: Ready, older: Ready) -> None:
     manager, running, starting = await manager_with_starting_process()
     assert not await reload(manager, found)
     reasons = manager.broken_code
@@ -70,7 +70,7 @@ async def test_a_process_from_before_a_reload_does_not_change_why_the_reload_fai
 
 
 @pytest.mark.parametrize("found", [EMPTY, BROKEN], ids=["empty", "broken"])
-async def test_a_later_process_gives_the_same_reason_for_the_same_code(found: Ready) -> None:
+async def test_later_process_reports_same_reason_for_same_code(found: Ready) -> None:
     manager, _, _ = await manager_with_starting_process()
     assert not await reload(manager, found)
     reasons = manager.broken_code

@@ -28,14 +28,14 @@ from taskd.worker.runner.base import WorkerContext
 from taskd.worker.runner.http import NO_RESPONSE, DirectCalls, HttpCalls, HttpRunner
 from taskd.worker.runner.http_processes import CallsAsTaskUser
 from tests.support.cluster import is_listening
-from tests.support.handler_stage import python_for_everybody
-from tests.support.stage import (
+from tests.support.handler_harness import world_executable_python
+from tests.support.runner_harness import (
     USER,
     WAIT_S,
-    Audience,
-    End,
+    AttemptRecorder,
+    FinishedAttempt,
     descendants,
-    is_ours,
+    is_supervisor_fork,
     needs_root,
     new_key,
     supervisor_client,
@@ -52,10 +52,10 @@ class Service:
         self.is_called = asyncio.Event()
         self.elsewhere = ""
         app = web.Application(client_max_size=1 << 22)
-        app.router.add_route("*", "/{name}", self.answer)
+        app.router.add_route("*", "/{name}", self.dispatch)
         self.server = TestServer(app)
 
-    async def answer(self, request: web.Request) -> web.StreamResponse:
+    async def dispatch(self, request: web.Request) -> web.StreamResponse:
         self.requests.append(request)
         self.bodies.append(await request.read())
         self.is_called.set()
@@ -67,8 +67,8 @@ class Service:
 
     async def user(self, request: web.Request) -> web.Response:
         assert request.transport is not None
-        ends = (request.transport.get_extra_info(name) for name in ("peername", "sockname"))
-        return web.json_response(peer_uid(*ends))
+        endpoints = (request.transport.get_extra_info(name) for name in ("peername", "sockname"))
+        return web.json_response(peer_uid(*endpoints))
 
     async def text(self, _: web.Request) -> web.Response:
         return web.Response(text="grüße\n", content_type="text/html", charset="latin-1")
@@ -178,12 +178,12 @@ class Service:
         return web.Response(status=308, headers={"Location": "/circle"})
 
 
-class Calls(Audience):
+class HttpHarness(AttemptRecorder):
     """An HTTP runner and the service that it calls."""
 
     def __init__(self, calls: HttpCalls) -> None:
         super().__init__()
-        self.kind = HttpRunner(self.on_progress, calls)
+        self.runner = HttpRunner(self.on_progress, calls)
         self.service = Service()
 
     def start(self, name: str, params: bytes = b"", **call: Any) -> AttemptKey:
@@ -192,29 +192,29 @@ class Calls(Audience):
 
     def start_spec(self, spec: TaskSpec) -> AttemptKey:
         key = new_key()
-        self.kind.start([LaunchRequest(key, spec)])
+        self.runner.start([LaunchRequest(key, spec)])
         return key
 
-    async def run(self, name: str, params: bytes = b"", **call: Any) -> End:
-        return await self.end_of(self.start(name, params, **call))
+    async def run(self, name: str, params: bytes = b"", **call: Any) -> FinishedAttempt:
+        return await self.wait_finished(self.start(name, params, **call))
 
 
 @pytest.fixture
-async def calls() -> AsyncIterator[Calls]:
-    calls = Calls(DirectCalls())
+async def calls() -> AsyncIterator[HttpHarness]:
+    calls = HttpHarness(DirectCalls())
     await calls.service.server.start_server()
-    await calls.kind.open()
+    await calls.runner.open()
     yield calls
-    await calls.kind.close()
+    await calls.runner.close()
     await calls.service.server.close()
 
 
-async def test_params_go_out_and_the_result_comes_back(calls: Calls) -> None:
+async def test_call_sends_params_and_headers_and_returns_result(calls: HttpHarness) -> None:
     key = calls.start("echo", b'{"width": 640}', headers={"X-Api-Key": "k", "X-Taskd-Fence": "forged"})
-    end = await calls.end_of(key)
-    assert end.outcome is Outcome.OK
-    assert json.loads(end.report.result) == {"method": "POST", "params": {"width": 640}}
-    assert 0 < end.told.started_utc <= end.told.ended_utc
+    finished = await calls.wait_finished(key)
+    assert finished.outcome is Outcome.OK
+    assert json.loads(finished.report.result) == {"method": "POST", "params": {"width": 640}}
+    assert 0 < finished.event.started_utc <= finished.event.ended_utc
     headers = calls.service.requests[0].headers
     assert headers["Content-Type"] == "application/json"
     assert headers["X-Taskd-Task-Id"] == key.task_text
@@ -223,7 +223,7 @@ async def test_params_go_out_and_the_result_comes_back(calls: Calls) -> None:
     assert headers["X-Api-Key"] == "k"
 
 
-async def test_call_without_params(calls: Calls) -> None:
+async def test_call_without_params_posts_empty_object_and_gets_without_body(calls: HttpHarness) -> None:
     posted = await calls.run("echo", headers={"content-type": "application/problem+json"})
     fetched = await calls.run("echo", method="GET")
     assert json.loads(posted.report.result)["params"] == {}
@@ -242,9 +242,9 @@ async def test_call_without_params(calls: Calls) -> None:
         ("just_fits", b'"' + b"x" * (RESULT_BYTES_MAX - 2) + b'"'),
     ],
 )
-async def test_answers_become_json(calls: Calls, name: str, result: bytes) -> None:
-    end = await calls.run(name)
-    assert (end.outcome, end.report.result) == (Outcome.OK, result)
+async def test_response_body_becomes_json_result(calls: HttpHarness, name: str, result: bytes) -> None:
+    finished = await calls.run(name)
+    assert (finished.outcome, finished.report.result) == (Outcome.OK, result)
 
 
 @pytest.mark.parametrize(
@@ -259,12 +259,14 @@ async def test_answers_become_json(calls: Calls, name: str, result: bytes) -> No
         ("circle", "TooManyRedirects", "more than 5 times"),
     ],
 )
-async def test_failures_say_why(calls: Calls, name: str, error_type: str, words: str) -> None:
-    end = await calls.run(name, b'{"secret": 1}')
-    assert end.outcome is Outcome.EXCEPTION
-    assert end.error.type == error_type
-    assert words in end.error.message
-    assert end.told.started_utc > 0
+async def test_failure_reports_error_type_and_message(
+    calls: HttpHarness, name: str, error_type: str, words: str
+) -> None:
+    finished = await calls.run(name, b'{"secret": 1}')
+    assert finished.outcome is Outcome.EXCEPTION
+    assert finished.error.type == error_type
+    assert words in finished.error.message
+    assert finished.event.started_utc > 0
 
 
 @pytest.mark.parametrize(
@@ -283,78 +285,78 @@ async def test_failures_say_why(calls: Calls, name: str, error_type: str, words:
     ],
     ids=lambda value: value[:12],
 )
-async def test_a_good_status_is_a_success_whatever_the_body(
-    calls: Calls, name: str, result: bytes, warning: str
+async def test_success_status_with_unusable_body_succeeds_with_warning(
+    calls: HttpHarness, name: str, result: bytes, warning: str
 ) -> None:
-    end = await calls.run(name)
-    assert (end.outcome, end.report.result) == (Outcome.OK, result)
-    assert warning in end.report.warnings[0]
+    finished = await calls.run(name)
+    assert (finished.outcome, finished.report.result) == (Outcome.OK, result)
+    assert warning in finished.report.warnings[0]
 
 
 @pytest.mark.parametrize(
     "query", ["t=09%3A00&k=a%2Fb&to=a%40b", "a=%7e%41&b=%2f", "a=b+c%20d", "a[]=1&b={x}|y", "bad=%zz%", "a=1;b=2&&="]
 )
-async def test_the_url_arrives_as_it_was_given(calls: Calls, query: str) -> None:
+async def test_url_is_sent_without_normalization(calls: HttpHarness, query: str) -> None:
     await calls.run(f"{calls.service.server.make_url('/')}%65cho?{query}#fragment")
     assert calls.service.requests[0].raw_path == f"/%65cho?{query}"
 
 
-async def test_letters_that_http_cannot_carry_are_escaped_and_a_password_is_sent(calls: Calls) -> None:
+async def test_non_ascii_url_is_escaped_and_userinfo_becomes_basic_auth(calls: HttpHarness) -> None:
     await calls.run(f"http://anna:a%40b@127.0.0.1:{calls.service.server.port}/moved?to=Köln")
     assert calls.service.requests[0].raw_path == "/moved?to=K%C3%B6ln"
     assert [request.headers["Authorization"] for request in calls.service.requests] == ["Basic YW5uYTphQGI="] * 2
 
 
-async def test_a_host_header_replaces_that_of_the_url(calls: Calls) -> None:
+async def test_host_header_overrides_url_host(calls: HttpHarness) -> None:
     await calls.run("echo", headers={"host": "shop.example.org"})
     assert calls.service.requests[0].headers.getall("Host") == ["shop.example.org"]
 
 
-async def test_a_service_can_ask_for_a_wait_before_the_retry(calls: Calls) -> None:
+async def test_retry_after_header_is_reported(calls: HttpHarness) -> None:
     assert (await calls.run("busy")).report.retry_after_s == 20
 
 
-async def test_failing_answer_is_shown_in_part(calls: Calls) -> None:
-    end = await calls.run("fails")
+async def test_error_response_body_is_truncated(calls: HttpHarness) -> None:
+    finished = await calls.run("fails")
     prefix = f"POST {calls.service.server.make_url('/fails')}: 500 Internal Server Error: "
-    assert end.error.message.startswith(prefix + "oh no oh no")
-    assert len(end.error.message) <= len(prefix) + 1024
+    assert finished.error.message.startswith(prefix + "oh no oh no")
+    assert len(finished.error.message) <= len(prefix) + 1024
 
 
-async def test_fault_keeps_its_traceback(calls: Calls) -> None:
+async def test_structured_error_keeps_its_traceback(calls: HttpHarness) -> None:
     assert (await calls.run("fault")).error.traceback == "printer.php:7"
 
 
-async def test_expected_status_decides(calls: Calls) -> None:
+async def test_expect_status_determines_success(calls: HttpHarness) -> None:
     teapot = await calls.run("teapot", expect_status=(200, 418))
     assert (teapot.outcome, teapot.report.result) == (Outcome.OK, b'"short and stout"')
     assert (await calls.run("echo", expect_status=(201,))).error.type == "HttpStatus"
     assert (await calls.run("found", expect_status=(302,))).outcome is Outcome.OK
 
 
-async def test_redirect_within_the_origin_repeats_the_request(calls: Calls) -> None:
-    end = await calls.run("moved", b"[1]")
-    assert json.loads(end.report.result) == {"method": "POST", "params": [1]}
-    end = await calls.run("found", method="GET")
-    assert json.loads(end.report.result)["method"] == "GET"
+async def test_redirect_within_the_origin_repeats_the_request(calls: HttpHarness) -> None:
+    finished = await calls.run("moved", b"[1]")
+    assert json.loads(finished.report.result) == {"method": "POST", "params": [1]}
+    finished = await calls.run("found", method="GET")
+    assert json.loads(finished.report.result)["method"] == "GET"
 
 
-async def test_redirect_to_another_host_is_not_followed(calls: Calls) -> None:
+async def test_redirect_to_another_host_is_not_followed(calls: HttpHarness) -> None:
     other = Service()
     await other.server.start_server()
     calls.service.elsewhere = str(other.server.make_url("/echo"))
-    end = await calls.run("away")
-    assert (end.outcome, other.requests) == (Outcome.EXCEPTION, [])
-    assert "which is not followed" in end.error.message
+    finished = await calls.run("away")
+    assert (finished.outcome, other.requests) == (Outcome.EXCEPTION, [])
+    assert "which is not followed" in finished.error.message
     await other.server.close()
 
 
-async def test_a_redirect_does_not_show_the_query(calls: Calls) -> None:
-    end = await calls.run(f"{calls.service.server.make_url('/login')}?token=secret")
-    assert end.error.message.endswith("302 Found, to /form?***, which is not followed")
+async def test_redirect_error_redacts_query(calls: HttpHarness) -> None:
+    finished = await calls.run(f"{calls.service.server.make_url('/login')}?token=secret")
+    assert finished.error.message.endswith("302 Found, to /form?***, which is not followed")
 
 
-async def test_a_call_that_was_redirected_counts_as_sent(calls: Calls) -> None:
+async def test_connect_error_after_redirect_counts_as_sent(calls: HttpHarness) -> None:
     async def redirect_and_stop(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"{}")
         server.close()
@@ -363,17 +365,17 @@ async def test_a_call_that_was_redirected_counts_as_sent(calls: Calls) -> None:
 
     server = await asyncio.start_server(redirect_and_stop, "127.0.0.1")
     call = HttpCall(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/a")
-    end = await calls.end_of(calls.start_spec(TaskSpec("resize", http=call)))
-    assert (end.outcome, end.error.type) == (Outcome.EXCEPTION, "ClientConnectorError")
+    finished = await calls.wait_finished(calls.start_spec(TaskSpec("resize", http=call)))
+    assert (finished.outcome, finished.error.type) == (Outcome.EXCEPTION, "ClientConnectorError")
 
 
 @pytest.mark.parametrize("method", ["GET", "PUT", "DELETE", "POST"])
-async def test_an_attempt_sends_one_request_when_the_connection_breaks(calls: Calls, method: str) -> None:
-    end = await calls.run("disconnects", method=method)
-    assert (end.outcome, len(calls.service.requests)) == (Outcome.EXCEPTION, 1)
+async def test_broken_connection_is_not_retried_within_attempt(calls: HttpHarness, method: str) -> None:
+    finished = await calls.run("disconnects", method=method)
+    assert (finished.outcome, len(calls.service.requests)) == (Outcome.EXCEPTION, 1)
 
 
-async def call_raw_server(calls: Calls, answer: bytes, *, resets: bool = False) -> End:
+async def call_raw_server(calls: HttpHarness, raw_response: bytes, *, resets: bool = False) -> FinishedAttempt:
     """Call a server that sends `raw_response`, and then closes or resets the connection."""
     loop = asyncio.get_running_loop()
     with socket.create_server(("127.0.0.1", 0)) as server:
@@ -382,19 +384,19 @@ async def call_raw_server(calls: Calls, answer: bytes, *, resets: bool = False) 
         connection, _ = await loop.sock_accept(server)
     with connection:
         await loop.sock_recv(connection, 4096)
-        await loop.sock_sendall(connection, answer)
+        await loop.sock_sendall(connection, raw_response)
         if resets:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-    return await calls.end_of(key)
+    return await calls.wait_finished(key)
 
 
 @pytest.mark.parametrize("chunk_bytes", [RESULT_BYTES_MAX // 2, RESULT_BYTES_MAX * 2])
-async def test_a_malformed_body_ends_the_call(calls: Calls, chunk_bytes: int) -> None:
+async def test_malformed_chunked_body_fails_call(calls: HttpHarness, chunk_bytes: int) -> None:
     head = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
     chunk = b"%x\r\n%s\r\n" % (chunk_bytes, b"x" * chunk_bytes)  # Large, so the headers are read before the error.
-    end = await call_raw_server(calls, head + chunk + b"Traceback (most recent call last):\r\n")
-    assert end.outcome is Outcome.EXCEPTION
-    assert end.error.message.endswith("the response body is not valid HTTP")
+    finished = await call_raw_server(calls, head + chunk + b"Traceback (most recent call last):\r\n")
+    assert finished.outcome is Outcome.EXCEPTION
+    assert finished.error.message.endswith("the response body is not valid HTTP")
 
 
 @pytest.mark.parametrize(
@@ -407,102 +409,105 @@ async def test_a_malformed_body_ends_the_call(calls: Calls, chunk_bytes: int) ->
         (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n12\r\n0\r\n\r\n", True, Outcome.OK),
     ],
 )
-async def test_a_reset_fails_the_call_unless_the_body_is_known_to_be_complete(
-    calls: Calls, answer: bytes, *, resets: bool, outcome: Outcome
+async def test_connection_reset_fails_call_unless_body_is_complete(
+    calls: HttpHarness, answer: bytes, *, resets: bool, outcome: Outcome
 ) -> None:
-    end = await call_raw_server(calls, answer, resets=resets)
-    assert end.outcome is outcome
+    finished = await call_raw_server(calls, answer, resets=resets)
+    assert finished.outcome is outcome
 
 
-async def test_headers_that_are_cut_off_are_not_shown(calls: Calls) -> None:
-    end = await call_raw_server(calls, b"HTTP/1.1 200 OK\r\nSet-Cookie: session=secret\r\nContent-Ty")
-    assert end.error.message.endswith("failed: the service closed the connection without a complete response")
+async def test_truncated_headers_are_not_shown_in_error(calls: HttpHarness) -> None:
+    finished = await call_raw_server(calls, b"HTTP/1.1 200 OK\r\nSet-Cookie: session=secret\r\nContent-Ty")
+    assert finished.error.message.endswith("failed: the service closed the connection without a complete response")
 
 
-async def test_proxies_of_the_environment_are_not_used(monkeypatch: pytest.MonkeyPatch, calls: Calls) -> None:
+async def test_proxy_environment_variables_are_ignored(monkeypatch: pytest.MonkeyPatch, calls: HttpHarness) -> None:
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:9")
     assert (await calls.run("echo")).outcome is Outcome.OK
 
 
-async def test_a_refused_connection_fails_without_showing_secrets(calls: Calls) -> None:
+async def test_refused_connection_error_redacts_secrets(calls: HttpHarness) -> None:
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         port = unused.getsockname()[1]
-        end = await calls.run(f"http://user:secret@127.0.0.1:{port}/path?token=secret")
-    assert end.outcome is Outcome.EXCEPTION
-    assert end.error.type == "ClientConnectorError"
-    assert end.error.message.startswith(f"POST http://***@127.0.0.1:{port}/path?*** failed: ")
-    assert "secret" not in end.error.message
+        finished = await calls.run(f"http://user:secret@127.0.0.1:{port}/path?token=secret")
+    assert finished.outcome is Outcome.EXCEPTION
+    assert finished.error.type == "ClientConnectorError"
+    assert finished.error.message.startswith(f"POST http://***@127.0.0.1:{port}/path?*** failed: ")
+    assert "secret" not in finished.error.message
 
 
-async def test_header_that_cannot_be_sent(calls: Calls) -> None:
-    end = await calls.run("echo", headers={"X-Note": "a\r\nX-Admin: 1"})
-    assert (end.outcome, calls.service.requests) == (Outcome.EXCEPTION, [])
+async def test_header_injection_fails_without_sending(calls: HttpHarness) -> None:
+    finished = await calls.run("echo", headers={"X-Note": "a\r\nX-Admin: 1"})
+    assert (finished.outcome, calls.service.requests) == (Outcome.EXCEPTION, [])
 
 
-async def test_kill_closes_the_connection_and_reports_no_signal(calls: Calls) -> None:
+async def test_kill_closes_the_connection_and_reports_no_signal(calls: HttpHarness) -> None:
     key = calls.start("hangs")
-    await calls.start_of(key)
+    await calls.wait_started(key)
     await calls.service.is_called.wait()
-    calls.kind.terminate(key)
-    calls.kind.kill(key)
-    end = await calls.end_of(key)
-    assert (end.outcome, end.report.signal, end.report.error) == (Outcome.EXCEPTION, None, NO_RESPONSE)
-    calls.kind.terminate(key)
-    calls.kind.kill(new_key())
+    calls.runner.terminate(key)
+    calls.runner.kill(key)
+    finished = await calls.wait_finished(key)
+    assert (finished.outcome, finished.report.signal, finished.report.error) == (Outcome.EXCEPTION, None, NO_RESPONSE)
+    calls.runner.terminate(key)
+    calls.runner.kill(new_key())
 
 
-async def test_a_kill_before_the_request_starts_sends_nothing(calls: Calls) -> None:
+async def test_kill_before_request_starts_sends_nothing(calls: HttpHarness) -> None:
     key = calls.start("hangs")
-    calls.kind.kill(key)
-    end = await calls.end_of(key)
-    assert end.report.error == NO_RESPONSE
+    calls.runner.kill(key)
+    finished = await calls.wait_finished(key)
+    assert finished.report.error == NO_RESPONSE
     assert calls.service.requests == []
 
 
-async def test_close_breaks_off_all(calls: Calls) -> None:
-    kind = HttpRunner(calls.on_progress, DirectCalls())
-    await kind.open()
+async def test_close_aborts_all_calls(calls: HttpHarness) -> None:
+    runner = HttpRunner(calls.on_progress, DirectCalls())
+    await runner.open()
     keys = [new_key() for _ in range(20)]
     call = HttpCall(str(calls.service.server.make_url("/hangs")))
-    kind.start([LaunchRequest(key, TaskSpec("http", http=call)) for key in keys])
+    runner.start([LaunchRequest(key, TaskSpec("http", http=call)) for key in keys])
     await calls.service.is_called.wait()
-    await kind.close()
-    assert {calls.ended[key].report.error for key in keys} == {NO_RESPONSE}
+    await runner.close()
+    assert {calls.finished[key].report.error for key in keys} == {NO_RESPONSE}
 
 
 @pytest.fixture
 def readable_python() -> Iterator[None]:
-    with python_for_everybody():
+    with world_executable_python():
         yield
 
 
 @needs_root
 @pytest.mark.usefixtures("readable_python")
-async def test_the_password_of_a_service_is_in_no_process_of_a_lent_user(
+async def test_service_calls_run_as_task_user_and_plain_calls_as_pool_user(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    lent_uid = 64_001
+    pool_uid = 64_001
     passwd = directory / "passwd"
-    passwd.write_text(Path("/etc/passwd").read_text() + f"taskd-task-01:x:{lent_uid}:{lent_uid}::/:/bin/false\n")  # noqa: ASYNC240  # a small local file
+    passwd.write_text(Path("/etc/passwd").read_text() + f"taskd-task-01:x:{pool_uid}:{pool_uid}::/:/bin/false\n")  # noqa: ASYNC240  # a small local file
     with_pool = 'mount --bind "$0" /etc/passwd && mount -t tmpfs -o mode=755 empty /var/lib && exec "$@"'
     options = ("--user", USER, "--directory", "/var/lib/taskd-tasks", "--socket", f"{directory}/service.sock")
     service = await asyncio.create_subprocess_exec(
         "unshare", "--mount", "sh", "-c", with_pool, passwd, sys.executable, "-m", "taskd", "supervisor", *options
     )
     monkeypatch.setenv("TASKD_SUPERVISOR", f"{directory}/service.sock")
-    place = WorkerContext(directory, "/nowhere", "0" * 32)
-    supervisor = supervisor_client(place)
-    calls = Calls(CallsAsTaskUser(place, supervisor))
+    context = WorkerContext(directory, "/nowhere", "0" * 32)
+    supervisor = supervisor_client(context)
+    calls = HttpHarness(CallsAsTaskUser(context, supervisor))
     await calls.service.server.start_server()
     try:
         await until(lambda: is_listening(directory / "service.sock"))
         await supervisor.open()
         call = HttpCall(str(calls.service.server.make_url("/user")))
-        ends = [await calls.end_of(calls.start_spec(TaskSpec(it, owner="bob", http=call))) for it in ("http", "resize")]
-        assert [int(end.report.result) for end in ends] == [lent_uid, pwd.getpwnam(USER).pw_uid]
+        finished_attempts = [
+            await calls.wait_finished(calls.start_spec(TaskSpec(it, owner="bob", http=call)))
+            for it in ("http", "resize")
+        ]
+        assert [int(finished.report.result) for finished in finished_attempts] == [pool_uid, pwd.getpwnam(USER).pw_uid]
     finally:
-        await calls.kind.close()
+        await calls.runner.close()
         await supervisor.close()
         await calls.service.server.close()
         service.terminate()
@@ -511,32 +516,32 @@ async def test_the_password_of_a_service_is_in_no_process_of_a_lent_user(
 
 @needs_root
 @pytest.mark.usefixtures("readable_python", "quick_hangs")
-async def test_a_worker_of_root_calls_as_the_task_user(directory: Path) -> None:
-    place = WorkerContext(directory, "/nowhere", "0" * 32)
-    supervisor = supervisor_client(place, USER)
+async def test_root_worker_makes_calls_as_task_user(directory: Path) -> None:
+    context = WorkerContext(directory, "/nowhere", "0" * 32)
+    supervisor = supervisor_client(context, USER)
     await supervisor.open()
-    calls = Calls(CallsAsTaskUser(place, supervisor))
+    calls = HttpHarness(CallsAsTaskUser(context, supervisor))
     await calls.service.server.start_server()
     try:
         cancelled = calls.start("hangs")
         await asyncio.wait_for(calls.service.is_called.wait(), WAIT_S)
-        calls.kind.kill(cancelled)
-        assert (await calls.end_of(cancelled)).error == NO_RESPONSE
+        calls.runner.kill(cancelled)
+        assert (await calls.wait_finished(cancelled)).error == NO_RESPONSE
         assert int((await calls.run("user")).report.result) == pwd.getpwnam(USER).pw_uid
         assert (await calls.run("fault")).error.type == "OutOfPaper"
 
         interrupted = calls.start("hangs")
-        await calls.start_of(interrupted)
-        (pid,) = (pid for pid in descendants(supervisor.pid) if not is_ours(pid))
+        await calls.wait_started(interrupted)
+        (pid,) = (pid for pid in descendants(supervisor.pid) if not is_supervisor_fork(pid))
         os.kill(pid, signal.SIGKILL)
-        assert (await calls.end_of(interrupted)).error.type == "ProcessEnded"
+        assert (await calls.wait_finished(interrupted)).error.type == "ProcessEnded"
         assert len((await calls.run("just_fits")).report.result) == RESULT_BYTES_MAX, "a new process must take over"
 
-        (pid,) = (pid for pid in descendants(supervisor.pid) if not is_ours(pid))
+        (pid,) = (pid for pid in descendants(supervisor.pid) if not is_supervisor_fork(pid))
         os.kill(pid, signal.SIGSTOP)
         assert (await calls.run("user")).error.type == "ProcessEnded", "a hung process must count as dead"
         assert (await calls.run("user")).outcome is Outcome.OK
     finally:
-        await calls.kind.close()
+        await calls.runner.close()
         await supervisor.close()
         await calls.service.server.close()

@@ -25,41 +25,50 @@ from taskd.worker.runner.base import WorkerContext
 from taskd.worker.runner.python import PROGRAM, PythonRunner
 from taskd.worker.supervisor import process_tree
 from taskd.worker.supervisor.shim.lifecycle import LEFTOVERS_S
-from tests.support.conda import TIMEOUT_S, conda_python, why_no_conda
-from tests.support.function_tasks import work
-from tests.support.stage import USER, Audience, End, is_there, needs_root, new_key, supervisor_client, until
+from tests.support.conda import TIMEOUT_S, conda_python, conda_skip_reason
+from tests.support.function_tasks import work_param
+from tests.support.runner_harness import (
+    USER,
+    AttemptRecorder,
+    FinishedAttempt,
+    needs_root,
+    new_key,
+    process_exists,
+    supervisor_client,
+    until,
+)
 
 PYTHON = "/usr/bin/python3"  # Every user may run it.
 
 
-class PythonStage(Audience):
+class PythonHarness(AttemptRecorder):
     """A Python runner with two slots. Tasks call `eval` on source strings."""
 
     def __init__(self, directory: Path, user: str) -> None:
         super().__init__()
-        place = WorkerContext(directory, "/run/taskd/taskd.sock", uuid.uuid4().hex)
-        self.supervisor = supervisor_client(place, user)
-        self.kind = PythonRunner(place, self.on_progress, self.supervisor, ("/nowhere", "key"), 2, "/nowhere")
+        context = WorkerContext(directory, "/run/taskd/taskd.sock", uuid.uuid4().hex)
+        self.supervisor = supervisor_client(context, user)
+        self.runner = PythonRunner(context, self.on_progress, self.supervisor, ("/nowhere", "key"), 2, "/nowhere")
 
     def start(
         self, *calls: str, params: dict[str, str] | None = None, initializer: str = "", **spec: Any
     ) -> AttemptKey:
         """Start a task that evaluates the expressions in `calls`."""
-        given = {"python": PYTHON, "work": work(*calls, initializer=initializer)}
-        begin = LaunchRequest(
-            new_key(), TaskSpec(type="python", params=msgspec.json.encode(given | (params or {})), **spec)
+        defaults = {"python": PYTHON, "work": work_param(*calls, initializer=initializer)}
+        launch = LaunchRequest(
+            new_key(), TaskSpec(type="python", params=msgspec.json.encode(defaults | (params or {})), **spec)
         )
-        self.kind.start([begin])
-        return begin.key
+        self.runner.start([launch])
+        return launch.key
 
-    async def end(self, *calls: str, **options: Any) -> End:
-        return await self.end_of(self.start(*calls, **options))
+    async def run(self, *calls: str, **options: Any) -> FinishedAttempt:
+        return await self.wait_finished(self.start(*calls, **options))
 
     async def values(self, *calls: str, **options: Any) -> list[Any]:
         """Run a task that must succeed, and return the values of its calls."""
-        end = await self.end(*calls, **options)
-        assert end.outcome is Outcome.OK, end.report
-        return [value for _, value in outcomes(end)]
+        finished = await self.run(*calls, **options)
+        assert finished.outcome is Outcome.OK, finished.report
+        return [value for _, value in outcomes(finished)]
 
     async def pid(self, **options: Any) -> int:
         """Return the PID of the process that runs a task with these options."""
@@ -67,36 +76,43 @@ class PythonStage(Audience):
         return int(pid)
 
 
-def outcomes(end: End) -> list[tuple[bool, Any]]:
+def outcomes(finished: FinishedAttempt) -> list[tuple[bool, Any]]:
     """Return, per call, whether it returned, and its value or error description."""
-    calls = pickle.loads(b64decode(msgspec.json.decode(end.report.result)["calls"]))
-    return [(True, pickle.loads(ending)) if isinstance(ending, bytes) else (False, ending) for ending, _ in calls]
+    calls = pickle.loads(b64decode(msgspec.json.decode(finished.report.result)["calls"]))
+    return [
+        (True, pickle.loads(call_result)) if isinstance(call_result, bytes) else (False, call_result)
+        for call_result, _ in calls
+    ]
 
 
 @pytest_asyncio.fixture(params=["", pytest.param(USER, marks=needs_root)], ids=["self", USER])
-async def stage(request: pytest.FixtureRequest, directory: Path) -> AsyncIterator[PythonStage]:
-    stage = PythonStage(directory, request.param)
+async def stage(request: pytest.FixtureRequest, directory: Path) -> AsyncIterator[PythonHarness]:
+    stage = PythonHarness(directory, request.param)
     await stage.supervisor.open()
     yield stage
-    await stage.kind.close()
+    await stage.runner.close()
     await stage.supervisor.close()
 
 
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("quick_hangs")
-async def test_a_process_that_takes_no_call_is_replaced_and_a_busy_one_is_not(stage: PythonStage) -> None:
+async def test_unresponsive_process_is_replaced_but_busy_one_is_not(stage: PythonHarness) -> None:
     pid = await stage.pid()
     await stage.values("__import__('ctypes').PyDLL(None).sleep(2)")  # This call holds the GIL.
     os.kill(pid, signal.SIGSTOP)
-    assert (await stage.end("1")).outcome is Outcome.PREEMPTED
+    assert (await stage.run("1")).outcome is Outcome.PREEMPTED
     assert await stage.pid() != pid
 
 
 @pytest.mark.asyncio
-async def test_a_failed_call_leaves_the_others_their_values(stage: PythonStage) -> None:
-    end = await stage.end("6 * 7", "print('half') or 1 / 0", "(lambda: 0)", "'last'")
-    assert (end.outcome, end.error.type, end.stdout) == (Outcome.EXCEPTION, "ZeroDivisionError", "half\n")
-    (_, first), (_, divided), (is_sendable, unsendable), (_, last) = outcomes(end)
+async def test_failed_call_does_not_affect_other_calls_in_task(stage: PythonHarness) -> None:
+    finished = await stage.run("6 * 7", "print('half') or 1 / 0", "(lambda: 0)", "'last'")
+    assert (finished.outcome, finished.error.type, finished.stdout) == (
+        Outcome.EXCEPTION,
+        "ZeroDivisionError",
+        "half\n",
+    )
+    (_, first), (_, divided), (is_sendable, unsendable), (_, last) = outcomes(finished)
     exception, kind, message, traceback = divided
     assert (first, last, is_sendable) == (42, "last", False)
     assert "lambda" in unsendable[2]
@@ -104,14 +120,14 @@ async def test_a_failed_call_leaves_the_others_their_values(stage: PythonStage) 
     assert (kind, message) == ("ZeroDivisionError", "division by zero")
     assert 'File "<string>"' in traceback
 
-    end = await stage.end("__import__('no_such.module')")
-    [(_, (exception, *_))] = outcomes(end)
-    for message in (end.error.message, str(pickle.loads(exception))):
+    finished = await stage.run("__import__('no_such.module')")
+    [(_, (exception, *_))] = outcomes(finished)
+    for message in (finished.error.message, str(pickle.loads(exception))):
         assert f"no_such is not installed for {PYTHON} on {os.uname().nodename}" in message
 
 
 @pytest.mark.asyncio
-async def test_only_tasks_of_one_kind_share_a_process(stage: PythonStage, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_process_is_reused_only_for_matching_tasks(stage: PythonHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     first = await stage.pid(owner="ana")
     assert await stage.pid(owner="ana", timeout_s=9.0) == first
     others: list[dict[str, Any]] = [
@@ -123,27 +139,30 @@ async def test_only_tasks_of_one_kind_share_a_process(stage: PythonStage, monkey
         pid = await stage.pid(**{"owner": "ana", **other})
         assert pid not in seen, other
         seen.add(pid)
-    await until(lambda: sum(map(is_there, seen)) == 2)  # One per slot; the others were evicted.
+    await until(lambda: sum(map(process_exists, seen)) == 2)  # One per slot; the others were evicted.
 
     monkeypatch.setattr(python, "IDLE_S", 0.0)
     last = await stage.pid()
-    await until(lambda: not is_there(last))
+    await until(lambda: not process_exists(last))
 
 
 @pytest.mark.asyncio
-async def test_a_function_gets_a_copy_of_the_results_of_earlier_tasks(stage: PythonStage, directory: Path) -> None:
+async def test_function_gets_copy_of_inputs_file(stage: PythonHarness, directory: Path) -> None:
     (original := directory / "results").write_text("one\n")
-    params = {"python": PYTHON, "work": work("(path := __import__('os').environ['TASKD_INPUTS'], open(path).read())")}
+    params = {
+        "python": PYTHON,
+        "work": work_param("(path := __import__('os').environ['TASKD_INPUTS'], open(path).read())"),
+    }
     spec = TaskSpec("python", params=msgspec.json.encode(params), env={"TASKD_INPUTS": str(original)})
     descriptor = os.open(original, os.O_RDONLY)
-    stage.kind.start_with_files(begin := LaunchRequest(new_key(), spec), [descriptor])
+    stage.runner.start_with_files(launch := LaunchRequest(new_key(), spec), [descriptor])
     os.close(descriptor)
-    [(_, (path, text))] = outcomes(await stage.end_of(begin.key))
+    [(_, (path, text))] = outcomes(await stage.wait_finished(launch.key))
     assert (path != str(original), text) == (True, "one\n")
 
 
 @pytest.mark.asyncio
-async def test_functions_run_in_the_submit_directory(stage: PythonStage, directory: Path) -> None:
+async def test_functions_run_in_the_submit_directory(stage: PythonHarness, directory: Path) -> None:
     here = SubmitDir(str(directory), os.stat(directory).st_ino)
     for owner, is_here in ((stage.supervisor.user, True), ("ben", False)):  # Ben may not be allowed to write there.
         [found] = await stage.values("__import__('os').getcwd()", submit_dir=here, owner=owner)
@@ -151,36 +170,40 @@ async def test_functions_run_in_the_submit_directory(stage: PythonStage, directo
 
 
 @pytest.mark.asyncio
-async def test_a_dying_process_ends_only_one_task(stage: PythonStage) -> None:
+async def test_process_death_fails_only_its_task(stage: PythonHarness) -> None:
     script = "[print('running', flush=True), __import__('time').sleep(99)]"
     slow, other = stage.start(script), stage.start(script)
-    await stage.start_of(slow)
-    await stage.start_of(other)
-    stage.kind.terminate(slow)
-    end = await stage.end_of(slow)
-    assert (end.outcome, end.report.signal) == (Outcome.SIGNAL, 15)
-    assert other not in stage.ended
-    stage.kind.kill(other)
-    assert (await stage.end_of(other)).report.signal == 9
+    await stage.wait_started(slow)
+    await stage.wait_started(other)
+    stage.runner.terminate(slow)
+    finished = await stage.wait_finished(slow)
+    assert (finished.outcome, finished.report.signal) == (Outcome.SIGNAL, 15)
+    assert other not in stage.finished
+    stage.runner.kill(other)
+    assert (await stage.wait_finished(other)).report.signal == 9
 
-    end = await stage.end("__import__('os')._exit(3)")
-    assert (end.outcome, end.error.type, end.report.result) == (Outcome.EXIT_NONZERO, "ProcessEnded", b"")
-    end = await stage.end("1", params={"python": "/no/python"})
-    assert end.outcome is Outcome.SPAWN_FAILED
-    assert "/no/python" in end.error.message
+    finished = await stage.run("__import__('os')._exit(3)")
+    assert (finished.outcome, finished.error.type, finished.report.result) == (
+        Outcome.EXIT_NONZERO,
+        "ProcessEnded",
+        b"",
+    )
+    finished = await stage.run("1", params={"python": "/no/python"})
+    assert finished.outcome is Outcome.SPAWN_FAILED
+    assert "/no/python" in finished.error.message
 
 
 @pytest.mark.asyncio
-async def test_an_initializer_runs_once_in_each_process(stage: PythonStage) -> None:
+async def test_initializer_runs_once_per_process(stage: PythonHarness) -> None:
     start = "import sys; sys.started = getattr(sys, 'started', 0) + 1"
     for _ in range(2):
         assert await stage.values("__import__('sys').started", initializer=start) == [1]
-    end = await stage.end("1", params={"executor": "another"}, initializer="1 / 0")
-    assert (end.error.type, end.report.result) == ("InitializerFailed", b"")
-    assert "division by zero" in end.error.message
+    finished = await stage.run("1", params={"executor": "another"}, initializer="1 / 0")
+    assert (finished.error.type, finished.report.result) == ("InitializerFailed", b"")
+    assert "division by zero" in finished.error.message
 
 
-def test_the_program_needs_only_an_old_python() -> None:
+def test_program_needs_only_python_3_9_and_cloudpickle() -> None:
     tree = ast.parse(PROGRAM.read_text(), feature_version=(3, 9))
     names = {it.names[0].name for it in ast.walk(tree) if isinstance(it, ast.Import)}
     names |= {str(it.module) for it in ast.walk(tree) if isinstance(it, ast.ImportFrom)}
@@ -188,30 +211,30 @@ def test_the_program_needs_only_an_old_python() -> None:
 
 
 @pytest.mark.asyncio
-@pytest.mark.skipif(bool(why_no_conda()), reason=why_no_conda())
+@pytest.mark.skipif(bool(conda_skip_reason()), reason=conda_skip_reason())
 @pytest.mark.timeout(TIMEOUT_S)  # The first run downloads the Python.
 @pytest.mark.parametrize("stage", [""], ids=["self"], indirect=True)
 @pytest.mark.parametrize("version", ["3.9", "3.10", "3.12", "3.13", "3.14"])
-async def test_other_versions_of_python(stage: PythonStage, version: str) -> None:
+async def test_functions_run_on_other_python_versions(stage: PythonHarness, version: str) -> None:
     python = str(conda_python(version) / "bin/python3")
     found = await stage.values("__import__('sysconfig').get_python_version()", params={"python": python})
     assert found == [version]
 
 
-async def test_a_function_that_returns_after_terminate_has_not_succeeded(stage: PythonStage) -> None:
+async def test_return_after_terminate_does_not_count_as_success(stage: PythonHarness) -> None:
     pid = await stage.pid()
     await stage.values("(signal := __import__('signal')).pthread_sigmask(signal.SIG_BLOCK, {15}) and None")
     key = stage.start("__import__('signal').sigwait({15}) and None")
-    stage.kind.terminate(key)
-    assert (await stage.end_of(key)).outcome is Outcome.PREEMPTED
+    stage.runner.terminate(key)
+    assert (await stage.wait_finished(key)).outcome is Outcome.PREEMPTED
     assert await stage.pid() != pid
 
 
 @pytest.mark.slow
-async def test_a_program_that_a_function_has_started_gets_the_whole_grace_period(stage: PythonStage) -> None:
+async def test_subprocess_of_function_gets_full_grace_period(stage: PythonHarness) -> None:
     pid = await stage.pid(grace_s=1000)
     script = f"trap 'sleep {LEFTOVERS_S + 1}; echo saved; exit' TERM; sleep 1000 & wait"
     key = stage.start(f"__import__('subprocess').run({script!r}, shell=True)", grace_s=1000)
     await until(lambda: "sleep" in map(process_tree.name_of, process_tree.descendants(pid)))
-    stage.kind.terminate(key)
-    assert (await stage.end_of(key)).stdout == "saved\n"
+    stage.runner.terminate(key)
+    assert (await stage.wait_finished(key)).stdout == "saved\n"

@@ -17,58 +17,59 @@ from taskd.worker.runner.base import PATH_DEFAULT, OutcomeBuffer, WorkerContext,
 from taskd.worker.runner.output.output import Output
 from taskd.worker.runner.runner import Runner
 from taskd.worker.supervisor.shim.task_files import AttemptDirectory
-from tests.support.stage import new_key, own_children, supervisor_client
+from tests.support.runner_harness import child_pids, new_key, supervisor_client
 
 
-class Witness:
+class RecordingRunner:
     """A fake runner that records its method calls."""
 
-    def __init__(self, name: str, diary: list[str], fails: bool = False) -> None:
+    def __init__(self, name: str, call_log: list[str], fails: bool = False) -> None:
         self.name = name
-        self.diary = diary
+        self.call_log = call_log
         self.fails = fails
 
     async def open(self) -> None:
         if self.fails:
             raise OSError("not here")
-        self.diary.append(f"{self.name} open")
+        self.call_log.append(f"{self.name} open")
 
     def start(self, requests: list[LaunchRequest]) -> None:
-        self.diary.append(f"{self.name} start {' '.join(begin.spec.type for begin in requests)}")
+        self.call_log.append(f"{self.name} start {' '.join(launch.spec.type for launch in requests)}")
 
     def terminate(self, key: AttemptKey) -> None:
-        self.diary.append(f"{self.name} terminate")
+        self.call_log.append(f"{self.name} terminate")
 
     def kill(self, key: AttemptKey) -> None:
-        self.diary.append(f"{self.name} kill")
+        self.call_log.append(f"{self.name} kill")
 
     async def close(self) -> None:
-        self.diary.append(f"{self.name} close")
+        self.call_log.append(f"{self.name} close")
 
 
-def _runner(directory: Path, diary: list[str], fails: str = "") -> Runner:
-    kinds: dict[str, Any] = {
-        name: Witness(name, diary, name == fails) for name in ("command", "http", "python", "handlers", "inputs")
+def _runner(directory: Path, call_log: list[str], fails: str = "") -> Runner:
+    runners: dict[str, Any] = {
+        name: RecordingRunner(name, call_log, name == fails)
+        for name in ("command", "http", "python", "handlers", "inputs")
     }
     supervisor = supervisor_client(WorkerContext(directory, "", uuid.uuid4().hex))
-    return Runner(Output(directory), supervisor, **kinds, on_progress=lambda *_: None)
+    return Runner(Output(directory), supervisor, **runners, on_progress=lambda *_: None)
 
 
 async def test_each_task_type_goes_to_its_runner(tmp_path: Path) -> None:
-    diary: list[str] = []
-    runner = _runner(tmp_path, diary)
+    call_log: list[str] = []
+    runner = _runner(tmp_path, call_log)
     await runner.open()
-    begins = [LaunchRequest(new_key(), TaskSpec(type)) for type in ("resize", "command", "count", "command")]
-    begins += [
+    launches = [LaunchRequest(new_key(), TaskSpec(type)) for type in ("resize", "command", "count", "command")]
+    launches += [
         LaunchRequest(new_key(), TaskSpec("http", http=HttpCall("http://a"))),
         LaunchRequest(new_key(), TaskSpec("python")),
     ]
-    begins.append(LaunchRequest(new_key(), TaskSpec("command", after=(Condition(bytes(16)),))))
-    runner.start(begins)
-    runner.terminate(begins[0].key)
-    runner.kill(begins[0].key)
+    launches.append(LaunchRequest(new_key(), TaskSpec("command", after=(Condition(bytes(16)),))))
+    runner.start(launches)
+    runner.terminate(launches[0].key)
+    runner.kill(launches[0].key)
     await runner.close()
-    assert diary == [
+    assert call_log == [
         "command open", "http open", "python open", "handlers open", "inputs open",
         "inputs start command", "handlers start resize count", "command start command command", "http start http",
         "python start python",
@@ -78,34 +79,34 @@ async def test_each_task_type_goes_to_its_runner(tmp_path: Path) -> None:
     ]  # fmt: skip
 
 
-async def test_a_failed_open_leaves_nothing_open(tmp_path: Path) -> None:
-    diary: list[str] = []
-    before, children = set(os.listdir("/proc/self/fd")), own_children()
+async def test_failed_open_closes_already_opened_runners(tmp_path: Path) -> None:
+    call_log: list[str] = []
+    before, children = set(os.listdir("/proc/self/fd")), child_pids()
     with pytest.raises(OSError, match="not here"):
-        await _runner(tmp_path, diary, fails="handlers").open()
-    assert diary == ["command open", "http open", "python open", "python close", "http close", "command close"]
+        await _runner(tmp_path, call_log, fails="handlers").open()
+    assert call_log == ["command open", "http open", "python open", "python close", "http close", "command close"]
     assert set(os.listdir("/proc/self/fd")) == before
-    assert own_children() == children
+    assert child_pids() == children
 
 
-async def test_ends_of_one_loop_turn_are_reported_together() -> None:
-    told: list[int] = []
-    ends = OutcomeBuffer(lambda _, ended: told.append(len(ended)))
+async def test_outcomes_in_one_loop_iteration_are_batched() -> None:
+    batch_sizes: list[int] = []
+    buffer = OutcomeBuffer(lambda _, ended: batch_sizes.append(len(ended)))
     for _ in range(3):
-        ends.add(attempt_ended(new_key(), Outcome.OK, Report()))
-    assert told == []
+        buffer.add(attempt_ended(new_key(), Outcome.OK, Report()))
+    assert batch_sizes == []
     await asyncio.sleep(0)
-    assert told == [3]
+    assert batch_sizes == [3]
 
 
-def test_errors_are_cut_to_their_bounds() -> None:
+def test_error_fields_are_truncated_to_limits() -> None:
     info = error_info("E" * 1000, "m" * 100_000, "old" + "t" * 100_000 + "new")
     assert len(info.type) == 255
     assert len(info.message) == len(info.traceback) == ERROR_TEXT_CHARS_MAX
     assert info.traceback.endswith("new")
 
 
-def test_only_listed_variables_are_inherited_and_none_that_change_code(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_allowlisted_safe_variables_are_inherited(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("SITE_PROXY", "SITE_CA", "OTHER", "LD_PRELOAD", "PYTHONPATH", "TASKD_X", "BASH_ENV", "NOTIFY_SOCKET"):
         monkeypatch.setenv(name, "" if name == "LD_PRELOAD" else "inherited")
     monkeypatch.delenv("PATH")
@@ -125,7 +126,7 @@ def test_only_listed_variables_are_inherited_and_none_that_change_code(monkeypat
         ("x" * 1_000_000 + "\n0.5 " + "é" * 1000, "50% " + "é" * 200),
     ],
 )
-def test_the_last_line_of_the_progress_file_counts(tmp_path: Path, text: str, line: str) -> None:
+def test_progress_comes_from_last_line_of_file(tmp_path: Path, text: str, line: str) -> None:
     (tmp_path / "progress").write_text(text)
     found = AttemptDirectory(str(tmp_path)).read_progress()
     assert found is not None

@@ -11,28 +11,28 @@ def key(number: int) -> msg.AttemptKey:
     return msg.AttemptKey(number.to_bytes(16), 1, msg.Term(1, 1, 1), 1)
 
 
-def test_a_slot_takes_about_ten_milliseconds_of_short_calls() -> None:
-    room = RunQueue(msg.Offer(1, {"cpus": 1000}, {}, (), (msg.HandlerInfo("echo", b"{}"),)))
+def test_slot_holds_about_ten_milliseconds_of_short_calls() -> None:
+    run_queue = RunQueue(msg.Offer(1, {"cpus": 1000}, {}, (), (msg.HandlerInfo("echo", b"{}"),)))
     for mean_s, count in ((0.00001, 256), (0.0001, 85), (0.001, 9), (0.0049, 2), (0.006, 1)):  # s, calls
         for _ in range(100):
-            room.record_duration("echo", mean_s)
+            run_queue.record_duration("echo", mean_s)
         for number in range(300):
-            room.add(key(number), TaskSpec("echo"))
-        begins = room.take_startable(0)
-        assert len(begins) == count
-        for started, _, place in begins:
-            room.release(started, place)
-        for waiting in list(room):
-            room.discard(waiting)
+            run_queue.add(key(number), TaskSpec("echo"))
+        launches = run_queue.take_startable(0)
+        assert len(launches) == count
+        for started, _, allocation in launches:
+            run_queue.release(started, allocation)
+        for waiting in list(run_queue):
+            run_queue.discard(waiting)
 
 
-def test_two_notify_tasks_run_beyond_the_slots() -> None:
-    room = RunQueue(msg.Offer(1, {"cpus": 1000}, {}, ("command", "notify")))
+def test_up_to_two_notify_tasks_run_without_a_slot() -> None:
+    run_queue = RunQueue(msg.Offer(1, {"cpus": 1000}, {}, ("command", "notify")))
     for number, type in enumerate(("command", "command", "notify", "notify", "notify")):
-        room.add(key(number), TaskSpec(type))
-    running = {started: allocation for started, _, allocation in room.take_startable(0)}
+        run_queue.add(key(number), TaskSpec(type))
+    running = {started: allocation for started, _, allocation in run_queue.take_startable(0)}
     assert list(running) == [key(0), key(2), key(3)]
-    room.release(key(0), running[key(0)])
-    assert [started for started, _, _ in room.take_startable(2)] == [key(1)]
-    room.release(key(2), running[key(2)])
-    assert [started for started, _, _ in room.take_startable(2)] == [key(4)]
+    run_queue.release(key(0), running[key(0)])
+    assert [started for started, _, _ in run_queue.take_startable(2)] == [key(1)]
+    run_queue.release(key(2), running[key(2)])
+    assert [started for started, _, _ in run_queue.take_startable(2)] == [key(4)]

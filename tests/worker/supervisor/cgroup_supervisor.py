@@ -30,7 +30,7 @@ FILES = {
 }
 
 
-class Kernel:
+class FakeCgroupFs:
     """Emulates cgroupfs: creates a cgroup's files on mkdir, and moves them to `removed` on rmdir."""
 
     def __init__(self, root: Path) -> None:
@@ -60,11 +60,11 @@ class Kernel:
         else:
             self._rmdir(path, dir_fd=dir_fd)
 
-    def last(self, name: str, file: str) -> str:
+    def read_removed(self, name: str, file: str) -> str:
         """Return the final content of a removed cgroup's file."""
         return (self.removed / name / file).read_text().strip()
 
-    def group(self, path: str) -> Path:
+    def create_group(self, path: str) -> Path:
         """Create a cgroup that contains this process, and return its path."""
         os.makedirs(self.root / path, exist_ok=True)
         (self.root / path / "cgroup.procs").write_text(f"{os.getpid()}\n")
@@ -77,7 +77,7 @@ class Kernel:
 
 def main(arguments: list[str]) -> None:
     """Run the supervisor against the fake cgroup tree at the path in ROOT_VARIABLE."""
-    kernel = Kernel(Path(os.environ[ROOT_VARIABLE]))
-    vars(supervisor)["delegated"] = lambda: CgroupTree(kernel.root, frozenset(CONTROLLERS))
-    with kernel.installed():
+    cgroup_fs = FakeCgroupFs(Path(os.environ[ROOT_VARIABLE]))
+    vars(supervisor)["delegated"] = lambda: CgroupTree(cgroup_fs.root, frozenset(CONTROLLERS))
+    with cgroup_fs.installed():
         supervisor.main(arguments)

@@ -12,9 +12,7 @@ from taskd.util.system import linux
 from taskd.worker.supervisor.shim.cached_directory import abandoned_markers, filling, locked, mark_untrusted, try_lock
 
 
-def test_only_a_filling_that_was_interrupted_or_has_failed_is_distrusted(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_only_interrupted_or_failed_fill_is_distrusted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(linux, "sync_file_system", lambda _: None)  # Slow on a busy machine.
     downloads = tmp_path / "downloads"
     downloads.mkdir()
@@ -27,7 +25,7 @@ def test_only_a_filling_that_was_interrupted_or_has_failed_is_distrusted(
     assert abandoned_markers(str(downloads))
 
 
-def test_a_shim_waits_until_another_has_unlocked_the_directory(tmp_path: Path) -> None:
+def test_shim_waits_for_directory_lock(tmp_path: Path) -> None:
     with ExitStack() as other_shim:
         other_shim.enter_context(locked(str(tmp_path), wait=pytest.fail))
         with locked(str(tmp_path), wait=other_shim.close):

@@ -21,7 +21,7 @@ def try_and_fail(delivery: Delivery, now: float) -> int:
     return report.activity
 
 
-def test_an_upload_that_fails_again_and_again_is_no_progress() -> None:
+def test_repeatedly_failing_upload_counts_as_stalled() -> None:
     delivery = Delivery(AssignmentFinished(Outcome.OK, 0.0, Report()), os.getpid(), now=0.0, owner="ann")
     times = range(0, round(2 * STALL_TIMEOUT_S), 5)
     activities = [try_and_fail(delivery, now) for now in times]

@@ -45,7 +45,7 @@ def error_of(step: Callable[[], object]) -> ErrorInfo:
     return caught.value.error
 
 
-def test_a_submit_directory_below_a_missing_mount_is_waited_for(nas: Path) -> None:
+def test_submit_directory_under_missing_mount_reports_not_mounted(nas: Path) -> None:
     (nas.parent / "home").symlink_to(nas)
     for path in (nas, nas / "anna", nas.parent / "home/anna"):
         error = error_of(lambda path=path: directories.enter_submit_dir(SubmitDir(str(path), 1)))
@@ -55,25 +55,25 @@ def test_a_submit_directory_below_a_missing_mount_is_waited_for(nas: Path) -> No
 
 
 @pytest.mark.parametrize("name", ["old", "usb", "disk", "my nas2"])
-def test_other_missing_directories_are_not(nas: Path, name: str) -> None:
+def test_other_missing_directories_report_not_found(nas: Path, name: str) -> None:
     path = f"{nas.parent}/{name}/anna"
     assert not directories.enter_submit_dir(SubmitDir(path, 1))
     assert error_of(lambda: directories.enter_cwd(path)).type == DIRECTORY_NOT_FOUND
 
 
-def test_a_cwd_is_not_judged_before_its_file_system_is_mounted(nas: Path) -> None:
+def test_cwd_under_missing_mount_reports_not_mounted(nas: Path) -> None:
     assert error_of(lambda: directories.enter_cwd(str(nas))).type == NOT_MOUNTED
     assert error_of(lambda: directories.enter_cwd(f"{nas}/project")).type == NOT_MOUNTED
 
 
-def test_a_missing_program_with_an_absolute_path_may_be_on_another_worker(tmp_path: Path) -> None:
+def test_missing_absolute_program_reports_program_not_found(tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to("nowhere")
     for name in ("run.sh", "link"):
         line = CommandLine((f"{tmp_path}/{name}",), {})
         assert error_of(lambda line=line: require_program(line, {})).type == PROGRAM_NOT_FOUND
 
 
-def test_a_command_that_names_a_path_below_a_missing_mount_is_waited_for(nas: Path) -> None:
+def test_argument_path_under_missing_mount_reports_not_mounted(nas: Path) -> None:
     link = nas.parent / "link"
     link.symlink_to(nas)
     for argv in (
@@ -87,14 +87,14 @@ def test_a_command_that_names_a_path_below_a_missing_mount_is_waited_for(nas: Pa
         assert (error.type, "is not mounted" in error.message) == (NOT_MOUNTED, True)
 
 
-def test_other_paths_in_a_command_are_not(nas: Path) -> None:
+def test_other_paths_in_arguments_pass_mount_check(nas: Path) -> None:
     (nas / "local").touch()
-    top = nas.parent
-    directories.require_mounts(("ls", str(nas), f"{nas}/local", f"{top}/usb/x", f"{top}/disk/x", "/a\0b"))
-    directories.require_mounts(("scp", f"host:{top}/auto/x", f"https://host{top}/auto/x", f".{top}/auto/x"))
+    parent = nas.parent
+    directories.require_mounts(("ls", str(nas), f"{nas}/local", f"{parent}/usb/x", f"{parent}/disk/x", "/a\0b"))
+    directories.require_mounts(("scp", f"host:{parent}/auto/x", f"https://host{parent}/auto/x", f".{parent}/auto/x"))
 
 
-def test_a_missing_home_is_waited_for_unless_the_account_has_none(tmp_path: Path) -> None:
+def test_missing_home_reports_not_mounted_unless_account_has_none(tmp_path: Path) -> None:
     error = error_of(lambda: directories.require_home(f"{tmp_path}/anna"))
     assert (error.type, f"{tmp_path}/anna" in error.message) == (NOT_MOUNTED, True)
     directories.require_home(str(tmp_path))

@@ -37,43 +37,41 @@ class SmallDisk:
             file.write(bytes(size_mib * MIB))
         self.free_mib -= size_mib
 
-    def ended(self) -> list[str]:
+    def offenders(self) -> list[str]:
         directories = {name: [path] for name, path in self.directories.items()}
         return [name for name, _ in self._guard.find_runaway(directories, self.scheduler_directory)]
 
 
 @pytest.mark.parametrize("scheduler_directory", ["/no/scheduler", "/proc"], ids=["none", "on another disk"])
-def test_no_task_is_ended_unless_a_scheduler_shares_the_disk(
+def test_no_task_is_killed_unless_scheduler_shares_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, scheduler_directory: str
 ) -> None:
     disk = SmallDisk(tmp_path, monkeypatch, free_mib=30)
     disk.scheduler_directory = scheduler_directory
     disk.write("much", 30)
-    assert disk.ended() == []
+    assert disk.offenders() == []
 
 
-def test_a_task_that_fills_the_disk_at_once_is_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_task_filling_disk_quickly_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     disk = SmallDisk(tmp_path, monkeypatch, free_mib=30)
     disk.write("little", 1)
     disk.write("much", 20)
     for name in "xyz":
         (tmp_path / "little" / name).symlink_to(tmp_path / "much")
-    assert disk.ended() == ["much"]
+    assert disk.offenders() == ["much"]
 
 
-def test_a_task_that_fills_the_disk_slowly_is_ended_and_not_a_larger_task(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_slowly_growing_task_is_killed_instead_of_larger_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     disk = SmallDisk(tmp_path, monkeypatch, free_mib=80)
     disk.write("large", 45)
-    while not (ended := disk.ended()) and disk.free_mib:
+    while not (offenders := disk.offenders()) and disk.free_mib:
         disk.write("growing", 1)
-    assert ended == ["growing"]
+    assert offenders == ["growing"]
     assert 0 < disk.free_mib < 16
 
 
 @pytest.mark.parametrize("written_mib", [22, 23, 30, 40])
-def test_a_task_that_writes_while_it_is_measured_is_ended(
+def test_task_writing_during_measurement_is_still_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, written_mib: int
 ) -> None:
     disk = SmallDisk(tmp_path, monkeypatch, free_mib=100)
@@ -86,14 +84,12 @@ def test_a_task_that_writes_while_it_is_measured_is_ended(
         return file_sizes(path)
 
     monkeypatch.setattr(disk_guard, "file_sizes", write_first)
-    assert disk.ended() == []
+    assert disk.offenders() == []
     disk.write("fast", disk.free_mib)
-    assert disk.ended() == ["fast"]
+    assert disk.offenders() == ["fast"]
 
 
-def test_writes_during_a_measurement_do_not_overstate_the_share_of_a_task(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_writes_during_measurement_do_not_overstate_task_share(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     disk = SmallDisk(tmp_path, monkeypatch, free_mib=200)
     disk.write("innocent", 1)
     disk.free_mib = 80
@@ -105,14 +101,12 @@ def test_writes_during_a_measurement_do_not_overstate_the_share_of_a_task(
         disk.write("innocent", 30)
 
     monkeypatch.setattr(disk_guard, "file_sizes", write_afterwards)
-    assert disk.ended() == []
+    assert disk.offenders() == []
     disk.free_mib = 0  # Another program has taken the other 50 MiB.
-    assert disk.ended() == []
+    assert disk.offenders() == []
 
 
-def test_a_cleanup_raises_the_baseline_even_if_others_write_during_the_measurement(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_cleanup_raises_baseline_despite_concurrent_writes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     disk = SmallDisk(tmp_path, monkeypatch, free_mib=40)
     disk.write("innocent", 1)
     disk.free_mib = 1000
@@ -124,19 +118,19 @@ def test_a_cleanup_raises_the_baseline_even_if_others_write_during_the_measureme
         return file_sizes(path)
 
     monkeypatch.setattr(disk_guard, "file_sizes", fill_first)
-    assert disk.ended() == []
+    assert disk.offenders() == []
     disk.write("innocent", 30)
-    assert disk.ended() == []
+    assert disk.offenders() == []
 
 
 @pytest.mark.parametrize("free_mib", [64, 100, 1000])
-def test_no_task_is_ended_for_files_that_others_wrote(
+def test_no_task_is_killed_for_files_that_others_wrote(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_mib: int
 ) -> None:
     disk = SmallDisk(tmp_path, monkeypatch, free_mib)
     disk.write("innocent", 40)
-    assert disk.ended() == []
+    assert disk.offenders() == []
     disk.write("innocent", 1)
     disk.free_mib = 0  # Another task has filled its HOME.
-    assert disk.ended() == []
-    assert disk.ended() == []
+    assert disk.offenders() == []
+    assert disk.offenders() == []

@@ -36,19 +36,19 @@ def members(loop: Loop) -> UserLookup:
     return UserLookup(ChildProcesses(loop), GROUP)
 
 
-def ask(loop: Loop, members: UserLookup, name: str, times: int = 1) -> list[TaskIdentity | str]:
-    answers: list[TaskIdentity | str] = []
+def look_up(loop: Loop, members: UserLookup, name: str, times: int = 1) -> list[TaskIdentity | str]:
+    results: list[TaskIdentity | str] = []
 
-    def on_found(answer: TaskIdentity | str) -> None:
-        answers.append(answer)
-        if len(answers) == times:
+    def on_found(result: TaskIdentity | str) -> None:
+        results.append(result)
+        if len(results) == times:
             loop.stop()
 
     for _ in range(times):
         members.find(name, on_found)
-    if len(answers) < times:
+    if len(results) < times:
         loop.run()
-    return answers
+    return results
 
 
 @pytest.mark.parametrize(
@@ -63,12 +63,12 @@ def ask(loop: Loop, members: UserLookup, name: str, times: int = 1) -> list[Task
         ("", GROUP, "no such user"),
     ],
 )
-def test_a_submitter_is_refused_with_the_reason(name: str, group: str, reason: str) -> None:
+def test_invalid_submitter_is_rejected_with_reason(name: str, group: str, reason: str) -> None:
     with pytest.raises(ValueError, match=reason):
         check_submitter(name, group)
 
 
-def test_two_names_of_one_id_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_uid_shared_by_two_names_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     other = pwd.struct_passwd(("alice", *NOBODY[1:]))
     monkeypatch.setattr(pwd, "getpwuid", lambda _: other)
     with pytest.raises(ValueError, match="also belongs to 'alice'"):
@@ -76,29 +76,29 @@ def test_two_names_of_one_id_are_refused(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.parametrize("name", ["root", "no-such-user"])
-def test_a_task_user_is_neither_root_nor_unknown(name: str) -> None:
+def test_task_user_cannot_be_root_or_unknown(name: str) -> None:
     with pytest.raises(ConfigError, match=f"tasks cannot run as '{name}'"):
         TaskIdentity.from_name(name)
 
 
-def test_many_questions_about_one_user_are_one_process(
+def test_lookups_of_one_user_share_one_process(
     loop: Loop, members: UserLookup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     forks, fork = [], os.fork
     monkeypatch.setattr(os, "fork", lambda: forks.append(1) or fork())
-    assert ask(loop, members, "nobody", 3) == [TaskIdentity.from_name("nobody")] * 3
-    assert ask(loop, members, "nobody") == [TaskIdentity.from_name("nobody")]
+    assert look_up(loop, members, "nobody", 3) == [TaskIdentity.from_name("nobody")] * 3
+    assert look_up(loop, members, "nobody") == [TaskIdentity.from_name("nobody")]
     assert len(forks) == 1
-    assert ask(loop, members, "daemon") == ["the user id 1 is below 1000, in the range for system accounts"]
+    assert look_up(loop, members, "daemon") == ["the user id 1 is below 1000, in the range for system accounts"]
 
 
-def test_a_user_database_that_does_not_answer_blocks_no_other_task(
+def test_hung_user_lookup_times_out_and_is_reaped(
     loop: Loop, members: UserLookup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(user_lookup, "check_submitter", lambda *_: signal.pause())
     monkeypatch.setattr(user_lookup, "LOOKUP_S_MAX", 0)
     children, fork = [], os.fork
     monkeypatch.setattr(os, "fork", lambda: children.append(fork()) or children[0])
-    assert ask(loop, members, "nobody", 2) == ["this machine did not find the user within 0 s"] * 2
+    assert look_up(loop, members, "nobody", 2) == ["this machine did not find the user within 0 s"] * 2
     with pytest.raises(ChildProcessError):
         os.waitpid(children[0], os.WNOHANG)

@@ -22,10 +22,10 @@ class Helpers:
     """Runs a helper in this process, and delivers its result when the test calls `finish`."""
 
     def query_helper(self, work: Callable[[], bytes], time_max_s: float, on_answer: Callable[[bytes], None]) -> None:
-        self.end = partial(on_answer, work())
+        self.finish = partial(on_answer, work())
 
 
-def test_the_largest_home_is_named_while_the_disk_is_short(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_largest_home_is_reported_while_disk_space_is_low(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     leases = Leases(str(tmp_path / "users"))
     for user, owner, size_mib in zip(NAMES, ("alice", "bob", "carol"), (1, 17, 0), strict=False):
         leases.grant(user, os.getuid(), os.getgid(), Lease(owner, "scheduler"))
@@ -38,7 +38,7 @@ def test_the_largest_home_is_named_while_the_disk_is_short(tmp_path: Path, monke
     helpers = Helpers()
     check = LargestHomeCheck(cast("ChildProcesses", helpers), leases)
     assert check.problems() == []
-    helpers.end()
+    helpers.finish()
     (problem,) = check.problems()
     assert "that of bob: 17" in problem.text
     subprocess.run(shlex.split(problem.advice.partition("sudo ")[2]), check=True)

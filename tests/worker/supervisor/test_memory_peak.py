@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from taskd.worker.supervisor.shim.memory_meter import MemoryMeter, SteadyMemoryAverage
-from tests.support.stage import Stage
+from tests.support.runner_harness import CommandHarness
 
 MIB = 1 << 20
 PROGRAMS = {
@@ -24,21 +24,23 @@ PROGRAMS = {
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
-async def test_the_peak_is_what_all_processes_need(name: str, directory: Path) -> None:
-    async with Stage(directory) as stage:
+async def test_peak_covers_all_processes_without_double_counting(name: str, directory: Path) -> None:
+    async with CommandHarness(directory) as harness:
         # The shim samples periodically, so the program must keep running for a while.
-        ended = await stage.run(sys.executable, "-S", "-c", f"import mmap, os, time; {PROGRAMS[name]}; time.sleep(4)")
-    assert ended.report.memory_peak_bytes == pytest.approx(200 * MIB, rel=0.15)
+        finished = await harness.run(
+            sys.executable, "-S", "-c", f"import mmap, os, time; {PROGRAMS[name]}; time.sleep(4)"
+        )
+    assert finished.report.memory_peak_bytes == pytest.approx(200 * MIB, rel=0.15)
 
 
-async def test_a_task_without_a_reservation_is_killed_first(directory: Path) -> None:
+async def test_task_without_reservation_has_highest_oom_score(directory: Path) -> None:
     script = "cat /proc/self/oom_score_adj"
-    async with Stage(directory) as stage:
-        assert (await stage.run(shell=script)).stdout == "1000\n"
-        assert int((await stage.run(shell=script, resources={"memory": 1 << 40})).stdout) < 1000
+    async with CommandHarness(directory) as harness:
+        assert (await harness.run(shell=script)).stdout == "1000\n"
+        assert int((await harness.run(shell=script, resources={"memory": 1 << 40})).stdout) < 1000
 
 
-async def test_steady_memory_lowers_the_score_of_a_task_and_of_its_new_helpers(directory: Path) -> None:
+async def test_steady_memory_lowers_oom_score_of_task_and_new_children(directory: Path) -> None:
     program = """
 import os, pathlib, time
 score = pathlib.Path("/proc/self/oom_score_adj")
@@ -54,8 +56,8 @@ else:
     wait_for_lower_score()
     print(score.read_text())
 """
-    async with Stage(directory) as stage:
-        assert 980 < int((await stage.run(sys.executable, "-S", "-c", program)).stdout) < 1000
+    async with CommandHarness(directory) as harness:
+        assert 980 < int((await harness.run(sys.executable, "-S", "-c", program)).stdout) < 1000
 
 
 @pytest.mark.parametrize(
@@ -68,7 +70,7 @@ else:
         pytest.param(range(7200), 600, id="a leak counts with its last ten minutes"),
     ],
 )
-def test_growth_is_what_exceeds_the_steady_size(sizes: Sequence[int], growth: int) -> None:
+def test_growth_is_memory_above_steady_size(sizes: Sequence[int], growth: int) -> None:
     steady = SteadyMemoryAverage()
     for age_s, size in enumerate(sizes, 1):
         steady.add(size, age_s)
@@ -76,7 +78,7 @@ def test_growth_is_what_exceeds_the_steady_size(sizes: Sequence[int], growth: in
 
 
 @pytest.mark.parametrize(("size_mib", "kills", "verdict"), [(200, 1, True), (200, 0, False), (1, 1, False)])
-def test_only_a_large_command_is_taken_for_the_kernels_victim(
+def test_only_large_command_is_assumed_oom_killed(
     size_mib: int, kills: int, verdict: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     counts = iter((7, 7 + kills))

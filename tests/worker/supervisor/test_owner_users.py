@@ -37,16 +37,16 @@ def name_for(users: OwnerUsers, owner: str, origin: str = "scheduler") -> str:
     return found.name if isinstance(found, TaskIdentity) else found
 
 
-def test_sysusers_makes_the_pool_without_a_home_that_sshd_would_read() -> None:
+def test_sysusers_creates_pool_users_without_home_directories() -> None:
     lines = (resources.files("taskd") / "systemd/sysusers.conf").read_text().splitlines()
     homes = {line.split()[1]: line.split()[-2] for line in lines if line.startswith("u taskd-task-")}
     assert homes == dict.fromkeys(NAMES, "/")
 
 
-def test_a_lease_lasts_until_it_is_freed(leases: Leases) -> None:
+def test_lease_lasts_until_freed(leases: Leases) -> None:
     users = OwnerUsers(leases, ())
-    lent = [name_for(users, "ana"), name_for(users, "ana", "worker"), name_for(users, "ben")]
-    assert lent == list(NAMES[:3])
+    leased = [name_for(users, "ana"), name_for(users, "ana", "worker"), name_for(users, "ben")]
+    assert leased == list(NAMES[:3])
     assert name_for(OwnerUsers(leases, ()), "ben") == NAMES[2], "the lease must survive a supervisor restart"
     leases.revoke(NAMES[0])
     assert name_for(users, "chen") == NAMES[3], "the first user's home still exists"
@@ -54,15 +54,15 @@ def test_a_lease_lasts_until_it_is_freed(leases: Leases) -> None:
     assert [name_for(users, "dora"), name_for(users, "ana")] == [NAMES[0], NAMES[4]]
 
 
-def test_a_worker_key_cannot_use_up_the_pool(leases: Leases) -> None:
+def test_worker_key_cannot_exhaust_the_pool(leases: Leases) -> None:
     users = OwnerUsers(leases, ())
     invented = [name_for(users, f"invented{number}", "worker") for number in range(49)]
     others = [name_for(users, f"user{number}") for number in range(17)]
     assert invented[:-1] + others[:-1] == list(NAMES)
-    assert all("taskd node free-user" in refusal for refusal in (invented[-1], others[-1]))
+    assert all("taskd node free-user" in rejection for rejection in (invented[-1], others[-1]))
 
 
-def test_on_the_api_a_task_counts_as_its_owner(leases: Leases, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pool_user_authenticates_as_lease_owner(leases: Leases, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(user_pool, "Leases", lambda: leases)
     name = name_for(OwnerUsers(leases, ()), "root", "worker")
     assert unix_auth._caller_for_pool_user(name) == Caller("root", is_admin=False, origin="worker", is_task=True)

@@ -28,7 +28,7 @@ from taskd.worker.supervisor.shim.pause import CgroupFreezer, PauseController, S
 from taskd.worker.supervisor.shim.task_files import AttemptDirectory
 from tests.support import writers
 from tests.support.cluster import eventually
-from tests.support.copies import CopiedTop, DirectoryStore, content_of_tree, new_control_group
+from tests.support.snapshots import DirectoryStore, SnapshotSandbox, content_of_tree, new_cgroup
 
 
 class Shim:
@@ -69,33 +69,33 @@ def shim(request: pytest.FixtureRequest) -> Iterator[Shim]:
     if request.param == "signals":
         yield Shim(None)
         return
-    with new_control_group() as path:
+    with new_cgroup() as path:
         yield Shim(Cgroup(path))
 
 
 @pytest.mark.parametrize(
     ("seed", "copies"), [(0, 15), *(pytest.param(seed, 100, marks=pytest.mark.slow) for seed in range(1, 6))]
 )
-def test_each_copy_is_a_state_that_the_directory_had(shim: Shim, tmp_path: Path, seed: int, copies: int) -> None:
+def test_each_snapshot_is_a_consistent_directory_state(shim: Shim, tmp_path: Path, seed: int, copies: int) -> None:
     def test(pauses: PauseController) -> None:
         store = DirectoryStore(tmp_path / "store")
-        top = CopiedTop(Path(home), store)
-        top.begin()
-        program = shim.start(sys.executable, writers.__file__, str(seed), cwd=top.work)
+        sandbox_root = SnapshotSandbox(Path(home), store)
+        sandbox_root.prepare()
+        program = shim.start(sys.executable, writers.__file__, str(seed), cwd=sandbox_root.work)
         assert program.stdout is not None
         assert program.stdout.readline()
         for _ in range(copies):
-            top.chunks.discard_stale_packs(store)
-            top.capture.read_ahead(store)
+            sandbox_root.chunks.discard_stale_packs(store)
+            sandbox_root.capture.read_ahead(store)
             with pauses.paused():
-                expected = content_of_tree(top.top)
-                top.capture.capture()
-                top.capture.require_unchanged()
-            store.keep_only(copy := top.capture.store(store))
-            restored = CopiedTop(tmp_path / "restored", store)
-            restored.begin(copy.index_name)
-            assert content_of_tree(restored.top) == expected
-            number = writers.check_one_instant(restored.work, seed)
+                expected = content_of_tree(sandbox_root.root)
+                sandbox_root.capture.capture()
+                sandbox_root.capture.require_unchanged()
+            store.keep_only(snapshot := sandbox_root.capture.store(store))
+            restored = SnapshotSandbox(tmp_path / "restored", store)
+            restored.prepare(snapshot.index_name)
+            assert content_of_tree(restored.root) == expected
+            number = writers.assert_consistent_snapshot(restored.work, seed)
             shutil.rmtree(tmp_path / "restored")
         assert number > 1
 
@@ -122,13 +122,13 @@ def test_programs_do_not_notice_pauses(shim: Shim, argv: tuple[str, ...]) -> Non
         pytest.skip(f"needs {argv[0]}")
 
     def test(pauses: PauseController) -> None:
-        by_hand = shim.start(*argv, stdin=subprocess.DEVNULL, stderr=subprocess.STDOUT).communicate()
+        unpaused_output = shim.start(*argv, stdin=subprocess.DEVNULL, stderr=subprocess.STDOUT).communicate()
         program = shim.start(*argv, stdin=subprocess.DEVNULL, stderr=subprocess.STDOUT)
         while program.poll() is None:
             with suppress(TaskdError), pauses.paused():  # The program may join its group during the first pause.
                 time.sleep(0.005)
             time.sleep(0.01)
-        assert (program.communicate(), program.returncode) == (by_hand, 0)
+        assert (program.communicate(), program.returncode) == (unpaused_output, 0)
 
     shim.run(test)
 
@@ -140,7 +140,7 @@ def test_programs_do_not_notice_pauses(shim: Shim, argv: tuple[str, ...]) -> Non
         pytest.param(("gdb", "-batch", "-ex", "run", "--args", "sh", "job"), id="gdb", marks=pytest.mark.slow),
     ],
 )
-def test_no_stop_is_sent_below_a_program_that_would_act_on_it(tmp_path: Path, argv: tuple[str, ...]) -> None:
+def test_pause_fails_under_parent_that_reacts_to_sigstop(tmp_path: Path, argv: tuple[str, ...]) -> None:
     if not shutil.which(argv[0]):
         pytest.skip(f"needs {argv[0]}")
     shim = Shim(None)
@@ -156,7 +156,7 @@ def test_no_stop_is_sent_below_a_program_that_would_act_on_it(tmp_path: Path, ar
     shim.run(test)
 
 
-def test_a_process_that_its_user_has_stopped_stays_so(shim: Shim) -> None:
+def test_process_stopped_by_user_stays_stopped_after_pause(shim: Shim) -> None:
     def test(pauses: PauseController) -> None:
         program = shim.start("sh", "-c", "kill -STOP $$")
         os.waitpid(program.pid, os.WUNTRACED)
@@ -168,7 +168,7 @@ def test_a_process_that_its_user_has_stopped_stays_so(shim: Shim) -> None:
     shim.run(test)
 
 
-def test_a_pause_that_is_overdue_ends_and_does_not_count(shim: Shim) -> None:
+def test_overdue_pause_resumes_program_and_fails(shim: Shim) -> None:
     def test(pauses: PauseController) -> None:
         program = shim.start("sh", "-c", "echo; cat", stdin=subprocess.PIPE)
         assert program.stdout is not None
@@ -209,7 +209,7 @@ for step in itertools.count():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["opened for each save", "kept open"])
-def test_copies_rarely_fall_into_a_save(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str) -> None:
+def test_snapshots_rarely_interrupt_a_save(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str) -> None:
     shim = Shim(None)
     store = DirectoryStore(tmp_path / "store")
     monkeypatch.setattr(snapshotter, "SnapshotUpload", lambda *_: store)
@@ -222,26 +222,32 @@ def test_copies_rarely_fall_into_a_save(tmp_path: Path, monkeypatch: pytest.Monk
         monkeypatch.setattr(snapshotter, name, value)
 
     def test(pauses: PauseController) -> None:
-        top = CopiedTop(tmp_path / "first", store)
-        top.begin()
-        program = shim.start(sys.executable, "-c", SAVER, way, cwd=top.work)
+        sandbox_root = SnapshotSandbox(tmp_path / "first", store)
+        sandbox_root.prepare()
+        program = shim.start(sys.executable, "-c", SAVER, way, cwd=sandbox_root.work)
         assert program.stdout is not None
         program.stdout.readline()
         transfer = FileTransfer("", "", resume=ResumePlan("", "beginning", ""))
-        copying = snapshotter.Snapshotter(
-            AttemptDirectory(str(tmp_path), str(top.top)), transfer, top.index, {}, pauses, bytes
+        task_snapshotter = snapshotter.Snapshotter(
+            AttemptDirectory(str(tmp_path), str(sandbox_root.root)), transfer, sandbox_root.index, {}, pauses, bytes
         )
-        copying.start()
-        copying.on_command_started()
+        task_snapshotter.start()
+        task_snapshotter.on_command_started()
         indexes = {}
         while len(indexes) < 100:
-            copy = eventually(lambda: copying.newest if copying.newest and copying.newest not in indexes else None)
-            indexes[copy] = copy.index
-        copying.join()
+            snapshot = eventually(
+                lambda: (
+                    task_snapshotter.newest
+                    if task_snapshotter.newest and task_snapshotter.newest not in indexes
+                    else None
+                )
+            )
+            indexes[snapshot] = snapshot.index
+        task_snapshotter.join()
         torn = 0
         for number, index in enumerate(indexes.values()):
-            restored = CopiedTop(tmp_path / str(number), store)
-            restored.begin(index)
+            restored = SnapshotSandbox(tmp_path / str(number), store)
+            restored.prepare(index)
             model = (restored.work / "model").read_bytes()
             torn += len(model) < 10 or len(set(model)) > 1
         print(f"{torn} of {len(indexes)} snapshots interrupted a save")

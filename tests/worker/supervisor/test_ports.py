@@ -28,19 +28,19 @@ def as_other_user() -> Iterator[None]:
 
 @pytest.fixture
 def attempt() -> Sessions:
-    made = Sessions(has_terminal=False)
-    made.choose_port()
-    return made
+    attempt_sessions = Sessions(has_terminal=False)
+    attempt_sessions.choose_port()
+    return attempt_sessions
 
 
-def test_the_program_of_the_task_is_reached(attempt: Sessions) -> None:
+def test_forwarded_port_reaches_task_listener(attempt: Sessions) -> None:
     with socket.create_server(("127.0.0.1", attempt.port)) as server:
         session = attempt._open_port(OpenRequest("port"))
         server.accept()[0].close()
         session.close()
 
 
-def test_a_port_that_another_user_has_on_loopback_is_refused(attempt: Sessions) -> None:
+def test_loopback_listener_of_another_user_is_rejected(attempt: Sessions) -> None:
     with ExitStack() as stack:
         with as_other_user():
             stack.enter_context(socket.create_server(("127.0.0.1", attempt.port)))
@@ -50,9 +50,7 @@ def test_a_port_that_another_user_has_on_loopback_is_refused(attempt: Sessions) 
             attempt._open_port(OpenRequest("port"))
 
 
-def test_another_user_who_listens_only_for_a_moment_gets_no_data(
-    attempt: Sessions, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_transient_listener_of_another_user_is_rejected(attempt: Sessions, monkeypatch: pytest.MonkeyPatch) -> None:
     connect = socket.socket.connect
     with socket.create_server(("127.0.0.2", attempt.port)), ExitStack() as stack:
 

@@ -27,7 +27,7 @@ from taskd.protocol.messages import AttemptKey
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 from taskd.worker.supervisor.workdirs import remove_contents
 from tests.support.packing import write_paths
-from tests.support.stage import End, Stage, new_key, until
+from tests.support.runner_harness import CommandHarness, FinishedAttempt, new_key, until
 from tests.worker.programs import PYTHON
 
 KEY = "key-of-tasks"
@@ -42,16 +42,16 @@ class FakeFiles(socketserver.ThreadingUnixStreamServer):
     def __init__(self, directory: Path) -> None:
         super().__init__(str(directory / "files.sock"), Handler)
         self.archives: dict[str, bytes] = {}
-        self.refusals: list[int] = []
+        self.error_statuses: list[int] = []
         self.requests = 0
 
-    def keep(self, *paths: object) -> str:
+    def add_archive(self, *paths: object) -> str:
         """Store an archive of `paths` and return its digest."""
         file = io.BytesIO()
-        tally = HashingWriter(file)
-        write_paths(paths, tally)
-        self.archives[tally.name] = file.getvalue()
-        return tally.name
+        writer = HashingWriter(file)
+        write_paths(paths, writer)
+        self.archives[writer.name] = file.getvalue()
+        return writer.name
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -60,25 +60,25 @@ class Handler(BaseHTTPRequestHandler):
     def do_PUT(self) -> None:
         assert verify_task_key(KEY, self.headers["Authorization"].removeprefix("Bearer ")) is not None
         self.server.requests += 1
-        status = self.server.refusals.pop(0) if self.server.refusals else 200
-        answer = b""
+        status = self.server.error_statuses.pop(0) if self.server.error_statuses else 200
+        response_body = b""
         if status == 200:
             self.wfile.write(b"HTTP/1.1 100 Continue\r\n\r\n")
             body = self.rfile.read(int(self.headers["Content-Length"]))
             assert self.path == f"/v1/files/{hashlib.sha256(body).hexdigest()}"
             self.server.archives[self.path.removeprefix("/v1/files/")] = body
         else:
-            answer = b'{"error": {"code": "x", "message": "because of %d"}}' % status
+            response_body = b'{"error": {"code": "x", "message": "because of %d"}}' % status
         self.send_response(status)
-        self.send_header("Content-Length", str(len(answer)))
+        self.send_header("Content-Length", str(len(response_body)))
         self.end_headers()
-        if answer:
-            self.wfile.write(answer)
+        if response_body:
+            self.wfile.write(response_body)
 
     def log_message(self, format: str, *args: object) -> None: ...
 
 
-class FilesStage(Stage):
+class FilesHarness(CommandHarness):
     """A harness that gives commands their archives from the fake, in place of the worker's cache."""
 
     def __init__(self, directory: Path, files: FakeFiles) -> None:
@@ -86,7 +86,7 @@ class FilesStage(Stage):
         self._files = files
 
     def start(self, *argv: str, **spec: Any) -> AttemptKey:
-        begin = LaunchRequest(new_key(), TaskSpec(type="command", argv=argv, **spec))
+        launch = LaunchRequest(new_key(), TaskSpec(type="command", argv=argv, **spec))
         with ExitStack() as stack:
             stored = []
             for name in spec["files"].required_archives:
@@ -94,8 +94,8 @@ class FilesStage(Stage):
                 file.write(self._files.archives[name])
                 file.seek(0)
                 stored.append(file.fileno())
-            self.kind.start_with_files(begin, stored)
-        return begin.key
+            self.runner.start_with_files(launch, stored)
+        return launch.key
 
 
 @pytest.fixture
@@ -109,19 +109,19 @@ def files(tmp_path: Path):
 
 
 @pytest.fixture
-async def stage(files: FakeFiles, directory: Path) -> AsyncIterator[Stage]:
-    async with FilesStage(directory, files) as stage:
-        yield stage
+async def harness(files: FakeFiles, directory: Path) -> AsyncIterator[CommandHarness]:
+    async with FilesHarness(directory, files) as harness:
+        yield harness
 
 
-def returned(end: End, files: FakeFiles) -> list[str]:
+def returned_files(finished: FinishedAttempt, files: FakeFiles) -> list[str]:
     """Return the names of the files that an attempt returned."""
-    assert end.report.files is not None, end.report
-    data = end.report.files.data
-    body = files.archives[end.report.files.name] if data is None else decompress(data)
+    assert finished.report.files is not None, finished.report
+    data = finished.report.files.data
+    body = files.archives[finished.report.files.name] if data is None else decompress(data)
     with tarfile.open(fileobj=io.BytesIO(body)) as tar:
         names = tar.getnames()
-    assert (end.report.files.bytes, end.report.files.count) == (len(body), len(names))
+    assert (finished.report.files.bytes, finished.report.files.count) == (len(body), len(names))
     return names
 
 
@@ -135,39 +135,41 @@ def sim(tmp_path: Path) -> Path:
     return tmp_path / "sim"
 
 
-async def test_the_command_finds_its_files_and_nothing_of_ours(stage, files, sim):
-    sent = FilesSpec(send=(files.keep(f"{sim}/."), files.keep(sim)))
-    end = await stage.run(shell="ls -A . ..; env | grep -c " + KEY, files=sent, cwd="sim")
-    assert end.stdout.split() == [".:", "data", "run", "..:", "data", "run", "sim", "0"]
+async def test_command_sees_sent_files_but_no_internal_files_or_key(harness, files, sim):
+    sent = FilesSpec(send=(files.add_archive(f"{sim}/."), files.add_archive(sim)))
+    finished = await harness.run(shell="ls -A . ..; env | grep -c " + KEY, files=sent, cwd="sim")
+    assert finished.stdout.split() == [".:", "data", "run", "..:", "data", "run", "sim", "0"]
 
 
-async def test_the_command_gets_its_input_whole(stage, files):
+async def test_command_receives_complete_input(harness, files):
     text = b"one\n" * 500_000
     name = hashlib.sha256(text).hexdigest()
     files.archives[name] = text
-    end = await stage.run(shell="wc -l; ls -A", files=FilesSpec(input=name))
-    assert (end.outcome, end.stdout) == (Outcome.OK, "500000\n")
+    finished = await harness.run(shell="wc -l; ls -A", files=FilesSpec(input=name))
+    assert (finished.outcome, finished.stdout) == (Outcome.OK, "500000\n")
 
 
 @pytest.mark.parametrize(
     ("last", "outcome"), [("exit 0", Outcome.OK), ("exit 3", Outcome.EXIT_NONZERO), ("kill -USR1 $$", Outcome.SIGNAL)]
 )
-async def test_results_are_sent_whether_it_succeeds_or_fails(stage, files, sim, last, outcome):
-    end = await stage.run("./run", "7", last, files=FilesSpec((files.keep(sim),), ("*",)), cwd="sim")
-    assert (end.outcome, end.stdout) == (outcome, "data\n")
-    assert returned(end, files) == ["sim/result-7.csv"]  # Sent files are excluded.
+async def test_results_are_uploaded_on_success_and_failure(harness, files, sim, last, outcome):
+    finished = await harness.run("./run", "7", last, files=FilesSpec((files.add_archive(sim),), ("*",)), cwd="sim")
+    assert (finished.outcome, finished.stdout) == (outcome, "data\n")
+    assert returned_files(finished, files) == ["sim/result-7.csv"]  # Sent files are excluded.
 
 
-async def test_temporary_files_are_not_results_and_no_results_are_not_an_error(stage, files):
-    end = await stage.run(shell="mktemp; echo 1 > $TASKD_RESULT_FILE", files=FilesSpec(fetch=("*", ".*")))
-    assert (end.outcome, end.report.files, files.requests) == (Outcome.OK, None, 0)
+async def test_temporary_files_are_not_fetched_and_empty_fetch_succeeds(harness, files):
+    finished = await harness.run(shell="mktemp; echo 1 > $TASKD_RESULT_FILE", files=FilesSpec(fetch=("*", ".*")))
+    assert (finished.outcome, finished.report.files, files.requests) == (Outcome.OK, None, 0)
 
 
 @pytest.mark.parametrize(("file", "fetch"), [("result", ("result",)), ("$TASKD_RESULT_FILE", ())])
-async def test_a_success_is_lost_if_the_machine_cannot_read_its_result(stage, file, fetch):
-    end = await stage.run(shell=f"echo 1 > {file}; prlimit --pid $PPID --nofile=3:", files=FilesSpec(fetch=fetch))
-    assert end.outcome is Outcome.LOST
-    assert "Too many open files" in end.error.message
+async def test_attempt_is_lost_if_machine_error_prevents_reading_result(harness, file, fetch):
+    finished = await harness.run(
+        shell=f"echo 1 > {file}; prlimit --pid $PPID --nofile=3:", files=FilesSpec(fetch=fetch)
+    )
+    assert finished.outcome is Outcome.LOST
+    assert "Too many open files" in finished.error.message
 
 
 @pytest.fixture
@@ -178,14 +180,14 @@ def noexec_directory(directory: Path) -> Iterator[Path]:
     subprocess.run(["umount", "--lazy", directory], check=True)
 
 
-async def test_a_disk_from_which_no_sent_program_can_run_is_a_fault_of_the_machine(noexec_directory):
-    async with Stage(noexec_directory) as stage:
-        end = await stage.run(shutil.copy("/bin/true", noexec_directory))
-    assert (end.error.type, "noexec" in end.error.message) == (MACHINE_ERROR, True)
+async def test_noexec_mount_is_a_machine_error(noexec_directory):
+    async with CommandHarness(noexec_directory) as harness:
+        finished = await harness.run(shutil.copy("/bin/true", noexec_directory))
+    assert (finished.error.type, "noexec" in finished.error.message) == (MACHINE_ERROR, True)
 
 
 @pytest.mark.parametrize("name", ["data", "work/data"])
-def test_files_that_a_task_has_left_mounted_are_not_removed(tmp_path, name):
+def test_cleanup_does_not_cross_mount_points(tmp_path, name):
     shared = tmp_path / "shared"
     shared.mkdir()
     (shared / "only-copy").touch()
@@ -200,83 +202,87 @@ def test_files_that_a_task_has_left_mounted_are_not_removed(tmp_path, name):
     assert (shared / "only-copy").exists()
 
 
-async def test_a_checkpoint_that_is_saved_after_the_time_limit_is_sent(stage, files):
+async def test_checkpoint_saved_after_timeout_is_uploaded(harness, files):
     script = "trap 'echo saved > state; exit 0' TERM; sleep 1000 & wait"
-    end = await stage.run(shell=script, files=FilesSpec(fetch=("state",)), timeout_s=0.5)
-    assert (end.outcome, returned(end, files)) == (Outcome.TIMEOUT, ["state"])
+    finished = await harness.run(shell=script, files=FilesSpec(fetch=("state",)), timeout_s=0.5)
+    assert (finished.outcome, returned_files(finished, files)) == (Outcome.TIMEOUT, ["state"])
 
 
-async def test_the_time_limit_does_not_apply_while_results_wait(stage, files):
-    files.refusals = [503]
-    end = await stage.run(shell=LARGE, files=FilesSpec(fetch=("result",)), timeout_s=0.9, grace_s=0.0)
-    assert (end.outcome, returned(end, files)) == (Outcome.OK, ["result"])
+async def test_timeout_does_not_apply_to_result_upload(harness, files):
+    files.error_statuses = [503]
+    finished = await harness.run(shell=LARGE, files=FilesSpec(fetch=("result",)), timeout_s=0.9, grace_s=0.0)
+    assert (finished.outcome, returned_files(finished, files)) == (Outcome.OK, ["result"])
 
 
-async def test_only_small_results_travel_in_the_report(stage, files):
+async def test_only_small_results_are_inlined_in_report(harness, files):
     scripts = ("echo 1 > result", "head -c 50000 /dev/zero > result", "head -c 70000 /dev/zero > result", LARGE)
-    ends = [await stage.run(shell=script, files=FilesSpec(fetch=("result",))) for script in scripts]
-    assert [end.report.files.data is not None for end in ends] == [True, True, False, False]
-    assert [returned(end, files) for end in ends] == [["result"]] * 4
+    finished_attempts = [await harness.run(shell=script, files=FilesSpec(fetch=("result",))) for script in scripts]
+    assert [finished.report.files.data is not None for finished in finished_attempts] == [True, True, False, False]
+    assert [returned_files(finished, files) for finished in finished_attempts] == [["result"]] * 4
 
 
-async def test_results_wait_while_no_scheduler_answers_or_has_space(stage, files):
-    files.refusals = [503, 507]
-    end = await stage.run(shell=LARGE, files=FilesSpec(fetch=("result",)))
+async def test_upload_is_retried_while_store_is_unavailable_or_full(harness, files):
+    files.error_statuses = [503, 507]
+    finished = await harness.run(shell=LARGE, files=FilesSpec(fetch=("result",)))
     waits = "".join(f"taskd: waiting to upload files: because of {status}\n" for status in (503, 507))
-    assert (end.outcome, end.report.stderr_tail.decode(), returned(end, files)) == (Outcome.OK, waits, ["result"])
+    assert (finished.outcome, finished.report.stderr_tail.decode(), returned_files(finished, files)) == (
+        Outcome.OK,
+        waits,
+        ["result"],
+    )
 
 
-async def test_kill_does_not_end_the_delivery_of_a_command_that_has_succeeded(stage, files):
-    files.refusals = [503]
-    key = stage.start(shell=LARGE, files=FilesSpec(fetch=("result",)))
+async def test_kill_does_not_abort_upload_of_successful_command(harness, files):
+    files.error_statuses = [503]
+    key = harness.start(shell=LARGE, files=FilesSpec(fetch=("result",)))
     await until(lambda: files.requests)
-    stage.kind.terminate(key)
-    stage.kind.kill(key)
-    end = await stage.end_of(key)
-    assert (end.outcome, returned(end, files)) == (Outcome.OK, ["result"])
+    harness.runner.terminate(key)
+    harness.runner.kill(key)
+    finished = await harness.wait_finished(key)
+    assert (finished.outcome, returned_files(finished, files)) == (Outcome.OK, ["result"])
 
 
-async def test_a_delivery_that_is_ended_names_its_files(stage, files):
-    files.refusals = [503] * 100
-    key = stage.start(shell=f"{LARGE}; cp result result2", files=FilesSpec(fetch=("result*",)))
-    assert await stage.progress_of(key) == "waits to send 2 files (19.5KiB): because of 503"
-    stage.kind.end_delivery(AbortDelivery(key, "somebody is in a hurry"))
-    end = await stage.end_of(key)
-    assert (end.outcome, end.report.exit_code, end.error.type) == (Outcome.PREEMPTED, 0, "FilesLost")
-    (warning,) = end.report.warnings
+async def test_aborted_delivery_warns_about_files_left_on_worker(harness, files):
+    files.error_statuses = [503] * 100
+    key = harness.start(shell=f"{LARGE}; cp result result2", files=FilesSpec(fetch=("result*",)))
+    assert await harness.wait_progress(key) == "waits to send 2 files (19.5KiB): because of 503"
+    harness.runner.end_delivery(AbortDelivery(key, "somebody is in a hurry"))
+    finished = await harness.wait_finished(key)
+    assert (finished.outcome, finished.report.exit_code, finished.error.type) == (Outcome.PREEMPTED, 0, "FilesLost")
+    (warning,) = finished.report.warnings
     assert warning == "2 files (19.5KiB), including result, are only on the worker, because somebody is in a hurry"
 
 
-async def test_the_store_is_asked_before_a_huge_file_is_read(stage, files):
-    files.refusals = [413]
-    end = await stage.run(shell="truncate -s 1T result", files=FilesSpec(fetch=("result",)))
-    assert end.error.message.startswith("its results cannot be returned: because of 413. They stay on the worker")
+async def test_huge_result_is_rejected_before_it_is_read(harness, files):
+    files.error_statuses = [413]
+    finished = await harness.run(shell="truncate -s 1T result", files=FilesSpec(fetch=("result",)))
+    assert finished.error.message.startswith("its results cannot be returned: because of 413. They stay on the worker")
 
 
-async def test_files_that_cannot_be_put_in_place_are_an_error_with_the_cause(stage, files, sim):
-    twice = (files.keep(sim / "data"), files.keep(f"{sim}/."))
-    nonsense = hashlib.sha256(b"x" * 600).hexdigest()
-    files.archives[nonsense] = b"x" * 600
-    for send, cause in ((twice, "have the name 'data'"), ((nonsense,), "not a tar archive")):
-        end = await stage.run("true", files=FilesSpec(send))
-        assert (end.outcome, end.report.exit_code) == (Outcome.SPAWN_FAILED, 125)
-        assert cause in end.error.message
+async def test_unpack_failure_fails_start_with_cause(harness, files, sim):
+    twice = (files.add_archive(sim / "data"), files.add_archive(f"{sim}/."))
+    garbage_digest = hashlib.sha256(b"x" * 600).hexdigest()
+    files.archives[garbage_digest] = b"x" * 600
+    for send, cause in ((twice, "have the name 'data'"), ((garbage_digest,), "not a tar archive")):
+        finished = await harness.run("true", files=FilesSpec(send))
+        assert (finished.outcome, finished.report.exit_code) == (Outcome.SPAWN_FAILED, 125)
+        assert cause in finished.error.message
 
 
-async def test_results_that_are_refused_fail_a_command_that_succeeded(stage, files):
-    files.refusals = [413, 413]
+async def test_rejected_results_fail_successful_command(harness, files):
+    files.error_statuses = [413, 413]
     message = r"its results cannot be returned: because of 413\. .*: taskd fetch \S+ result --attempt 1"
-    end = await stage.run(shell=LARGE, files=FilesSpec(fetch=("result",)))
-    assert (end.outcome, end.report.files) == (Outcome.EXCEPTION, None)
-    assert re.fullmatch(message, end.error.message)
-    end = await stage.run(shell=f"{LARGE}; exit 3", files=FilesSpec(fetch=("result",)))
-    assert (end.report.exit_code, end.report.error) == (3, None)
-    (warning,) = end.report.warnings
+    finished = await harness.run(shell=LARGE, files=FilesSpec(fetch=("result",)))
+    assert (finished.outcome, finished.report.files) == (Outcome.EXCEPTION, None)
+    assert re.fullmatch(message, finished.error.message)
+    finished = await harness.run(shell=f"{LARGE}; exit 3", files=FilesSpec(fetch=("result",)))
+    assert (finished.report.exit_code, finished.report.error) == (3, None)
+    (warning,) = finished.report.warnings
     assert re.fullmatch(message, warning)
 
 
-async def test_a_very_deep_directory_is_named_and_other_results_are_sent(stage, files):
+async def test_too_deep_directory_is_skipped_with_warning(harness, files):
     code = "import os\nopen('result', 'w')\nfor _ in range(1500): os.mkdir('d'); os.chdir('d')"
-    end = await stage.run(PYTHON, "-c", code, files=FilesSpec(fetch=("*",)))
-    assert (end.outcome, returned(end, files)) == (Outcome.OK, ["result"])
-    assert end.report.warnings == ("not returned: 'd' has more than 200 levels of directories",)
+    finished = await harness.run(PYTHON, "-c", code, files=FilesSpec(fetch=("*",)))
+    assert (finished.outcome, returned_files(finished, files)) == (Outcome.OK, ["result"])
+    assert finished.report.warnings == ("not returned: 'd' has more than 200 levels of directories",)

@@ -26,146 +26,150 @@ from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 from taskd.worker.supervisor.main import SUBMITTER, SupervisorSettings
 from taskd.worker.supervisor.messages import Configure, Connect, ProcessExited, StartProcess
 from taskd.worker.supervisor.supervised import SupervisedProcess
-from tests.support.function_tasks import work
-from tests.support.stage import USER, WAIT_S, Stage, needs_root, new_key, open_directory
+from tests.support.function_tasks import work_param
+from tests.support.runner_harness import USER, WAIT_S, CommandHarness, needs_root, new_key, traversable_directory
 
 FIXED_USER = "daemon"  # for processes without a submitter, such as handlers
 GROUP = grp.getgrgid(pwd.getpwnam(USER).pw_gid).gr_name
 
 
-class LabStage(Stage):
+class SubmitterHarness(CommandHarness):
     """A command harness for a worker whose task user is `@submitter`."""
 
     def __init__(self, directory: Path, submitters: str = GROUP, processes_max: int = 16_384) -> None:
         super().__init__(directory)
-        self.place = WorkerContext(directory, "/run/taskd/taskd.sock", self.place.worker, runs_as_submitter=True)
-        connect = Connect(VERSION, self.place.worker, base_environment(), SUBMITTER)
+        self.context = WorkerContext(directory, "/run/taskd/taskd.sock", self.context.worker, runs_as_submitter=True)
+        connect = Connect(VERSION, self.context.worker, base_environment(), SUBMITTER)
         settings = SupervisorSettings(str(directory), FIXED_USER, submitters=submitters)
         self.supervisor = SupervisorClient(directory, connect, Configure(processes_max=processes_max), settings)
-        self.kind = CommandRunner(self.place, self.on_progress, self.output, self.supervisor, ("", ""))
+        self.runner = CommandRunner(self.context, self.on_progress, self.output, self.supervisor, ("", ""))
 
 
 @pytest.fixture
-async def lab() -> AsyncIterator[LabStage]:
-    with open_directory() as directory:
-        async with LabStage(directory) as stage:
-            yield stage
+async def lab() -> AsyncIterator[SubmitterHarness]:
+    with traversable_directory() as directory:
+        async with SubmitterHarness(directory) as harness:
+            yield harness
 
 
-def place(path: Path) -> dict[str, Any]:
+def submitted_in_directory(path: Path) -> dict[str, Any]:
     return {"submit_dir": SubmitDir(str(path), path.stat().st_ino, path.stat().st_uid)}
 
 
 @needs_root
-async def test_a_command_runs_as_its_submitter_in_the_submit_directory(lab: LabStage) -> None:
-    home = lab.place.directory / "home"
+async def test_command_runs_as_submitter_in_submit_directory(lab: SubmitterHarness) -> None:
+    home = lab.context.directory / "home"
     home.mkdir(0o700)
     os.chown(home, pwd.getpwnam(USER).pw_uid, -1)
     script = "pwd; id -un; echo $HOME; touch mine; test $PWD != $TASKD_TASK_DIR && touch $TASKD_TASK_DIR/x && echo both"
-    end = await lab.run(shell=script, owner=USER, **place(home))
-    assert end.stdout.split() == [str(home), USER, pwd.getpwnam(USER).pw_dir, "both"]
+    finished = await lab.run(shell=script, owner=USER, **submitted_in_directory(home))
+    assert finished.stdout.split() == [str(home), USER, pwd.getpwnam(USER).pw_dir, "both"]
     assert (home / "mine").owner() == USER
-    assert not end.report.missed_submit_dir
+    assert not finished.report.missed_submit_dir
     (home / "mine").unlink()
 
 
 @needs_root
-async def test_a_function_runs_as_its_submitter(lab: LabStage) -> None:
-    kind = PythonRunner(lab.place, lab.on_progress, lab.supervisor, ("", ""), 2, PATH_DEFAULT)
-    params = {"work": work("print(__import__('os').getuid())")}
-    for owner, told in ((USER, str(pwd.getpwnam(USER).pw_uid)), ("root", "NoSuchUser")):
-        begin = LaunchRequest(new_key(), TaskSpec("python", owner=owner, params=msgspec.json.encode(params)))
-        kind.start([begin])
-        end = await lab.end_of(begin.key)
-        assert (end.stdout.strip() or end.error.type) == told
-    await kind.close()
+async def test_function_runs_as_submitter(lab: SubmitterHarness) -> None:
+    runner = PythonRunner(lab.context, lab.on_progress, lab.supervisor, ("", ""), 2, PATH_DEFAULT)
+    params = {"work": work_param("print(__import__('os').getuid())")}
+    for owner, expected in ((USER, str(pwd.getpwnam(USER).pw_uid)), ("root", "NoSuchUser")):
+        launch = LaunchRequest(new_key(), TaskSpec("python", owner=owner, params=msgspec.json.encode(params)))
+        runner.start([launch])
+        finished = await lab.wait_finished(launch.key)
+        assert (finished.stdout.strip() or finished.error.type) == expected
+    await runner.close()
 
 
 @needs_root
-async def test_another_directory_of_the_same_name_is_not_taken_for_it(lab: LabStage) -> None:
-    closed = lab.place.directory / "closed"
-    closed.mkdir(0o700)
-    own = place(lab.place.directory)["submit_dir"]
+async def test_mismatched_submit_directory_falls_back_or_fails_if_required(lab: SubmitterHarness) -> None:
+    private = lab.context.directory / "closed"
+    private.mkdir(0o700)
+    actual = submitted_in_directory(lab.context.directory)["submit_dir"]
     others = (
-        own._replace(inode=own.inode + 1),
-        own._replace(path="/nowhere"),
-        own._replace(path="\0"),
+        actual._replace(inode=actual.inode + 1),
+        actual._replace(path="/nowhere"),
+        actual._replace(path="\0"),
     )
-    for there in (*others, place(closed)["submit_dir"]):
-        end = await lab.run(shell="test $PWD = $TASKD_TASK_DIR", owner=USER, submit_dir=there)
-        assert (end.outcome, end.report.missed_submit_dir) == (Outcome.OK, True), there
-        assert "ran in a scratch directory" in end.report.warnings[0]
-        end = await lab.run("echo", "it ran", owner=USER, submit_dir=there._replace(is_required=True))
-        assert (end.outcome, end.error.type, end.stdout) == (Outcome.SPAWN_FAILED, NOT_MOUNTED, ""), there
-        assert there.path in end.error.message
+    for submit_dir in (*others, submitted_in_directory(private)["submit_dir"]):
+        finished = await lab.run(shell="test $PWD = $TASKD_TASK_DIR", owner=USER, submit_dir=submit_dir)
+        assert (finished.outcome, finished.report.missed_submit_dir) == (Outcome.OK, True), submit_dir
+        assert "ran in a scratch directory" in finished.report.warnings[0]
+        finished = await lab.run("echo", "it ran", owner=USER, submit_dir=submit_dir._replace(is_required=True))
+        assert (finished.outcome, finished.error.type, finished.stdout) == (Outcome.SPAWN_FAILED, NOT_MOUNTED, ""), (
+            submit_dir
+        )
+        assert submit_dir.path in finished.error.message
 
 
 @needs_root
-async def test_another_user_cannot_choose_the_directory_by_its_inode_number(lab: LabStage) -> None:
-    planted = lab.place.directory / "planted"
-    planted.mkdir()
-    os.chown(planted, pwd.getpwnam(FIXED_USER).pw_uid, -1)
-    submitted_in = SubmitDir(str(planted), planted.stat().st_ino, pwd.getpwnam(USER).pw_uid)
-    end = await lab.run(shell="test $PWD = $TASKD_TASK_DIR", owner=USER, submit_dir=submitted_in)
-    assert (end.outcome, end.report.missed_submit_dir) == (Outcome.OK, True)
-    end = await lab.run("pwd", owner=USER, **place(planted))
-    assert end.stdout == f"{planted}\n", "a colleague's directory works, if the task was submitted there"
+async def test_submit_directory_with_same_inode_but_other_owner_is_not_used(lab: SubmitterHarness) -> None:
+    attacker_directory = lab.context.directory / "planted"
+    attacker_directory.mkdir()
+    os.chown(attacker_directory, pwd.getpwnam(FIXED_USER).pw_uid, -1)
+    submitted_in = SubmitDir(str(attacker_directory), attacker_directory.stat().st_ino, pwd.getpwnam(USER).pw_uid)
+    finished = await lab.run(shell="test $PWD = $TASKD_TASK_DIR", owner=USER, submit_dir=submitted_in)
+    assert (finished.outcome, finished.report.missed_submit_dir) == (Outcome.OK, True)
+    finished = await lab.run("pwd", owner=USER, **submitted_in_directory(attacker_directory))
+    assert finished.stdout == f"{attacker_directory}\n", (
+        "a colleague's directory works, if the task was submitted there"
+    )
 
 
 @needs_root
-async def test_a_state_directory_that_tasks_cannot_enter_is_the_fault_of_the_machine(lab: LabStage) -> None:
-    lab.place.directory.chmod(0o700)
-    end = await lab.run("true", owner=USER)
-    assert (end.outcome, end.error.type) == (Outcome.SPAWN_FAILED, MACHINE_ERROR)
+async def test_inaccessible_state_directory_is_a_machine_error(lab: SubmitterHarness) -> None:
+    lab.context.directory.chmod(0o700)
+    finished = await lab.run("true", owner=USER)
+    assert (finished.outcome, finished.error.type) == (Outcome.SPAWN_FAILED, MACHINE_ERROR)
 
 
 @needs_root
 @pytest.mark.parametrize("owner", ["root", "daemon", "no-such-user", "../root", "0", "65534"])
-async def test_an_owner_without_a_usable_account_is_refused(lab: LabStage, owner: str) -> None:
-    end = await lab.run("id", owner=owner)
-    assert (end.outcome, end.error.type, end.stdout) == (Outcome.SPAWN_FAILED, "NoSuchUser", "")
+async def test_owner_without_usable_account_is_rejected(lab: SubmitterHarness, owner: str) -> None:
+    finished = await lab.run("id", owner=owner)
+    assert (finished.outcome, finished.error.type, finished.stdout) == (Outcome.SPAWN_FAILED, "NoSuchUser", "")
 
 
 @needs_root
-async def test_the_supervisor_caps_the_process_limit_of_the_worker() -> None:
-    for wanted, expected in ((200, "200"), (100_000, "16384")):
-        with open_directory() as directory:
-            async with LabStage(directory, processes_max=wanted) as stage:
-                end = await stage.run(shell="grep 'Max processes' /proc/self/limits", owner=USER)
-                assert end.stdout.split()[2:4] == [expected, expected]
+async def test_supervisor_caps_requested_process_limit() -> None:
+    for requested, expected in ((200, "200"), (100_000, "16384")):
+        with traversable_directory() as directory:
+            async with SubmitterHarness(directory, processes_max=requested) as harness:
+                finished = await harness.run(shell="grep 'Max processes' /proc/self/limits", owner=USER)
+                assert finished.stdout.split()[2:4] == [expected, expected]
 
 
 @needs_root
-async def test_a_supervisor_without_the_option_runs_nothing_as_submitters() -> None:
-    with open_directory() as directory:
-        stage = LabStage(directory, submitters="")
+async def test_supervisor_without_submitters_group_rejects_submitter_mode() -> None:
+    with traversable_directory() as directory:
+        harness = SubmitterHarness(directory, submitters="")
         with pytest.raises(ConfigError, match="TASKD_SUBMITTERS=GROUP"):
-            await stage.supervisor.open()
-        assert stage.supervisor._process is not None
-        stage.supervisor._process.terminate()
-        stage.supervisor._process.wait(WAIT_S)
+            await harness.supervisor.open()
+        assert harness.supervisor._process is not None
+        harness.supervisor._process.terminate()
+        harness.supervisor._process.wait(WAIT_S)
 
 
-def test_an_attempt_that_is_ended_while_its_user_is_looked_up_does_not_start() -> None:
+def test_attempt_terminated_during_user_lookup_does_not_start() -> None:
     """Uses mocks, because with a real supervisor the lookup can finish before the next message arrives."""
     unused = Mock()
-    ends: list[ProcessExited] = []
+    exits: list[ProcessExited] = []
     start = StartProcess("attempt", b"", is_command=True, user=USER)
-    room = DiskSpaceMonitor(unused, "/", "/", unused)
-    process = SupervisedProcess(start, [], unused, unused, room, unused, lambda _, end: ends.append(end))
+    monitor = DiskSpaceMonitor(unused, "/", "/", unused)
+    process = SupervisedProcess(start, [], unused, unused, monitor, unused, lambda _, finished: exits.append(finished))
     process.terminate()
     process.launch(unused, None, unused)
-    assert [(end.outcome, end.started_utc) for end in ends] == [(Outcome.PREEMPTED, 0)]
+    assert [(finished.outcome, finished.started_utc) for finished in exits] == [(Outcome.PREEMPTED, 0)]
     assert unused.mock_calls == []
 
 
-async def test_a_worker_of_one_user_starts_only_that_users_commands_there(tmp_path: Path) -> None:
+async def test_single_user_worker_uses_submit_directory_only_for_that_user(tmp_path: Path) -> None:
     me = pwd.getpwuid(os.getuid()).pw_name
     (tmp_path / "worker").mkdir()
-    async with Stage(tmp_path / "worker") as stage:
-        mine = await stage.run("pwd", owner=me, **place(tmp_path))
-        other = await stage.run("pwd", owner="alice", **place(tmp_path))
-        wrote = await stage.run("touch", "answer.txt", owner="alice", **place(tmp_path))
+    async with CommandHarness(tmp_path / "worker") as harness:
+        mine = await harness.run("pwd", owner=me, **submitted_in_directory(tmp_path))
+        other = await harness.run("pwd", owner="alice", **submitted_in_directory(tmp_path))
+        wrote = await harness.run("touch", "answer.txt", owner="alice", **submitted_in_directory(tmp_path))
     assert (mine.stdout.strip(), mine.report.missed_submit_dir) == (str(tmp_path), False)
     assert (other.stdout.strip() != str(tmp_path), other.report.missed_submit_dir) == (True, True)
     assert (mine.report.warnings, other.report.warnings) == ((), ())

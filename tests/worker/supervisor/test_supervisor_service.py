@@ -18,7 +18,15 @@ from taskd.errors import ConfigError
 from taskd.util.ipc.frames import FRAME_BYTES_MAX, FrameStream
 from taskd.worker.runner.supervisor_client import ADDRESS_VARIABLE
 from taskd.worker.supervisor import messages as msg
-from tests.support.stage import USER, WAIT_S, Stage, is_alive, needs_root, open_directory, until
+from tests.support.runner_harness import (
+    USER,
+    WAIT_S,
+    CommandHarness,
+    is_alive,
+    needs_root,
+    traversable_directory,
+    until,
+)
 from tests.worker.programs import DAEMON
 
 pytestmark = needs_root
@@ -32,14 +40,14 @@ async def service(directory: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIter
     command = [sys.executable, "-m", "taskd", "supervisor", "--user", USER, "--directory", str(directory / "own")]
     with (directory / "supervisor.log").open("wb") as log:
         process = subprocess.Popen([*command, "--socket", path, "--allow-user", "daemon"], stderr=log)  # noqa: ASYNC220
-    await until(lambda: _listens(directory))
+    await until(lambda: _is_listening(directory))
     monkeypatch.setenv(ADDRESS_VARIABLE, str(path))
     yield process
     process.terminate()
     assert process.wait(20) == 0
 
 
-def _listens(directory: Path) -> bool:
+def _is_listening(directory: Path) -> bool:
     with socket.socket(socket.AF_UNIX) as connection:
         return connection.connect_ex(str(directory / "tasks.sock")) == 0
 
@@ -53,50 +61,52 @@ def _send(directory: Path, *frames: bytes) -> socket.socket:
     return connection
 
 
-async def test_workers_are_served_one_after_the_other(service: subprocess.Popen[bytes], directory: Path) -> None:
+async def test_service_serves_successive_workers(service: subprocess.Popen[bytes], directory: Path) -> None:
     assert ((directory / "tasks.sock").stat().st_mode & 0o777, (directory / "tasks.sock").owner()) == (0o600, "daemon")
     for _ in range(2):
-        with open_directory() as state:
-            async with Stage(state, user=USER) as stage:
-                stage.keeps_tasks = True  # Otherwise the supervisor exits, for systemd to restart it.
-                end = await stage.run(shell="id -un; pwd")
-                assert end.stdout.startswith(f"{USER}\n{directory / 'own'}")
+        with traversable_directory() as state:
+            async with CommandHarness(state, user=USER) as harness:
+                harness.keeps_tasks = True  # Otherwise the supervisor exits, for systemd to restart it.
+                finished = await harness.run(shell="id -un; pwd")
+                assert finished.stdout.startswith(f"{USER}\n{directory / 'own'}")
     with pytest.raises(ConfigError, match="task_user is 'daemon'"):
-        await Stage(directory, user="daemon").__aenter__()
+        await CommandHarness(directory, user="daemon").__aenter__()
 
 
-async def test_a_named_user_is_reported_as_shared(service: subprocess.Popen[bytes], directory: Path) -> None:
+async def test_named_task_user_is_reported_as_shared(service: subprocess.Popen[bytes], directory: Path) -> None:
     for user in (USER, ""):
-        with open_directory() as state:
-            async with Stage(state, user=user) as stage:
-                stage.keeps_tasks = True
-                assert stage.supervisor.shared_user == user
+        with traversable_directory() as state:
+            async with CommandHarness(state, user=user) as harness:
+                harness.keeps_tasks = True
+                assert harness.supervisor.shared_user == user
 
 
-async def test_a_stopping_supervisor_ends_tasks_in_order(service: subprocess.Popen[bytes], directory: Path) -> None:
-    async with Stage(directory) as stage:
-        key = stage.start(shell=f"trap 'echo saved; exit 0' TERM; {DAEMON} sleep 1000 & wait")
-        follower = stage.follow(key)
+async def test_stopping_supervisor_terminates_tasks_gracefully(
+    service: subprocess.Popen[bytes], directory: Path
+) -> None:
+    async with CommandHarness(directory) as harness:
+        key = harness.start(shell=f"trap 'echo saved; exit 0' TERM; {DAEMON} sleep 1000 & wait")
+        follower = harness.follow(key)
         pid = int(await follower.line())
         service.send_signal(signal.SIGTERM)
-        end = await stage.end_of(key)
-        assert (end.outcome, end.stdout) == (Outcome.PREEMPTED, f"{pid}\nsaved\n")
+        finished = await harness.wait_finished(key)
+        assert (finished.outcome, finished.stdout) == (Outcome.PREEMPTED, f"{pid}\nsaved\n")
         assert not is_alive(pid)
         await follower.close()
     await asyncio.to_thread(service.wait, WAIT_S)
 
 
-async def test_garbage_on_the_socket_does_no_harm(service: subprocess.Popen[bytes], directory: Path) -> None:
-    async with Stage(directory) as stage:
+async def test_garbage_on_socket_closes_only_that_connection(service: subprocess.Popen[bytes], directory: Path) -> None:
+    async with CommandHarness(directory) as harness:
         for noise in (b"\xff" * 64, (FRAME_BYTES_MAX + 1).to_bytes(4, "big"), b""):
             with _send(directory) as connection:
                 connection.sendall(noise)
                 connection.shutdown(socket.SHUT_WR)
                 assert connection.recv(100) == b""
-        assert (await stage.run("true")).outcome is Outcome.OK
+        assert (await harness.run("true")).outcome is Outcome.OK
 
 
-async def test_nothing_starts_twice_by_one_name(service: subprocess.Popen[bytes], directory: Path) -> None:
+async def test_duplicate_start_request_starts_one_process(service: subprocess.Popen[bytes], directory: Path) -> None:
     command = msg.encode(msg.CommandLine(("/bin/sh", "-c", f"echo >> {directory}/out; sleep 1000"), {}))
     (directory / "out").touch(0o666)
     (directory / "out").chmod(0o666)

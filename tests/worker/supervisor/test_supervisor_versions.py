@@ -16,11 +16,11 @@ from taskd.worker.runner import supervisor_client
 from taskd.worker.runner.supervisor_client import OUTDATED_SUPERVISOR_REASON
 from taskd.worker.supervisor import messages as msg
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR
-from tests.support.stage import Stage, until
+from tests.support.runner_harness import CommandHarness, until
 
 # The types that a supervisor needs to start a process. After changing them, bump PROTOCOL and update the checksum.
-STARTING = msg.Configure | msg.StartProcess, msg.CommandLine, msg.ReadRequest
-STARTING_CHECKSUM = {20: 1494303803}
+START_TYPES = msg.Configure | msg.StartProcess, msg.CommandLine, msg.ReadRequest
+START_TYPES_CHECKSUM = {20: 1494303803}
 
 # Messages about running tasks, with their fields in order. Fields may only be appended.
 FIELDS = {
@@ -39,28 +39,26 @@ FIELDS = {
 
 
 @pytest.mark.parametrize("kind", FIELDS, ids=lambda kind: kind.__name__)
-def test_messages_are_only_extended_at_their_end_by_fields_with_a_default(kind: type) -> None:
+def test_messages_only_gain_trailing_fields_with_defaults(kind: type) -> None:
     known = FIELDS[kind].split()
     fields = msgspec.structs.fields(kind)
     assert [field.name for field in fields[: len(known)]] == known
     assert not any(field.required for field in fields[len(known) :])
 
 
-async def test_a_supervisor_serves_a_worker_with_more_fields_and_messages(
-    directory: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_supervisor_ignores_unknown_fields_and_messages(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     encode = msg.encode
-    async with Stage(directory) as stage:
+    async with CommandHarness(directory) as harness:
         monkeypatch.setattr(msg, "encode", lambda it: encode([*msgspec.msgpack.decode(encode(it)), "a new field"]))
-        assert stage.supervisor._channel is not None
-        stage.supervisor._channel.send(encode(["anewmessage", 1]))
-        assert (await stage.run("echo", "hello")).stdout == "hello\n"
+        assert harness.supervisor._channel is not None
+        harness.supervisor._channel.send(encode(["anewmessage", 1]))
+        assert (await harness.run("echo", "hello")).stdout == "hello\n"
 
 
-def test_the_protocol_changes_with_the_way_to_start_a_process() -> None:
+def test_changing_start_messages_requires_protocol_bump() -> None:
     """Otherwise an old supervisor would silently ignore a new task option."""
-    checksum = zlib.crc32(" ".join(name for kind in STARTING for name in field_names(type_info(kind))).encode())
-    assert {msg.PROTOCOL: checksum} == STARTING_CHECKSUM
+    checksum = zlib.crc32(" ".join(name for kind in START_TYPES for name in field_names(type_info(kind))).encode())
+    assert {msg.PROTOCOL: checksum} == START_TYPES_CHECKSUM
 
 
 def field_names(kind: object) -> Iterator[str]:
@@ -74,33 +72,33 @@ def field_names(kind: object) -> Iterator[str]:
             yield from field_names(part)
 
 
-async def test_a_supervisor_with_another_protocol_finishes_its_tasks_and_is_replaced(
+async def test_outdated_supervisor_finishes_its_tasks_and_is_replaced(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with Stage(directory, worker="a" * 32) as before:
+    async with CommandHarness(directory, worker="a" * 32) as before:
         key = before.start("sh", "-c", f"until test -e {directory}/go; do sleep 0.05; done; echo done")
-        await before.start_of(key)
+        await before.wait_started(key)
         before.keeps_tasks = True
     with monkeypatch.context() as upgraded:
         upgraded.setattr(msg, "PROTOCOL", msg.PROTOCOL + 1)
-        stage = await Stage(directory, worker="a" * 32).__aenter__()
-        assert (await stage.run("true")).error == ErrorInfo(MACHINE_ERROR, OUTDATED_SUPERVISOR_REASON)
-        assert stage.supervisor.problem() is not None
+        harness = await CommandHarness(directory, worker="a" * 32).__aenter__()
+        assert (await harness.run("true")).error == ErrorInfo(MACHINE_ERROR, OUTDATED_SUPERVISOR_REASON)
+        assert harness.supervisor.problem() is not None
         (directory / "go").touch()
-        assert (await stage.end_of(key)).stdout == "done\n"
-        await until(lambda: stage.supervisor.pid != before.supervisor.pid)
+        assert (await harness.wait_finished(key)).stdout == "done\n"
+        await until(lambda: harness.supervisor.pid != before.supervisor.pid)
     try:
-        assert (stage.supervisor.problem(), (await stage.run("true")).outcome) == (None, Outcome.OK)
+        assert (harness.supervisor.problem(), (await harness.run("true")).outcome) == (None, Outcome.OK)
     finally:
-        await stage.__aexit__()
+        await harness.__aexit__()
 
 
-async def test_a_supervisor_with_another_protocol_is_asked_again_if_it_has_not_left(
+async def test_outdated_supervisor_is_dismissed_again_if_it_does_not_exit(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with Stage(directory, worker="a" * 32) as before:
+    async with CommandHarness(directory, worker="a" * 32) as before:
         key = before.start("sh", "-c", f"until test -e {directory}/go; do sleep 0.05; done")
-        await before.start_of(key)
+        await before.wait_started(key)
         before.keeps_tasks = True
     # It ignores the first request, as it does while a process is exiting.
     requests = chain([msg.Probe()], repeat(msg.Leave()))
@@ -109,9 +107,9 @@ async def test_a_supervisor_with_another_protocol_is_asked_again_if_it_has_not_l
         upgraded.setattr(msg, "Leave", lambda: next(requests))
         upgraded.setattr(supervisor_client, "EXIT_S_MAX", 0.1)
         upgraded.setattr(supervisor_client, "DISMISS_RETRY_S", 3.0)
-        stage = await Stage(directory, worker="a" * 32).__aenter__()
+        harness = await CommandHarness(directory, worker="a" * 32).__aenter__()
         try:
             (directory / "go").touch()
-            await until(lambda: stage.supervisor.pid != before.supervisor.pid)
+            await until(lambda: harness.supervisor.pid != before.supervisor.pid)
         finally:
-            await stage.__aexit__()
+            await harness.__aexit__()

@@ -9,7 +9,7 @@ import pytest
 from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.spec import FilesSpec, TaskSpec
 from taskd.protocol.messages import AttemptKey
-from tests.support.stage import End, Stage, new_key
+from tests.support.runner_harness import CommandHarness, FinishedAttempt, new_key
 from tests.worker.programs import PYTHON
 
 pytestmark = pytest.mark.asyncio(loop_scope="package")
@@ -35,22 +35,22 @@ TRAIN = '$PYTHON -c "$TRAINING"'
 WRAPPER = "$PYTHON -c 'import subprocess, sys; subprocess.run(sys.argv[1:])'"
 
 
-async def started(stage: Stage, script: str, **fields: Any) -> AttemptKey:
+async def start_until_ready(stage: CommandHarness, script: str, **fields: Any) -> AttemptKey:
     """Start a task, and wait for its first line."""
     key = new_key()
     files = FilesSpec(fetch=("ckpt",))
     spec = TaskSpec("command", shell=script, env=VARIABLES, files=files, grace_s=1000, **fields)
-    stage.kind.start_with_files(LaunchRequest(key, spec), [])
+    stage.runner.start_with_files(LaunchRequest(key, spec), [])
     follower = stage.follow(key)
     assert await follower.line() == "ready"
     await follower.close()
     return key
 
 
-async def stopped(stage: Stage, script: str, **fields: Any) -> End:
-    key = await started(stage, script, **fields)
-    stage.kind.terminate(key)
-    return await stage.end_of(key)
+async def start_and_terminate(stage: CommandHarness, script: str, **fields: Any) -> FinishedAttempt:
+    key = await start_until_ready(stage, script, **fields)
+    stage.runner.terminate(key)
+    return await stage.wait_finished(key)
 
 
 @pytest.mark.parametrize(
@@ -70,13 +70,15 @@ async def stopped(stage: Stage, script: str, **fields: Any) -> End:
         'echo regular > ckpt; sleep 2; bash -c "$SCRIPT"',
     ],
 )
-async def test_the_program_saves_and_no_script_goes_on(stage: Stage, script: str) -> None:
-    end = await stopped(stage, script)
-    assert end.stdout.split().count("saved") == 1 + script.count("saved")
-    assert (end.stdout.count("ready"), end.stdout.count("next")) == (1, 0)
-    assert end.report.files is not None
+async def test_wrapped_program_saves_on_sigterm_and_script_does_not_continue(
+    stage: CommandHarness, script: str
+) -> None:
+    finished = await start_and_terminate(stage, script)
+    assert finished.stdout.split().count("saved") == 1 + script.count("saved")
+    assert (finished.stdout.count("ready"), finished.stdout.count("next")) == (1, 0)
+    assert finished.report.files is not None
     assert stage.processes() == []
 
 
-async def test_all_processes_of_a_slurm_job_get_term_at_once(stage: Stage) -> None:
-    assert "saved" not in (await stopped(stage, TRAIN, job_number=1)).stdout
+async def test_slurm_job_processes_all_get_sigterm_simultaneously(stage: CommandHarness) -> None:
+    assert "saved" not in (await start_and_terminate(stage, TRAIN, job_number=1)).stdout

@@ -1,0 +1,39 @@
+"""Tests standby crashes before and after a commit, and during handover. See tests/e2e/crashes.py."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.e2e.crashes import COMMITS, crash_at_failpoint
+from tests.support.cluster import Daemon
+from tests.support.replicas import Replicas
+
+
+@pytest.mark.parametrize(
+    "point", [*(f"{point}:{count}" for point in COMMITS for count in (1, 10)), "send.after.Replicated:10"]
+)
+def test_standby_crash(pair: Replicas, point: str) -> None:
+    """Scheduler 2 restarts and crashes while catching up or staying in sync."""
+
+    def scenario(cluster: Replicas, env: dict[str, str]) -> Daemon:
+        second = cluster.schedulers[1]
+        second.kill()
+        return second.start(wait=False, env=env)
+
+    crash_at_failpoint(pair, scenario, point)
+
+
+def test_interim_leader_crash_during_handover(pair: Replicas) -> None:
+    """Scheduler 2 takes over from a crashed leader, and crashes while handing leadership back."""
+
+    def scenario(cluster: Replicas, env: dict[str, str]) -> Daemon:
+        first, second = cluster.schedulers
+        second.kill()
+        second.start(env=env)
+        cluster.wait_in_sync(2)
+        first.kill()
+        cluster.wait_leader(2, *cluster.workers)
+        first.start(wait=False)
+        return second
+
+    crash_at_failpoint(pair, scenario, "send.before.HandOver")
