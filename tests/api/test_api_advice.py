@@ -52,7 +52,7 @@ REMEDIES = {
             "type='h', env.n='1'", "use a parameter", "type='h', params.n='1'", [b'{"n":"1"}']
         ),
     },
-    "array.numbers": {
+    "array.index_ranges": {
         "an empty sweep": Remedy(
             "shell='a', array={}", r"one of `(\w+)`", "shell='a', array.ADVICE='1-2'", [((1, 2),)]
         ),
@@ -131,7 +131,7 @@ REMEDIES = {
     "http.headers": {
         "an unused secret": Remedy(
             f"{CALL}, secrets.T='t'",
-            r"write (\S+) in",
+            r"reference it as (\S+) in",
             f"{CALL}, secrets.T='t', http.headers.A='ADVICE'",
             [{"A": "${T}"}],
         ),
@@ -145,7 +145,7 @@ REMEDIES = {
             "shell='a', at=60", r"duration as `(\w+)`", "shell='a', ADVICE=60", [NOW_UTC + 60]
         ),
         "a date without a zone": Remedy(
-            "shell='a', at='2026-03-01T09:00:00'", r"write (\S+),", "shell='a', at='ADVICE'", [1772352000]
+            "shell='a', at='2026-03-01T09:00:00'", r"use (\S+),", "shell='a', at='ADVICE'", [1772352000]
         ),
     },
     "constraints": {

@@ -149,9 +149,9 @@ def test_no_request_exceeds_permissions_of_its_role(
         service, route.method, path, query, encode(body).replace(b"@TASK@", task_id.encode()), caller
     )
     assert status in {*EXPECTED_STATUSES, 403}
-    if not route.changes or not caller.may_change:
+    if not route.is_mutating or not caller.may_change:
         assert service.stored == before
-        assert status == 403 or not route.changes
+        assert status == 403 or not route.is_mutating
     if not caller.is_admin:
         assert service.nodes_by_id == nodes
         assert status == 403 or not route.needs_admin
@@ -160,4 +160,4 @@ def test_no_request_exceeds_permissions_of_its_role(
         )
     if caller == BOB:
         assert all(service.stored[stored_id] == row for stored_id, row in before.items())
-    assert bool(service.audited) == (route.changes or route.exposes_all_data)
+    assert bool(service.audited) == (route.is_mutating or route.exposes_all_data)

@@ -111,7 +111,7 @@ BOMB = b64encode(zlib.compress(b"[" + b"0," * (8 << 20) + b"0]")).decode()
         ({"array": {"numbers": "1", "items": ["a"]}}, "array", "one of"),
         ({"array": {"numbers": "5-1"}}, "array.numbers", "not a range"),
         ({"array": {"numbers": "1,,2"}}, "array.numbers", "not a range"),
-        ({"array": {"numbers": "1-16777216"}}, "array.numbers", "the greatest is 16777215"),
+        ({"array": {"numbers": "1-16777216"}}, "array.numbers", "the maximum is 16777215"),
         ({"array": {"numbers": "9" * 5000}}, "array.numbers", "not a range"),
         ({"array": {"numbers": "0-1000000"}}, "array.numbers", "at most 1000000 tasks"),
         ({"array": {"numbers": "1," * 1_000_000}}, "array.numbers", "at most 30000 ranges"),

@@ -86,7 +86,7 @@ async def test_job_list_has_wait_reasons_and_hides_other_users_env(service: Fake
 
 
 async def test_hidden_job_exposes_state_and_worker_but_not_name(service: FakeService) -> None:
-    service.reads_own = True
+    service.reads_only_own_tasks = True
     service.start(await add_job(service, name="train", labels={"slurm": "job"}))
     assert await list_jobs(service) == []
     (job,) = await list_jobs(service, numbers=[NUMBER])

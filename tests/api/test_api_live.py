@@ -119,7 +119,7 @@ async def test_task_list_is_cached_until_next_tick(monkeypatch) -> None:
 async def test_cached_list_does_not_reveal_hidden_fields(monkeypatch) -> None:
     monkeypatch.setattr(tasks, "TICK_S", 600.0)
     service = FakeService()
-    service.reads_own = True
+    service.reads_only_own_tasks = True
     await service.add({"argv": ["true"], "name": "secret"})
     pages = [(await service.call("GET", "/v1/tasks?tick=1", caller=caller))[1] for caller in (ROOT, ALICE, BOB)]
     assert [page["tasks"][0]["name"] for page in pages] == ["secret", "secret", ""]

@@ -38,7 +38,7 @@ async def test_array_references_all_archives_but_task_only_its_own(service: Fake
 @pytest.mark.parametrize(
     ("change", "text"),
     [
-        ({"per_task_archives": {LARGE: {"x.avi": 0, "x.srt": 1}}}, "entry 2 needs 'y.avi'"),
+        ({"per_task_archives": {LARGE: {"x.avi": 0, "x.srt": 1}}}, "task 2 needs 'y.avi'"),
         ({"array": None}, "only a sweep"),
         ({"send_each": []}, "which paths"),
         ({"send": [f"{number:064}" for number in range(55)]}, "at most 56 archives"),
@@ -79,8 +79,8 @@ async def test_user_cannot_use_files_of_another_users_task(service: FakeService)
 @pytest.mark.parametrize(
     ("task", "text"),
     [
-        ({**ARRAY, "send_each": ["x.avi" + "{#}" * 200]}, "can have 128 placeholders"),
-        ({"argv": ["{}" * 200], "array": {"items": [""]}}, "can have 128 placeholders"),
+        ({**ARRAY, "send_each": ["x.avi" + "{#}" * 200]}, "at most 128 placeholders"),
+        ({"argv": ["{}" * 200], "array": {"items": [""]}}, "at most 128 placeholders"),
         ({**ARRAY, "per_task_archives": {JOINED: dict.fromkeys(map(str, range(100_001)), 0)}}, "can have 100000 paths"),
         ({"shell": "echo $x", "env": {"x": "5"}, "array": {"names": ["x"], "items": [["1"]]}}, "cannot set it"),
     ],

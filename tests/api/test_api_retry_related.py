@@ -145,7 +145,7 @@ async def test_admin_retry_includes_only_owners_dependents(service: FakeService)
 
 
 async def test_hidden_dependents_are_not_revealed(service: FakeService) -> None:
-    service.reads_own = True
+    service.reads_only_own_tasks = True
     first = fail(service, await add(service))
     cancel(service, await add(service, first, caller=BOB))
     assert reasons(await retry(service, first)) == {}

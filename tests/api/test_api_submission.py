@@ -454,7 +454,7 @@ async def test_keyed_ids_are_uuid7_with_recent_timestamp(service: FakeService) -
         ({"argv": ["a"], "backoff": {"initial": "x"}}, "backoff.initial", "is not a duration"),
         ({"argv": ["a"], "backoff": {"max": "x"}}, "backoff.max", "is not a duration"),
         ({"argv": ["a"], "backoff": {"initial": "1h", "max": "5m"}}, "backoff.max", "at least `initial`"),
-        ({"argv": ["a"], "on_lost": "shrug"}, "on_lost", "'shrug' is not one of the values"),
+        ({"argv": ["a"], "on_lost": "shrug"}, "on_lost", "'shrug' is not one of the allowed values"),
         ({"argv": ["a"], "labels": {"a b": "c"}}, "labels", "is not a valid label name"),
         ({"argv": ["a"], "labels": {"a": "\n"}}, "labels.a", "one line"),
         ({"argv": ["a"], "labels": {"a": 1}}, "labels[...]", "must be text, not an integer"),

@@ -84,7 +84,7 @@ async def set_up_service() -> tuple[FakeService, list[str]]:
     Return the service and every value that can fill `{id}` in a path.
     """
     service = FakeService()
-    service.reads_own, service.wait_reason = True, CANARY
+    service.reads_only_own_tasks, service.wait_reason = True, CANARY
     ids = [await service.add(task) for task in TASKS for _ in range(4)]
     array_tasks = service.write(ids[16], 1, 2, 3)
     for running, failed, lost in (ids[1:4], ids[5:8], ids[9:12], ids[13:16], array_tasks):
@@ -160,7 +160,7 @@ async def test_finish_reason_is_hidden_from_other_users() -> None:
 
 async def test_attempt_origin_is_hidden_from_other_users() -> None:
     service = FakeService()
-    service.reads_own = True
+    service.reads_only_own_tasks = True
     task = await service.add()
     service.start(task)
     row = service.stored[raw_id(task)]
@@ -174,7 +174,7 @@ async def test_attempt_origin_is_hidden_from_other_users() -> None:
 
 async def test_other_users_output_is_forbidden_before_task_starts() -> None:
     service = FakeService()
-    service.reads_own = True
+    service.reads_only_own_tasks = True
     task = await service.add()
     for suffix in ("output?follow=1", "explain"):
         status, rejection = await service.call("GET", f"/v1/tasks/{task}/{suffix}", caller=BOB)
@@ -185,5 +185,5 @@ async def test_cluster_view_reports_differing_read_settings() -> None:
     service, leader = FakeService(leads=False), FakeService()
     service.leader = leader
     assert (await service.call("GET", "/v1/cluster"))[1]["read"] == ["all"]
-    service.reads_own = True
+    service.reads_only_own_tasks = True
     assert (await service.call("GET", "/v1/cluster"))[1]["read"] == ["all", "own"]

@@ -427,9 +427,9 @@ def test_missing_task_or_partial_id_raises(client: Client, daemon: FakeDaemon) -
         client.find("ffffffff")
     known = client.submit("echo").id
     for guess in ("last", known[-6:], known[1:], f"{known}.1", f"{known}\n", ""):
-        with pytest.raises(ApiError, match="not the full id"):
+        with pytest.raises(ApiError, match="not a full task ID"):
             client.handle(guess)
-        with pytest.raises(ApiError, match="not the full id"):
+        with pytest.raises(ApiError, match="not a full task ID"):
             client.cancel([guess])
     assert (caught.value.status, caught.value.code) == (404, "not_found")
     handle = client.submit("hold")

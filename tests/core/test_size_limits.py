@@ -282,4 +282,4 @@ def test_worker_offers_only_handlers_that_fit_in_message(world: WiredWorld) -> N
     world.post(11, ev.OfferChanged(replace(offer(), handlers=handlers)))
     world.run(1.0)
     assert [0 < len(worker.offer.handlers) < 300 for worker in world.scheduler.registry] == [True, True]
-    assert sum(log.event.startswith("handlers are not offered") for log in world.logs) == 2
+    assert sum(log.event.startswith("some handlers are not offered") for log in world.logs) == 2

@@ -427,9 +427,9 @@ async def test_disconnect_aborts_all_calls() -> None:
         request_task = asyncio.ensure_future(pair.request("/waits"))
         await run_loop_ticks()
         pair.break_connection()
-        with pytest.raises(PeerLost, match="gone"):
+        with pytest.raises(PeerLost, match="was lost"):
             await request_task
-        with pytest.raises(PeerLost, match="gone"):
+        with pytest.raises(PeerLost, match="was lost"):
             await read(response)
         async with asyncio.timeout(10):
             await is_cancelled.wait()

@@ -58,7 +58,7 @@ class InputsHarness(AttemptRecorder):
             self.inputs.downloads_in_use.pop(attempt.key, None)
         super().on_progress(started, finished)
 
-    async def open_archive(self, name: str, on_bytes: object, *, verifies: bool) -> int:
+    async def open_archive(self, name: str, on_bytes: object, *, should_verify: bool) -> int:
         await self.has_files.wait()
         if name == LOST:
             raise NotFound("they were on lab1 only")

@@ -59,9 +59,9 @@ class Cluster:
         self.responses: dict[int, list[ScriptedResponse]] = {}
         self.requests: list[tuple[int, ApiRequest]] = []
         self.got_request = asyncio.Event()
-        self.relay = Relay(self.shell, self, lambda request: self.ask(LOCAL, request))  # type: ignore[arg-type]
+        self.relay = Relay(self.shell, self, lambda request: self.send(LOCAL, request))  # type: ignore[arg-type]
 
-    async def ask(self, node_id: int, request: ApiRequest) -> ApiResponse:
+    async def send(self, node_id: int, request: ApiRequest) -> ApiResponse:
         self.requests.append((node_id, request))
         self.got_request.set()
         responses = self.responses[node_id]

@@ -139,12 +139,12 @@ class ServiceHarness:
             subscriptions=Subscriptions(), store=self.store if is_scheduler else None,
             leader=None, term=None, is_stopping=False,
             leaderless_since=monotonic(), newest_id=bytes(16), exited=asyncio.get_running_loop().create_future(),
-            utc=lambda: self.now_utc, api=self.ask, post_event=self.events.append, is_disk_full=False,
+            utc=lambda: self.now_utc, call=self.call, post_event=self.events.append, is_waiting_for_space=False,
             is_store_unreachable=False,
             is_store_removed=False,
             mesh=SimpleNamespace(dial_errors=DialErrors(), peers=lambda: self.peers, fingerprint="",
             conflicting_port=0),
-            is_leader=False,
+            leads=False,
         )  # fmt: skip
         shell: Any = self.shell
         calls: Any = None
@@ -172,7 +172,7 @@ class ServiceHarness:
             runners=None,
         )
 
-    async def ask(self, make_event: Any) -> NodeCallResult:
+    async def call(self, make_event: Any) -> NodeCallResult:
         self.events.append(make_event(1))
         return self.reply
 
@@ -181,7 +181,7 @@ class ServiceHarness:
 
     def follow(self, leader: int | None) -> None:
         self.shell.leader = leader
-        self.shell.is_leader = leader == LOCAL
+        self.shell.leads = leader == LOCAL
         self.shell.term = Term(3, leader, 1) if leader is not None else None
         self.shell.subscriptions.leader_changed()
 
@@ -478,14 +478,14 @@ async def test_large_submission_is_batched_with_capacity_reserved_up_front(
     harness.store.tasks = {row(number).id: row(number) for number in range(1, 11)}
     reservations: list[tuple[int, int | None]] = []
 
-    async def ask(make_event: Any) -> NodeCallResult:
+    async def call(make_event: Any) -> NodeCallResult:
         event = make_event(1)
         reservations.append((len(event.tasks), event.remaining_demand and event.remaining_demand.tasks))
         if len(event.tasks) > 1:  # Another submission is interleaved.
             await harness.service.api.tasks.submit(new_tasks(1000 + len(reservations)))
         return NodeCallResult([], "replicated")
 
-    harness.shell.ask = ask
+    harness.shell.call = call
     receipt = await harness.service.api.tasks.submit(new_tasks(*range(1, 151)))
     assert receipt == Receipt({row(number).id for number in range(1, 11)}, "replicated")
     assert reservations == [(50, 90), (1, None), (60, 30), (1, None), (30, None), (1, None)]
@@ -505,12 +505,12 @@ async def test_partial_submission_releases_capacity_and_reports_accepted_tasks(
     monkeypatch.setattr(task_service, "BATCH_TASKS", 60)
     harness.lead()
 
-    async def ask(make_event: Any) -> NodeCallResult:
+    async def call(make_event: Any) -> NodeCallResult:
         if make_event(1).remaining_demand is None:
             raise error
         return NodeCallResult([], "local")
 
-    harness.shell.ask = ask
+    harness.shell.call = call
     with pytest.raises(type(error), match=text):
         await harness.service.api.tasks.submit(new_tasks(*range(1, 151)))
     assert harness.events[-1] == ev.ListEnded(1)

@@ -166,7 +166,7 @@ async def test_stop_extends_timeout_by_grace_period(tmp_path: Path) -> None:
         await listener.receive_until("READY=1")
         reporter.stopping(30.0)
         messages = await listener.receive_until("STOPPING")
-        assert messages[-1] == "STOPPING=1\nEXTEND_TIMEOUT_USEC=30000000\nSTATUS=stopping: 1 task to end"
+        assert messages[-1] == "STOPPING=1\nEXTEND_TIMEOUT_USEC=30000000\nSTATUS=stopping: 1 task to finish"
 
 
 async def test_reporter_exits_without_service_manager() -> None:

@@ -129,7 +129,7 @@ def test_backup_of_worker_fails(shared: Cluster, tmp_path: Path) -> None:
     worker = shared.daemons[1]
     done = taskd("backup", str(tmp_path / "b"), socket=worker.socket)
     assert done.returncode == 1
-    assert "is a worker, and has nothing to back up" in done.stderr
+    assert "is a worker and has nothing to back up" in done.stderr
     assert not list(tmp_path.iterdir())
 
 

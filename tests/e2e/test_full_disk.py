@@ -134,7 +134,7 @@ def test_result_transfer_recovers_from_full_worker_and_client_disks(disk: Path, 
         assert (status, "is nearly full: these files need" in body) == (507, True)
         os.truncate(disk / "big", (disk / "big").stat().st_size - (1 << 20))  # Leave space for the task's stderr.
         gate.touch()
-        eventually(lambda: b"files have to wait" in task.output("stderr"))
+        eventually(lambda: b"waiting to upload files" in task.output("stderr"))
         (disk / "big").unlink()
         task.result()
         fill_disk(disk)

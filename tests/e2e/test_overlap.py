@@ -82,7 +82,7 @@ def test_upload_blocked_by_full_store_frees_slot_and_resumes(tmp_path: Path) -> 
         waiting = submit()
         eventually(lambda: "no room" in waiting.explain().text)
         with taskd(lab.head, "wait", waiting.id, stored.id, stderr=subprocess.PIPE) as process:
-            assert any(b"wait for room" in line for line in process.stderr or ())
+            assert any(b"waiting for space" in line for line in process.stderr or ())
             process.terminate()
         queued = submit()
         other = client.submit_command("echo $CUDA_VISIBLE_DEVICES", gpus=1)

@@ -343,7 +343,7 @@ def test_to_option_writes_results_to_another_directory(
     ("line", "text"),
     [
         ("submit --fetch a --to b", "--to needs --wait"),
-        ("run -n --to b", "--to is for the files of --fetch"),
+        ("run -n --to b", "--to requires --fetch"),
         ("run -n --fetch a --to sim.sh/b", "is not a directory that you can write to"),
         ("submit --wait --each lr=1,2 -e A={lr} --fetch a --to {rate}", "unknown placeholder {rate}"),
         ("submit --wait --dry-run --each m=a,/b -e A={m} --fetch a --to {m}", "'/b' cannot be used in --to"),

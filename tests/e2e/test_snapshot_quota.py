@@ -163,7 +163,7 @@ def test_result_evicts_only_snapshot_when_space_is_needed(start: Start) -> None:
         task = client.submit_command(saving_script("3M", stop))
         eventually(lambda: len(newest_snapshot(cluster, task.id)) > 1)
         snapshot = newest_snapshot(cluster, task.id)
-        eventually(lambda: b"could not be copied" in task.output("stderr"), WAIT_S)
+        eventually(lambda: b"could not be snapshotted" in task.output("stderr"), WAIT_S)
         assert all(snapshot <= stored_archives(it) for it in cluster.schedulers)
         stop.touch()
         files = task.outcome(WAIT_S).files

@@ -357,7 +357,7 @@ def test_results_of_forged_owners_are_limited_to_quarter_of_store(make: Make) ->
 async def test_archive_is_counted_even_if_request_is_cancelled_at_end() -> None:
     store, upload, content = Mock(), Mock(), Mock(readany=AsyncMock(return_value=b""))
     ended = asyncio.Event()
-    store.end.side_effect = lambda _: ended.set()
+    store.finish_upload.side_effect = lambda _: ended.set()
     loop = asyncio.get_running_loop()
     filling = asyncio.create_task(
         replication.ArchiveReplicator(store, Mock(), StoreEvictor(store)).receive_upload(upload, content)

@@ -71,9 +71,8 @@ def main() -> None:
     print(
         f"{counters.frames} frames in {seconds:.0f} s, {counters.frames / seconds:.0f} per second; 0 crashes, 0 hangs"
     )
-    print(
-        f"{counters.rejected} rejected; accepted: {', '.join(f'{name} {n}' for name, n in sorted(counters.accepted.items()))}"
-    )
+    accepted = ", ".join(f"{name} {n}" for name, n in sorted(counters.accepted.items()))
+    print(f"{counters.rejected} rejected; accepted: {accepted}")
 
 
 if __name__ == "__main__":

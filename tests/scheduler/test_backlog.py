@@ -80,7 +80,7 @@ NON_PLACEMENT_FIELDS = {
     "timeout_s", "disables_timeout", "grace_s", "retries", "backoff", "labels", "retry_of", "secrets",
     "not_before_utc", "after",  # Reflected in the state.
     "runs_alone",  # Reflected in the record.
-    "array", "entry",  # Reflected in the ID.
+    "array", "array_task",  # Reflected in the ID.
     "files", "software", "terminal", "port",  # Reflected in a constraint.
     "input", "submit_dir", "umask", "job_number", "notify", "is_from_schedule",
 }  # fmt: skip

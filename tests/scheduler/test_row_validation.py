@@ -45,7 +45,7 @@ INVALID_ROWS: dict[str, tuple[Callable[[TaskRow], TaskRow], str]] = {
     "an unknown outcome": (
         lambda row: structs.replace(row, record=encode([[[1, [1, 2, 3], 4, 11, 5.0, 5.0, 6.0, 99]]])), "cannot be read",
     ),
-    "an unknown state": (lambda row: structs.replace(row, state=99), "no state 99"),
+    "an unknown state": (lambda row: structs.replace(row, state=99), "unknown state 99"),
     "another queue": (lambda row: structs.replace(row, queue="other"), "columns"),
     "another type": (lambda row: structs.replace(row, type="http"), "columns"),
     "an invalid constraint": (lambda row: with_spec(row, constraints=("gpu", "a ~= b")), "constraint"),

@@ -151,7 +151,7 @@ async def test_reload_without_grace_period_revokes_old_key_immediately(peers: Pe
     assert peer.mesh.rotation.update_keys(keys.for_workers())
     for attacker in attackers:
         await attacker.until(
-            lambda attacker=attacker: any("another cluster key" in text for text in attacker.refusals())
+            lambda attacker=attacker: any("another cluster key" in text for text in attacker.rejections())
         )
     await head.until(lambda: head.peers == {2} and len(head.ups()) == 4)
     assert [peer.fingerprint for peer in head.mesh.peers()] == [NEW.fingerprint]

@@ -31,7 +31,7 @@ Examples:
 
 \b
 The command runs as the task's user, with the task's directory, variables,
-limits and GPUs, and stops when the task does. If the task has already finished,
+limits and GPUs, and stops when the task does. If the task has finished,
 the command runs as a new task among the files kept on that machine.
 
 \b

@@ -153,7 +153,7 @@ def import_key(role: str | None, path: Path, force: bool, words: tuple[str, ...]
     "rotate",
     epilog="""\b
 Examples, on a scheduler's machine:
-  taskd key rotate              if the machines were added with `taskd node add`
+  taskd key rotate              for machines added with `taskd node add`
   taskd key rotate --grace 0    if the key was stolen
 
 \b

@@ -69,8 +69,8 @@ Examples:
   taskd run --constraint distro=debian --shell 'apt list --upgradable | wc -l'
 
 \b
-The command runs on any worker with capacity, in a new directory with the files
-that you send. Without files, it uses your current directory if it can.
+The command runs on any worker with capacity, in a new directory with the
+files that you send. Without files, it uses your current directory if it can.
 Standard input is passed on if it is a file or a pipe.
 
 \b

@@ -46,8 +46,8 @@ def check(url: str, as_json: bool) -> None:
 Run this on the leader, while it is running, to copy the tasks:
   taskd store move postgresql://taskd@db1/taskd
 
-Then stop all schedulers, and run it again on each of them. Set `url` in the [store] section of /etc/taskd/taskd.toml,
-and start them. Workers keep running meanwhile.""",
+Then stop all schedulers, and run it again on each of them. Set [store] url
+in /etc/taskd/taskd.toml, and start them. Workers keep running meanwhile.""",
 )
 @click.argument("url")
 @click.option("--back", is_flag=True, help="Move the tasks from URL back into the scheduler's local database.")

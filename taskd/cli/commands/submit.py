@@ -179,8 +179,8 @@ Examples:
   generate-tasks | taskd submit --from-json - --queue bulk --wait
 
 \b
-The command runs on any worker with capacity, in a new directory with the files
-that you send. Without files, it uses your current directory if it can.
+The command runs on any worker with capacity, in a new directory with the
+files that you send. Without files, it uses your current directory if it can.
 To download the --fetch files, add --wait, or run `taskd fetch` later.
 
 \b

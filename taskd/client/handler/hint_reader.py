@@ -167,7 +167,7 @@ def _stand_in_for_enum(hint: Any) -> Any:
     if {type(member.value) for member in members} in ({str}, {int}):
         return hint
     json_values = msgspec.json.decode(to_json(members, hint.__name__))
-    stand_in = abc.ABCMeta(hint.__name__, (_EnumStandIn,), {"members": members, "forms": json_values})
+    stand_in = abc.ABCMeta(hint.__name__, (_EnumStandIn,), {"members": members, "json_values": json_values})
     stand_in.register(hint)  # msgspec checks that `_decode_hook` returns an instance of the stand-in.
     return stand_in
 

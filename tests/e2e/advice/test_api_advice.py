@@ -190,7 +190,7 @@ SEND = """send() {
 REQUESTS = {
     "an offset in both streams": Case(
         "taskd run echo ab; api 'tasks/last/output?stream=both&offset=1'",
-        "give `(.*?)`",
+        "pass `(.*?)`",
         "api 'tasks/last/output?ADVICE&offset=1' | grep -x b",
     ),
     "ranges that overlap": Case(

@@ -213,7 +213,7 @@ SECRETS = {
     ),
     "a secret for nobody": Case(
         SECRET + "rm t.*; taskd run --secret T=t true",
-        "write (.*) into t.access, .* mode 600",
+        "add (.*) to t.access and set its mode to 600",
         "cd $SECRETS; sed s/NAME/$(id -un)/ <<<'ADVICE' >t.access; chmod 600 t.access; taskd run --secret T=t true",
     ),
     "a secret that others can read": Case(

@@ -41,7 +41,7 @@ KEYS = {
         KEY + "cp key old; taskd key create", "of a cluster: (.*)", "ADVICE --only-here && ! cmp key old"
     ),
     "a key as an argument": Case(
-        OTHER_KEY + "taskd key import $(<other)", "type `(.*)` alone", "ADVICE <other && cmp key other"
+        OTHER_KEY + "taskd key import $(<other)", "run `(.*)` without arguments", "ADVICE <other && cmp key other"
     ),
     "a worker key for a scheduler": Case(
         OTHER_KEY + "taskd key show --key-file other | taskd key import --role scheduler",

@@ -103,12 +103,12 @@ def test_secret_files_with_unsafe_permissions_are_rejected(vault: Vault, tmp_pat
     path = vault.add("key")
     for mode in (0o604, 0o602, 0o660, 0o644, 0o640, 0o610):
         path.chmod(mode)
-        assert "key must belong to root or taskd, and be accessible only to its owner" in vault.rejection("key")
+        assert "key must belong to root or taskd and be accessible only to its owner" in vault.rejection("key")
         assert "set its mode to 600" in vault.rejection("key")
     path.chmod(0o600)
     for mode in (0o602, 0o640):
         (vault.path / "key.access").chmod(mode)
-        assert "key.access must belong to root or taskd, and be accessible only to its owner" in vault.rejection("key")
+        assert "key.access must belong to root or taskd and be accessible only to its owner" in vault.rejection("key")
     (vault.path / "key.access").chmod(0o600)
     for mode in (0o755, 0o750, 0o710):
         vault.path.chmod(mode)
