@@ -467,7 +467,7 @@ ON_NEW_MACHINES = {
         before={
             "TASKD_WORKER_HANDLERS": f"{INSTALL} && sudo -u postgres createuser shop && sudo -u postgres createdb shop",
             "taskd forward postgresql:///shop --status": "sudo -u postgres psql shop < refused.sql && "
-            + until("{ taskd forward postgresql:///shop --status; true; } | grep -q refused"),
+            + until("{ taskd forward postgresql:///shop --status; true; } | grep -q rejected:"),
             "taskd forward --sql shop |": f"pkill -INT -f 'taskd (start|forward)[ ]'; {SERVICE}",
         },
         running={"TASKD_WORKER_HANDLERS": READY, "taskd forward postgresql:///shop --type": "forward"},
