@@ -109,7 +109,7 @@ class LabYear:
         stored = self.lab.leader.stored_sizes()
         assert ana_results <= stored.keys(), "the owner with the least usage lost a result"
         if day in range(SWEEP.stop, STANDBY_DOWNTIME.stop):
-            assert sum(stored.values()) > 0.8 * STORE_BYTES, "results were deleted although there was room"
+            assert sum(stored.values()) > 0.8 * STORE_BYTES, "results were deleted although there was free space"
 
     def _check_rows(self, day: int) -> None:
         rows = self.lab.leader.rows
@@ -147,7 +147,7 @@ async def _noop(*arguments: object) -> None:
     ("owner", "method", "replacement", "complaint"),
     [
         pytest.param(Tombstones, "get", lambda *_: None, "something deleted", id="forgets its deletions"),
-        pytest.param(ArchiveStore, "retire", lambda *_: None, "no room", id="counts old results"),
+        pytest.param(ArchiveStore, "retire", lambda *_: None, "not enough space", id="counts old results"),
         pytest.param(HeldTasks, "add_unexpired_sweeps", _noop, "not safe", id="ages the entries of open sweeps"),
     ],
 )

@@ -205,11 +205,11 @@ def test_logs_points_to_worker_log_for_concurrent_call(app: Application) -> None
     gate = app.gate()
     call = app.client.submit("convert", number=4711, until=gate)
     eventually(lambda: "converting 4711" in app.daemon.log.read_text())
-    assert "@@" in app.output(call)
+    assert "is in the log of the worker node" in app.output(call)
     for path in (gate, gate.with_suffix(".end")):
         path.touch()
     assert call.result() == 4711
-    assert "@@" in app.output(call)
+    assert "is in the log of the worker node" in app.output(call)
 
 
 @pytest.mark.parametrize(

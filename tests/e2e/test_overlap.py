@@ -80,7 +80,7 @@ def test_upload_blocked_by_full_store_frees_slot_and_resumes(tmp_path: Path) -> 
         stored = submit()
         stored.result(timeout=60)
         waiting = submit()
-        eventually(lambda: "no room" in waiting.explain().text)
+        eventually(lambda: "not have enough space" in waiting.explain().text)
         with taskd(lab.head, "wait", waiting.id, stored.id, stderr=subprocess.PIPE) as process:
             assert any(b"waiting for space" in line for line in process.stderr or ())
             process.terminate()
