@@ -161,7 +161,7 @@ test-php: $(VENV)/.develops ## The PHP package (1 min; PHP, Composer, PHPUnit, n
 test-postgres: $(VENV)/.develops ## The PostgreSQL store and forwarder (2 min; PostgreSQL)
 	$(PYTEST_BY_FILE) -n $(TEST_JOBS) tests/postgres $(ARGS)
 
-# Each process, disk, port and service in turn disappears, hangs, fills up, is damaged or flaps.
+# One at a time, each process, disk, port and service disappears, hangs, fills up, is damaged or flaps.
 test-faults: $(VENV)/.develops ## Faults in processes, disks and ports (root, bindfs)
 	$(BIN)/pytest -n $(FAULT_TEST_JOBS) --maxschedchunk 1 -r sEf tests/faults $(ARGS)
 
@@ -223,7 +223,7 @@ binary: executables ## Build the executables dist/taskd and dist/taskd-folder
 deb: executables | $(VENV)/.runs ## Build the Debian package in dist/
 	@$(BIN)/python packaging/deb.py --program dist/taskd-folder --output dist
 
-# Builds the wheel, source archive, Debian package, executables and checksums, and tries them on a clean Debian.
+# Builds the wheel, source archive, Debian package, executables and checksums, and tests them on a clean Debian.
 release: executables | $(VENV)/.develops ## Pass the strict gate, then build and test dist/release (root)
 	@$(GATE) --strict $(ALL_SUITES)
 	@rm -rf build/release dist/release

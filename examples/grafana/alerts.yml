@@ -1,4 +1,4 @@
-# The table of figures in docs/how-to/monitoring.md as alerts for Prometheus. Change the limits to what your users accept.
+# Prometheus alerts for the metrics in docs/how-to/monitoring.md. Adjust the thresholds to suit your users.
 groups:
   - name: taskd
     rules:
@@ -7,8 +7,8 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: No scheduler leads, or the network is divided
-          description: "`taskd cluster status` says why."
+          summary: There is no leader, or the network is partitioned
+          description: "`taskd cluster status` shows the reason."
 
       - alert: TaskdHasProblem
         expr: max by (job, kind, node) (taskd_problems) > 0
@@ -19,22 +19,22 @@ groups:
           description: "`taskd status` shows what to do."
 
       - alert: TaskdIsOnOneDisk
-        # A scheduler that is gone still counts for a day.
+        # A scheduler that has disappeared still counts for a day.
         expr: taskd_durability == 0 and on (job) count by (job) (last_over_time(taskd_in_sync[1d])) > 1
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: New tasks are on one disk only
-          description: "`taskd cluster status` shows which scheduler has no copy."
+          description: "`taskd cluster status` shows which scheduler has no replica."
 
       - alert: TaskdLosesAttempts
-        # The second half finds the first loss, before which there is no figure to compare with.
+        # The second clause catches the first loss, when there is no earlier sample to compare with.
         expr: >-
           increase(taskd_attempts_lost_total[10m]) > 0
           or (taskd_attempts_lost_total unless taskd_attempts_lost_total offset 10m)
         labels: { severity: warning }
         annotations:
-          summary: Workers crash or lose their connection
+          summary: Workers are crashing or disconnecting
           description: "Cause: {{ $labels.cause }}. `taskd node list` shows which workers are lost."
 
       - alert: TaskdTasksWaitLong
@@ -42,7 +42,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: A task in queue {{ $labels.queue }} has been waiting for {{ $value | humanizeDuration }}
-          description: "There are too few workers for it. `taskd status` says why tasks wait."
+          description: "There are too few workers for it. `taskd status` shows why tasks are waiting."
 
       - alert: TaskdDiskIsSlow
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(taskd_commit_seconds_bucket[5m]))) > 0.1
@@ -56,7 +56,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: taskd gets too little processor time on {{ $labels.instance }}
+          summary: taskd is starved of CPU time on {{ $labels.instance }}
 
       - alert: TaskdClocksDiffer
         expr: abs(taskd_clock_offset_seconds) > 1
@@ -64,10 +64,10 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The clocks of {{ $labels.instance }} and {{ $labels.node }} differ by {{ $value | humanizeDuration }}
-          description: NTP does not work on one of them.
+          description: NTP is not working on one of them.
 
       - alert: TaskdDatabaseGrows
-        # All of today it was larger than it ever was on the day before yesterday.
+        # The minimum over the last day exceeds the maximum of the day before yesterday.
         expr: >-
           min_over_time(taskd_store_bytes[1d]) > 1.1 * max_over_time(taskd_store_bytes[1d] offset 2d)
           and taskd_store_bytes > 1e9

@@ -1,4 +1,4 @@
-"""Handlers as a worker loads them: `handlers = ["words"]` and this directory in `handler_path` of its settings."""
+"""Example handlers. To load them, set `handlers = ["words"]` and add this directory to the worker's `handler_path`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def count_words(path: str) -> int:
 
 
 class FrequentWords(TaskHandler):
-    """The task interface as a class: the most frequent words of a text file, and how often each occurs."""
+    """A class-based handler that returns the most frequent words in a text file, with their counts."""
 
     type = "frequent_words"
 

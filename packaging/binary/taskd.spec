@@ -1,10 +1,10 @@
-"""What PyInstaller puts into the self-contained executable: `make binary` builds dist/taskd and dist/taskd-folder.
+"""The PyInstaller spec for the self-contained executable: `make binary` builds dist/taskd and dist/taskd-folder.
 
 The whole package, because commands are imported by name; and the whole standard library, because users' handler
 modules, which are read from `handler_path`, may want any of it.
 """
 
-# ruff: noqa: F821  # Analysis, PYZ, EXE, COLLECT, SPECPATH, workpath: given by PyInstaller
+# ruff: noqa: F821  # Analysis, PYZ, EXE, COLLECT, SPECPATH, workpath: defined by PyInstaller
 import importlib.metadata
 import os
 import pkgutil
@@ -19,21 +19,21 @@ from PyInstaller.utils.hooks import collect_data_files, collect_submodules
 
 from taskd.install.deploy.program import Program
 
-# No use without a screen or a keyboard, or only for Python's own development.
+# GUI and interactive modules, and those only for developing Python itself.
 WITHOUT = {"_tkinter", "antigravity", "ensurepip", "idlelib", "lib2to3", "pydoc_data", "this", "tkinter", "turtle", "turtledemo"}
 # For other systems.
 WITHOUT |= {"_msi", "msilib", "winsound", "_dbm"}
-# Built against libraries under the GPL, which an executable under the Apache licence must not contain.
+# Linked against GPL libraries, which an Apache-licensed executable must not contain.
 WITHOUT |= {"_gdbm", "dbm.gnu", "readline", "rlcompleter"}
-# Only for programs that import taskd. With joblib would come Dask, pandas and SciPy, where they are installed.
+# Only for programs that import taskd. joblib would pull in Dask, pandas and SciPy if they are installed.
 WITHOUT |= {"joblib", "taskd.joblib"}
-# All that is installed and that taskd does not depend on. Our dependencies can use numpy or IPython, for example, so
-# the executable would otherwise differ with the tests that have run in this environment.
+# Every installed package that taskd does not depend on. Our dependencies can optionally import numpy or IPython, for
+# example, so the executable would otherwise depend on which tests have run in this environment.
 WITHOUT |= importlib.metadata.packages_distributions().keys() - Program().modules - sys.stdlib_module_names
 
 
 def standard_library():
-    """The names of all modules that came with Python, submodules too."""
+    """Return the names of all standard library modules, including submodules."""
     folder = os.path.dirname(os.__file__)
     for name in sorted(sys.stdlib_module_names - WITHOUT):
         yield name
@@ -66,7 +66,7 @@ analysis = Analysis(
     excludes=[*WITHOUT, "uv"],
     module_collection_mode={"zeroconf": "py"},  # As plain files, because the LGPL lets users replace this library.
     noarchive=False,
-    optimize=0,  # Handlers' asserts mean something.
+    optimize=0,  # Keep the asserts in users' handlers.
 )
 
 collected = [*analysis.scripts, *analysis.pure, *analysis.binaries, *analysis.datas]

@@ -43,7 +43,7 @@ def test_all_pages_are_accessible_and_fit_viewport(
 ) -> None:
     visitor = visit(width=width, color_scheme=scheme)
     pages = {
-        "/": "Your work",
+        "/": "Your tasks",
         "/tasks": "never",
         "/services": "Python handlers",
         "/nodes": "worker1",
@@ -109,10 +109,10 @@ def test_names_and_output_are_escaped(visit: Visit, tasks: dict[str, str]) -> No
 def test_concurrent_handler_without_output_points_to_worker_log(visit: Visit, lab: Replicas) -> None:
     (task,) = lab.head.wait(lab.head.submit({"type": "noop"}))
     page = visit(f"/task/{task}").page
-    page.get_by_text("It wrote nothing.").wait_for()
+    page.get_by_text("No output.").wait_for()
     page.route("**/v1/handlers", lambda route: route.fulfill(json={"handlers": [{"type": "noop", "concurrency": 9}]}))
     page.reload()
-    page.get_by_text("is in the log of their worker").wait_for()
+    page.get_by_text("goes to the worker's log").wait_for()
 
 
 def test_failure_group_is_retried_in_one_action(visit: Visit, lab: Replicas) -> None:
@@ -124,7 +124,7 @@ def test_failure_group_is_retried_in_one_action(visit: Visit, lab: Replicas) -> 
     group.get_by_role("link", name=ids[1][-8:]).wait_for()
     group.get_by_role("button", name="retry 3").click()
     page.get_by_role("dialog").get_by_role("button", name="retry 3 tasks").click()
-    page.get_by_text("3 tasks submitted again").wait_for()
+    page.get_by_text("3 tasks resubmitted").wait_for()
     assert all(lab.head.ok("GET", f"/v1/tasks/{task}")["retried_as"] for task in ids)
 
 
@@ -199,7 +199,7 @@ def test_problem_banner_is_shown_until_resolved(visit: Visit, lab: Replicas) -> 
 
 def test_leader_is_marked_while_healthy(visit: Visit) -> None:
     page = visit("/nodes").page
-    page.get_by_role("status").filter(has_text=WITHOUT_PROBLEMS).get_by_text("scheduler1 leads").wait_for()
+    page.get_by_role("status").filter(has_text=WITHOUT_PROBLEMS).get_by_text("leader scheduler1").wait_for()
     assert "scheduler1" in page.locator("summary").filter(has_text="leader").inner_text()
 
 
@@ -207,7 +207,7 @@ def test_page_resumes_updates_after_failover(visit: Visit, lab: Replicas) -> Non
     visitor = visit()
     lab.schedulers[0].kill()
     started_at = time.monotonic()
-    visitor.page.get_by_text("scheduler2 leads").wait_for()
+    visitor.page.get_by_text("leader scheduler2").wait_for()
     visitor.page.get_by_role("status").filter(has_text="degraded").wait_for()
     print(f"live again after {time.monotonic() - started_at:.1f} s")
     visitor.errors.clear()  # Requests may fail while there is no leader.

@@ -235,7 +235,7 @@ def test_failing_type_shows_cause_and_can_be_retried(visit: Visit, shop: Replica
         page.get_by_role("button", name="retry 8 tasks").click()
     assert request.value.post_data_json["ended_within"] == "15m"
     assert request.value.post_data_json["owners"] == ["all"]
-    page.get_by_text("8 tasks submitted again").wait_for()
+    page.get_by_text("8 tasks resubmitted").wait_for()
     assert all(shop.head.ok("GET", f"/v1/tasks/{task}")["retried_as"] for task in failed)
 
 
@@ -315,8 +315,8 @@ def test_instance_with_unusually_old_call_is_flagged_as_hung(visit: Visit) -> No
     ]
     visitor = visit()
     show_response(visitor, service_list([], instances))
-    finding(visitor.page, "app on web1 may hang")
-    assert visitor.page.get_by_text("may hang").count() == 1
+    finding(visitor.page, "app on web1 may be hung")
+    assert visitor.page.get_by_text("may be hung").count() == 1
 
 
 def test_resolved_problems_are_not_flagged(visit: Visit) -> None:

@@ -116,7 +116,7 @@ def test_only_unfinished_tasks_are_refetched(visit: Visit, lab: Replicas, tmp_pa
         echo '{{"loss": '$n'.125}}'"""
     [array] = lab.head.submit({"shell": script, "array": {"names": ["n"], "items": [["1"], ["2"], ["3"]]}})
     page = visit(f"/task/{array}").page
-    page.get_by_text("2 of 3 ended").wait_for()
+    page.get_by_text("2 of 3 finished").wait_for()
     page.locator(".rows[aria-busy=false]").get_by_role("cell", name="2.125").wait_for()
     page.get_by_role("cell", name="failed").wait_for()
     queries: list[str] = []
@@ -149,7 +149,7 @@ def test_task_page_shows_project_and_data(open_sweep: Visit) -> None:
     page.get_by_text("reads images").wait_for()
     page.get_by_role("link", name="details").click()
     page.get_by_text("starts in its root, 31 packages, Python 3.12").wait_for()
-    page.get_by_text("each attempt continues with all files of the one before it").wait_for()
+    page.get_by_text("each attempt starts with the previous attempt's files").wait_for()
 
 
 def test_plot_picks_default_axes_and_persists_choices(open_sweep: Visit) -> None:
@@ -157,7 +157,7 @@ def test_plot_picks_default_axes_and_persists_choices(open_sweep: Visit) -> None
     page.get_by_role("img", name="loss over lr, 207 points").wait_for()
     assert page.get_by_label("log x axis").is_checked()
     assert not page.get_by_label("log y axis").is_checked()
-    assert page.get_by_label("colour").input_value() == "batch"
+    assert page.get_by_label("color").input_value() == "batch"
     page.get_by_label("y axis", exact=True).select_option("accuracy")
     page.reload()
     page.get_by_role("img", name="accuracy over lr").wait_for()

@@ -83,7 +83,7 @@ def test_leftover_files_are_listed_until_cleaned(visit: Visit, lab: Replicas) ->
     (task,) = lab.head.submit({"shell": "seq 9000 >model.pt; echo >'<b>.log'; echo >a.txt", "fetch": ["a.txt"]})
     lab.head.wait([task])
     visitor = visit(f"/task/{task}")
-    leftover = visitor.page.get_by_role("region", name="Left on the worker")
+    leftover = visitor.page.get_by_role("region", name="Leftover files")
     leftover.wait_for()
     assert set(leftover.locator("li > :first-child").all_inner_texts()) == {"model.pt", "<b>.log"}
     assert visitor.violations() == []
@@ -97,7 +97,7 @@ def test_sweep_and_its_retry_share_one_row(visit: Visit, lab: Replicas, tmp_path
     ids = lab.head.submit(grid, {"name": "taskd node add", "argv": ["true"]})
     lab.head.wait(ids)
     visitor = visit()
-    rows = visitor.page.get_by_role("region", name="Your work").get_by_role("listitem").filter(has_text="mended")
+    rows = visitor.page.get_by_role("region", name="Your tasks").get_by_role("listitem").filter(has_text="mended")
     rows.get_by_text("2 of 3 succeeded, 1 failed").wait_for()
     (tmp_path / "go").touch()
     lab.head.ok("POST", f"/v1/tasks/{ids[0]}/retry")

@@ -15,8 +15,8 @@ use Taskd\Internal\Json;
 /**
  * Submits tasks, waits for them and cancels them. Every request is idempotent, and is retried across a failover.
  *
- * Methods accept only complete task IDs. The API also resolves abbreviations and "last", with which a visitor of a web
- * application could reach other visitors' tasks.
+ * Methods accept only complete task IDs. The API also resolves abbreviations and "last", which would let a visitor of a
+ * web application reach other visitors' tasks.
  */
 final class Client
 {

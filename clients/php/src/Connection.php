@@ -100,7 +100,7 @@ final class Connection
     }
 
     /**
-     * As request(), with the response decoded.
+     * Like request(), with the response decoded.
      *
      * @internal
      * @param non-empty-string $method
@@ -113,7 +113,7 @@ final class Connection
     }
 
     /**
-     * As request(), for a response in JSON Lines.
+     * Like request(), for a response in JSON Lines.
      *
      * @internal
      * @param non-empty-string $method
@@ -156,7 +156,7 @@ final class Connection
             $isRetryable = in_array($status, self::RETRYABLE_STATUSES, strict: true);
             throw $isRetryable ? new UnavailableException($error->getMessage(), previous: $error) : $error;
         }
-        // A stream that breaks off has already sent its status, so its last line has the error.
+        // A stream that fails midway has already sent its status, so the error is in its last line.
         $lastLine = substr($response, (int) strrpos(rtrim($response), "\n"));
         if (str_starts_with(ltrim($lastLine), '{"error":')) {
             throw new UnavailableException(ApiException::fromResponse($status, $lastLine)->getMessage());

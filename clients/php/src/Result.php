@@ -59,7 +59,7 @@ final class Result
     }
 
     /**
-     * As fromJson(), for a caller that has already decoded the JSON.
+     * Like fromJson(), for a caller that has already decoded the JSON.
      *
      * @internal
      * @param array<string, mixed> $fields
@@ -91,7 +91,7 @@ final class Result
     /**
      * The value that the task returned.
      *
-     * @throws TaskFailedException The task has finished without success.
+     * @throws TaskFailedException The task finished unsuccessfully.
      * @throws TaskdException The task has not finished.
      * @throws JsonException PHP cannot represent the value, such as an integer of more than 64 bits.
      */

@@ -25,7 +25,7 @@ final class Service
      * @param string $url Where the local worker reaches the front controller, without credentials.
      * @param string $password Printable ASCII. It is registered with the URL, and calls without it are rejected.
      * @param array<string, class-string<TaskInterface>> $tasks The class for each task type.
-     * @param int|null $maxConcurrent The most open calls to this instance, normally php-fpm's pm.max_children.
+     * @param int|null $maxConcurrent The limit on open calls to this instance, normally php-fpm's pm.max_children.
      * @param float|string|null $timeout For tasks that set none: seconds, or text such as "5m". Null: ten minutes.
      * @param int|null $retries For tasks that set none. Null: no retries.
      * @param ContainerInterface|(Closure(): ContainerInterface)|null $container Creates the tasks instead of `new`.

@@ -15,7 +15,7 @@ final class Submission
      * @param int|null $priority Higher runs first, among the tasks of one user.
      * @param float|string|null $delay Start no earlier than this long after the submission.
      * @param float|string|null $deadline Expire unless started within this time.
-     * @param float|string|null $timeout For each attempt; 0 for none.
+     * @param float|string|null $timeout Per attempt; 0 for none.
      * @param array{initial?: float|string, factor?: float, max?: float|string, jitter?: float}|null $backoff
      * @param 'retry'|'fail'|null $onLost What happens if the task's worker is lost during the call.
      * @param list<string> $after The IDs of tasks that must succeed first. "any:ID" also accepts a failure, and

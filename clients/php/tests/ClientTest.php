@@ -15,7 +15,7 @@ use Taskd\Submission;
 use Taskd\Tests\Support\Process;
 
 /**
- * Responses that a real cluster gives only at rare moments. The repository's tests/php has the tests with real daemons.
+ * Responses that are rare on a real cluster. The tests with real daemons are in the repository's tests/php.
  */
 final class ClientTest extends TestCase
 {
@@ -67,7 +67,7 @@ final class ClientTest extends TestCase
         $this->clientOf("400 $error", self::ACCEPTED)->submit(new Submission('shop.mail'));
     }
 
-    public function testRetriesEndWithAdvice(): void
+    public function testExhaustedRetriesReportAdvice(): void
     {
         $this->expectException(UnavailableException::class);
         $this->expectExceptionMessage("$this->socket failed: there is no such socket");

@@ -49,7 +49,7 @@ final class JsonTest extends TestCase
      *           ["{\"\\u0000a\":1}"]
      *           ["\"\\ud800\""]
      */
-    public function testDecodingRejectsWhatPhpCannotRepresent(string $json): void
+    public function testDecodingRejectsUnrepresentableValues(string $json): void
     {
         $this->expectException(JsonException::class);
         Json::decode($json);
@@ -58,7 +58,7 @@ final class JsonTest extends TestCase
     /**
      * @dataProvider lossyValues
      */
-    public function testEncodingRejectsWhatWouldChange(callable $create): void
+    public function testEncodingRejectsLossyValues(callable $create): void
     {
         $this->expectException(JsonException::class);
         Json::encode(['value' => $create()]);

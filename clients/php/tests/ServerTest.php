@@ -92,7 +92,7 @@ final class ServerTest extends TestCase
      *           ["<?php die('secret');"]
      *           ["<?php throw new Taskd\\Exception\\InvalidParamsException('secret');"]
      */
-    public function testABrokenServiceFileFailsWithoutRevealingWhy(string $text): void
+    public function testABrokenServiceFileFailsWithoutLeakingDetails(string $text): void
     {
         file_put_contents($this->serviceFile, $text);
         [$status, $body] = $this->call([]);

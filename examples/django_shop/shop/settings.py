@@ -1,4 +1,4 @@
-"""The settings of the example. They are not meant for a public server."""
+"""Example settings. Not suitable for a public server."""
 
 import os
 from pathlib import Path

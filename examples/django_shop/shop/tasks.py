@@ -10,7 +10,7 @@ log = logging.getLogger(__name__)
 
 @task(retry_on=(OSError,), backoff="10s", timeout="1m", queue="mail")
 def confirm(order_id: int) -> None:
-    """Send the confirmation of an order. A task can run twice, so an order that is confirmed is skipped."""
+    """Send an order confirmation. A task can run twice, so skip orders that are already confirmed."""
     order = Order.objects.get(pk=order_id)
     if not order.is_confirmed:
         send_mail("Your order", f"Your {order.item} is on its way.", None, [order.email])

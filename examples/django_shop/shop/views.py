@@ -18,7 +18,7 @@ def create_order(request):
     order = Order.objects.create(email=request.POST["email"], item=request.POST["item"])
     transaction.on_commit(partial(confirm.submit, order.pk))
     if order.item not in IN_STOCK:
-        transaction.set_rollback(True)  # There is no order then, and no task.
+        transaction.set_rollback(True)  # Discards both the order and the task.
         return JsonResponse({"error": "out of stock"}, status=409)
     return JsonResponse({"order": order.pk})
 

@@ -1,49 +1,50 @@
-// Requests to the API, and streams: the digest of the cluster, and what a page reads besides.
+// The API client: requests, polling, and streams such as the live cluster summary.
 
-const SECRET = "taskd-secret"; // in localStorage, which belongs to this port alone
+const SECRET_KEY = "taskd-secret"; // localStorage is scoped to this port, unlike cookies.
 const JSON_TYPE = { "Content-Type": "application/json" };
-const SILENCE_MS = 8000; // The leader sends something every 5 s, so a connection that is silent for longer is broken.
-const GLANCE_MS = 3000;
-const REFUSED = [400, 403, 404]; // Asking again does not help.
+const IDLE_TIMEOUT_MS = 8000; // The leader sends an event every 5 s, so a longer silence means a broken connection.
+const POLL_INTERVAL_MS = 3000;
+const NON_RETRYABLE_STATUSES = [400, 403, 404];
 
-/** The newest digest; the user; live, reconnecting or signed out; and why it is not live, or the cluster not well. */
-export const live = { digest: null, me: null, state: "reconnecting", why: "" };
+/** The latest cluster summary, the current user, the connection state (live, reconnecting or signed out), and the
+ * reason for a disconnect. */
+export const live = { summary: null, me: null, state: "reconnecting", reason: "" };
 
-/** What to do when a page may look different, and when there is a new digest. */
+/** Callbacks: `change` requests a render, and `tick` runs after each new summary. */
 export const on = { change: () => {}, tick: () => {} };
 export const changed = () => on.change();
 
-const pause = (ms) => new Promise((done) => setTimeout(done, ms));
+const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
-/** Exchange the code in the address, which works once, for the secret of this session. */
+/** Exchange the one-time code in the URL for the session secret. */
 export async function signIn() {
   const code = new URLSearchParams(location.hash.slice(1)).get("code");
   if (!code) return;
   history.replaceState(null, "", "#/");
-  const answer = await fetch("/session", { method: "POST", headers: JSON_TYPE, body: JSON.stringify({ code }) });
-  if (answer.ok) localStorage.setItem(SECRET, (await answer.json()).secret);
+  const response = await fetch("/session", { method: "POST", headers: JSON_TYPE, body: JSON.stringify({ code }) });
+  if (response.ok) localStorage.setItem(SECRET_KEY, (await response.json()).secret);
 }
 
-/** An error of the API as text: the problem, and the advice. */
+/** Format an API error as its message followed by its advice. */
 export const errorText = ({ message, advice }) => [message, advice].filter(Boolean).join("; ");
 
-/** The response to a request. Raises an error with the `status`, 0 if there was no answer. */
+/** Send a request and return the response. Throws an error with the HTTP `status`, or 0 on a network failure. */
 export async function open(method, path, body, signal) {
-  const headers = { Authorization: `Bearer ${localStorage.getItem(SECRET)}`, ...(body && JSON_TYPE) };
+  const headers = { Authorization: `Bearer ${localStorage.getItem(SECRET_KEY)}`, ...(body && JSON_TYPE) };
   const response = await fetch(path, { method, headers, signal, body: body && JSON.stringify(body) }).catch((error) => {
     if (signal?.aborted) throw error;
-    throw Object.assign(new Error("No answer. Is `taskd dashboard` still running?"), { status: 0 });
+    throw Object.assign(new Error("No response. Is `taskd dashboard` still running?"), { status: 0 });
   });
   if (response.ok) return response;
   if (response.status === 401) live.state = "signed out";
   const { error } = await response.json().catch(() => ({}));
-  const text = errorText({ message: `The answer was ${response.status}`, ...error });
+  const text = errorText({ message: `Request failed with status ${response.status}`, ...error });
   throw Object.assign(new Error(text), { status: response.status });
 }
 
-export const ask = async (method, path, body) => (await open(method, path, body)).json();
+export const request = async (method, path, body) => (await open(method, path, body)).json();
 
-/** The bytes of a response, as they come. */
+/** Yield the body of a response in chunks as they arrive. */
 export async function* chunks(response) {
   const reader = response.body.getReader();
   try {
@@ -53,71 +54,71 @@ export async function* chunks(response) {
   }
 }
 
-/** The lines of a response, as they come. */
+/** Yield the lines of a response as they arrive. */
 export async function* lines(response) {
   const decoder = new TextDecoder();
-  let rest = []; // Joined once, because a line can have many parts.
+  let fragments = []; // Joined only once, because a line can span many chunks.
   for await (const bytes of chunks(response)) {
     const [end, ...more] = decoder.decode(bytes, { stream: true }).split("\n");
-    rest.push(end);
-    if (more.length) yield rest.join("");
-    if (more.length) rest = [more.pop()];
+    fragments.push(end);
+    if (more.length) yield fragments.join("");
+    if (more.length) fragments = [more.pop()];
     yield* more;
   }
 }
 
-/** A question that is asked again and again: one request at a time, at most one in `restMs`. A good answer stays. */
-export class Question {
-  constructor(path, onAnswer = () => {}) {
-    Object.assign(this, { path, extra: "", onAnswer, value: null, error: null, isBusy: false, restMs: 1000 });
+/** Polls an endpoint, with one request in flight and at most one per `intervalMs`. Keeps the last value on errors. */
+export class Poller {
+  constructor(path, onResponse = () => {}) {
+    Object.assign(this, { path, extra: "", onResponse, value: null, error: null, isBusy: false, intervalMs: 1000 });
   }
 
-  async ask(again = false) {
-    if (REFUSED.includes(this.error?.status) && !again) return;
-    this.isWanted = true;
+  async refresh(force = false) {
+    if (NON_RETRYABLE_STATUSES.includes(this.error?.status) && !force) return;
+    this.isPending = true;
     if (this.isBusy) return;
     this.isBusy = true;
-    while (this.isWanted && !this.isClosed) {
-      this.isWanted = false;
-      const rest = pause(this.restMs);
+    while (this.isPending && !this.isClosed) {
+      this.isPending = false;
+      const cooldown = sleep(this.intervalMs);
       try {
-        const value = await ask("GET", this.path + this.extra);
+        const value = await request("GET", this.path + this.extra);
         Object.assign(this, { value, error: null });
-        if (!this.isClosed) this.onAnswer(value);
+        if (!this.isClosed) this.onResponse(value);
       } catch (error) {
         this.error = error;
       }
       changed();
-      await rest;
+      await cooldown;
     }
     this.isBusy = false;
   }
 }
 
-/** A long answer. It is read while the page is visible, and asked for again when the connection breaks. `read` gets an
- * AbortController, and returns how many ms to rest before the next time, or null at the end. */
+/** A streaming request that runs while the page is visible and reconnects after errors. `read` receives an
+ * AbortController and returns the delay in ms before the next call, or null to stop. */
 export class Stream {
   restart = () => this.connection.abort();
 
-  constructor(read, onLoss) {
-    Object.assign(this, { read, onLoss });
+  constructor(read, onError) {
+    Object.assign(this, { read, onError });
     this.run();
   }
 
   async run() {
     document.addEventListener("visibilitychange", this.restart);
-    for (let failures = 0, rest = 0; rest !== null && !this.isClosed; ) {
+    for (let failures = 0, delayMs = 0; delayMs !== null && !this.isClosed; ) {
       const { signal } = (this.connection = new AbortController());
-      const aborted = new Promise((done) => signal.addEventListener("abort", done));
+      const aborted = new Promise((resolve) => signal.addEventListener("abort", resolve));
       try {
         if (document.hidden) await aborted;
-        else rest = await this.read(this.connection);
+        else delayMs = await this.read(this.connection);
         failures = 0;
       } catch (error) {
-        rest = Math.min(2000, 100 * 2 ** failures++);
-        if (!signal.aborted || signal.reason === SILENCE_MS) this.onLoss(error);
+        delayMs = Math.min(2000, 100 * 2 ** failures++);
+        if (!signal.aborted || signal.reason === IDLE_TIMEOUT_MS) this.onError(error);
       }
-      if (!signal.aborted && rest !== null) await Promise.race([aborted, pause(rest)]);
+      if (!signal.aborted && delayMs !== null) await Promise.race([aborted, sleep(delayMs)]);
     }
     document.removeEventListener("visibilitychange", this.restart);
   }
@@ -128,48 +129,48 @@ export class Stream {
   }
 }
 
-let digests = null;
-let isGlancing = false;
+let summaryStream = null;
+let isPolling = false;
 
-/** Browsers open six connections to one host. A page with another stream only looks at the digest now and then. */
-export function glance(yes) {
-  if (isGlancing !== yes) digests?.restart();
-  isGlancing = yes;
+/** Poll the summary instead of streaming it while another stream is open: browsers allow six connections per host. */
+export function setSummaryPolling(enabled) {
+  if (isPolling !== enabled) summaryStream?.restart();
+  isPolling = enabled;
 }
 
-/** Read the digest from now on. */
-export const follow = () => (digests = new Stream(readDigests, lose));
+/** Subscribe to the cluster summary. */
+export const followSummary = () => (summaryStream = new Stream(readSummaries, onDisconnect));
 
-async function readDigests(connection) {
-  let [silence, kind] = [0, ""];
-  const hear = () => {
-    clearTimeout(silence);
-    silence = setTimeout(() => connection.abort(SILENCE_MS), SILENCE_MS);
+async function readSummaries(connection) {
+  let [idleTimer, kind] = [0, ""];
+  const resetIdleTimer = () => {
+    clearTimeout(idleTimer);
+    idleTimer = setTimeout(() => connection.abort(IDLE_TIMEOUT_MS), IDLE_TIMEOUT_MS);
   };
   try {
-    hear();
+    resetIdleTimer();
     for await (const line of lines(await open("GET", "/v1/live", undefined, connection.signal))) {
-      hear();
+      resetIdleTimer();
       if (line.startsWith("event: ")) kind = line.slice(7);
       if (kind !== "tick" || !line.startsWith("data: ")) continue;
-      const digest = JSON.parse(line.slice(6));
-      Object.assign(live, { digest, state: "live", why: "" });
-      if (!live.me) ask("GET", "/v1/me").then((me) => changed((live.me = me)), () => {});
+      const summary = JSON.parse(line.slice(6));
+      Object.assign(live, { summary, state: "live", reason: "" });
+      if (!live.me) request("GET", "/v1/me").then((me) => changed((live.me = me)), () => {});
       on.tick();
       changed();
-      if (isGlancing) return GLANCE_MS;
+      if (isPolling) return POLL_INTERVAL_MS;
     }
   } finally {
-    clearTimeout(silence);
+    clearTimeout(idleTimer);
   }
-  throw new Error("The connection has ended");
+  throw new Error("The connection was closed");
 }
 
-/** Say why there is nothing new, as far as the node that is asked knows it. */
-async function lose(error) {
+/** Show why the summary stream broke, using the connected node's own diagnosis if it has one. */
+async function onDisconnect(error) {
   changed();
-  if (live.state === "signed out") return digests.close();
-  Object.assign(live, { state: "reconnecting", why: error.message ?? "The cluster does not answer" });
-  const own = await ask("GET", "/v1/cluster?own=1").catch(() => null);
-  if (own?.reason && live.state === "reconnecting") changed((live.why = own.reason));
+  if (live.state === "signed out") return summaryStream.close();
+  Object.assign(live, { state: "reconnecting", reason: error.message ?? "The cluster is not responding" });
+  const localView = await request("GET", "/v1/cluster?own=1").catch(() => null);
+  if (localView?.reason && live.state === "reconnecting") changed((live.reason = localView.reason));
 }

@@ -1,49 +1,49 @@
-// The files that a task has returned, or has left on its worker.
-// A file is only ever saved, or drawn by an <img>, which runs no script.
+// A task's returned files, and its leftover files on the worker. Files are only downloaded or shown in an <img>, which
+// cannot run scripts.
 
 import { html } from "./lib/lit.js";
-import { Stream, ask, changed, open } from "./api.js";
-import { command, many, notify, number, saveFile, shortId, size, warning, when } from "./parts.js";
+import { Stream, request, changed, open } from "./api.js";
+import { commandHint, plural, notify, number, saveFile, shortId, size, warning, relativeTime } from "./parts.js";
 
-/** What commands take for this task. The number of a retried task would name its retry. */
-const nameOf = ({ id, array, index, retried_as: retry }) => (array && retry ? id : shortId(array ? `${array}.${index}` : id));
+/** The ID to pass to CLI commands. For a retried array task, ARRAY.INDEX would resolve to the retry. */
+const cliIdOf = ({ id, array, index, retried_as: retry }) => (array && retry ? id : shortId(array ? `${array}.${index}` : id));
 
-const LISTED_AT_ONCE_BYTES = 64 << 20; // To list the files, the dashboard has to download all of them.
-const PICTURE_BYTES_MAX = 8 << 20;
-const PICTURES_MAX = 12;
-const NEWEST_PICTURES_MAX = 4;
-const REST_MS = 4000;
-const REST_FACTOR = 10; // The page rests this many times as long as it has read, because a directory can be large.
-const PICTURE_TYPES = new Map([["png", "image/png"], ["jpg", "image/jpeg"], ["jpeg", "image/jpeg"], ["gif", "image/gif"],
+const AUTO_LIST_BYTES_MAX = 64 << 20; // Listing the files requires downloading the whole archive.
+const IMAGE_BYTES_MAX = 8 << 20;
+const IMAGES_MAX = 12;
+const NEWEST_IMAGES_MAX = 4;
+const POLL_INTERVAL_MS = 4000;
+const POLL_DELAY_FACTOR = 10; // Wait this many times as long as the last listing took, because a directory can be large.
+const IMAGE_TYPES = new Map([["png", "image/png"], ["jpg", "image/jpeg"], ["jpeg", "image/jpeg"], ["gif", "image/gif"],
   ["webp", "image/webp"], ["svg", "image/svg+xml"]]);
 
-const pictureType = (name) => PICTURE_TYPES.get(name.split(".").at(-1).toLowerCase());
+const imageType = (name) => IMAGE_TYPES.get(name.split(".").at(-1).toLowerCase());
 
-/** A name with escapes for the characters that would hide a part of it, or change its order. */
-const visible = (name) => name.replace(/\p{C}/gu, (it) => (it === "\n" ? "\\n" : `\\u{${it.codePointAt(0).toString(16)}}`));
+/** Escape control characters, which could hide or reorder parts of a file name. */
+const escapeName = (name) => name.replace(/\p{C}/gu, (it) => (it === "\n" ? "\\n" : `\\u{${it.codePointAt(0).toString(16)}}`));
 
-/** Unlike a blob: address, a data: address does not belong to this site, even if it is opened in a tab. */
-const dataAddress = (blob) => new Promise((done, fail) =>
-  Object.assign(new FileReader(), { onload: (event) => done(event.target.result), onerror: fail }).readAsDataURL(blob));
+/** Unlike a blob: URL, a data: URL does not share this site's origin, even when opened in a tab. */
+const dataUrl = (blob) => new Promise((resolve, reject) =>
+  Object.assign(new FileReader(), { onload: (event) => resolve(event.target.result), onerror: reject }).readAsDataURL(blob));
 
-/** A small SVG file can freeze the page, so such a drawing is shown only when the user asks for it. */
+/** Classify a file for previewing. Even a small SVG can freeze the page, so SVGs are shown only on request. */
 function kindOf({ name, bytes }) {
-  if (!pictureType(name) || bytes > PICTURE_BYTES_MAX) return "other";
-  return pictureType(name) === PICTURE_TYPES.get("svg") ? "drawing" : "pixels";
+  if (!imageType(name) || bytes > IMAGE_BYTES_MAX) return "other";
+  return imageType(name) === IMAGE_TYPES.get("svg") ? "vector" : "raster";
 }
 
-/** Files with buttons that save them, and the pictures among them. `pathOf` gives the address of a file's content. */
+/** A file list with download buttons and image previews. `pathOf` returns the URL path of a file's content. */
 class FileList {
-  pictures = new Map(); // by the name of the file
+  images = new Map(); // by file name
   saving = new Set();
 
   constructor(pathOf) {
     this.content = async (file, query = "") => (await open("GET", pathOf(file) + query)).blob();
   }
 
-  async show(file, isAsked = false) {
-    const address = await dataAddress(new Blob([await this.content(file, "&picture")], { type: pictureType(file.name) }));
-    changed(this.pictures.set(file.name, { address, modified: file.modified, isAsked }));
+  async show(file, isRequested = false) {
+    const url = await dataUrl(new Blob([await this.content(file, "&picture")], { type: imageType(file.name) }));
+    changed(this.images.set(file.name, { url, modified: file.modified, isRequested }));
   }
 
   async save(file) {
@@ -55,32 +55,32 @@ class FileList {
   view(files, count) {
     return html`<ul>${files.map((file) => this.row(file))}</ul>
       ${count > files.length ? html`<p>and ${number(count - files.length)} more</p>` : ""}
-      <div class="pictures">${files.filter(({ name }) => this.pictures.has(name)).map(({ name }) => html`<figure>
-        <img src=${this.pictures.get(name).address} alt=""><figcaption>${visible(name)}</figcaption></figure>`)}</div>`;
+      <div class="pictures">${files.filter(({ name }) => this.images.has(name)).map(({ name }) => html`<figure>
+        <img src=${this.images.get(name).url} alt=""><figcaption>${escapeName(name)}</figcaption></figure>`)}</div>`;
   }
 
   row(file) {
     const { name, bytes, modified } = file;
     const isSaving = this.saving.has(name);
-    const mayShow = kindOf(file) !== "other" && !this.pictures.has(name);
-    return html`<li><span>${visible(name)} ${mayShow ? html`<button class="quiet" aria-label="show ${visible(name)}"
+    const canShow = kindOf(file) !== "other" && !this.images.has(name);
+    return html`<li><span>${escapeName(name)} ${canShow ? html`<button class="quiet" aria-label="show ${escapeName(name)}"
         @click=${() => this.show(file, true).catch(notify)}>show</button>` : ""}</span>
-      <span class="calm">${modified ? html`${when(modified)}, ` : ""}${size(bytes)}</span>
-      <button aria-label="download ${visible(name)}" ?disabled=${isSaving} @click=${() => this.save(file)}>
-        ${isSaving ? "getting…" : "download"}</button></li>`;
+      <span class="calm">${modified ? html`${relativeTime(modified)}, ` : ""}${size(bytes)}</span>
+      <button aria-label="download ${escapeName(name)}" ?disabled=${isSaving} @click=${() => this.save(file)}>
+        ${isSaving ? "downloading…" : "download"}</button></li>`;
   }
 }
 
 export class ReturnedFiles {
   listing = null;
   error = null;
-  isAsked = false;
+  isRequested = false;
   files = new FileList((file) => `/files/${this.id}/${this.listing.files.indexOf(file)}?archive=${this.listing.archive}`);
 
-  /** `archive` is the field `files` of the task's result. */
+  /** `archive` is the `files` field of the task's result. */
   constructor(task, archive) {
-    Object.assign(this, { id: task.id, archive, shortName: nameOf(task) });
-    if (archive.name && archive.bytes <= LISTED_AT_ONCE_BYTES) this.list();
+    Object.assign(this, { id: task.id, archive, shortName: cliIdOf(task) });
+    if (archive.name && archive.bytes <= AUTO_LIST_BYTES_MAX) this.list();
   }
 
   close() {
@@ -88,10 +88,10 @@ export class ReturnedFiles {
   }
 
   async list() {
-    changed(Object.assign(this, { isAsked: true, error: null }));
+    changed(Object.assign(this, { isRequested: true, error: null }));
     try {
-      changed((this.listing = await ask("GET", `/files/${this.id}`)));
-      for (const file of this.listing.files.filter((it) => kindOf(it) === "pixels").slice(0, PICTURES_MAX)) {
+      changed((this.listing = await request("GET", `/files/${this.id}`)));
+      for (const file of this.listing.files.filter((it) => kindOf(it) === "raster").slice(0, IMAGES_MAX)) {
         if (!this.isClosed) await this.files.show(file);
       }
     } catch (error) {
@@ -101,76 +101,76 @@ export class ReturnedFiles {
 
   view() {
     const { archive, listing, error } = this;
-    if (!archive.name) return html`<p class="calm">It has returned files, which only its owner can download.</p>`;
-    const again = html`<button @click=${() => this.list()}>${error ? "try again" : `list them (${size(archive.bytes)})`}</button>`;
+    if (!archive.name) return html`<p class="calm">Only the task's owner can download its returned files.</p>`;
+    const listButton = html`<button @click=${() => this.list()}>${error ? "try again" : `list them (${size(archive.bytes)})`}</button>`;
     return html`<section class="files" aria-label="Files">
-      <div class="tools"><h2>${listing ? many(listing.count, "file") : "Files"}</h2>
-        <small class="right">All of them: ${command(["fetch", this.shortName])}</small></div>
-      ${error ? warning(error.message, again) : listing ? "" : this.isAsked ? html`<p>Getting the files…</p>` : again}
+      <div class="tools"><h2>${listing ? plural(listing.count, "file") : "Files"}</h2>
+        <small class="right">Download all: ${commandHint(["fetch", this.shortName])}</small></div>
+      ${error ? warning(error.message, listButton) : listing ? "" : this.isRequested ? html`<p>Loading files…</p>` : listButton}
       ${listing && this.files.view(listing.files, listing.count)}</section>`;
   }
 }
 
-/** The files in the directory of a command. While it runs, its worker is asked for them again and again. */
-export class LeftFiles {
+/** The files in a command's working directory. Polls the worker while the command runs. */
+export class LeftoverFiles {
   listing = null;
-  trouble = "";
+  errorMessage = "";
   files = new FileList(({ name }) => `/files/${this.id}/left?${new URLSearchParams({ name })}`);
 
   constructor(task) {
     const { id, state, finished, attempts } = task;
-    Object.assign(this, { id, state, finished, left: attempts.at(-1).leftover, shortName: nameOf(task) });
-    if (this.left || state !== "succeeded") this.reading = new Stream(() => this.list(), () => {});
+    Object.assign(this, { id, state, finished, leftover: attempts.at(-1).leftover, shortName: cliIdOf(task) });
+    if (this.leftover || state !== "succeeded") this.reader = new Stream(() => this.list(), () => {});
   }
 
   close() {
-    this.reading?.close();
+    this.reader?.close();
   }
 
-  /** Returns the ms until the next look, or null. */
+  /** Refresh the listing. Returns the delay in ms before the next poll, or null to stop. */
   async list() {
-    const begun = performance.now();
+    const startedAt = performance.now();
     try {
-      const [place] = (await ask("POST", "/v1/tasks/directories", { ids: [this.id] })).directories;
-      const isThere = ["kept", "in_use"].includes(place?.state);
-      this.listing = isThere ? await ask("GET", `/v1/tasks/${this.id}/directory`) : null;
-      this.trouble = isThere || !this.left?.count ? "" : this.whyMissing(place);
+      const [directory] = (await request("POST", "/v1/tasks/directories", { ids: [this.id] })).directories;
+      const exists = ["kept", "in_use"].includes(directory?.state);
+      this.listing = exists ? await request("GET", `/v1/tasks/${this.id}/directory`) : null;
+      this.errorMessage = exists || !this.leftover?.count ? "" : this.missingMessage(directory);
     } catch (error) {
-      this.trouble = error.message;
+      this.errorMessage = error.message;
     }
     changed();
     await this.showNewest(this.listing?.newest ?? []);
-    return this.finished ? null : Math.max(REST_MS, REST_FACTOR * (performance.now() - begun));
+    return this.finished ? null : Math.max(POLL_INTERVAL_MS, POLL_DELAY_FACTOR * (performance.now() - startedAt));
   }
 
-  /** Show the newest pictures, and those that the user has asked for, as they are now. */
+  /** Update the previews of the newest images and of those that the user opened. */
   async showNewest(newest) {
-    const { pictures } = this.files;
-    const wanted = new Set(newest.filter((it) => kindOf(it) === "pixels").slice(0, NEWEST_PICTURES_MAX).map((it) => it.name));
+    const { images } = this.files;
+    const previewed = new Set(newest.filter((it) => kindOf(it) === "raster").slice(0, NEWEST_IMAGES_MAX).map((it) => it.name));
     for (const file of newest) {
-      const old = pictures.get(file.name);
-      if (!(wanted.has(file.name) || old?.isAsked) || old?.modified === file.modified || this.reading.isClosed) continue;
-      await this.files.show(file, old?.isAsked).catch(() => {}); // The task has just removed or replaced the file.
+      const old = images.get(file.name);
+      if (!(previewed.has(file.name) || old?.isRequested) || old?.modified === file.modified || this.reader.isClosed) continue;
+      await this.files.show(file, old?.isRequested).catch(() => {}); // The task just removed or replaced the file.
     }
-    for (const [name, { isAsked }] of pictures) if (!isAsked && !wanted.has(name)) changed(pictures.delete(name));
+    for (const [name, { isRequested }] of images) if (!isRequested && !previewed.has(name)) changed(images.delete(name));
   }
 
-  whyMissing({ state, worker_name: worker }) {
-    const files = `It has left ${many(this.left.count, "file")} (${size(this.left.bytes)})`;
-    if (this.left.lost) return `${files}, which ${worker} had no room to keep.`;
+  missingMessage({ state, worker_name: worker }) {
+    const files = `The task left ${plural(this.leftover.count, "file")} (${size(this.leftover.bytes)})`;
+    if (this.leftover.lost) return `${files}, which ${worker} did not have enough disk space to keep.`;
     if (state === "gone") return `${files}, which ${worker} no longer has.`;
-    return state === "forbidden" ? `${files}, which you may not list here.` : `${files} on ${worker}, which does not answer.`;
+    return state === "forbidden" ? `${files}, which you may not list here.` : `${files} on ${worker}, which is not responding.`;
   }
 
   view() {
     const { listing } = this;
-    if (this.trouble) return html`<p class="calm">${this.trouble}</p>`;
+    if (this.errorMessage) return html`<p class="calm">${this.errorMessage}</p>`;
     if (!listing?.count) return "";
     const names = new Set(listing.newest.map(({ name }) => name));
     const files = [...listing.newest, ...listing.files.filter(({ name }) => !names.has(name))];
-    return html`<section class="files" aria-label="Left on the worker">
-      <div class="tools"><h2>${many(listing.count, "file")} on ${listing.worker_name}</h2>
-        <small class="right">All of them: ${command(["fetch", this.shortName, "."])}</small></div>
+    return html`<section class="files" aria-label="Leftover files">
+      <div class="tools"><h2>${plural(listing.count, "file")} on ${listing.worker_name}</h2>
+        <small class="right">Download all: ${commandHint(["fetch", this.shortName, "."])}</small></div>
       ${this.files.view(files, listing.count)}</section>`;
   }
 }

@@ -3,7 +3,7 @@
 import { changed } from "./api.js";
 import { notify } from "./parts.js";
 
-/** A proxy for the `page` that the module of `load` exports. `command` applies unless that page has its own. */
+/** A proxy for the `page` exported by the module that `load` imports. `command` is the default CLI equivalent. */
 export function lazyPage(name, command, load) {
   let loaded = null;
   let pending = null; // The arguments of `open`, until the module has loaded or the page is closed.
@@ -18,9 +18,9 @@ export function lazyPage(name, command, load) {
   return {
     name,
     command: () => loaded?.command?.() ?? command,
-    open(...address) {
-      if (loaded) return loaded.open(...address);
-      pending = address;
+    open(...args) {
+      if (loaded) return loaded.open(...args);
+      pending = args;
       load().then(onLoad, notify);
     },
     close() {

@@ -1,12 +1,12 @@
-// What several pages are made of: states, times, numbers, curves, tables, and the question before a change.
+// Shared UI components: state badges, formatting, charts, tables and the confirmation dialog.
 
 import { html, ref } from "./lib/lit.js";
-import { ask, changed, live } from "./api.js";
+import { request, changed, live } from "./api.js";
 
-// -- States: a shape, a word and a colour -----------------------------------------------------------------------------
+// -- States: icon, label and color ------------------------------------------------------------------------------------
 
 const RING = "M8 2.5a5.5 5.5 0 1 0 .01 0z";
-// Paths in a square of 16 x 16. The order matters: see the lists below.
+// SVG paths in a 16 x 16 box. The order matters, because the lists below are slices of the keys.
 const SHAPES = {
   scheduled: ["calm", `${RING}M8 5v3l2 1.5`], queued: ["calm", RING],
   waiting: ["calm", "M4 2.5h8M4 13.5h8M5 2.5c0 5.5 6 5.5 6 11M11 2.5c0 5.5-6 5.5-6 11"],
@@ -31,91 +31,91 @@ export const icon = (state) =>
 
 export const toneOf = (state) => SHAPES[state]?.[0] ?? "calm";
 
-export const stateOf = (state, word = state.replace("_", " ")) =>
-  html`<span class="state ${toneOf(state)}">${icon(state)}${word}</span>`;
+export const stateBadge = (state, label = state.replace("_", " ")) =>
+  html`<span class="state ${toneOf(state)}">${icon(state)}${label}</span>`;
 
-/** The state of a task or a sweep. Stopping its bad runs does not make a sweep look like a failure. */
+/** The state badge of a task or sweep. A sweep whose only unsuccessful tasks were cancelled is not shown as failed. */
 export const taskState = ({ state, count }) =>
-  state === "failed" && count?.cancelled && !count.failed ? stateOf("stopped", "ended") : stateOf(state);
+  state === "failed" && count?.cancelled && !count.failed ? stateBadge("stopped", "finished") : stateBadge(state);
 
-/** The icon of the tab. */
-export function tabIcon(state) {
+/** The favicon for a health state, as a data: URL. */
+export function favicon(state) {
   const [tone, path] = SHAPES[state];
-  const colour = { good: "1b9a5a", warn: "d08a10", bad: "e0444f" }[tone];
-  const drawn = `<path d='${path}' fill='none' stroke='#${colour}' stroke-width='2'/>`;
-  const picture = `<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 16 16'>${drawn}</svg>`;
-  return `data:image/svg+xml,${encodeURIComponent(picture)}`;
+  const color = { good: "1b9a5a", warn: "d08a10", bad: "e0444f" }[tone];
+  const shape = `<path d='${path}' fill='none' stroke='#${color}' stroke-width='2'/>`;
+  const image = `<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 16 16'>${shape}</svg>`;
+  return `data:image/svg+xml,${encodeURIComponent(image)}`;
 }
 
 // -- Text -------------------------------------------------------------------------------------------------------------
 
 export const number = (value) => value.toLocaleString("en-US", { maximumFractionDigits: value < 10 ? 1 : 0 });
-export const percent = (part, whole) => (whole ? Math.round((100 * part) / whole) : 0);
-export const many = (count, noun) => `${count.toLocaleString("en-US")} ${noun}${count === 1 ? "" : "s"}`;
+export const percent = (part, total) => (total ? Math.round((100 * part) / total) : 0);
+export const plural = (count, noun) => `${count.toLocaleString("en-US")} ${noun}${count === 1 ? "" : "s"}`;
 
 export function size(bytes) {
   const power = Math.min(5, Math.floor(Math.log2(Math.max(1, bytes)) / 10));
   return `${number(bytes / 1024 ** power)} ${["bytes", "KiB", "MiB", "GiB", "TiB", "PiB"][power]}`;
 }
 
-/** An amount of cpus, gpus, memory, or what else a node has. */
+/** Format an amount of a resource such as cpus, gpus or memory. */
 export const amount = (key, value) => (key === "memory" ? size(value) : number(value));
 
 const UNITS = [[86400, "d"], [3600, "h"], [60, "min"], [1, "s"]];
 
-/** A duration in its largest units. */
-export function span(seconds, units = 2) {
+/** Format a duration using its `units` largest units. */
+export function duration(seconds, units = 2) {
   if (seconds < 10 && units > 1) return `${Math.max(0, seconds).toFixed(1)} s`;
   const first = UNITS.findIndex(([unit]) => Math.max(1, seconds) >= unit);
-  const words = UNITS.slice(first, first + units).map(([unit, word], place) =>
-    `${Math.floor((place ? seconds % UNITS[first + place - 1][0] : seconds) / unit)} ${word}`);
-  return words.filter((word, place) => !place || !word.startsWith("0 ")).join(" ");
+  const parts = UNITS.slice(first, first + units).map(([unit, text], position) =>
+    `${Math.floor((position ? seconds % UNITS[first + position - 1][0] : seconds) / unit)} ${text}`);
+  return parts.filter((text, position) => !position || !text.startsWith("0 ")).join(" ");
 }
 
-/** How long a task ran, or has run so far; empty if it does neither. */
-export const ranFor = ({ started, finished, state, earlier_seconds: earlier = 0 }) =>
-  started && (finished || state === "running") ? span((finished ?? Date.now() / 1000) - started + earlier) : "";
+/** The task's run time so far. Empty unless it is running or has run to completion. */
+export const runTime = ({ started, finished, state, earlier_seconds: earlier = 0 }) =>
+  started && (finished || state === "running") ? duration((finished ?? Date.now() / 1000) - started + earlier) : "";
 
-/** How many entries of an array have ended. */
-export const doneOf = (count) => count.succeeded + count.failed + count.cancelled;
+/** The number of finished tasks in an array. */
+export const finishedCount = (count) => count.succeeded + count.failed + count.cancelled;
 
-/** How long ago, or in how long, with the exact time as title. */
-export function when(at) {
+/** A relative time such as "5 min ago", with the exact time as a tooltip. */
+export function relativeTime(at) {
   const seconds = Date.now() / 1000 - at;
-  const text = Math.abs(seconds) < 5 ? "now" : seconds > 0 ? `${span(seconds, 1)} ago` : `in ${span(-seconds, 1)}`;
+  const text = Math.abs(seconds) < 5 ? "now" : seconds > 0 ? `${duration(seconds, 1)} ago` : `in ${duration(-seconds, 1)}`;
   const exact = new Date(at * 1000);
   return html`<time datetime=${exact.toISOString()} title=${exact.toLocaleString()}>${text}</time>`;
 }
 
-/** A long name without its middle, because names often differ at their ends. */
-export const short = (text, length = 32) => text.length <= length ? text
+/** Truncate in the middle, because names often differ only at the end. */
+export const truncate = (text, length = 32) => text.length <= length ? text
   : html`<span title=${text}>${text.slice(0, length / 2)}…${text.slice(1 - length / 2)}</span>`;
 
-/** How people call a task. Tasks of others have no type where users only see what is theirs. */
+/** A task's display name. Other users' tasks have no type if the cluster hides them. */
 export const titleOf = ({ type, name, command, index }) =>
   type ? `${name || command || type}${index == null ? "" : ` #${index}`}` : "someone else's task";
 
-/** The address of a list of tasks. Empty values of the filter are left out. */
-export const listOf = (filter) => `#/tasks?${new URLSearchParams(Object.entries(filter).filter(([, value]) => value))}`;
+/** The URL of a filtered task list. Empty filter values are omitted. */
+export const taskListUrl = (filter) => `#/tasks?${new URLSearchParams(Object.entries(filter).filter(([, value]) => value))}`;
 
-/** The end of an id, which commands accept too. */
+/** The suffix of an ID, which CLI commands also accept. */
 export const shortId = (id) => id.replace(/^.*(\w{8}(\.\d+)?)$/, "$1");
 
-/** The order in which people count: m2 before m10. */
-export const naturally = (one, other) => one.localeCompare(other, "en", { numeric: true });
+/** Natural sort order: m2 before m10. */
+export const naturalOrder = (a, b) => a.localeCompare(b, "en", { numeric: true });
 
-/** Words as a line for a shell. */
-export const shellLine = (words) =>
-  words.map((word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`)).join(" ");
+/** Quote and join arguments for a shell. */
+export const shellLine = (args) =>
+  args.map((arg) => (/^[\w@%+=:,./-]+$/.test(arg) ? arg : `'${arg.replaceAll("'", "'\\''")}'`)).join(" ");
 
-/** A command that does the same as the page, with a button that copies it. */
-export function command(words) {
-  const text = shellLine(["taskd", ...words]);
+/** The CLI equivalent of a page, with a copy button. */
+export function commandHint(args) {
+  const text = shellLine(["taskd", ...args]);
   const copy = () => navigator.clipboard.writeText(text).then(() => notify("Copied"), notify);
   return html`<code>${text}</code><button class="quiet" @click=${copy} title="Copy this command">copy</button>`;
 }
 
-/** Let the browser save a Blob under this name. */
+/** Download a Blob under this file name. */
 export function saveFile(blob, name) {
   const href = URL.createObjectURL(blob);
   Object.assign(document.createElement("a"), { href, download: name }).click();
@@ -125,137 +125,137 @@ export function saveFile(blob, name) {
 export const warning = (text, more = "") =>
   html`<p class="warn" role="alert">${icon("degraded")} ${text} ${more}</p>`;
 
-/** What is wrong with one part of a page; the rest stays. */
-export const trouble = (question) => !question?.error ? ""
-  : warning(question.error.message, html`<button class="quiet" @click=${() => question.ask(true)}>try again</button>`);
+/** A poller's error with a retry button, shown inline so that the rest of the page stays usable. */
+export const loadError = (dialog) => !dialog?.error ? ""
+  : warning(dialog.error.message, html`<button class="quiet" @click=${() => dialog.refresh(true)}>try again</button>`);
 
 export const facts = (pairs) => html`<dl>${pairs.map(([name, value]) => html`<dt>${name}</dt><dd>${value}</dd>`)}</dl>`;
 
-export const table = (heads, rows, kind = "") => html`<table class=${kind}>
-  <thead><tr>${heads.map((head) => html`<th>${head}</th>`)}</tr></thead>
+export const table = (headers, rows, kind = "") => html`<table class=${kind}>
+  <thead><tr>${headers.map((header) => html`<th>${header}</th>`)}</tr></thead>
   <tbody>${rows.map((row) => html`<tr>${row.map((cell) => html`<td>${cell}</td>`)}</tr>`)}</tbody></table>`;
 
-/** A table whose first column names the row. On a phone, each row is a block that repeats the headings. */
-export const figureTable = (heads, rows, kind = "") => html`<table class="figures ${kind}">
-  <thead><tr>${heads.map((head) => html`<th>${head}</th>`)}</tr></thead>
+/** A table whose first column is the row label. On phones, each row becomes a block that repeats the headers. */
+export const figureTable = (headers, rows, kind = "") => html`<table class="figures ${kind}">
+  <thead><tr>${headers.map((header) => html`<th>${header}</th>`)}</tr></thead>
   <tbody>${rows.map(([name, ...values]) => html`<tr><td class="name">${name}</td>
-    ${values.map((value, place) => html`<td data-head=${heads[place + 1]}>${value}</td>`)}</tr>`)}</tbody></table>`;
+    ${values.map((value, position) => html`<td data-head=${headers[position + 1]}>${value}</td>`)}</tr>`)}</tbody></table>`;
 
-// -- Pictures ---------------------------------------------------------------------------------------------------------
+// -- Charts -----------------------------------------------------------------------------------------------------------
 
-/** Values over the last minutes, with the ends of both axes. The newest value is the last. */
-export function curve(values, step_s, tone) {
-  const most = Math.max(...values, 1);
-  const unit = 10 ** Math.floor(Math.log10(most));
-  const top = Math.ceil(most / unit) * unit;
-  const line = values.map((value, place) => `${(100 * place) / (values.length - 1)} ${24 - (24 * value) / top}`).join("L");
-  return html`<div class="curve"><small class="y"><span>${number(top)}</span><span>0</span></small>
+/** An area chart of the last few minutes, oldest value first. Only the ends of the axes are labeled. */
+export function historyChart(values, step_s, tone) {
+  const peak = Math.max(...values, 1);
+  const unit = 10 ** Math.floor(Math.log10(peak));
+  const axisMax = Math.ceil(peak / unit) * unit;
+  const line = values.map((value, position) => `${(100 * position) / (values.length - 1)} ${24 - (24 * value) / axisMax}`).join("L");
+  return html`<div class="curve"><small class="y"><span>${number(axisMax)}</span><span>0</span></small>
     <svg class=${tone} viewBox="0 0 100 24" preserveAspectRatio="none" role="img" aria-label="now ${number(values.at(-1))}">
       <path class="area" d="M0 24L${line}L100 24z" /><path d="M${line}" /></svg>
-    <small class="x"><span>${span(step_s * (values.length - 1), 1)} ago</span><span>now</span></small></div>`;
+    <small class="x"><span>${duration(step_s * (values.length - 1), 1)} ago</span><span>now</span></small></div>`;
 }
 
-/** How much of something is taken. */
-export const bar = (part, whole, label) => html`<svg class="bar" viewBox="0 0 100 6" preserveAspectRatio="none"
-  role="img" aria-label="${label}: ${percent(part, whole)} %"><rect width="100" height="6" />
-  <rect class="taken" width=${Math.min(100, percent(part, whole))} height="6" /></svg>`;
+/** A progress or utilization bar. */
+export const bar = (part, total, label) => html`<svg class="bar" viewBox="0 0 100 6" preserveAspectRatio="none"
+  role="img" aria-label="${label}: ${percent(part, total)} %"><rect width="100" height="6" />
+  <rect class="taken" width=${Math.min(100, percent(part, total))} height="6" /></svg>`;
 
 const RESOURCE_NAMES = new Map([["cpus", "CPU"], ["memory", "memory"], ["gpus", "GPU"]]);
 
-/** Bars for the measured load of a machine. `used` has parts from 0 to 1. */
-export const load = (used) => html`<div class="load">${[...RESOURCE_NAMES].filter(([key]) => key in used).map(([key, name]) =>
+/** Bars for a machine's measured load. `used` holds fractions from 0 to 1. */
+export const loadBars = (used) => html`<div class="load">${[...RESOURCE_NAMES].filter(([key]) => key in used).map(([key, name]) =>
   html`<small>${name}${key === "gpus" ? " load" : ""}</small>${bar(used[key], 1, `${name} in use`)}<small>${percent(used[key], 1)} %</small>`)}</div>`;
 
-/** Bars for what tasks have reserved and for what is really used. Both have [part, whole] under these names. */
-export function amounts(names, reserved, used) {
-  const cell = (name, word, [part, whole] = [0, 0]) => !whole ? html`<span></span>`
-    : html`<span class="amount" title="${amount(name, part)} of ${amount(name, whole)} ${word}">
-      ${bar(part, whole, `${name} ${word}`)}<span>${percent(part, whole)} %</span></span>`;
-  return html`<div class="use"><span></span><small title="What tasks have asked for">Reserved</small>
-    <small title="Measured, with programs outside taskd">Used</small>${names.map((name) => html`<span>${RESOURCE_NAMES.get(name) ?? name}</span>
+/** Bars for reserved and measured usage. Both map each resource name to [amount, total]. */
+export function usageBars(names, reserved, used) {
+  const cell = (name, label, [part, total] = [0, 0]) => !total ? html`<span></span>`
+    : html`<span class="amount" title="${amount(name, part)} of ${amount(name, total)} ${label}">
+      ${bar(part, total, `${name} ${label}`)}<span>${percent(part, total)} %</span></span>`;
+  return html`<div class="use"><span></span><small title="Requested by tasks">Reserved</small>
+    <small title="Measured, including processes outside taskd">Used</small>${names.map((name) => html`<span>${RESOURCE_NAMES.get(name) ?? name}</span>
       ${cell(name, "reserved", reserved[name])}${cell(name, "used", used[name])}`)}</div>`;
 }
 
-/** A line about the GPUs with these names, which other programs hold. */
-export const outside = (gpus) =>
+/** A note that these GPUs are in use outside taskd. */
+export const externalGpuNote = (gpus) =>
   gpus.length ? html`<p><small class="warn">GPU ${gpus.join(", ")}: in use outside taskd</small></p>` : "";
 
-// -- Changes ----------------------------------------------------------------------------------------------------------
+// -- Actions and dialogs ----------------------------------------------------------------------------------------------
 
-let question = null;
+let dialog = null;
 let notice = "";
 
-/** Show a short message, or that of an error, for some seconds. */
-export function notify(said) {
-  const text = said.message ?? said;
+/** Show a message or an Error as a toast for a few seconds. */
+export function notify(message) {
+  const text = message.message ?? message;
   changed((notice = text));
   setTimeout(() => notice === text && changed((notice = "")), 6000);
 }
 
-/** Change something after the user has agreed. `act` gets the text of the field, and returns what to say at the end. */
-export async function change(asked, act) {
-  const text = await new Promise((done) => changed((question = { ...asked, done })));
+/** Run `act` after the user confirms. It receives the input field's text and returns the message to show. */
+export async function confirmAction(options, act) {
+  const text = await new Promise((resolve) => changed((dialog = { ...options, resolve })));
   if (text === null) return false;
-  const said = await act(text).catch((error) => error);
-  notify(said);
-  return !said.message;
+  const outcome = await act(text).catch((error) => error);
+  notify(outcome);
+  return !outcome.message;
 }
 
-/** Whether the caller may change a task of this user. */
-export const mayChange = (owner) => live.me?.may_change && (live.me.is_admin || owner === live.me.user);
+/** Whether the current user may modify this owner's tasks. */
+export const canModify = (owner) => live.me?.may_change && (live.me.is_admin || owner === live.me.user);
 
 const RETRY_TEXT =
   "Each runs again as a new task, with the files that were sent before. To send changed files, use taskd retry. " +
   "Failed prerequisites, and dependents that the failure cancelled, run again too.";
 const SKIPPED_SHOWN_MAX = 200;
 
-/** List the dependents that a retry has left out, until the user closes the dialog. */
+/** Show a dialog that lists the dependents that a retry skipped. */
 function showSkipped(skipped) {
   const item = ({ id, name, text }) =>
-    html`<li><a href="#/task/${id}" @click=${() => answer(null)}>${name || shortId(id)}</a>: ${text}</li>`;
+    html`<li><a href="#/task/${id}" @click=${() => closeDialog(null)}>${name || shortId(id)}</a>: ${text}</li>`;
   const more = skipped.length - SKIPPED_SHOWN_MAX;
   const list = html`<ul>${skipped.slice(0, SKIPPED_SHOWN_MAX).map(item)}
     ${more > 0 ? html`<li>and ${number(more)} more</li>` : ""}</ul>`;
-  changed((question = { title: `${many(skipped.length, "dependent")} not retried`, list, done() {} }));
+  changed((dialog = { title: `${plural(skipped.length, "dependent")} not retried`, list, resolve() {} }));
 }
 
 /** Retry or cancel the selected tasks. `count` is a number, or text such as "more than 1,000". */
-export function changeTasks(word, selection, count) {
-  const tasks = many(count, "task");
-  const title = `${word === "retry" ? "Retry" : "Cancel"} ${tasks}?`;
-  const text = word === "retry" ? RETRY_TEXT : "Running tasks are stopped.";
-  return change({ title, text, action: `${word} ${tasks}` }, async () => {
-    let done = 0;
+export function changeTasks(action, selection, count) {
+  const tasks = plural(count, "task");
+  const title = `${action === "retry" ? "Retry" : "Cancel"} ${tasks}?`;
+  const text = action === "retry" ? RETRY_TEXT : "Running tasks are stopped.";
+  return confirmAction({ title, text, action: `${action} ${tasks}` }, async () => {
+    let total = 0;
     let ongoing = 0;
     const skipped = new Map();
     for (let cursor = ""; cursor !== null; ) {
-      const answer = await ask("POST", `/v1/tasks/${word}`, { ...selection, cursor });
-      [done, cursor] = [done + answer.ids.length, answer.cursor ?? null];
-      ongoing += answer.ongoing?.length ?? 0;
-      for (const dependent of answer.not_retried ?? []) skipped.set(dependent.id, dependent);
-      for (const old of answer.retry_of ?? []) skipped.delete(old); // An earlier page may have skipped it.
+      const response = await request("POST", `/v1/tasks/${action}`, { ...selection, cursor });
+      [total, cursor] = [total + response.ids.length, response.cursor ?? null];
+      ongoing += response.ongoing?.length ?? 0;
+      for (const dependent of response.not_retried ?? []) skipped.set(dependent.id, dependent);
+      for (const retriedId of response.retry_of ?? []) skipped.delete(retriedId); // An earlier page may have skipped it.
     }
     if (skipped.size) showSkipped([...skipped.values()]);
-    // The entries of one array are retried as one array, and a retry adds tasks, so `done` can differ from `count`.
-    if (word === "cancel") return `${many(done, "task")} cancelled`;
-    if (ongoing && !done) return `${many(ongoing, "task")} already being retried`;
-    return done === count || !done ? `${many(done, "task")} submitted again` : `Submitted again as ${many(done, "new task")}`;
+    // A retry merges array tasks into one array and can add tasks, so `total` can differ from `count`.
+    if (action === "cancel") return `${plural(total, "task")} cancelled`;
+    if (ongoing && !total) return `${plural(ongoing, "task")} already being retried`;
+    return total === count || !total ? `${plural(total, "task")} resubmitted` : `Resubmitted as ${plural(total, "new task")}`;
   });
 }
 
-function answer(value) {
-  question?.done(value);
-  changed((question = null));
+function closeDialog(value) {
+  dialog?.resolve(value);
+  changed((dialog = null));
 }
 
-const agreed = () => answer(document.getElementById("field")?.value ?? "");
+const confirmDialog = () => closeDialog(document.getElementById("field")?.value ?? "");
 
-/** The open question and the notice, on top of every page. */
-export const overlay = () => html`${question && html`<dialog aria-labelledby="question" @close=${() => answer(null)}
+/** The dialog and the toast, rendered above every page. */
+export const overlay = () => html`${dialog && html`<dialog aria-labelledby="dialog-title" @close=${() => closeDialog(null)}
     ${ref((element) => element && queueMicrotask(() => element.isConnected && !element.open && element.showModal()))}>
-    <h2 id="question">${question.title}</h2>${question.list ?? html`<p>${question.text}</p>`}
-    ${question.field && html`<label>${question.field}
-      <input id="field" maxlength="1000" @keydown=${(event) => event.key === "Enter" && agreed()}></label>`}
-    <div><button @click=${() => answer(null)}>${question.action ? "leave it" : "close"}</button>
-      ${question.action && html`<button class="primary" @click=${agreed}>${question.action}</button>`}</div></dialog>`}
+    <h2 id="dialog-title">${dialog.title}</h2>${dialog.list ?? html`<p>${dialog.text}</p>`}
+    ${dialog.field && html`<label>${dialog.field}
+      <input id="field" maxlength="1000" @keydown=${(event) => event.key === "Enter" && confirmDialog()}></label>`}
+    <div><button @click=${() => closeDialog(null)}>${dialog.action ? "go back" : "close"}</button>
+      ${dialog.action && html`<button class="primary" @click=${confirmDialog}>${dialog.action}</button>`}</div></dialog>`}
   <p class="notice" role="status" ?hidden=${!notice}>${notice}</p>`;

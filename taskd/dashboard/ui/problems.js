@@ -1,9 +1,9 @@
-// The list of problems, at the top of every page. Machines with the same problem share one line.
+// The problem list at the top of every page. Machines with the same problem share a line.
 
 import { html } from "./lib/lit.js";
-import { icon, many, naturally, short, span } from "./parts.js";
+import { icon, plural, naturalOrder, truncate, duration } from "./parts.js";
 
-const SHOWN = 5; // The others are folded.
+const SHOWN = 5; // The rest are collapsed.
 const NAMED = 4;
 const AGE_S_MIN = 60;
 
@@ -12,7 +12,7 @@ export function problems({ problems: all, at }) {
   const items = grouped(all).map((group) => item(group, at));
   const more = items.slice(SHOWN);
   return html`<section class="problems" role="alert" aria-label="Problems"><ul>${items.slice(0, SHOWN)}</ul>
-    ${more.length ? html`<details><summary>${many(more.length, "other problem")}</summary><ul>${more}</ul></details>` : ""}
+    ${more.length ? html`<details><summary>${plural(more.length, "other problem")}</summary><ul>${more}</ul></details>` : ""}
   </section>`;
 }
 
@@ -27,11 +27,11 @@ function grouped(all) {
 
 function item(group, now) {
   const { text, detail, advice } = group[0];
-  const names = [...new Set(group.map(({ node }) => short(node, 24)).filter(Boolean))].sort(naturally);
+  const names = [...new Set(group.map(({ node }) => truncate(node, 24)).filter(Boolean))].sort(naturalOrder);
   const others = names.length > NAMED ? ` and ${names.length - NAMED} more` : "";
   const age = now - Math.min(...group.map(({ since }) => since));
   return html`<li><span class="warn">${icon("degraded")}
       ${names.length ? html`<b>${names.slice(0, NAMED).join(", ")}${others}:</b>` : ""}
       ${detail ? `${text}: ${detail}` : text}</span>
-    <small>${age >= AGE_S_MIN ? `for ${span(age, 1)} · ` : ""}${advice}</small></li>`;
+    <small>${age >= AGE_S_MIN ? `for ${duration(age, 1)} · ` : ""}${advice}</small></li>`;
 }

@@ -1,42 +1,42 @@
-// Sweeps in lists.
+// Helpers for showing sweeps in lists.
 
 import { html, svg } from "./lib/lit.js";
-import { ask, changed } from "./api.js";
-import { FINAL, number, span } from "./parts.js";
+import { request, changed } from "./api.js";
+import { FINAL, number, duration } from "./parts.js";
 
-const PROBE_NAMES = ["taskd doctor", "taskd node add"];
-const RUNNING_MS = 2000;
-const ENDED_MS = 60_000;
-const KEPT_MAX = 500;
-const answers = new Map(); // by path
+const TEST_TASK_NAMES = ["taskd doctor", "taskd node add"];
+const RUNNING_TTL_MS = 2000;
+const FINISHED_TTL_MS = 60_000;
+const CACHE_SIZE_MAX = 500;
+const cache = new Map(); // by path
 
 export const isSweep = ({ id }) => id[14] === "8" && id[15] < "8";
 
-/** Whether this is the id of an entry of the sweep. The two ids differ in one bit, and in their last six digits. */
-export const isEntryOf = (id, sweep) => isSweep(sweep) && Boolean(id?.startsWith(sweep.id.slice(0, 15))) && id.slice(16, -6) === sweep.id.slice(16, -6);
+/** Whether `id` belongs to a task of the sweep. The two IDs differ in one bit and in their last six digits. */
+export const isArrayTaskOf = (id, sweep) => isSweep(sweep) && Boolean(id?.startsWith(sweep.id.slice(0, 15))) && id.slice(16, -6) === sweep.id.slice(16, -6);
 
-/** Whether a list shows this task: it is not an ended test task of taskd. */
+/** Whether lists show this task. taskd's own finished test tasks are hidden unless the filter has a name. */
 export function isListed(task, filter = {}) {
-  return !(PROBE_NAMES.includes(task.name) && FINAL.includes(task.state)) || Boolean(filter.name);
+  return !(TEST_TASK_NAMES.includes(task.name) && FINAL.includes(task.state)) || Boolean(filter.name);
 }
 
-/** The last answer for this path, or nothing. It is asked for again when `version` changes, or when it is old. */
-function remembered(path, version, isFinal) {
-  const known = answers.get(path) ?? { at: 0 };
-  const isOld = known.version !== version || Date.now() - known.at > (isFinal(known.value) ? ENDED_MS : RUNNING_MS);
-  if (isOld && !known.isAsked) {
-    if (answers.size > KEPT_MAX) answers.clear();
-    answers.set(path, Object.assign(known, { version, isAsked: true }));
-    ask("GET", path).then((value) => changed((known.value = value)), () => {})
-      .finally(() => Object.assign(known, { at: Date.now(), isAsked: false }));
+/** The cached response for `path`, if any. Refetches in the background when `version` changes or the TTL expires. */
+function cachedGet(path, version, isFinal) {
+  const cached = cache.get(path) ?? { at: 0 };
+  const isStale = cached.version !== version || Date.now() - cached.at > (isFinal(cached.value) ? FINISHED_TTL_MS : RUNNING_TTL_MS);
+  if (isStale && !cached.isLoading) {
+    if (cache.size > CACHE_SIZE_MAX) cache.clear();
+    cache.set(path, Object.assign(cached, { version, isLoading: true }));
+    request("GET", path).then((value) => changed((cached.value = value)), () => {})
+      .finally(() => Object.assign(cached, { at: Date.now(), isLoading: false }));
   }
-  return known.value;
+  return cached.value;
 }
 
-/** A sweep of a list, with its count and its time left. */
-export const inDetail = (task) => remembered(`/v1/tasks/${task.id}`, task.changed, (it) => FINAL.includes(it?.state)) ?? task;
+/** A sweep from a list, with its task counts and estimated time left once they have loaded. */
+export const withDetails = (task) => cachedGet(`/v1/tasks/${task.id}`, task.changed, (it) => FINAL.includes(it?.state)) ?? task;
 
-/** A bar with a part for each way to end. Running tasks do not fill it, because that would look like progress. */
+/** A bar with one segment per outcome. Running tasks are left out, because they would look like progress. */
 export function stateBar(count) {
   let start = 0;
   const parts = ["succeeded", "failed", "cancelled"].map((kind) => {
@@ -55,5 +55,5 @@ export function countText({ count }) {
 }
 
 /** "about 5 min left". */
-export const leftText = (left_s) =>
-  `about ${span(left_s < 60 ? left_s : 60 * Math.round(left_s / 60), left_s < 3600 ? 1 : 2)} left`;
+export const timeLeftText = (left_s) =>
+  `about ${duration(left_s < 60 ? left_s : 60 * Math.round(left_s / 60), left_s < 3600 ? 1 : 2)} left`;

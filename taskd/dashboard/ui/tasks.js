@@ -1,26 +1,26 @@
-// Tasks: a page of the list, newest first. The filter has the words of the API, and is part of the address.
+// The Tasks page: one page of the list, newest first. The filter uses the API's parameters and is kept in the URL.
 
 import { html, live as bound, repeat } from "./lib/lit.js";
-import { ask, changed, live, Question } from "./api.js";
+import { request, changed, live, Poller } from "./api.js";
 import {
-  FAILED, FINAL, PENDING, UNFINISHED, bar, changeTasks, doneOf, listOf, mayChange, notify, number, ranFor, short,
-  shortId, stateOf, titleOf, trouble, when,
+  FAILED, FINAL, PENDING, UNFINISHED, bar, canModify, changeTasks, finishedCount, loadError, notify, number,
+  relativeTime, runTime, shortId, stateBadge, taskListUrl, titleOf, truncate,
 } from "./parts.js";
 import { countText, isListed, stateBar } from "./sweeps.js";
 
 const ROWS = 100;
-const COUNTED = 1000; // The API lists so many at once.
+const PAGE_SIZE_MAX = 1000; // the API's limit per request
 const FILTER_VALUES_MAX = 20; // A service with more types is shown on the Services page instead.
-const HEADS = ["state", "task", "owner", "machine", "when", "took", "note"];
-const QUICK = [["all", {}], ["running", { state: "running" }], ["waiting", { state: PENDING.join() }],
+const HEADERS = ["state", "task", "owner", "machine", "when", "took", "note"];
+const QUICK_FILTERS = [["all", {}], ["running", { state: "running" }], ["waiting", { state: PENDING.join() }],
   ["failed", { state: FAILED.join() }], ["mine", { owner: "me" }]];
-const KEYS = ["state", "queue", "type", "owner", "name", "label", "in", "ended_within"];
-const STATE_WORDS = [...FINAL, ...UNFINISHED, "finished", "unfinished"];
+const FILTER_KEYS = ["state", "queue", "type", "owner", "name", "label", "in", "ended_within"];
+const STATE_KEYWORDS = [...FINAL, ...UNFINISHED, "finished", "unfinished"];
 
 let filter = {};
-let question = null;
-let rows = []; // what is shown
-let added = 0; // tasks that wait until the reader wants them
+let poller = null;
+let rows = []; // the visible tasks
+let newCount = 0; // new tasks held back until the user asks for them
 const selected = new Map();
 
 export const page = {
@@ -32,119 +32,119 @@ export const page = {
     return ["list", ...pairs.flat()];
   },
   open(_, query) {
-    filter = Object.fromEntries([...query].filter(([key, text]) => KEYS.includes(key) && text));
+    filter = Object.fromEntries([...query].filter(([key, text]) => FILTER_KEYS.includes(key) && text));
     rows = [];
     selected.clear();
-    const asked = { ...filter, cursor: query.get("cursor") ?? "", limit: ROWS, search_time: 0.5 };
-    question = new Question(`/v1/tasks?${new URLSearchParams(asked)}`, take);
-    question.ask();
+    const params = { ...filter, cursor: query.get("cursor") ?? "", limit: ROWS, search_time: 0.5 };
+    poller = new Poller(`/v1/tasks?${new URLSearchParams(params)}`, onResponse);
+    poller.refresh();
   },
   close() {
-    question.isClosed = true;
+    poller.isClosed = true;
     filter = {};
   },
   tick() {
-    question.extra = `&tick=${live.digest.at}`; // All pages with this filter share the answer.
-    question.ask();
+    poller.extra = `&tick=${live.summary.at}`; // All browsers with this filter share a cached response.
+    poller.refresh();
   },
   view,
 };
 
-/** Where a search leads: to a list for words such as failed or owner=ana, for a type or for a service, else to a task,
- * by its id or name. `services` is the response of GET /v1/services. */
-export function addressOf(text, services) {
+/** The URL for a search: a filtered list for a state, a type, a service or terms such as owner=ana, or else a task by
+ * ID or name. `services` is the response of GET /v1/services. */
+export function searchUrl(text, services) {
   const query = { ...filter };
-  for (const word of text.trim().split(/\s+(?=\w+=)/)) {
-    const [, key, value] = word.match(/^(\w+)=(.*)$/) ?? [];
-    const types = typesNamed(word, services);
-    if (KEYS.includes(key)) query[key] = value;
-    else if (STATE_WORDS.includes(word)) query.state = word;
-    else if (types.length > FILTER_VALUES_MAX) return `#/services?${new URLSearchParams({ filter: word })}`;
+  for (const term of text.trim().split(/\s+(?=\w+=)/)) {
+    const [, key, value] = term.match(/^(\w+)=(.*)$/) ?? [];
+    const types = typesNamed(term, services);
+    if (FILTER_KEYS.includes(key)) query[key] = value;
+    else if (STATE_KEYWORDS.includes(term)) query.state = term;
+    else if (types.length > FILTER_VALUES_MAX) return `#/services?${new URLSearchParams({ filter: term })}`;
     else if (types.length) query.type = types.join();
-    else if (/^(last|[0-9a-f-]{4,36}(\.\d+)?)$/i.test(word)) return `#/task/${word}`;
-    else query.name = word;
+    else if (/^(last|[0-9a-f-]{4,36}(\.\d+)?)$/i.test(term)) return `#/task/${term}`;
+    else query.name = term;
   }
-  return listOf(query);
+  return taskListUrl(query);
 }
 
 /** The type with this name, or else the types of the service with this name. */
-function typesNamed(word, { types, instances }) {
-  if (types.some(({ type }) => type === word)) return [word];
-  return [...new Set(instances.filter(({ name }) => name === word).flatMap((instance) => instance.types))];
+function typesNamed(term, { types, instances }) {
+  if (types.some(({ type }) => type === term)) return [term];
+  return [...new Set(instances.filter(({ name }) => name === term).flatMap((instance) => instance.types))];
 }
 
-/** Take in the newest answer. No row moves while somebody reads it: new tasks wait. */
-function take(answer) {
-  const tasks = (answer.tasks = answer.tasks.filter((task) => isListed(task, filter)));
-  const isRead = selected.size || scrollY > 40 || document.querySelector("tbody:hover, tbody:focus-within");
-  const known = new Set(rows.map((task) => task.id));
+/** Apply a response. While the user is interacting with the list, rows stay in place and new tasks are held back. */
+function onResponse(response) {
+  const tasks = (response.tasks = response.tasks.filter((task) => isListed(task, filter)));
+  const isInteracting = selected.size || scrollY > 40 || document.querySelector("tbody:hover, tbody:focus-within");
+  const shownIds = new Set(rows.map((task) => task.id));
   const newest = new Map(tasks.map((task) => [task.id, task]));
-  rows = rows.length && isRead ? rows.map((task) => newest.get(task.id) ?? { ...task, isOld: true }) : tasks;
-  added = rows === tasks ? 0 : tasks.filter((task) => !known.has(task.id)).length;
+  rows = rows.length && isInteracting ? rows.map((task) => newest.get(task.id) ?? { ...task, isStale: true }) : tasks;
+  newCount = rows === tasks ? 0 : tasks.filter((task) => !shownIds.has(task.id)).length;
 }
 
 function showNew() {
-  [rows, added] = [question.value.tasks, 0];
+  [rows, newCount] = [poller.value.tasks, 0];
   scrollTo(0, 0);
   changed();
 }
 
 function view() {
-  const { cursor } = question.value ?? {};
+  const { cursor } = poller.value ?? {};
   const pairs = Object.entries(filter);
-  const none = cursor ? "Nothing found yet." : pairs.length ? "No task matches." : "No tasks yet: taskd run hostname";
+  const emptyText = cursor ? "Nothing found yet." : pairs.length ? "No task matches." : "No tasks yet: taskd run hostname";
   return html`<h1 class="hidden">Tasks</h1><div class="tools">
-      <nav aria-label="Filters">${QUICK.map(([name, query]) => html`<a href=${listOf(query)}
-        aria-current=${String(listOf(query) === listOf(filter))}>${name}</a>`)}</nav>
+      <nav aria-label="Filters">${QUICK_FILTERS.map(([name, query]) => html`<a href=${taskListUrl(query)}
+        aria-current=${String(taskListUrl(query) === taskListUrl(filter))}>${name}</a>`)}</nav>
       ${pairs.map(([key, value]) => html`<a class="button" title="Remove this filter"
-        href=${listOf({ ...filter, [key]: "" })}>${short(`${key}=${value}`, 40)} ×</a>`)}
-      ${added ? html`<button class="primary" @click=${showNew}>${added} new ↑</button>` : ""}</div>
-    ${trouble(question)}
-    ${!rows.length ? question.value && html`<p class="empty">${none}</p>` : html`<table class="tasks">
-      <thead><tr><td></td>${HEADS.map((head) => html`<th>${head}</th>`)}</tr></thead>
+        href=${taskListUrl({ ...filter, [key]: "" })}>${truncate(`${key}=${value}`, 40)} ×</a>`)}
+      ${newCount ? html`<button class="primary" @click=${showNew}>${newCount} new ↑</button>` : ""}</div>
+    ${loadError(poller)}
+    ${!rows.length ? poller.value && html`<p class="empty">${emptyText}</p>` : html`<table class="tasks">
+      <thead><tr><td></td>${HEADERS.map((head) => html`<th>${head}</th>`)}</tr></thead>
       <tbody>${repeat(rows, (task) => task.id, row)}</tbody></table>`}
-    ${cursor ? html`<p><a href=${listOf({ ...filter, cursor })}>older tasks ↓</a></p>` : ""}
+    ${cursor ? html`<p><a href=${taskListUrl({ ...filter, cursor })}>older tasks ↓</a></p>` : ""}
     ${selected.size ? selection() : ""}`;
 }
 
 function row(task) {
-  const { id, state, queue, owner, started, submitted, isOld } = task;
+  const { id, state, queue, owner, started, submitted, isStale } = task;
   const select = (event) => changed(event.target.checked ? selected.set(id, task) : selected.delete(id));
-  return html`<tr class=${isOld ? "old" : ""} title=${isOld ? "No longer on this page of the list" : ""}>
-    <td>${mayChange(owner) ? html`<input type="checkbox" aria-label="select" .checked=${bound(selected.has(id))}
-      @change=${select}>` : ""}</td><td>${stateOf(state)}</td>
-    <td class="name"><a href="#/task/${id}">${short(titleOf(task), 64)}</a>
-      ${queue && queue !== "default" ? html`<small>${short(queue, 24)}</small>` : ""}</td>
-    <td>${short(owner, 20)}</td><td>${short(task.worker_name ?? "", 24)}</td>
-    <td>${when(started ?? submitted)}</td>
-    <td class="took">${ranFor(task)}</td><td class="why">${note(task)}</td></tr>`;
+  return html`<tr class=${isStale ? "stale" : ""} title=${isStale ? "No longer on this page of the list" : ""}>
+    <td>${canModify(owner) ? html`<input type="checkbox" aria-label="select" .checked=${bound(selected.has(id))}
+      @change=${select}>` : ""}</td><td>${stateBadge(state)}</td>
+    <td class="name"><a href="#/task/${id}">${truncate(titleOf(task), 64)}</a>
+      ${queue && queue !== "default" ? html`<small>${truncate(queue, 24)}</small>` : ""}</td>
+    <td>${truncate(owner, 20)}</td><td>${truncate(task.worker_name ?? "", 24)}</td>
+    <td>${relativeTime(started ?? submitted)}</td>
+    <td class="took">${runTime(task)}</td><td class="note">${note(task)}</td></tr>`;
 }
 
-/** How far a task is, or why it ended like this. */
+/** A task's progress, or the reason for its state. */
 function note(task) {
   const { id, state, count, progress, retried_as: retry, exit_code: exit, reason } = task;
   if (count) return html`${stateBar(count)} ${countText(task)}`;
   if (retry) return html`retried as <a href="#/task/${retry}">${shortId(retry)}</a>`;
-  const copy = task.snapshotted && state === "running" ? html`checkpoint ${when(task.snapshotted)}` : "";
+  const checkpoint = task.snapshotted && state === "running" ? html`checkpoint ${relativeTime(task.snapshotted)}` : "";
   if (progress?.text || progress?.fraction != null)
-    return html`${bar(progress.fraction ?? 0, 1, "done")} ${short(progress.text, 60)} ${copy}`;
-  if (copy) return copy;
+    return html`${bar(progress.fraction ?? 0, 1, "done")} ${truncate(progress.text, 60)} ${checkpoint}`;
+  if (checkpoint) return checkpoint;
   if (state === "queued") return html`<a href="#/task/${id}?tab=why">why?</a>`;
-  return html`${exit ? `exit ${exit}${reason && ": "}` : ""}${short(reason, 120)}`;
+  return html`${exit ? `exit ${exit}${reason && ": "}` : ""}${truncate(reason, 120)}`;
 }
 
 // -- Selected tasks ---------------------------------------------------------------------------------------------------
 
 function selection() {
-  const button = (word, states) => {
+  const button = (action, states) => {
     const tasks = [...selected.values()].filter((task) => states.includes(task.state));
     const ids = tasks.map((task) => task.id);
-    // Of an array: its entries that have not ended, or have not succeeded.
-    const sizeOf = ({ count }) => (count ? count.total - (word === "cancel" ? doneOf(count) : count.succeeded) : 1);
+    // For an array, count its unfinished (cancel) or unsuccessful (retry) tasks.
+    const sizeOf = ({ count }) => (count ? count.total - (action === "cancel" ? finishedCount(count) : count.succeeded) : 1);
     const size = tasks.reduce((sum, task) => sum + sizeOf(task), 0);
-    return size && html`<button @click=${() => act(word, { ids }, size)}>${word} ${number(size)}</button>`;
+    return size && html`<button @click=${() => act(action, { ids }, size)}>${action} ${number(size)}</button>`;
   };
-  const all = (word) => statesFor(word) && html`<button @click=${() => actOnAll(word)}>${word} all</button>`;
+  const all = (action) => statesFor(action) && html`<button @click=${() => actOnAll(action)}>${action} all</button>`;
   return html`<div class="selection" role="region" aria-label="Selected tasks">${selected.size} selected
     ${button("retry", FINAL) || ""} ${button("cancel", UNFINISHED) || ""}
     ${Object.keys(filter).length ? html`or all ${ownerToChange() === "me" ? "of yours " : ""}that match:
@@ -152,31 +152,31 @@ function selection() {
     <button class="quiet" @click=${() => changed(selected.clear())}>clear</button></div>`;
 }
 
-async function act(word, tasks, count) {
-  if (await changeTasks(word, tasks, count)) selected.clear();
-  question.extra = ""; // A shared answer may be older than this change.
-  question.ask();
+async function act(action, tasks, count) {
+  if (await changeTasks(action, tasks, count)) selected.clear();
+  poller.extra = ""; // A cached response may predate this change.
+  poller.refresh();
 }
 
-/** The states of the filter in which tasks can be retried or cancelled. */
-function statesFor(word) {
-  if (word === "cancel" && filter.ended_within) return ""; // The API rejects this combination.
-  const [possible, usual] = word === "retry" ? [FINAL, FAILED] : [UNFINISHED, UNFINISHED];
+/** The filter's states to which the action (retry or cancel) applies, comma-separated. */
+function statesFor(action) {
+  if (action === "cancel" && filter.ended_within) return ""; // The API rejects this combination.
+  const [eligible, defaults] = action === "retry" ? [FINAL, FAILED] : [UNFINISHED, UNFINISHED];
   const groups = { finished: FINAL, unfinished: UNFINISHED };
-  const wanted = filter.state?.split(",").flatMap((state) => groups[state] ?? state) ?? usual;
-  return wanted.filter((state) => possible.includes(state)).join();
+  const requested = filter.state?.split(",").flatMap((state) => groups[state] ?? state) ?? defaults;
+  return requested.filter((state) => eligible.includes(state)).join();
 }
 
 const ownerToChange = () => (live.me.is_admin && filter.owner) || "me";
 
-async function actOnAll(word) {
-  const wanted = { ...filter, state: statesFor(word), owner: ownerToChange() };
-  const path = `/v1/tasks?${new URLSearchParams({ ...wanted, limit: COUNTED })}`;
-  const found = await ask("GET", path).catch((error) => error);
-  if (!found.tasks?.length) return notify(found.message ?? "There are none");
-  const { in: array, ended_within, ...others } = wanted;
+async function actOnAll(action) {
+  const criteria = { ...filter, state: statesFor(action), owner: ownerToChange() };
+  const path = `/v1/tasks?${new URLSearchParams({ ...criteria, limit: PAGE_SIZE_MAX })}`;
+  const found = await request("GET", path).catch((error) => error);
+  if (!found.tasks?.length) return notify(found.message ?? "No matching tasks");
+  const { in: array, ended_within, ...others } = criteria;
   const lists = Object.entries(others).map(([key, text]) => [`${key}s`, text.split(",")]);
   const tasks = { in: array, ended_within, ...Object.fromEntries(lists) };
-  if (wanted.label) tasks.labels = Object.fromEntries(tasks.labels.map((label) => label.split(/=(.*)/s, 2)));
-  await act(word, tasks, found.cursor ? `more than ${number(COUNTED)}` : found.tasks.length);
+  if (criteria.label) tasks.labels = Object.fromEntries(tasks.labels.map((label) => label.split(/=(.*)/s, 2)));
+  await act(action, tasks, found.cursor ? `more than ${number(PAGE_SIZE_MAX)}` : found.tasks.length);
 }

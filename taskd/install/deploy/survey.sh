@@ -1,5 +1,5 @@
-# Prints facts about this machine for survey.py, and changes nothing. It needs only a POSIX shell and its usual tools.
-# The caller sets $python, such as python3.11, and $caller, the name of its own machine.
+# Prints facts about this machine for survey.py, and changes nothing. It needs only a POSIX shell and standard tools.
+# The caller sets $python, such as python3.11, and $caller, its own hostname.
 
 fact() { printf 'taskd-fact %s=%s\n' "$1" "$2"; }
 free_kib() {
@@ -13,7 +13,7 @@ short=${host%%.*}
 fact time_s "$(date +%s)"
 fact host "$host"
 fact system "$(uname -s)"
-# A kernel with 64 bits can run a system with 32, as on many a Raspberry Pi.
+# A 64-bit kernel can run a 32-bit userland, as is common on the Raspberry Pi.
 fact architecture "$(uname -m)$([ "$(getconf LONG_BIT 2>/dev/null)" = 32 ] && uname -m | grep -q 64 && echo /32)"
 fact glibc "$(getconf GNU_LIBC_VERSION 2>/dev/null | cut -d' ' -f2)"
 [ -d /run/systemd/system ] && fact systemd "$(systemctl --version | sed -n '1s/^systemd \([0-9]*\).*/\1/p')"
@@ -42,7 +42,7 @@ fact user_directory "$directory"
 fact user_free_kib "$(free_kib "$directory")"
 fact system_free_kib "$(free_kib /usr/local/lib/taskd)"
 
-# Describes the service with these units, if it has any roles: scope, links of the roles, template, settings.
+# Describes the service with these units, if it has any roles: scope, role symlinks, template, settings.
 service() {
     roles=
     for role in scheduler worker; do

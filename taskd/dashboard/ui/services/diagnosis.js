@@ -24,7 +24,7 @@ export function errorSpike(statistics) {
   return isSpike && !hasRecovered ? { calls, failures } : null;
 }
 
-/** For how many steps a type has been failing. Null unless it had a step without failures before. */
+/** The number of steps for which a type has been failing. Null if there was no healthy step before them. */
 export function failingSteps(statistics) {
   if (!statistics) return null;
   const { calls_series: calls, failures_series: failures } = statistics;
@@ -70,9 +70,9 @@ export function slowness(instance, group) {
 }
 
 /** Whether an open call has taken far longer than usual. Statistics cannot show this, because they count finished calls. */
-export function mayHang({ oldest_call: oldestCall_s }, group) {
-  const usual_s = Math.max(0, ...group.map((instance) => instance.statistics?.p95 ?? 0));
-  return usual_s > 0 && oldestCall_s >= Math.max(HUNG_S_MIN, HUNG_FACTOR * usual_s);
+export function mayBeHung({ oldest_call: oldestCall_s }, group) {
+  const typical_s = Math.max(0, ...group.map((instance) => instance.statistics?.p95 ?? 0));
+  return typical_s > 0 && oldestCall_s >= Math.max(HUNG_S_MIN, HUNG_FACTOR * typical_s);
 }
 
 const isMuchSlower = (latency_s, baseline_s) =>
@@ -94,6 +94,6 @@ function recentP95({ calls_series: calls, failures_series: failures, p95_series:
 const isRepresentative = (calls, failures) => calls >= SLOW_CALLS_MIN && failures < calls / 2;
 
 function lowerMedian(values) {
-  const sorted = [...values].sort((one, other) => one - other);
+  const sorted = [...values].sort((a, b) => a - b);
   return sorted[Math.floor((sorted.length - 1) / 2)];
 }

@@ -1,7 +1,7 @@
 // The table cells for the call statistics of a type or an instance: numbers, sparklines and links to failures.
 
 import { html } from "../lib/lit.js";
-import { FAILED, listOf, many, number, shortId, span } from "../parts.js";
+import { FAILED, taskListUrl, plural, number, shortId, duration } from "../parts.js";
 import { errorSpike } from "./diagnosis.js";
 
 const STEPS = 30; // A shorter series is aligned to the right, so that the time axis is always the same.
@@ -11,13 +11,13 @@ const BAR_HEIGHT_MIN = 2; // One failure among thousands of calls must still be 
 const FAILED_TASKS_SHOWN = 2;
 const NONE = html`<span class="calm">–</span>`;
 
-export const STATISTICS_HEADS = ["calls", "throughput", "error rate", "median", "p95", "failures"];
+export const STATISTICS_HEADERS = ["calls", "throughput", "error rate", "median", "p95", "failures"];
 
-/** One cell for each of STATISTICS_HEADS.
+/** One cell for each of STATISTICS_HEADERS.
  *
  * `type` links the number of failures to the task list. `p95Scale_s` is the top of the latency sparkline. */
 export function statisticsCells(statistics, { type, p95Scale_s } = {}) {
-  if (!statistics) return STATISTICS_HEADS.map(() => html`<span class="calm" title="Not available">n/a</span>`);
+  if (!statistics) return STATISTICS_HEADERS.map(() => html`<span class="calm" title="Not available">n/a</span>`);
   if (!statistics.calls) return ["0", NONE, NONE, NONE, NONE, NONE];
   const { calls, throughput, median, p95, p95_series: p95Series } = statistics;
   return [
@@ -33,11 +33,11 @@ export function statisticsCells(statistics, { type, p95Scale_s } = {}) {
 export const highestP95 = (statistics) => Math.max(0, ...(statistics?.p95_series ?? []));
 
 // Without an owner, "retry all" would skip the tasks that an application has submitted.
-export const failedTasksAddress = (type) => listOf({ type, state: FAILED.join(), ended_within: "15m", owner: "all" });
+export const failedTasksUrl = (type) => taskListUrl({ type, state: FAILED.join(), ended_within: "15m", owner: "all" });
 
 export function latencyText(seconds) {
   if (seconds < 0.001) return "<1 ms";
-  return seconds < 0.9995 ? `${Math.round(seconds * 1000)} ms` : span(seconds);
+  return seconds < 0.9995 ? `${Math.round(seconds * 1000)} ms` : duration(seconds);
 }
 
 function throughputText(perSecond) {
@@ -62,7 +62,7 @@ function errorRate(statistics) {
 function failureLinks({ failures, failed_tasks: failedTasks }, type) {
   if (!failures) return "0";
   const count = type
-    ? html`<a href=${failedTasksAddress(type)} title="List the failed tasks of this type">${number(failures)}</a>`
+    ? html`<a href=${failedTasksUrl(type)} title="List the failed tasks of this type">${number(failures)}</a>`
     : number(failures);
   const latest = [...new Set(failedTasks)].slice(0, FAILED_TASKS_SHOWN);
   const link = (id) => html`<a href="#/task/${id}" title="Open the task of a recent failed call">${shortId(id)}</a> `;
@@ -73,7 +73,7 @@ function failureLinks({ failures, failed_tasks: failedTasks }, type) {
 
 function callsSparkline({ calls_series: calls, failures_series: failures }) {
   const scale = Math.max(...calls);
-  const label = `Calls over time, with failures in red. Peak: ${many(scale, "call")} per bar`;
+  const label = `Calls over time, with failures in red. Peak: ${plural(scale, "call")} per bar`;
   return html`<svg class="sparkline" viewBox="0 0 ${STEPS} ${HEIGHT}" preserveAspectRatio="none" role="img">
     <title>${label}</title><path class="calls" d=${barsPath(calls, scale)} />
     <path class="failures" d=${barsPath(failures, scale)} /></svg>`;

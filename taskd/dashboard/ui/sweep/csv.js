@@ -1,32 +1,32 @@
 // The table as CSV, as `taskd results --csv` prints it.
 
 import { lines, open } from "../api.js";
-import { ExactNumber, FROM_OUTPUT, numberOf, rowOf, sortedBy, textOf } from "./rows.js";
+import { ExactNumber, METRIC_PREFIX, numberOf, rowOf, sortedBy, textOf } from "./rows.js";
 
 const TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|[[\]{}]|[^\s,:[\]{}"]+/g;
 const FORMULA = /^\s*[=+\-@]|^[\t\r]/;
-const CELLS_MAX = 50_000_000; // If each result has other keys, the size grows with the square of the rows.
+const CELLS_MAX = 50_000_000; // If every result has different keys, the size is quadratic in the rows.
 
-/** Read all results of an array again, with exact numbers, and return the file. `sort` is [column, isDescending]. */
+/** Refetch an array's results with exact numbers and return a CSV Blob. `sort` is [column, isDescending]. */
 export async function csvOf(id, sort) {
   let rows = [];
-  const found = new Set();
+  const columnSet = new Set();
   for await (const line of lines(await open("GET", `/v1/tasks/${id}/results`))) {
     if (!line) continue;
     const row = rowOf(Object.fromEntries(readValue(line.match(TOKEN).reverse())));
-    for (const column of row.keys()) found.add(column);
+    for (const column of row.keys()) columnSet.add(column);
     rows.push(row);
   }
-  for (const last of ["worker_name", "reason"]) if (found.delete(last)) found.add(last);
-  if (rows.length * found.size > CELLS_MAX) throw new Error("The table is too large. Use: taskd results ID --json");
-  if (sort) rows = sortedBy(rows, found.has(sort[0]) ? sort[0] : FROM_OUTPUT + sort[0], sort[1]);
-  const columns = [...found];
+  for (const last of ["worker_name", "reason"]) if (columnSet.delete(last)) columnSet.add(last);
+  if (rows.length * columnSet.size > CELLS_MAX) throw new Error("The table is too large. Use: taskd results ID --json");
+  if (sort) rows = sortedBy(rows, columnSet.has(sort[0]) ? sort[0] : METRIC_PREFIX + sort[0], sort[1]);
+  const columns = [...columnSet];
   const lineOf = (values) => `${values.map(cellOf).join(",")}\n`;
   const body = rows.map((row) => lineOf(columns.map((column) => row.get(column))));
   return new Blob([lineOf(columns), body.join("")], { type: "text/csv" });
 }
 
-/** Take one JSON value off a stack of tokens. Unlike JSON.parse, this keeps all digits, and the order of all keys. */
+/** Pop one JSON value off a token stack. Unlike JSON.parse, this preserves all digits and the key order. */
 function readValue(tokens) {
   const token = tokens.pop();
   if (token !== "[" && token !== "{") {

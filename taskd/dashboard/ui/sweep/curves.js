@@ -1,24 +1,24 @@
-// The curves of one task, or of some tasks of a sweep, kept up to date.
+// Polls the curves of one task, or of some tasks of a sweep.
 
 import { Stream, changed, lines, open } from "../api.js";
 
-const REST_MS = 600;
-const REST_MAX_MS = 5000;
+const POLL_INTERVAL_MS = 600;
+const POLL_INTERVAL_MAX_MS = 5000;
 const RUNNING = ["running", "cancelling"];
 
 export class Curves {
-  tasks = new Map(); // the lines of /curves, by the number of the task in its sweep
+  tasks = new Map(); // the response lines of /curves, by task index
   error = null;
-  version = 0; // Changes when the charts should be computed again.
+  version = 0; // Incremented when the charts need recomputing.
 
   #texts = new Map();
   #stamps = new Map();
   #stream = null;
 
-  /** `wanted` returns a Map from the number of each task that is shown to a stamp, which changes with the task's state.
-   * If `id` is not a sweep, the only number is null. */
-  constructor(id, pointsMax, wanted) {
-    Object.assign(this, { id, pointsMax, wanted });
+  /** `visibleTasks` returns a Map from each visible task's index to a stamp that changes with the task's state. If `id`
+   * is not a sweep, the only index is null. */
+  constructor(id, pointsMax, visibleTasks) {
+    Object.assign(this, { id, pointsMax, visibleTasks });
   }
 
   follow() {
@@ -33,34 +33,34 @@ export class Curves {
     this.#stream = null;
   }
 
-  /** Ask now, if a task is wanted that was never asked for. */
-  hurry() {
-    if (!this.isBusy && [...this.wanted().keys()].some((it) => !this.#stamps.has(it))) this.#stream?.restart();
+  /** Poll immediately if a visible task has never been fetched. */
+  refreshIfNeeded() {
+    if (!this.isBusy && [...this.visibleTasks().keys()].some((it) => !this.#stamps.has(it))) this.#stream?.restart();
   }
 
-  /** One round of reading. Returns the ms until the next round, which grow with the work that the cluster has had. */
+  /** Poll once. Returns the delay in ms before the next poll, which grows with the response time. */
   async #update(signal) {
-    const begun = performance.now();
-    const wanted = this.wanted();
-    for (const kept of [this.tasks, this.#texts, this.#stamps])
-      for (const number of kept.keys()) if (!wanted.has(number)) kept.delete(number);
-    const numbers = [...wanted.keys()].filter((it) => this.#stamps.get(it) !== wanted.get(it) || mayGrow(this.tasks.get(it)));
-    if (!numbers.length) return REST_MS;
-    const isSweep = !wanted.has(null);
-    const path = `/v1/tasks/${this.id}/curves?points=${this.pointsMax}${isSweep ? `&numbers=${numbers}` : ""}`;
+    const startedAt = performance.now();
+    const visible = this.visibleTasks();
+    for (const cache of [this.tasks, this.#texts, this.#stamps])
+      for (const index of cache.keys()) if (!visible.has(index)) cache.delete(index);
+    const indexes = [...visible.keys()].filter((it) => this.#stamps.get(it) !== visible.get(it) || mayGrow(this.tasks.get(it)));
+    if (!indexes.length) return POLL_INTERVAL_MS;
+    const isSweep = !visible.has(null);
+    const path = `/v1/tasks/${this.id}/curves?points=${this.pointsMax}${isSweep ? `&numbers=${indexes}` : ""}`;
     let hasChanged = Boolean(this.error);
-    this.isBusy = true; // It stays so after an error, so that `hurry` does not shorten the pause.
+    this.isBusy = true; // Stays set after an error, so that `refreshIfNeeded` does not cut the backoff short.
     for await (const line of lines(await open("GET", path, undefined, signal))) {
       const task = JSON.parse(line);
-      const number = isSweep ? task.index : null;
-      hasChanged ||= this.#texts.get(number) !== line;
-      this.#texts.set(number, line);
-      this.tasks.set(number, task);
+      const index = isSweep ? task.index : null;
+      hasChanged ||= this.#texts.get(index) !== line;
+      this.#texts.set(index, line);
+      this.tasks.set(index, task);
     }
-    for (const number of numbers) this.#stamps.set(number, wanted.get(number));
+    for (const index of indexes) this.#stamps.set(index, visible.get(index));
     Object.assign(this, { isBusy: false, error: null });
     if (hasChanged) changed((this.version += 1));
-    return Math.min(REST_MAX_MS, Math.max(REST_MS, performance.now() - begun));
+    return Math.min(POLL_INTERVAL_MAX_MS, Math.max(POLL_INTERVAL_MS, performance.now() - startedAt));
   }
 }
 

@@ -1,4 +1,4 @@
-// The frame of a plot or a chart: where its axes are, and their ticks. All lengths are pixels.
+// The axes and ticks of a plot or chart. All lengths are in pixels.
 
 import { svg } from "../lib/lit.js";
 import { changed } from "../api.js";
@@ -6,14 +6,14 @@ import { changed } from "../api.js";
 const TOP = 8;
 const CHAR_WIDTH = 7.5;
 
-/** The inner width of a panel. If the panel is not in the page yet, the page is drawn again. */
+/** The inner width of a panel. Requests another render if the panel is not in the DOM yet. */
 export function widthOf(selector) {
   const width = document.querySelector(selector)?.clientWidth;
   if (width === undefined) changed();
   return Math.max(200, (width ?? 0) - 28);
 }
 
-/** `x` and `y` are axes of scales.js. `toX` and `toY` of the result turn a fraction of an axis into pixels. */
+/** `x` and `y` are axes from scales.js. The result's `toX` and `toY` convert a fraction of an axis to pixels. */
 export function frameOf(x, y, width, bottom, titleWidth) {
   const left = titleWidth + CHAR_WIDTH * Math.max(2, ...y.ticks.map((tick) => tick.text.length));
   const toX = (fraction) => Math.round(10 * (left + fraction * (width - left - 8))) / 10;
@@ -32,7 +32,7 @@ export function axes(frame) {
 
 export const cross = (x, y) => `M${x - 3} ${y - 3}l6 6m0-6l-6 6`;
 
-/** The ticks of the x axis whose texts do not overlap. */
+/** The x-axis ticks whose labels do not overlap. */
 function spacedTicks({ x, toX, width }) {
   const ticks = [];
   let free = 0;

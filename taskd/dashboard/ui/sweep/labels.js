@@ -1,6 +1,6 @@
-// How the table and the plot write columns and values.
+// Formats column names and values for the table and the plot.
 
-import { size, span } from "../parts.js";
+import { size, duration } from "../parts.js";
 import { parametersText, textOf } from "./rows.js";
 
 const HEADINGS = new Map([["index", "#"], ["seconds", "time"], ["memory_peak", "memory"], ["worker_name", "machine"]]);
@@ -19,18 +19,18 @@ export function numberText(value) {
   return Math.abs(value) < 1e-4 || Math.abs(value) >= 1e6 ? rounded.toExponential() : String(rounded);
 }
 
-/** The number of digits after the point; 0 for text that is not a plain decimal number. */
+/** The number of decimal places, or 0 if the text is not a simple decimal number. */
 export const decimalsOf = (text) => /^-?\d+\.(\d{1,12})$/.exec(text)?.[1].length ?? 0;
 
 export function valueText(column, value) {
   if (value == null) return "";
-  if (column === "seconds") return value < 1 ? `${Number((value * 1000).toPrecision(3))} ms` : span(value);
+  if (column === "seconds") return value < 1 ? `${Number((value * 1000).toPrecision(3))} ms` : duration(value);
   if (column === "memory_peak") return size(value);
   return typeof value === "number" ? numberText(value) : textOf(value);
 }
 
-export const entryName = (row, results) =>
+export const taskLabel = (row, results) =>
   clipped(parametersText(row, [...results.parameters.keys()]), 60) || `task #${row.get("index")}`;
 
-/** The page of the entry of a row. After a retry, the entry belongs to another array. */
-export const entryAddress = (row) => `#/task/${row.array}.${row.get("index")}`;
+/** The URL of a row's task. After a retry, the task belongs to a different array. */
+export const taskUrl = (row) => `#/task/${row.array}.${row.get("index")}`;

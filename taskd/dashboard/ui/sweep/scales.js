@@ -1,13 +1,13 @@
-// The axes and colours of a plot. An axis has `at`, which turns a value into a fraction of its length, and `ticks`.
+// Plot axes and colors. An axis has `ticks`, and `at`, which maps a value to a fraction of its length.
 
 import { clipped, decimalsOf, numberText, valueText } from "./labels.js";
 import { numberOf } from "./rows.js";
 
-export const COLOURS_MAX = 8;
+export const COLORS_MAX = 8;
 const SHADES = 6;
-const MARGIN = 0.04; // of the length of an axis, at both ends
-const ROUNDING = 1e-12; // A smaller relative difference is noise of floating-point numbers.
-const OWN_TICKS_MAX = 12; // A parameter with no more values than this has a tick at each value.
+const MARGIN = 0.04; // fraction of the axis length, at each end
+const ROUNDING = 1e-12; // Smaller relative differences are floating-point noise.
+const VALUE_TICKS_MAX = 12; // A parameter with at most this many values gets a tick at each one.
 const TIME_STEPS_S = [15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10_800, 21_600, 43_200, 86_400];
 
 export const isNumeric = (values) => values.every((value) => Number.isFinite(numberOf(value)));
@@ -22,19 +22,20 @@ function suitsLog(sorted, ratioMin) {
   return (median - low) / (high - low) < 0.3 && Math.log(median / low) / Math.log(high / low) < 0.7;
 }
 
-/** An axis for finite numbers. `texts` are the values of a parameter. If `wantsLog` is null, the numbers decide. */
-export function numberAxis(column, numbers, texts, wantsLog, tickCount) {
+/** An axis for finite numbers. `texts` are a parameter's values. A null `logPreference` picks the scale from the
+ * data. */
+export function numberAxis(column, numbers, texts, logPreference, tickCount) {
   const sorted = Float64Array.from(numbers).sort();
   const low = sorted[0];
   const high = sorted.at(-1) - low > ROUNDING * Math.abs(low) ? sorted.at(-1) : low;
   const canLog = low > 0 && high > low;
-  const isLog = canLog && (wantsLog ?? suitsLog(sorted, texts ? 8 : 100));
+  const isLog = canLog && (logPreference ?? suitsLog(sorted, texts ? 8 : 100));
   const scaled = isLog ? Math.log10 : (value) => value / 2; // Halved, so that a difference cannot overflow.
   const start = scaled(low);
   const length = scaled(high) - start;
   const at = (value) => (length ? MARGIN + ((1 - 2 * MARGIN) * (scaled(value) - start)) / length : 0.5);
   let ticks;
-  if (texts && texts.length <= OWN_TICKS_MAX) {
+  if (texts && texts.length <= VALUE_TICKS_MAX) {
     ticks = texts.map((text) => ({ at: at(Number(text)), text: clipped(text, 14) }));
   } else {
     const isDecades = isLog && high / low >= 10;
@@ -42,7 +43,7 @@ export function numberAxis(column, numbers, texts, wantsLog, tickCount) {
     ticks = values.map((value) => ({ at: at(value), text: tickText(column, value) }));
     if (!isDecades) ticks = withSameDecimals(ticks);
   }
-  ticks = ticks.filter((tick) => tick.at >= 0 && tick.at <= 1).sort((one, other) => one.at - other.at);
+  ticks = ticks.filter((tick) => tick.at >= 0 && tick.at <= 1).sort((a, b) => a.at - b.at);
   return { at: (value) => at(numberOf(value)), ticks, canLog, isLog };
 }
 
@@ -67,7 +68,7 @@ function linearTicks(column, low, high, count) {
   if (column === "seconds" && rough > 10) step = TIME_STEPS_S.find((it) => it >= rough) ?? step;
   if (column === "index") step = Math.max(1, step);
   const first = Math.floor(low / step);
-  const ticks = Array.from({ length: 2 * count + 2 }, (_, place) => Number(((first + place) * step).toPrecision(12)));
+  const ticks = Array.from({ length: 2 * count + 2 }, (_, position) => Number(((first + position) * step).toPrecision(12)));
   return ticks.filter((tick) => tick >= 0 || low < 0);
 }
 
@@ -81,27 +82,28 @@ function logTicks(low, high, count) {
   return ticks;
 }
 
-/** An axis with a place for each text, in the order of the array. */
+/** An axis with one evenly spaced position per text, in the given order. */
 export function categoryAxis(texts) {
-  const places = new Map(texts.map((text, place) => [text, (place + 0.5) / texts.length]));
+  const positions = new Map(texts.map((text, position) => [text, (position + 0.5) / texts.length]));
   const step = Math.ceil(texts.length / 50);
-  const labelled = texts.filter((_, place) => place % step === 0);
-  const ticks = labelled.map((text) => ({ at: places.get(text), text: clipped(text, 18) }));
-  return { at: (text) => places.get(text), ticks, isCategories: true };
+  const labeled = texts.filter((_, position) => position % step === 0);
+  const ticks = labeled.map((text) => ({ at: positions.get(text), text: clipped(text, 18) }));
+  return { at: (text) => positions.get(text), ticks, isCategories: true };
 }
 
-/** The series for the values of a parameter: `legend` has the CSS class and text of each, and `of` finds its place. */
-export function colourScale(texts) {
+/** The series for a parameter's values. `legend` has each one's CSS class and label, and `of` maps a value to its
+ * position in `legend`. */
+export function colorScale(texts) {
   const areNumbers = isNumeric(texts);
-  const ordered = areNumbers ? texts.toSorted((one, other) => one - other) : texts;
-  const hasShades = areNumbers && texts.length > COLOURS_MAX;
-  const placeOf = (rank) => (hasShades ? Math.floor((rank * SHADES) / texts.length) : Math.min(rank, COLOURS_MAX - 1));
-  const places = new Map(ordered.map((text, rank) => [text, placeOf(rank)]));
-  const legend = [...Map.groupBy(ordered, (text) => places.get(text))].map(([place, group]) => {
-    if (hasShades) return { tone: `shade${place}`, text: rangeText(group) };
-    return { tone: `series${place}`, text: group.length > 1 ? "others" : clipped(group[0], 24) };
+  const ordered = areNumbers ? texts.toSorted((a, b) => a - b) : texts;
+  const hasShades = areNumbers && texts.length > COLORS_MAX;
+  const positionOf = (rank) => (hasShades ? Math.floor((rank * SHADES) / texts.length) : Math.min(rank, COLORS_MAX - 1));
+  const positions = new Map(ordered.map((text, rank) => [text, positionOf(rank)]));
+  const legend = [...Map.groupBy(ordered, (text) => positions.get(text))].map(([position, group]) => {
+    if (hasShades) return { tone: `shade${position}`, text: rangeText(group) };
+    return { tone: `series${position}`, text: group.length > 1 ? "others" : clipped(group[0], 24) };
   });
-  return { legend, of: (text) => places.get(text) ?? 0 };
+  return { legend, of: (text) => positions.get(text) ?? 0 };
 }
 
 const rangeText = (texts) => [...new Set([texts[0], texts.at(-1)])].map((it) => numberText(Number(it))).join("–");

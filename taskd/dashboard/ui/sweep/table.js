@@ -1,66 +1,66 @@
-// The table of results. Only the rows in view are in the page, so its cost does not depend on the size of the array.
+// The results table. It is virtualized, so its cost does not depend on the size of the array.
 
 import { html, live, ref, repeat } from "../lib/lit.js";
 import { changed } from "../api.js";
-import { icon, many, toneOf } from "../parts.js";
-import { clipped, decimalsOf, entryAddress, headingOf, valueText } from "./labels.js";
-import { equalColumns } from "./rows.js";
+import { icon, plural, toneOf } from "../parts.js";
+import { clipped, decimalsOf, taskUrl, headingOf, valueText } from "./labels.js";
+import { constantColumns } from "./rows.js";
 
 const ROW_PX = 28; // as in app.css
-const EXTRA_ROWS = 12; // above and below the view, for scrolling and for the keyboard
+const EXTRA_ROWS = 12; // above and below the viewport, for scrolling and keyboard navigation
 const HEIGHT_MAX_PX = 15_000_000; // Browsers limit the height of an element. Longer tables scroll faster instead.
 const COLUMNS_MAX = 60;
 const CELL_CHARS_MAX = 60;
 const FIGURE_SPACE = "\u2007"; // as wide as a digit
 
-/** Set a style from a template. The Content Security Policy forbids the attribute `style`. */
+/** Set a style from a template. The Content Security Policy forbids the `style` attribute. */
 const styled = (style) => ref((element) => element && Object.assign(element.style, style));
 
-/** `sort` is [column, isDescending] or null. `onSort` gets the next such value. `tones` has the colour of each row
- * that has a line in `charts`, by its number. */
+/** `sort` is [column, isDescending] or null, and `onSort` receives its next value. `tones` maps the index of each task
+ * with a line in `charts` to its color. */
 export function resultTable(results, rows, { sort, onSort, selection, charts, tones }) {
-  const equal = results.memo("equal", [], () => (results.isComplete ? equalColumns(results.rows) : []))
+  const constant = results.memo("equal", [], () => (results.isComplete ? constantColumns(results.rows) : []))
     .filter((column) => column !== sort?.[0]).slice(0, COLUMNS_MAX);
-  const all = columnsOf(results).filter((column) => !equal.includes(column));
+  const all = columnsOf(results).filter((column) => !constant.includes(column));
   const columns = all.slice(0, COLUMNS_MAX);
   const { first, count, style } = windowOf(rows.length);
   const shown = rows.slice(first, first + count);
   const decimals = columns.map((it) => Math.max(0, ...shown.map((row) => decimalsOf(valueText(it, row.get(it))))));
-  const rowView = (row, place) => {
-    const number = row.get("index");
-    const isChosen = selection.numbers.has(number);
-    const choose = (event) => (event.shiftKey ? selection.extend(number, rows) : selection.toggle(number));
-    return html`<tr aria-rowindex=${first + place + 2} class=${isChosen || number === charts.pointed?.number ? "marked" : ""}
-        @mouseenter=${() => charts.point({ number })} @mouseleave=${() => charts.point(null)}>
-      <td class="choice"><label><input type="checkbox" aria-label="select ${number}" .checked=${live(isChosen)} @click=${choose}>${
-        tones.has(number) ? html`<i class=${tones.get(number)}></i>` : ""}</label></td>
+  const rowView = (row, position) => {
+    const index = row.get("index");
+    const isSelected = selection.indexes.has(index);
+    const onSelect = (event) => (event.shiftKey ? selection.extend(index, rows) : selection.toggle(index));
+    return html`<tr aria-rowindex=${first + position + 2} class=${isSelected || index === charts.hovered?.number ? "marked" : ""}
+        @mouseenter=${() => charts.point({ number: index })} @mouseleave=${() => charts.point(null)}>
+      <td class="choice"><label><input type="checkbox" aria-label="select ${index}" .checked=${live(isSelected)} @click=${onSelect}>${
+        tones.has(index) ? html`<i class=${tones.get(index)}></i>` : ""}</label></td>
       ${columns.map((column, at) => cell(results, row, column, decimals[at]))}<td></td></tr>`;
   };
-  if (charts.pointed?.name) showRow(rows.findIndex((row) => row.get("index") === charts.pointed.number));
-  return html`${equalValues(results.rows[0], equal)}
+  if (charts.hovered?.name) showRow(rows.findIndex((row) => row.get("index") === charts.hovered.number));
+  return html`${constantValues(results.rows[0], constant)}
     <div class="scroller" tabindex="0" role="region" aria-label="Table of results" @scroll=${scroll}>
       <div ${styled(style)}><table class="results" aria-rowcount=${rows.length + 1}>
         <thead><tr aria-rowindex="1"><td class="choice"></td>${columns.map((it) => heading(results, it, sort, onSort))}<td></td></tr></thead>
         <tbody>${repeat(shown, (row) => row.get("index"), rowView)}</tbody></table></div></div>
-    ${all.length > COLUMNS_MAX ? html`<p>The CSV file has ${many(all.length - COLUMNS_MAX, "more column")}.</p>` : ""}`;
+    ${all.length > COLUMNS_MAX ? html`<p>The CSV file has ${plural(all.length - COLUMNS_MAX, "more column")}.</p>` : ""}`;
 }
 
-/** One line in place of the columns that are equal in all rows. */
-function equalValues(row, columns) {
+/** A single line that replaces the columns that are constant across all rows. */
+function constantValues(row, columns) {
   if (!columns.length) return "";
-  const pair = (column, place) => html`${place ? ", " : ""}${clipped(column, CELL_CHARS_MAX)}=<span
+  const pair = (column, position) => html`${position ? ", " : ""}${clipped(column, CELL_CHARS_MAX)}=<span
     class=${row.printed.has(column) ? "printed" : ""}>${clipped(valueText(column, row.get(column)), CELL_CHARS_MAX)}</span>`;
   return html`<p class="calm">In all rows: ${columns.map(pair)}</p>`;
 }
 
-/** Scroll the table, but not the page, as far as the row at this place needs. */
-function showRow(place) {
+/** Scroll the table, but not the page, to bring the row at this position into view. */
+function showRow(position) {
   const scroller = document.querySelector(".scroller");
-  const least = (place + 2) * ROW_PX - scroller.clientHeight;
-  scroller.scrollTop = Math.min(place * ROW_PX, Math.max(least, scroller.scrollTop));
+  const minScrollTop = (position + 2) * ROW_PX - scroller.clientHeight;
+  scroller.scrollTop = Math.min(position * ROW_PX, Math.max(minScrollTop, scroller.scrollTop));
 }
 
-/** Columns keep their width while the rows in view change. */
+/** Pin the column widths so that they do not change while scrolling. */
 function scroll({ currentTarget }) {
   const widths = [...currentTarget.querySelectorAll("th")].map((head) => [head, head.getBoundingClientRect().width]);
   for (const [head, width] of widths) head.style.minWidth = `${width}px`;
@@ -73,7 +73,7 @@ function columnsOf(results) {
   return ["index", ...results.parameters.keys(), "state", ...results.resultColumns, ...last];
 }
 
-/** Which rows are drawn, and the style that puts them into view. */
+/** The range of rows to render, and the style that positions them in the viewport. */
 function windowOf(total) {
   const { scrollTop = 0, clientHeight = 0 } = document.querySelector(".scroller") ?? {};
   const fullPx = (total + 1) * ROW_PX;
@@ -99,10 +99,10 @@ function heading(results, column, sort, onSort) {
     <button @click=${click}>${headingOf(column, results)}</button></th>`;
 }
 
-/** `decimals` is the greatest number of digits after the point in this column. The points are aligned. */
+/** `decimals` is the column's maximum number of decimal places, used to align the decimal points. */
 function cell(results, row, column, decimals) {
   const value = row.get(column);
-  if (column === "index") return html`<td class="name number"><a href=${entryAddress(row)}>${value}</a></td>`;
+  if (column === "index") return html`<td class="name number"><a href=${taskUrl(row)}>${value}</a></td>`;
   if (column === "state") {
     return html`<td class="state ${toneOf(value)}">${icon(value)}<span>${value.replace("_", " ")}</span></td>`;
   }

@@ -1,6 +1,5 @@
--- Version 9: the oldest version that taskd can open, made from an empty database.
--- Development builds have used the lower numbers, so never use them again.
--- Columns and states are those of the embedded store (store/sqlite/sql).
+-- Version 9: the oldest version that taskd can open, created from an empty database. Development builds used the lower
+-- numbers, so never reuse them. Columns and states match the embedded store (store/sqlite/sql).
 CREATE SCHEMA IF NOT EXISTS taskd;
 
 CREATE TABLE taskd.version (number int NOT NULL);  -- One row.
@@ -28,7 +27,7 @@ CREATE TABLE taskd.tasks (
     spec        bytea NOT NULL,
     record      bytea NOT NULL,
     retried_as  bytea NOT NULL,
-    -- With is_open and is_unwell instead of the state, an index is written only when a task ends.
+    -- Indexing is_open and is_unwell instead of the state means that indexes are updated only when a task finishes.
     is_open     bool GENERATED ALWAYS AS ({IS_UNFINISHED}) STORED,
     is_labelled bool GENERATED ALWAYS AS ({HAS_LABELS}) STORED,
     job_number  int8 NOT NULL DEFAULT 0,  -- 0: the task is not a Slurm job
@@ -48,9 +47,9 @@ CREATE TABLE taskd.metadata (
     PRIMARY KEY (kind, owner, name)
 );
 
--- One row: who may write, how many commits of this term are here, and a number that changes while its leader lives.
+-- One row: the current writer, the number of commits stored for its term, and the leader's heartbeat counter.
 CREATE TABLE taskd.leadership (epoch int8, node_id int8, boot int8, lsn int8, heartbeats int8) WITH (fillfactor = 10);
 INSERT INTO taskd.leadership VALUES (0, 0, 0, 0, 0);
 
--- How many commits of earlier terms are here.
+-- The number of commits stored for each earlier term.
 CREATE TABLE taskd.version_vector (epoch int8, node_id int8, boot int8, lsn int8);

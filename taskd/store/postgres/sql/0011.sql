@@ -1,5 +1,5 @@
--- Tasks whose ids come from an idempotency key, by their list position: see core/tasks/id_times.py.
--- Each index that lists use has a counterpart here. Array entries are left out. INCLUDE allows index-only scans.
+-- Tasks whose IDs come from an idempotency key, by their list position: see core/tasks/id_times.py.
+-- Each index that lists use has a counterpart here. Array tasks are excluded. INCLUDE allows index-only scans.
 CREATE INDEX tasks_keyed
 ON taskd.tasks ({POSITION}) INCLUDE (id, submitted_s)
 WHERE {IS_KEYED};

@@ -1,7 +1,7 @@
--- Version 13: the oldest version that taskd can open, made from an empty file.
--- Development builds have used the lower numbers, so never use them again.
+-- Version 13: the oldest version that taskd can open, created from an empty file. Development builds used the lower
+-- numbers, so never reuse them.
 
--- What describes only this database file.
+-- Metadata local to this database file.
 CREATE TABLE meta (
     -- store_id, writer: 16 random bytes each. term: the greatest seen, as JSON.
     -- purged: the last commit that removed tasks, a protocol.messages.CommitId as JSON.
@@ -9,7 +9,7 @@ CREATE TABLE meta (
     value BLOB NOT NULL
 ) STRICT, WITHOUT ROWID;
 
--- The columns are those of protocol.messages.TaskRow. A table with row ids, because reports and params
+-- The columns are those of protocol.messages.TaskRow. A table with row IDs, because reports and params
 -- can be large, and large rows make a WITHOUT ROWID tree deep and slow.
 CREATE TABLE tasks (
     id          BLOB PRIMARY KEY NOT NULL,  -- 16 bytes, UUIDv7: time-ordered, so that new ones are appended
@@ -26,14 +26,14 @@ CREATE TABLE tasks (
     node_id     INTEGER NOT NULL,
     boot        INTEGER NOT NULL,
     lsn         INTEGER NOT NULL,
-    notability  INTEGER NOT NULL DEFAULT 0, -- in front of the large columns, so that the purge need not read those
+    notability  INTEGER NOT NULL DEFAULT 0, -- before the large columns, so that the purge need not read them
     spec        BLOB NOT NULL,              -- msgpack of core.tasks.spec.TaskSpec
     record      BLOB NOT NULL,              -- msgpack of core.tasks.spec.Record
-    retried_as  BLOB NOT NULL DEFAULT {EMPTY_BLOB},  -- the id of the newest task that repeats it
+    retried_as  BLOB NOT NULL DEFAULT {EMPTY_BLOB},  -- the ID of the latest retry
     job_number  INTEGER NOT NULL DEFAULT 0  -- 0: the task is not a Slurm job
 ) STRICT;
 
--- What a starting scheduler loads and what people list most, whatever the number of finished tasks.
+-- Keeps scheduler startup and the most common lists fast, regardless of the number of finished tasks.
 CREATE INDEX tasks_unfinished ON tasks (id) WHERE {IS_UNFINISHED};
 
 -- Failed, timed out or expired, and not retried.
@@ -45,15 +45,15 @@ CREATE INDEX tasks_labelled ON tasks (id) WHERE {HAS_LABELS};
 -- The history: see core/tasks/history.py.
 CREATE INDEX tasks_notable ON tasks (notability, id) WHERE notability > 0;
 
--- Not unique: two leaders may have given the same number, and both jobs must be kept.
+-- Not unique: two leaders may have assigned the same number, and both jobs must be kept.
 CREATE INDEX tasks_job_number ON tasks (job_number) WHERE job_number > 0;
 
--- How much of each leader's commits is here, so that schedulers can tell each other what they lack.
+-- The commits stored from each leader, so that schedulers can work out which ones they are missing.
 CREATE TABLE version_vector (
     epoch   INTEGER NOT NULL,
     node_id INTEGER NOT NULL,
     boot    INTEGER NOT NULL,
-    lsn     INTEGER NOT NULL,  -- every commit of that term up to this one is here
+    lsn     INTEGER NOT NULL,  -- all commits of that term up to this one are stored
     PRIMARY KEY (epoch, node_id, boot)
 ) STRICT, WITHOUT ROWID;
 

@@ -1,5 +1,5 @@
--- Tasks whose ids come from an idempotency key, by their list position: see core/tasks/id_times.py.
--- Each index that lists use has a counterpart here. Array entries are left out.
+-- Tasks whose IDs come from an idempotency key, by their list position: see core/tasks/id_times.py.
+-- Each index that lists use has a counterpart here. Array tasks are excluded.
 CREATE INDEX tasks_keyed
 ON tasks ({POSITION})
 WHERE {IS_KEYED};
