@@ -527,7 +527,7 @@ def test_events_resumes_after_daemon_restart(start: Start, daemon: FakeDaemon) -
     assert process.stdout.readline().endswith(b"arm (id 2)\n")
     for _ in range(2):
         daemon.stop()
-        assert process.stderr.readline().endswith(b"; retrying\n")
+        assert process.stderr.readline().endswith(b"; trying again until it works\n")
         daemon.start()
         assert process.stderr.readline() == b"taskd: events continue here; some may be missing; head leads, term 3\n"
         assert process.stdout.readline().endswith(b"arm (id 2)\n")

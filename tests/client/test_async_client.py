@@ -100,7 +100,7 @@ async def test_wait_times_out_without_leader(client: AsyncClient, daemon: FakeDa
 
 async def test_wait_times_out_if_daemon_is_unresponsive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("request", "async_client"):
-        monkeypatch.setattr(f"taskd.client.{module}.RESPONSE_TIMEOUT_S", 0.01)
+        monkeypatch.setattr(f"taskd.client.{module}.RESPONSE_S_MIN", 0.01)
     with silent_daemon(tmp_path / "silent.sock"):
         async with AsyncClient(tmp_path / "silent.sock") as client:
             with pytest.raises(TimeoutError, match=r"task 1 did not finish in time$"):
