@@ -110,9 +110,9 @@ def costs_per_task(lab: Cluster, kind: str, count: int, read_counters: Callable[
 @pytest.mark.parametrize(
     ("kind", "count", "leader_budget", "worker_budget"),
     [
-        ("handler", 1, 1050, 220),
+        ("handler", 1, 1050, 215),
         ("service", 1, 1310, 305),
-        ("command", 1, 1310, 345),
+        ("command", 1, 1310, 335),
         ("handler", 1000, 170, 35),
         ("service", 200, 255, 195),
         ("command", 100, 310, 255),

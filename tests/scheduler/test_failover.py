@@ -35,7 +35,7 @@ def test_standby_has_every_task_reported_as_replicated(simulation: CoreSimulatio
     cluster(simulation)
     ids = submit(simulation, 1, 3)
     assert simulation.durability[max(simulation.durability)] == "replicated"
-    assert states(simulation, 2, ids) == [TaskState.ASSIGNED] * 2 + [TaskState.QUEUED] or states(simulation, 2, ids)
+    assert states(simulation, 2, ids) == [TaskState.RUNNING] * 2 + [TaskState.QUEUED]
     simulation.run(1.0)
     assert same_rows(simulation, 1, 2)
 
