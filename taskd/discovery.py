@@ -52,7 +52,7 @@ RECORDS_PER_S_MAX = 1000  # New or changed mDNS records per second. A LAN full o
 CACHED_NAMES_MAX = 20_000  # Names of any service in the mDNS library's cache.
 _INSTANCE_NAME = re.compile(r"[0-9a-f]{32}")  # A node announces itself under its store ID.
 _CLUSTER_NAME = re.compile(r"[\w.-]{1,63}", re.ASCII)  # Untrusted input that is shown to users.
-# Container and VM bridges and tunnels, which do not lead to other machines on the LAN.
+# Container and VM bridges and tunnels, which do not connect to other machines on the LAN.
 _VIRTUAL_INTERFACE = re.compile(
     r"(docker|veth|br-|virbr|vnet|cni|flannel|cali|podman|lxc|lxd|incus|kube|vmnet|vboxnet|tap|zt)"
 )
@@ -87,7 +87,7 @@ class _LocalAddress(NamedTuple):
 
 
 def lan_addresses(interfaces: Sequence[str] = (), adapters: Adapters | None = None) -> list[str]:
-    """Return the addresses of `interfaces` or, by default, of all interfaces that lead to other machines.
+    """Return the addresses of `interfaces` or, by default, of all interfaces that connect to other machines.
 
     Falls back to the loopback addresses if there are none.
     """
@@ -369,6 +369,7 @@ class Discovery:
         self._log("info", f"another cluster runs {where}", address=address)
 
     def _log_ignored(self, address: str, *, has_other_address: bool) -> None:
+        """Log once per address that an announced address is not safe to dial. Warn if the node has no other address."""
         if address in self._logged_as_ignored or len(self._logged_as_ignored) >= IGNORED_LOGGED_MAX:
             return
         self._logged_as_ignored.add(address)

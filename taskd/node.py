@@ -111,7 +111,11 @@ class Node:
                 handler(component, sender, message, now)
 
     def take_effects(self, now: float) -> list[Effect]:
-        """Return the effects to execute now, in order. Call this at the end of each tick that had events."""
+        """Finish the tick and return the effects that the I/O layer must execute, in order.
+
+        Self-addressed messages and `Continue` callbacks are handled here until none remain. Call this after each tick
+        that had events.
+        """
         for_shell: list[Effect] = []
         for _ in range(ROUNDS_MAX):
             effects = self.worker.end_turn(now) if self.worker is not None else []

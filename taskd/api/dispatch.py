@@ -100,7 +100,7 @@ async def _handle_leader_route(route: Route, request: ApiRequest, service: Servi
 
 
 async def _can_handle_locally(route: Route, request: ApiRequest, service: Service) -> bool:
-    """Whether this node, which is not the leader, can give the same response as the leader.
+    """Whether this non-leader node can serve the request itself instead of relaying it to the leader.
 
     An in-sync standby can if the request only reads a few specific tasks whose results are final. While there is no
     leader, it serves all task reads.
@@ -132,7 +132,6 @@ async def _handle_locally(route: Route, request: ApiRequest, service: Service) -
 
 
 def _failure_key(route: Route) -> str:
-    """Return the key under which this route's failures are counted."""
     return f"{route.method} {route.path}"
 
 

@@ -42,7 +42,7 @@ class FailedRequests:
         self._counts.pop(kind, None)
 
     def failed(self, kind: str, error: TaskdError) -> None:
-        """Count the error if this process caused it. Other errors say nothing about this process's health."""
+        """Count the error if this process caused it. Other errors do not reflect this process's health."""
         if is_local_failure(error):
             self._counts[kind] += 1
             self._last[kind] = _Failure(error.message, monotonic())

@@ -111,7 +111,10 @@ def candidate_keyed_ids(digest: bytes, now_utc: float) -> list[bytes]:
 
 
 def _windows(window_ms: int, now_utc: float) -> range:
-    """Return the last day's windows, newest first, plus those that a leader with a fast clock may have used."""
+    """Return the numbers of the time windows in which a still-valid Idempotency-Key may first have been used.
+
+    They cover the last day, plus the future windows that a leader with a fast clock may have used. Latest first.
+    """
     now_ms = int(now_utc * 1000)
     first = max(0, now_ms - KEY_AGE_MS) // window_ms
     last = (now_ms + int(FUTURE_S_MAX * 1000)) // window_ms
@@ -119,11 +122,13 @@ def _windows(window_ms: int, now_utc: float) -> range:
 
 
 def _keyed_id_in(digest: bytes, window: int) -> bytes:
+    """Derive a task ID from an Idempotency-Key's digest and the number of the time window of its first use."""
     hashed = int.from_bytes(blake2s(digest + window.to_bytes(8)).digest()[:10])
     return _build_uuid7(window * KEY_WINDOW_MS, hashed & 0xFFF, hashed >> 12)
 
 
 def _old_keyed_id_in(digest: bytes, window: int) -> bytes:
+    """Derive a task ID from an Idempotency-Key's digest as version 0.11 did, so that its keys survive an upgrade."""
     hashed = int.from_bytes(blake2s(digest + window.to_bytes(8)).digest()[:8])
     return _build_uuid7(window * _OLD_WINDOW_MS, hashed & 0xFFF, hashed >> 12 << _OLD_INDEX_BITS)
 

@@ -48,7 +48,6 @@ class JobViews:
         self._wait_reasons: dict[SchedulingClassKey, str] = {}
 
     def job_view(self, row: TaskRow) -> JobView:
-        """Return the view of a job or an array task."""
         return self._view(row, decode_spec(row.spec), decode_record(row.record))
 
     def unmaterialized_view(self, array: TaskRow, materialized: Iterable[int]) -> list[JobView]:

@@ -102,7 +102,7 @@ def _schema(kinds: tuple[object, ...], schema_of: dict[int, dict[str, Any]]) -> 
 
 
 def _operation(route: Route, schema_of: dict[int, dict[str, Any]]) -> dict[str, Any]:
-    """Build a route's OpenAPI operation object. `schema_of` maps the `id()` of each type to its schema."""
+    """Build a route's OpenAPI operation object."""
     group = route.path.split("/")[2] if route.path.startswith("/v1/") else "node"
     operation: dict[str, Any] = {
         "operationId": route.handler.__name__,

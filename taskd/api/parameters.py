@@ -33,7 +33,6 @@ class Parameter(Struct, frozen=True):
     summary: str
 
     def schema(self) -> Schema:
-        """Return this parameter's JSON Schema."""
         raise NotImplementedError
 
 
@@ -44,7 +43,6 @@ class Flag(Parameter, frozen=True):
         return {"type": "boolean", "default": False}
 
     def read(self, query: Mapping[str, str]) -> bool:
-        """Return this flag's value in the query. Raises InvalidRequest."""
         text = query.get(self.name, "0").lower()
         if text in _TRUE_VALUES:
             return True
@@ -119,7 +117,6 @@ class Choice(Parameter, frozen=True):
         return {"type": "string", "enum": list(self.choices), "default": self.default}
 
     def read(self, query: Mapping[str, str]) -> str:
-        """Return the chosen value, or the default. Raises InvalidRequest."""
         text = query.get(self.name, self.default)
         if text not in self.choices:
             raise InvalidRequest(f"{text!r} is not one of {', '.join(self.choices)}", field=self.name)

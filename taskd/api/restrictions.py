@@ -174,6 +174,7 @@ def check_retry(caller: Caller, retry: RetryRequest) -> None:
 
 
 def _first_disallowed_field(allowed: frozenset[str], value: _Fields, default: _Fields) -> str:
+    """Return the first field of `value` that is set (differs from `default`) but is not in `allowed`, or ""."""
     for field, actual, unset in zip(value.__struct_fields__, astuple(value), astuple(default), strict=True):
         if field not in allowed and actual != unset:
             return field
@@ -269,14 +270,16 @@ class _RestrictedTasks:
     async def output(
         self, id: bytes, attempt: int, worker: int, stream: str, offset: int, follow: bool
     ) -> AsyncIterator[tuple[int, bytes]]:
+        """Stream a task's output, after checking that the caller may use its type."""
         await self.rows([id])
         async with aclosing(cast(Any, self._tasks.output(id, attempt, worker, stream, offset, follow))) as chunks:
             async for chunk in chunks:
                 yield chunk
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
-        """Scan for visible rows. A page's cursor is the position of its last row, so a hidden row must not end
-        a page.
+        """Return the next page of rows whose type the caller may use, and its cursor.
+
+        A cursor is the position of the page's last row, so a page never ends on a hidden row: that would leak its ID.
         """
         while True:
             rows, before = await self._tasks.scan(query)

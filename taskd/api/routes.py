@@ -55,7 +55,6 @@ TAR = cluster.TAR_TYPE
 
 @cache
 def openapi_document() -> bytes:
-    """Return the OpenAPI description of all routes as JSON."""
     return generate_openapi(ROUTES)
 
 

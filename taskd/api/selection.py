@@ -1,7 +1,7 @@
 """Resolves the tasks that a request refers to: one task by ID, ID suffix or job number, or several by IDs or filters.
 
 A reference can also select tasks of a sweep, by index (`grid.1-20`) or by parameter (`grid lr=0.1`). The current task
-for an index is its newest retry. `field` is always the request field to report in errors.
+for an index is its latest retry. `field` is always the request field to report in errors.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ def ids_in_path(request: ApiRequest) -> list[bytes] | None:
 
 
 def reads_any_task(request: ApiRequest) -> list[bytes] | None:
-    """The `Route.reads` of requests that can read any task. Always returns None."""
+    """Return None, which as a route's `reads` function tells a standby that the request may read any task."""
     return None
 
 
@@ -162,7 +162,7 @@ def _indexes_in_ranges(text: str, sweep: Sweep, field: str) -> Iterator[int]:
 async def _indexes_matching(
     choices: Mapping[str, list[ListItem]], sweep: Sweep, service: Service, field: str
 ) -> list[int]:
-    """Return the indexes of the array tasks whose parameters match all `choices`, such as lr=0.1,0.2 and seed=3.
+    """Return the indexes of the array tasks whose parameters match all `selectors`, such as lr=0.1,0.2 and seed=3.
 
     Raises NotFound if nothing matches, or if a listed value occurs in no task. The error shows values that do occur.
     """
@@ -204,7 +204,7 @@ async def _indexes_matching(
 async def _find_task(text: str, request: ApiRequest, service: Service, field: str, *, only_arrays: bool) -> bytes:
     """Resolve a full ID, ID suffix, job number, name or `last` to a task ID.
 
-    With `only_arrays`, a name and `last` refer to the newest array.
+    With `only_arrays`, a name and `last` refer to the latest array.
     """
     if text == "last":
         newest = await service.tasks.newest(request.caller.user, only_arrays=only_arrays)
@@ -266,7 +266,7 @@ async def _find_by_digits(text: str, request: ApiRequest, service: Service, fiel
 
 
 async def _find_by_name(name: str, request: ApiRequest, service: Service, *, only_arrays: bool) -> bytes | None:
-    """Return the ID of the caller's newest task with this name."""
+    """Return the ID of the caller's latest task with this name."""
     query = Query(owners=(request.caller.user,), names=(name,), limit=1, only_arrays=only_arrays, by_position=True)
     rows = await service.tasks.list(query) if name and name.isprintable() else []
     return rows[0].id if rows else None
@@ -349,7 +349,7 @@ async def find_array(text: str, request: ApiRequest, service: Service, field: st
 async def select_tasks(
     selection: Selection, states: Iterable[TaskState], request: ApiRequest, service: Service
 ) -> AsyncGenerator[list[TaskRow], None]:
-    """Yield the selected tasks that are in one of `states`, newest first, in batches of up to ROW_BATCH_SIZE.
+    """Yield the selected tasks that are in one of `states`, latest first, in batches of up to ROW_BATCH_SIZE.
 
     Filters select only the caller's tasks unless they specify owners. Raises the errors of find_ids, and Forbidden for
     other users' tasks.
@@ -423,7 +423,7 @@ async def _check_array_owner(array: bytes, request: ApiRequest, service: Service
 async def _selected_by_ids(
     selection: Selection, states: set[int], request: ApiRequest, service: Service
 ) -> AsyncGenerator[list[TaskRow], None]:
-    """Yield the tasks in `selection.ids` that also match `states` and the other filters, newest first, in batches."""
+    """Yield the tasks in `selection.ids` that also match `states` and the other filters, latest first, in batches."""
     before = find_cursor(selection.cursor)
     ids = await find_ids(selection.ids, request, service)
     ids.sort(reverse=True)
@@ -473,7 +473,6 @@ async def scan_pages(query: Query, source: TaskService | Sweeps | Store) -> Asyn
 
 
 async def scan_rows(query: Query, source: TaskService | Sweeps) -> AsyncIterator[TaskRow]:
-    """Yield all matching rows one by one."""
     async for rows in scan_pages(replace(query, limit=ROW_BATCH_SIZE), source):
         for row in rows:
             yield row

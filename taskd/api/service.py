@@ -160,7 +160,7 @@ class Service(Struct):
 
 
 class CleanRequest(Struct, frozen=True):
-    """What `taskd clean` asks the file store to delete."""
+    """The archives that `taskd clean` requests the file store to delete."""
 
     tasks: set[bytes] = set()  # the finished tasks whose files are released
     archives: dict[str, float] = {}  # their archives, each with the latest finish time (UTC) among them
@@ -211,7 +211,7 @@ class NodeService(Protocol):
         """Return keyed hashes of `text` that only schedulers can compute: current cluster key, then previous key."""
 
     def is_access_revoked(self, access: Access, /) -> Awaitable[bool]:
-        """Ask the node through which a schedule was added whether it now rejects that user or token.
+        """Whether the node through which a schedule was added now rejects that user or token.
 
         Returns False if the node does not respond.
         """
@@ -385,7 +385,7 @@ class TaskService(Protocol):
         """Send a directory query to a worker and return its msgpack response. Raises NotFound, Unavailable."""
 
     async def stored_series(self, worker: int, query: SeriesQuery, /) -> bytes:
-        """Ask a worker for the metrics in an attempt's output, as StreamSeries in msgpack.
+        """Query a worker for the metrics in an attempt's output, as StreamSeries in msgpack.
 
         Raises NotFound, Unavailable.
         """
@@ -463,9 +463,9 @@ class TaskService(Protocol):
         """Stop the processes that workers keep for an Executor, each as soon as it is idle."""
 
     async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
-        """Sum the resource usage of the next slice of tasks, whose IDs are above `after`.
+        """Sum the resource usage of the next page of tasks, whose IDs are above `after`.
 
-        Concurrent callers are served round-robin, one slice at a time.
+        Concurrent callers are served round-robin, one page at a time.
         """
 
     def events(self, event_filter: EventFilter) -> AsyncIterator[list[EventView]]:

@@ -1,6 +1,6 @@
 """Checks which files of finished tasks the file store still has, for `taskd show` and for new tasks that need them.
 
-There are three kinds: files sent with a task, files that it returned, and the saved state of a `resume` task.
+There are three kinds: a task's input files, its result files, and the saved state of a `resume` task.
 """
 
 from __future__ import annotations
@@ -54,7 +54,10 @@ async def stored_files(row: TaskRow, service: Service) -> list[StoredFiles]:
 
 
 def _count_by_status(groups: list[tuple[FilesKind, set[str]]], absent: AbsentArchives) -> list[StoredFiles]:
-    """Count the groups by kind and status. Each group has the names of one task's archives of one kind."""
+    """Count tasks by file kind and status (stored, missing, or the reason for deletion).
+
+    Each of `groups` has the names of one task's archives of one kind.
+    """
     counts = Counter[tuple[FilesKind, str]]()
     deleted_utc: dict[tuple[FilesKind, str], float] = {}
     for kind, names in groups:
@@ -83,7 +86,7 @@ async def _finished_tasks(row: TaskRow, service: Service) -> AsyncIterator[TaskR
 
 
 def _returned_archives(row: TaskRow) -> set[str] | None:
-    """Return the name of the archive with a task's returned files, as a set, or None if it returned no files.
+    """Return the name of the archive with a task's result files, as a set, or None if it has no result files.
 
     The set is empty if the files are small enough to be stored in the task's row.
     """
@@ -95,7 +98,7 @@ def _returned_archives(row: TaskRow) -> set[str] | None:
 
 
 def _state_archives(row: TaskRow) -> set[str]:
-    """Return the archives of the newest saved state, which a retry of this task would resume from."""
+    """Return the archives of the latest saved state, which a retry of this task would resume from."""
     state = state_for_retry(row)
     if state is None or state.newest is None:
         return set()

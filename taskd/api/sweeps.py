@@ -1,6 +1,6 @@
 """Presents a sweep to users as a single unit: one state, one count, and one row in listings.
 
-A sweep consists of arrays: the first run and its retries. The current task for an index is the one in the newest array
+A sweep consists of arrays: the first run and its retries. The current task for an index is the one in the latest array
 that contains that index. An array is open from the time it stops waiting until all its tasks have finished. The leader
 materializes array tasks gradually, so some have no row yet. See core/tasks/sweeps.py.
 """
@@ -75,7 +75,7 @@ class Sweeps:
         return await self.of_array(row.id if is_array(row.id) else linked_arrays(row)[0])
 
     async def current_id(self, row: TaskRow) -> bytes:
-        """Return the ID of a task's newest retry, or its own ID if it was never retried."""
+        """Return the ID of a task's latest retry, or its own ID if it was never retried."""
         if is_array(row.id):
             return (await self.of_array(row.id)).newest.id
         if is_array_task(row.id):
@@ -187,7 +187,7 @@ class Sweeps:
         """Return the array whose state represents the whole sweep.
 
         In order of preference: an unfinished array, the last one to finish with an unsuccessful current task, or the
-        newest.
+        latest.
         """
         if sweep.unfinished or len(sweep.arrays) == 1:
             return sweep.deciding_array(())

@@ -84,7 +84,6 @@ _decode_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 def task_view(row: TaskRow, service: Service) -> TaskView:
-    """Return the summary view of a task, as used in listings."""
     spec = decode_spec(row.spec)
     record = decode_record(row.record)
     return TaskView(**_common_fields(row, spec, record, service))
@@ -149,7 +148,7 @@ def reason_and_report(state: int, record: Record, last: Attempt | None) -> tuple
 
 
 def _reason(state: int, record: Record, last: Attempt | None, report: Report) -> str:
-    """Return why a task finished or its newest attempt was lost. For a failed program, this is its last stderr line."""
+    """Return why a task finished or its latest attempt was lost. For a failed program, this is its last stderr line."""
     reason = record.reason or (last.reason if last is not None else "")
     if reason or state != TaskState.FAILED:
         return reason
@@ -223,7 +222,7 @@ def task_detail(row: TaskRow, service: Service, caller: Caller) -> TaskDetail:
 
 
 def _metrics(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> dict[str, float | str]:
-    """Return a command's newest metrics. With `resume`, fall back to an earlier attempt's until there are new ones."""
+    """Return a command's latest metrics. With `resume`, fall back to an earlier attempt's until there are new ones."""
     if spec.type != "command" or spec.exec_of is not None:  # The output of `taskd exec` is private.
         return {}
     attempts = reversed(record.attempts) if spec.resumes else record.attempts[-1:]
@@ -408,7 +407,7 @@ def result_with_worker(row: TaskRow, service: Service, caller: Caller) -> TaskRe
 def result_with_metrics(row: TaskRow, service: Service, caller: Caller) -> TaskResult:
     """Build a task's result for a results table.
 
-    If the task returned no value, its newest printed metrics are added. A running task also gets its elapsed time, its
+    If the task returned no value, its latest printed metrics are added. A running task also gets its elapsed time, its
     worker, and a note on what is delaying it.
     """
     result = result_of_row(row, service, caller)
@@ -535,7 +534,7 @@ def _previous_snapshot_hint(row: TaskRow, spec: TaskSpec, record: Record) -> tup
 
 
 def _snapshot_files_view(row: TaskRow, spec: TaskSpec, record: Record, caller: Caller) -> SnapshotFilesView | None:
-    """Return the newest snapshot of a `resume` task, from which clients can fetch files.
+    """Return the latest snapshot of a `resume` task, from which clients can fetch files.
 
     Returns None if the task succeeded or has no snapshot. Other users see at most when the snapshot was taken.
     """
@@ -573,7 +572,9 @@ def parameters_of(spec: TaskSpec) -> dict[str, str]:
 
 
 def parameters_by_index(sweep: Sweep) -> Callable[[int], dict[str, str]]:
-    """Return a function that computes `parameters_of` an array task from its index. Fastest for ascending indexes."""
+    """Return a function that computes an array task's `task_parameters` from its index. Fastest for ascending
+    indexes.
+    """
     array = sweep.first.array
     array_tasks = ArrayTaskBuilder(sweep.id, sweep.first.spec)
 
@@ -603,7 +604,7 @@ def _run_time_s(spec: TaskSpec, record: Record) -> float | None:
 
 
 def cause_of(result: TaskResult) -> str:
-    """Return a short explanation of a task's outcome; empty if its state says it all."""
+    """Return a short explanation of a task's outcome; empty if there is nothing to add to its state."""
     if result.exit_code and result.reason:
         return f"exit code {result.exit_code}: {result.reason}"
     if result.state == "failed" and result.reason:

@@ -53,7 +53,7 @@ class TimeSlicer:
         return results
 
     async def wait(self) -> None:
-        """Wait until the caller may run one step."""
+        """Yield to the event loop and to other time-sliced requests. Call this between the steps of a long loop."""
         async with self._step_lock:
             await asyncio.sleep(0)
 

@@ -30,7 +30,7 @@ from taskd.store.usage import UsageQuery, UsageSlice
 def redact_row(row: TaskRow, user: str) -> TaskRow:
     """Return `row` as `user` may see it.
 
-    Another user's task keeps only its ID, state, queue, owner, times, resources, newest worker, array indexes and Slurm
+    Another user's task keeps only its ID, state, queue, owner, times, resources, latest worker, array indexes and Slurm
     job number. Its type is empty, which marks it as hidden.
     """
     if row.owner == user:
@@ -226,7 +226,10 @@ class _RedactingTaskService:
         return await self._service.usage(replace(query, owner=self._user), after)
 
     def _restrict_query(self, query: Query) -> Query | None:
-        """Restrict a query on hidden fields to the user's own tasks. Returns None if nothing can match."""
+        """Limit a query to the user's own tasks if it filters by name, label or type, which would leak hidden fields.
+
+        Returns None if nothing can match.
+        """
         if query.names or query.labels or query.types:
             if query.owners and self._user not in query.owners:
                 return None

@@ -22,7 +22,11 @@ _WARNED_KEY = "taskd.noted_sweep"  # A key in click's `Context.meta`.
 
 
 def grid_array(task: TaskDraft, each: Sequence[str], directory: str = "", *, is_scheduled: bool = False) -> ArrayField:
-    """Build the `array` field from the --each values. `task` must have all options set. Raises UsageError, OSError."""
+    """Build the `array` field of a grid sweep, with one task per combination of the `--each NAME=VALUES` options.
+
+    `task` must have all other options set, so that parameter use can be checked. Glob patterns are rejected if
+    `is_scheduled`, because they are expanded only once. Raises UsageError, OSError.
+    """
     from taskd.client.grid import Grid, check_parameter_use
 
     if not (task.argv or task.shell):
@@ -85,7 +89,6 @@ def _array_from_lines(task: TaskDraft, each_line: str, *, is_null_separated: boo
 
 
 def _array_limits(submission: SubmissionOptions) -> ArrayField:
-    """Return the `array` subfields set by --max-concurrent and --max-failures, if any."""
     limits = ArrayField()
     if submission.max_concurrent is not None:
         limits["max_concurrent"] = submission.max_concurrent

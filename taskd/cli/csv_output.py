@@ -24,9 +24,7 @@ def _escape_formula(value: object) -> object:
 
 
 class _LfRowWriter:
-    """Writes a csv.writer's rows with LF endings. With `lineterminator` set to LF, it would not quote a CR in a
-    cell.
-    """
+    """Converts a csv.writer's row endings to LF. With `lineterminator` set to LF, the writer would not quote a CR."""
 
     def write(self, row: str) -> None:
         sys.stdout.write(row.removesuffix("\r\n") + "\n")

@@ -16,9 +16,7 @@ if TYPE_CHECKING:
 
 
 class Terminal:
-    """Implements `taskd.install.deploy.fleet.Console`. Escapes control characters, as text comes from other
-    machines.
-    """
+    """The terminal implementation of the fleet's `Console`. Escapes control characters in text from other machines."""
 
     @property
     def is_interactive(self) -> bool:

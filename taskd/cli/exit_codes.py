@@ -77,6 +77,5 @@ def print_warnings(counts: Counter[str]) -> None:
 
 
 def signal_text(number: int) -> str:
-    """Format a signal's number and name, such as "9 (SIGKILL)"."""
     names = dict(enumerate(SIGNALS.split(), 1))
     return f"{number} (SIG{names[number]})" if number in names else str(number)

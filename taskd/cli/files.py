@@ -162,7 +162,6 @@ def report_leftover_files(session: Session, results: Sequence[Result]) -> None:
 
 
 def report_fetched(fetched: FetchedFiles) -> None:
-    """Print which files were replaced, written elsewhere or not written, and how many tasks have no files."""
     for message in fetched.messages():
         warn(sanitize(message))
 
@@ -232,10 +231,10 @@ def warn_once(text: str) -> None:
 
 
 def _missing_without_sent_files(session: Session, missing: list[MissingFile]) -> list[MissingFile]:
-    """For a task that sends no files: return the subset of `missing` that it really will not have.
+    """For a task without input files, return the files in `missing` that its worker really will not have.
 
-    Such a task starts in the current directory if its worker can. If that is possible, the result is empty and at most
-    a hint is printed.
+    Such a task starts in the submitter's current directory if its worker can enter it, and then finds the files there.
+    If that is possible, the result is empty and at most a hint is printed.
     """
     working_directory = current_directory()
     if working_directory is None:
@@ -387,7 +386,6 @@ def _has_sbatch_lines(path: str) -> bool:
 
 
 def _check_line_endings(program: str, arguments: list[str]) -> None:
-    """Warn about a script whose lines end with CR LF."""
     is_shell = os.path.basename(program) in ("sh", "bash")
     script = program
     if is_shell and arguments:
@@ -400,7 +398,6 @@ def _check_line_endings(program: str, arguments: list[str]) -> None:
 
 
 def _has_crlf(path: str) -> bool:
-    """Whether this is a text file whose first line ends with CRLF."""
     if not os.path.isfile(path) or not os.access(path, os.R_OK):
         return False
     with open(path, "rb") as file:

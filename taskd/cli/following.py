@@ -112,7 +112,6 @@ def print_output(
     streams: Collection[str] = BOTH_STREAMS,
     attempt: int | None = None,
 ) -> None:
-    """Print the output so far."""
     for chunk in read_output(session.transport, task_id, streams, attempt):
         printer.report_missing(chunk.stream, chunk.missing)
         printer.write(chunk.stream, chunk.data)
@@ -131,7 +130,6 @@ def save_output(session: Session, path_stems: Mapping[str, str], streams: Collec
     incomplete: list[str] = []
 
     def save(task_id: str) -> None:
-        """Write each of a task's streams to its file, and add any incomplete file to `incomplete`."""
         for name in streams:
             path = f"{path_stems[task_id]}.{name}"
             if not _save_stream(session, task_id, name, attempt, path):

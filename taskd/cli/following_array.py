@@ -51,7 +51,6 @@ def follow_array_tasks(
         return not printer.is_incomplete
 
     def follow_pending() -> None:
-        """Thread body: follow pending tasks until none is left, and queue each outcome."""
         while True:
             try:
                 task = pending.popleft()

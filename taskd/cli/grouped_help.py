@@ -112,7 +112,6 @@ class GroupedCommand(click.Command):
         return all(any(name in param.opts for param in self.params) for name in recommended)
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
-        """Return the command's parameters, with --help-all inserted before --help."""
         show_all = click.Option(
             ["--help-all"],
             is_flag=True,

@@ -236,7 +236,6 @@ def _check_repeated_options(ctx: click.Context, args: list[str]) -> None:
 
 
 def _unknown_command_hint(path: str, name: str, commands: Collection[str]) -> str:
-    """Suggest what to run instead of an unknown command."""
     from difflib import get_close_matches
 
     if advice := ADVICE.get(f"{path} {name}"):
@@ -293,7 +292,6 @@ def run(args: list[str]) -> int:
 
 
 def _print_error(error: Exception) -> int:
-    """Print an error and return the exit code."""
     if isinstance(error, TaskdError):
         # These messages already mention the setting or the missing file.
         is_field_named = not error.field or error.status in (404, 409, 500)

@@ -43,7 +43,6 @@ def print_json(document: object) -> None:
 
 
 def print_json_lines(documents: Iterable[object]) -> None:
-    """Print each JSON document on its own line."""
     for document in documents:
         click.echo(json_text(document))
 
@@ -55,7 +54,6 @@ def json_text(document: object, indent: int | None = None) -> str:
 
 
 def _to_json_object(response: Any) -> Json:
-    """Convert a `taskd.schema` instance to a JSON object."""
     import msgspec
 
     fields: Json = msgspec.to_builtins(response)
@@ -69,7 +67,6 @@ def note(text: str) -> None:
 
 
 def warn(text: str) -> None:
-    """Print a warning to standard error."""
     click.echo(f"taskd: {text}", err=True)
 
 
@@ -91,7 +88,6 @@ def sanitize(text: str, allowed: str = "") -> str:
 
 
 def state_text(state: str) -> str:
-    """Format a state in its color."""
     return click.style(state.replace("_", " "), fg=_STYLES.get(state))
 
 
@@ -106,7 +102,6 @@ def short_reference(task: TaskView) -> str:
 
 
 def duration_text(seconds: float | None) -> str:
-    """Format a duration, or return a hyphen for None."""
     from taskd.util.formats.values import format_duration
 
     return "-" if seconds is None else format_duration(max(0.0, seconds))
@@ -119,7 +114,6 @@ def bar_text(fraction: float) -> str:
 
 
 def size_text(size: float) -> str:
-    """Format a size in bytes."""
     from taskd.util.formats.sizes import format_size
 
     return format_size(round(size))
@@ -142,7 +136,6 @@ def amounts_text(amounts: dict[str, float]) -> str:
 
 
 def amount_text(name: str, amount: float) -> str:
-    """Format the amount of one resource."""
     return size_text(amount) if name == "memory" else f"{amount:.12g}"
 
 

@@ -46,9 +46,7 @@ class PreparedSubmission(NamedTuple):
         return (_with_defaults(task, defaults) for task in self.json_tasks)
 
     def submit(self, session: Session, request: HttpRequest) -> Any:
-        """Like `Session.call`, for a request that contains these tasks. Uploads the files that the leader is
-        missing.
-        """
+        """Send a submit request and return its JSON response, uploading any input files that the leader is missing."""
         return session.call(request) if self.files is None else json.loads(self.files.submit(request))
 
     def explain_failure(self, reason: str) -> None:

@@ -68,10 +68,11 @@ class ProgressLine:
         self._shown_at = -inf if self._is_terminal else self._started_at
 
     def on_progress(self, task_id: str, report: Mapping[str, Any]) -> None:
-        """Update the line with a progress report from the daemon, and print a new origin or snapshot problem.
+        """Update the progress line from a daemon report. Also print, once each, what a task resumed from and any
+        snapshot failure.
 
-        A report without `fraction` holds an array's counts. Any other is about one task: it is shown in full in a
-        terminal if that is the only task, and otherwise only by its phase.
+        A report without `fraction` holds an array's counts by state. Any other is about one task: it is shown in full
+        in a terminal if that is the only task, and otherwise only by its phase, such as transferring files.
         """
         if report.get("snapshot_problem") and task_id not in self._snapshot_warned_ids:
             self._snapshot_warned_ids.add(task_id)
@@ -91,7 +92,10 @@ class ProgressLine:
             self._show(is_due=self._is_terminal)
 
     def on_origins(self, task_id: str, lines: Sequence[str]) -> None:
-        """Print a task's origins (given oldest first) that are newer than the last one printed."""
+        """Print what a --resume task's attempts resumed from, skipping the messages that were already printed.
+
+        `lines` has one such message per attempt, oldest first.
+        """
         last = self._origins.get(task_id, "")
         first_new = lines.index(last) + 1 if last in lines else 0
         for line in lines[first_new:]:
@@ -126,7 +130,7 @@ class ProgressLine:
         click.echo(self._totals_text(), err=True)
 
     def _show(self, *, is_due: bool = False) -> None:
-        """Draw the totals and one task's phase, at most once per interval unless `is_due`."""
+        """Draw the totals and one task's phase, such as transferring files. Rate-limited unless `is_due`."""
         now = time.monotonic()
         interval_s = REDRAW_S if self._is_terminal else LINE_INTERVAL_S
         is_stale = now - self._shown_at >= interval_s

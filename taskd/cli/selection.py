@@ -70,7 +70,6 @@ def filter_options(function: Function) -> Function:
 
     @functools.wraps(function)
     def command(*args: Any, **options: Any) -> Any:
-        """Collect the given filter options into a single `filters` argument, and call the command."""
         values = {name: options.pop(name) for name in ("states", "queues", "types", "labels", "name", "owner", "array")}
         values["states"] = [state for text in values["states"] for state in text.split(",") if state]
         values["labels"] = dict(values["labels"])

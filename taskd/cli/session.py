@@ -67,9 +67,9 @@ class Session:
         return json.loads(self.transport.request(request, deadline))
 
     def read(self, request: HttpRequest, response_type: type[ResponseT], deadline: Deadline = NO_DEADLINE) -> ResponseT:
-        """Like `request`, but return a `taskd.schema` instance.
+        """Like `call`, but parse the response into a `taskd.schema` instance.
 
-        `submit` and `run` use `request`, because they start faster without importing the schema classes.
+        `submit` and `run` use `call`, because they start faster without importing the schema classes.
         """
         return parse_response(self.call(request, deadline), response_type)
 

@@ -37,7 +37,7 @@ class _Machine(NamedTuple):
 
 
 def render_frame(live: Live, failures: list[Failure], width: int, height: int | None) -> list[str]:
-    """Lay out the summary from `GET /v1/live` and the newest failures on at most `width` columns and `height` lines.
+    """Lay out the summary from `GET /v1/live` and the latest failures on at most `width` columns and `height` lines.
 
     Without a height, only the machines are limited to one screen.
     """
@@ -170,7 +170,7 @@ def _wait_subject(wait: LiveWait) -> str:
 
 
 def _failure_lines(failures: list[Failure], now_utc: float, width: int) -> list[str]:
-    """Render groups of failed tasks: when the newest one failed, where, and why."""
+    """Render groups of failed tasks: when the latest one failed, where, and why."""
     rows = []
     for failure in failures:
         nodes = failure.nodes

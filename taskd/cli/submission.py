@@ -239,7 +239,6 @@ def task_options(function: Function) -> Function:
 
     @functools.wraps(function)
     def command(*args: Any, **kwargs: Any) -> Any:
-        """Build a TaskDraft from the task options and this process's context, and call the command."""
         task = _pop_task_options(kwargs)
         task = with_notify_address(_with_worker_paths(task))
         _suggest_secrets(task.env or {})

@@ -120,7 +120,6 @@ def _validate_table(table: Json, location: str) -> Json:
 
 
 def _as_string_list(value: object) -> list[str]:
-    """Convert a list or a single value to a list of strings."""
     items = value if isinstance(value, list) else [value]
     return [str(item) for item in items]
 
@@ -128,7 +127,7 @@ def _as_string_list(value: object) -> list[str]:
 def _check_references(ordered: dict[str, PipelineStep], upstreams: dict[str, list[str]]) -> None:
     """Raise UsageError if a step would wait for the wrong task, because two tables set the same `name`.
 
-    The API refers to a task by its `name`, and takes the last such task before the waiting one.
+    The API refers to a task by its `name`, and picks the last such task before the waiting one.
     """
     last_table_by_name = dict[str, str]()
     for table, step in ordered.items():

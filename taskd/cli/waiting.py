@@ -101,7 +101,7 @@ class TaskWaiter:
             self._print_summary()
 
     def _ids_with_downloads(self) -> Collection[str]:
-        """Return the tasks and arrays whose returned files are downloaded during the wait."""
+        """Return the tasks and arrays whose result files are downloaded during the wait."""
         if self._fetched_files:
             return self._ids
         return self._retried_files.writers if self._retried_files else ()
@@ -141,7 +141,7 @@ class TaskWaiter:
     def exit_code(self) -> int:
         """A single task's exit code; for several tasks, 0 if all succeeded, else 1.
 
-        It is 124 if the wait timed out, and 125 if returned files were not written.
+        It is 124 if the wait timed out, and 125 if result files were not written.
         """
         if self._is_timed_out:
             return TIMED_OUT
@@ -317,9 +317,10 @@ class TaskWaiter:
         return [] if only_skipped_steps and all(map(self._was_not_needed, failures)) else failures
 
     def _was_not_needed(self, result: Result) -> bool:
-        """Whether all dependencies of a skipped task are among the awaited tasks.
+        """Whether a skipped pipeline task was meant to run only after a failure, so that skipping it is not an error.
 
-        The caller has checked that none of those failed, so the task was meant to run only after a failure.
+        That is the case if all its dependencies are among the awaited tasks, because the caller has checked that none
+        of those failed.
         """
         after = self._session.read(endpoints.task(result.id), TaskDetail).after
         known = {*self.results, *(sweep.newest_retry for sweep in self._sweeps.values())}

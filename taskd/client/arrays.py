@@ -22,12 +22,12 @@ Item = TypeVar("Item")
 
 
 def is_array(task_id: str) -> bool:
-    """Whether a full ID belongs to an array."""
+    """Whether a full ID belongs to an array: a version 8 UUID with the top bit of the next hex digit clear."""
     return task_id[14] == "8" and task_id[15] < "8"
 
 
 def is_array_task(task_id: str) -> bool:
-    """Whether a full ID belongs to an array task."""
+    """Whether a full ID belongs to an array task: a version 8 UUID with the top bit of the next hex digit set."""
     return "88" <= task_id[14:16] <= "8f"
 
 
@@ -43,7 +43,7 @@ def short_id(task_id: str, array: str | None = None, index: int | None = None) -
 
 
 def array_task_id(array_id: str, index: int) -> str:
-    """Return the ID of the array task at this index."""
+    """Return the ID of the task at `index` of an array: the array's UUID with the task bit set, ending in the index."""
     return f"{array_id[:15]}{int(array_id[15], 16) | 8:x}{array_id[16:-6]}{index:06x}"
 
 

@@ -75,7 +75,6 @@ class AsyncStream:
             self.close()
 
     def close(self) -> None:
-        """Stop reading."""
         self._response.close()
 
     def abort(self) -> None:
@@ -271,7 +270,6 @@ class AsyncTransport(BaseTransport):
         return session
 
     def _translate_error(self, error: Exception) -> Exception:
-        """Convert an aiohttp error to a taskd error."""
         cause = error.__cause__
         if isinstance(error, aiohttp.ClientConnectorError) and isinstance(cause, OSError):
             return self._connect_error(cause) if self._remote is None else self._remote.connect_error(cause)

@@ -246,7 +246,7 @@ class Handle(TaskReference["Client"]):
 
         Args:
             stream: "stdout" or "stderr".
-            attempt: The number of an attempt, counted from 1. None means the newest attempt.
+            attempt: The number of an attempt, counted from 1. None means the latest attempt.
 
         Returns:
             The bytes of that stream.
@@ -290,7 +290,7 @@ class Handle(TaskReference["Client"]):
         Returns:
             One row per array task, in index order. It has `index`, the parameters as text, `state`,
             `seconds`, `memory_peak` in bytes, the keys of its result, and `reason` if it finished unsuccessfully.
-            A task without a result has the newest numbers in its output instead, such as `output.loss`, and
+            A task without a result has the latest numbers in its output instead, such as `output.loss`, and
             `worker_name` while it runs.
 
         Raises:
@@ -350,7 +350,7 @@ class Handle(TaskReference["Client"]):
         Args:
             directory: Where to write the files. It is created if needed. For an array, "runs/{#}" gives each task its
                 own directory.
-            patterns: Any files in the task's directory, which its worker keeps. The default is the returned files.
+            patterns: Any files in the task's directory, which its worker keeps. The default is the result files.
             force: Write into `directory` and replace the files there, unless several tasks return the same name.
 
         Returns:
@@ -391,7 +391,7 @@ class Handle(TaskReference["Client"]):
         """Delete the kept directories and the stored files of a finished task, or of an array's finished tasks.
 
         Returns:
-            False if a directory or a returned file remains, because another task uses it or its worker is offline.
+            False if a directory or a result file remains, because another task uses it or its worker is offline.
             Inputs that other tasks share always remain.
 
         Raises:
@@ -693,7 +693,9 @@ class Client(BaseClient[Transport]):
         return _map_values(multiplexer, return_exceptions)
 
     def _submit(self, head: bytes, params: Mapping[str, Any] | None = None) -> Handle:
-        """Submit one task, or add it to the open batch. `head` is its JSON from `submission.head`."""
+        """Submit one task, or add it to the open batch. `head` is its encoded JSON without ID and params, from
+        `submission.encode_head`.
+        """
         task_id, body = submission.encode_task(head, params)
         handle = Handle(self, task_id)
         if self._batch.is_open:
@@ -772,8 +774,8 @@ class Client(BaseClient[Transport]):
         """Find a task as the command line does. References are easy to guess, so never pass text from a web request.
 
         Args:
-            reference: An ID, an unambiguous ID suffix, or "last" for the newest task of this user. With ".3" at the
-                end, that array task. A name means your newest task with that name. An array refers to
+            reference: An ID, an unambiguous ID suffix, or "last" for the latest task of this user. With ".3" at the
+                end, that array task. A name means your latest task with that name. An array refers to
                 the whole sweep, with all its retries.
 
         Returns:

@@ -113,7 +113,6 @@ class TaskDraft(NamedTuple):
 
     @property
     def fetch_patterns(self) -> list[str]:
-        """The `fetch` patterns as strings; empty if there are none."""
         return [str(pattern) for pattern in self.fetch or ()]
 
     @property

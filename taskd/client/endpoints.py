@@ -89,7 +89,6 @@ unpause = partial(HttpRequest, "POST", "/v1/node/resume", b"{}")  # lets the rec
 
 
 def encode(document: object) -> bytes:
-    """Serialize to compact JSON."""
     return json.dumps(document, separators=(",", ":")).encode()
 
 

@@ -34,7 +34,6 @@ def encode_request(method: str, target: str, body: bytes = b"", header: str = ""
 
 
 def quote(text: str) -> str:
-    """Percent-encode text for a path segment or a query."""
     encoded = text.encode("utf-8", "surrogateescape")
     return "".join(chr(byte) if byte in _UNRESERVED else f"%{byte:02X}" for byte in encoded)
 

@@ -55,7 +55,7 @@ def locate(api: Transport, task_ids: Sequence[str], deadline: Deadline = NO_DEAD
 
 
 def leftover_files_line(api: Transport, results: Sequence[Result]) -> str:
-    """Return a line about the tasks' leftover files, or "" unless at least one task's are significant.
+    """Return a message about files that the tasks left on their workers, or "" if no task's are marked `significant`.
 
     For example: "3 files (412MiB) are still on lab2, the largest is model.pt: taskd fetch 5b3f2a1c model.pt".
     """
@@ -105,7 +105,10 @@ def _state_of(location: DirectoryView | None) -> str:
 
 
 def _fetch_advice(api: Transport, result: Result, *, is_only_task: bool) -> str:
-    """Return the end of the line: the command to fetch the task's largest file, whose name the worker supplies."""
+    """Return a message suffix with the `taskd fetch` command for a task's largest leftover file.
+
+    The file name is queried from the worker. If that fails, the command has a PATTERN placeholder instead.
+    """
     task = short_id(result.array or result.id)
     if result.array and is_only_task:
         task += f".{result.index}"

@@ -86,7 +86,6 @@ class Remote:
         return connect_error(error, NoDaemon(f"no daemon is responding at {self.url} ({reason})"))
 
     def fingerprint_error(self) -> NoDaemon:
-        """Return the error for a certificate that does not match the fingerprint."""
         return NoDaemon(
             f"the certificate of {self.url} does not match the fingerprint in the access file. If the daemon has a "
             "new certificate, ask its administrator for the new fingerprint",

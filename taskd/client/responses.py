@@ -37,7 +37,7 @@ class Result(TaskResult, frozen=True):
         index: For an array task, its index.
         array: For an array task, the array's ID.
         files: The archive of the files that a command returned: `name`, `bytes`, `count` and `data`.
-        retried_as: The ID of this task's newest retry.
+        retried_as: The ID of this task's latest retry.
         warnings: The last attempt's warnings.
         parameters: For an array task: its named parameters, its line as "item", or its handler's params. All values are
             strings.
@@ -47,9 +47,9 @@ class Result(TaskResult, frozen=True):
         memory_peak: The last attempt's peak memory usage in bytes; None if unknown.
         metrics: Only from `Handle.results`, and only for a command without a result: the latest numbers in its output.
             "NaN", "Infinity" and "-Infinity" are strings.
-        worker_name: The machine of the last attempt. From `Handle.results`, only while the task is running.
+        worker_name: The worker of the last attempt. From `Handle.results`, only while the task is running.
         origins: With `resume`: one line per attempt, describing what it resumed from.
-        snapshot: With `resume`, unless the task succeeded: the newest snapshot of its directory, and when it was
+        snapshot: With `resume`, unless the task succeeded: the latest snapshot of its directory, and when it was
             `taken`.
     """
 

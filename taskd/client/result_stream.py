@@ -79,7 +79,6 @@ class ResultStream(Generic[Decoded]):
 
     @property
     def is_done(self) -> bool:
-        """Whether all results have arrived."""
         return not self._reader.pending_ids
 
     @property
@@ -89,7 +88,6 @@ class ResultStream(Generic[Decoded]):
 
     @property
     def is_open(self) -> bool:
-        """Whether there is a connection to read from."""
         return self._stream is not None
 
     @property
@@ -152,7 +150,6 @@ class ResultStream(Generic[Decoded]):
             self._reader.withdraw(task_ids)
 
     def close(self) -> None:
-        """Stop reading."""
         if self._stream is not None:
             self._stream.close()
             self._stream = None

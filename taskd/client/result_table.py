@@ -69,9 +69,7 @@ def _repeats_parameter(text: str, value: object) -> bool:
 
 
 def parse_number(value: object) -> float | None:
-    """Convert a number, or text such as "1e-3", to a number. Integers keep all digits. None for NaN and other
-    values.
-    """
+    """Convert a number, or text such as "1e-3", to a number. Return None for NaN and non-numeric values."""
     if not isinstance(value, int | float | str):
         return None
     if not isinstance(value, float) and _INTEGER.fullmatch(str(value)):
@@ -191,9 +189,7 @@ def _describe_failed(failed: Sequence[Result], results: Sequence[Result]) -> str
 
 
 def _distinctive_parameters(failed: Sequence[Result], results: Sequence[Result]) -> dict[str, str]:
-    """Return the parameters that all failed tasks share, except those shared by all `results`, which explain
-    nothing.
-    """
+    """Return the parameters that all failed tasks share, except those that every task in `results` has."""
 
     def is_in_every(tasks: Sequence[Result], name: str, text: str) -> bool:
         return all(task.parameters.get(name) == text for task in tasks)
@@ -206,9 +202,9 @@ def _distinctive_parameters(failed: Sequence[Result], results: Sequence[Result])
 
 
 def retry_state_options(results: Iterable[Result]) -> str:
-    """Return the `--state` options that make a filter retry all these unsuccessful tasks, or "" if the default does.
+    """Return the `--state` options that `taskd retry` needs to select all these unsuccessful tasks, or "" if none.
 
-    The default omits cancelled tasks, but a retry includes those that were cancelled because of another of these tasks.
+    By default, it skips cancelled tasks, except those cancelled because a dependency failed.
     """
     failures = [result for result in results if result.state != "succeeded"]
     causes = [result for result in failures if result.reason_code != "dependency"] or failures

@@ -200,13 +200,15 @@ def encode_head(type: str, options: Mapping[str, Any], **payload: Any) -> bytes:
 
 
 def command_head(command: Sequence[str] | str, options: Mapping[str, Any]) -> bytes:
-    """Encode a command's head. A list is a program with its arguments; a string is a shell command line."""
+    """Encode a command task as JSON, without its ID and closing brace. A list is an argv; a string is a shell
+    command.
+    """
     payload = {"shell": command} if isinstance(command, str) else {"argv": [str(part) for part in command]}
     return encode_head("command", options, **payload, submit_dir=current_directory(), umask=current_umask())
 
 
 def array_fields(task: object, common: Mapping[str, Any], options: ArrayOptions) -> dict[str, Any]:
-    """Return an array's API fields, with its packed items. `common` has the client's options."""
+    """Return an array's API fields, with its packed items."""
     array: dict[str, Any] = {**options}
     each = array.pop("each", None)
     params = array.pop("params", None)
@@ -219,7 +221,7 @@ def array_fields(task: object, common: Mapping[str, Any], options: ArrayOptions)
 
 
 def array_head(task: object, fields: Mapping[str, Any]) -> bytes:
-    """Encode the head of an array of handler calls, or of a command given as a list. See `array_fields`."""
+    """Encode an array as JSON, without its ID and closing brace. `task` is a handler or an argv list."""
     return command_head(task, fields) if isinstance(task, list | tuple) else encode_head(task_type(task), fields)
 
 
@@ -256,7 +258,7 @@ def _block_json(items: list[Any]) -> bytes:
 
 
 def http_head(url: str, params: Any, common: Mapping[str, Any], options: HttpOptions) -> bytes:
-    """Encode the head of a task that calls an HTTP service. `common` has the client's options, in API format."""
+    """Encode an HTTP task as JSON, without its ID and closing brace. `client_options` must be in API format."""
     remaining_options: dict[str, Any] = {**options}
     target = {
         "url": url,
@@ -269,7 +271,7 @@ def http_head(url: str, params: Any, common: Mapping[str, Any], options: HttpOpt
 
 
 def encode_task(head: bytes, params: Mapping[str, Any] | list[Mapping[str, Any]] | None = None) -> tuple[str, bytes]:
-    """Return a new task ID, and the task's complete JSON."""
+    """Generate a task ID, and return it with the task's JSON: `head` (from `encode_head`) plus the ID and params."""
     task_id = new_id()
     if params is None:
         return task_id, b'%b,"id":"%b"}' % (head, task_id.encode())
@@ -279,7 +281,9 @@ def encode_task(head: bytes, params: Mapping[str, Any] | list[Mapping[str, Any]]
 
 
 def map_head(task: object, options: Mapping[str, Any], calls: int) -> bytes:
-    """Encode the head of tasks that each make `calls` calls to a handler. Raises ValueError."""
+    """Encode the JSON prefix shared by the tasks of a `map`, each of which makes `calls` handler calls. Raises
+    ValueError.
+    """
     if calls < 1:
         raise ValueError(f"a chunk needs at least one call, not {calls}")
     return encode_head(task_type(task), options, **({"many": True} if calls > 1 else {}))

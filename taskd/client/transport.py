@@ -182,7 +182,6 @@ class BaseTransport:
         return NoDaemon(message)
 
     def _connect_error(self, error: OSError) -> NoDaemon | OSError:
-        """Return the error for a daemon socket that cannot be reached."""
         no_daemon = NoDaemon(f"the daemon on {self.path} is no longer responding ({error.strerror or error})")
         return connect_error(error, no_daemon)
 
@@ -214,7 +213,7 @@ class Transport(BaseTransport):
 
     @property
     def is_remote(self) -> bool:
-        """Whether an access file leads to a daemon on another machine."""
+        """Whether an access file points to a daemon on another machine."""
         return find_access(self._access, self._given_path) is not None
 
     def request(self, request: HttpRequest, deadline: Deadline = NO_DEADLINE) -> bytes:

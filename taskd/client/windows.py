@@ -32,7 +32,7 @@ def worker_path(path: str, field: str) -> str:
 
 
 def invalid_name_reason(name: str, directory: str) -> str:
-    """Return why Windows would not write this archive name to a file of that name in `directory`, or ""."""
+    """Return why Windows cannot safely create the archive member `name` in `directory`, or "" if it can."""
     if match := _FORBIDDEN.search(name):
         return f"Windows does not allow {match[0]!r} in a name"
     parent = directory

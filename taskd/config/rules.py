@@ -54,7 +54,6 @@ def integer(minimum: int, maximum: int) -> Rule:
 
 
 def number(minimum: float, maximum: float, unit: str = "") -> Rule:
-    """Return a rule for a floating-point number."""
     unit = f" of {unit}" if unit else ""
     return _number_in_range(minimum, maximum, float, f"a number{unit} from {minimum:.15g} to {maximum:.15g}", float)
 

@@ -83,6 +83,7 @@ def _read_field(field: str, rule: rules.Rule, value: object) -> Any:
 
 
 def _read_table(value: object) -> dict[str, ServiceDeclaration]:
+    """Parse the [worker.services] table into declarations by name. Raises ValueError if two share a task type."""
     if not isinstance(value, dict) or len(value) > SERVICES_MAX:
         raise ValueError
     declarations = {}

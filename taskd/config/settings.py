@@ -253,7 +253,6 @@ def socket_path(node: NodeSection, roles: Sequence[str]) -> str:
 
 
 def key_path(config: Config) -> Path:
-    """Return the path of the cluster key file."""
     return Path(config.node.key_file or paths.key_file())
 
 

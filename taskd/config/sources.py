@@ -41,7 +41,6 @@ class Sources:
         self._problems: list[tuple[str, str]] = []  # key, text
 
     def read_file(self, path: Path, must_exist: bool) -> None:
-        """Read all keys of a TOML file."""
         try:
             with path.open("rb") as file:
                 raw = file.read(FILE_BYTES_MAX + 1)
@@ -103,7 +102,6 @@ class Sources:
             self._read_value(key, value, "the command line", key, is_text=isinstance(value, str))
 
     def section(self, section: str) -> dict[str, Any]:
-        """Return all values in one section, by name."""
         return {_name(key): value for key, value in self._values.items() if _section(key) == section}
 
     def report_conflict(self, values: Mapping[str, object], reason: str) -> None:
@@ -178,7 +176,6 @@ class Sources:
         return f"[{_printable(section)}]: there is no such section; {hint}"
 
     def _sections_with(self, name: str) -> list[str]:
-        """Return the sections that have a key with this name."""
         return [_section(key) for key in self._settings if _name(key) == name]
 
 

@@ -43,7 +43,6 @@ class Deadlines(Generic[Key]):
         return len(self._items)
 
     def set(self, key: Key, due: float) -> None:
-        """Set or move the deadline of `key`."""
         item = self._items.get(key)
         if item is not None and item.due == due:
             return
@@ -53,12 +52,10 @@ class Deadlines(Generic[Key]):
         self._compact_if_stale()
 
     def clear(self, key: Key) -> None:
-        """Remove the deadline of `key`, if it has one."""
         if self._items.pop(key, None) is not None:
             self._compact_if_stale()
 
     def get(self, key: Key) -> float | None:
-        """Return the deadline of `key`, or None."""
         item = self._items.get(key)
         return None if item is None else item.due
 

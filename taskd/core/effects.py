@@ -138,7 +138,7 @@ class ReadExpired(Read, frozen=True):
 
 
 class ReadRetained(Read, frozen=True):
-    """Read a few thousand tasks with this retention mark, newest first; yields RetainedRead.
+    """Read a few thousand tasks with this retention mark, latest first; yields RetainedRead.
 
     Only IDs below `before` are read (empty: no bound).
     """
@@ -282,7 +282,7 @@ class WriteJournal(Effect, frozen=True):
     """Record the state that must survive a worker restart.
 
     That is: launched attempts, outcomes, acknowledgments, the term with its leader's signature (`proof`), and the
-    newest attempt that the worker received.
+    latest attempt that the worker received.
     """
 
     term: Term | None

@@ -127,11 +127,11 @@ class RunningAttempt(Struct, frozen=True):
 class JournalLoaded(Event, frozen=True):
     """A worker's journal was read at startup.
 
-    It holds the greatest term obeyed and its leader's signature, attempts that the previous process left open, outcomes
-    that no leader has acknowledged, and the newest attempt received.
+    It holds the greatest term obeyed and its leader's signature, attempts that were still active when the previous
+    process exited, outcomes that no leader has acknowledged, and the latest attempt received.
 
     `held` lists all attempts that the supervisor still has, including ones that finished in the meantime, whose
-    outcomes follow in Progressed. An open attempt that is not in `held` is dead.
+    outcomes follow in Progressed. An active attempt that is not in `held` is dead.
     """
 
     term: msg.Term | None
@@ -333,7 +333,7 @@ class MetadataChangeRequested(Event, frozen=True):
 
 
 class DrainRequested(Event, frozen=True):
-    """A client asks to drain a node, which then gets no new tasks. A `reason` of None ends the drain."""
+    """A client requested to drain a node, which then gets no new tasks. A `reason` of None ends the drain."""
 
     call: int
     node_id: int
@@ -347,7 +347,7 @@ class ReplicationAwaited(Event, frozen=True):
 
 
 class ForgetRequested(Event, frozen=True):
-    """A client asks to forget a node that is not connected."""
+    """A client requested to forget a node that is not connected."""
 
     call: int
     node_id: int

@@ -44,7 +44,7 @@ def join_curves(attempts: Sequence[AttemptSeries], points_max: int) -> dict[str,
 
 
 def _append_series(earlier: Series, later: Series, *, has_gap: bool) -> Series:
-    """Append the series of a later attempt to that of an earlier attempt.
+    """Append a later attempt's metric series to an earlier attempt's, so that a resumed task has one curve.
 
     The later attempt repeats the work since its checkpoint, so earlier points from that position on are dropped. With
     `has_gap`, a NaN between the two marks that output is missing.

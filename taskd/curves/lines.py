@@ -327,7 +327,10 @@ def _parse_label(before: str) -> _Label:
 
 
 def _last_split(text: str) -> str:
-    """Return the last word that is a split, or "". "Finished training" and "data/test" do not count."""
+    """Return the last data split name in the text, such as "train" or "val", or "" if there is none.
+
+    "Finished training" and paths such as "data/test" do not count.
+    """
     words: list[str] = _WORD_OR_PATH.findall(_END_OF_TRAINING.sub("", text))
     for word in reversed(words):
         if word.lower() in _SPLITS:
@@ -336,7 +339,7 @@ def _last_split(text: str) -> str:
 
 
 def _last_words(text: str) -> list[str]:
-    """Return the trailing words of `text` that may be part of a name."""
+    """Return the trailing words of `text`, which precedes a number, as candidates for that metric's name."""
     match = _LAST_WORDS.search(text)
     if match is None:
         return []
@@ -347,7 +350,11 @@ def _last_words(text: str) -> list[str]:
 
 
 def _words_of_name(words: list[str], count: int) -> list[str]:
-    """Return the last `count` words, plus any preceding words that change the name's meaning."""
+    """Select a metric's name from the words before its number.
+
+    The name is the last `count` words, extended to include an earlier qualifier ("best") or phrase ("Accuracy on the
+    test set").
+    """
     start = max(0, len(words) - count)
     if _axis_of(" ".join(words[start:])):
         return words[start:]
@@ -377,7 +384,7 @@ def _axis_of(name: str) -> Axis | None:
 
 
 def _numbers_in_object(line: str) -> Iterator[tuple[str, Axis | None, str]]:
-    """Like `_numbers_in_text`, for a JSON object or a Python dict.
+    """Yield the name, axis (epoch, step or None) and text of each number in a line with a JSON object or Python dict.
 
     Nested names are joined with dots, and lists are skipped.
     """

@@ -36,7 +36,7 @@ class StreamTail:
             self._unread_bytes -= len(unread.popleft())
 
     def read(self, *, has_ended: bool) -> None:
-        """Parse the last TAIL_BYTES of the buffered output. With `has_ended`, parse an unfinished last line too."""
+        """Parse the last TAIL_BYTES of the buffered output. With `is_at_eof`, parse an unfinished last line too."""
         if self._unread_bytes > TAIL_BYTES:
             self.reader.skip()
             self.reader.last_lines.clear()  # The skipped part may have newer values.
@@ -79,9 +79,10 @@ class OutputTails:
         return self.metrics != previous
 
     def _final_numbers(self, curves: dict[str, Series]) -> dict[str, float]:
-        """Return the final numbers of both streams. If too many to keep along with the curves, the last ones win.
+        """Return the values that were printed near the end and too rarely for a curve, such as a test accuracy.
 
-        If the other stream has a different value under the same name, the name gets a suffix such as " (stderr)".
+        If there are too many to keep along with `curves`, the last ones win. If stdout and stderr have different values
+        under one name, the name gets a suffix such as " (stderr)".
         """
         stdout, stderr = (tail.reader.final_numbers() for tail in self.streams)
         merged = {}

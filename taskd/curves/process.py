@@ -52,7 +52,8 @@ class ReadStateCache:
     """An LRU cache of the read state of recently requested streams."""
 
     def __init__(self) -> None:
-        self._states: dict[str | RecordedStream, tuple[ReadState, int]] = {}  # with point counts; newest last
+        # With point counts; most recently used last.
+        self._states: dict[str | RecordedStream, tuple[ReadState, int]] = {}
         self._unfinished: dict[StoredStream, float] = {}  # read-ahead deadlines; monotonic
 
     @property
@@ -103,6 +104,7 @@ class ReadStateCache:
 
 
 def _read_recorded(source: RecordedStream) -> ReadState:
+    """Parse the metrics in an output tail that is stored in an attempt's report."""
     reader = MetricReader(is_skipping=not source.is_whole)
     reader.feed(source.data)
     reader.end()

@@ -44,7 +44,7 @@ class Series(Struct):
     points: Annotated[list[Point], Meta(min_length=1, max_length=2 * CURVE_POINTS_MAX)]
     unordered: set[Axis] = set()  # the axes that have gone backwards, such as a step that restarts in each epoch
     has_varied: bool = False
-    # The newest point only repeats a value: a progress bar advanced but may still show the previous result.
+    # The latest point only repeats a value: a progress bar advanced but may still show the previous result.
     ends_with_repeat: bool = False
 
     @property
@@ -92,7 +92,7 @@ class MetricReader(Struct):
     last_lines: dict[str, int] = {}  # for each name: `line_count` when it was last printed
 
     def feed(self, data: bytes) -> None:
-        """Read the next bytes of the stream."""
+        """Parse the complete lines in the next chunk of the stream, and buffer an unfinished last line."""
         if self.is_skipping:
             ends = [index for index in (data.find(b"\n"), data.find(b"\r")) if index >= 0]
             if not ends:

@@ -58,7 +58,7 @@ class ArchiveAccess:
     async def open(self, name: str, on_bytes: OnBytes, *, should_verify: bool = False) -> int:
         """Open an archive, downloading it if necessary. The returned descriptor stays valid after a cache eviction.
 
-        `on_bytes` is called with the size of each chunk received or verified. With `should_verify`, a corrupt local
+        `on_progress` is called with the size of each chunk received or verified. With `should_verify`, a corrupt local
         archive is removed and downloaded again. Raises OSError and TaskdError.
         """
         store = self.store
@@ -108,7 +108,7 @@ class ArchiveAccess:
 async def _download_with_progress(
     download: Coroutine[None, None, None], store: ArchiveStore, name: str, on_bytes: OnBytes
 ) -> None:
-    """Run a download, calling `on_bytes` every PROGRESS_INTERVAL_S with the number of new bytes.
+    """Run a download, calling `on_progress` every PROGRESS_INTERVAL_S with the number of new bytes.
 
     If the download restarts, bytes are not counted twice.
     """
@@ -126,7 +126,7 @@ async def _download_with_progress(
 
 
 async def _verify_or_remove(store: ArchiveStore, name: str, descriptor: int, on_bytes: OnBytes) -> bool:
-    """Verify an open archive, and remove it if it is damaged. Raises OSError."""
+    """Return whether an open archive matches its digest. Remove it from the store if it is corrupt. Raises OSError."""
     with VerifyingReader(descriptor, name) as reader:
         try:
             while chunk := await asyncio.to_thread(reader.read_unhashed):

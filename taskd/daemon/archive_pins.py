@@ -27,7 +27,10 @@ class ArchivePins:
 
     @contextmanager
     def watch(self) -> Iterator[set[str]]:
-        """Yield the set of pinned archives. It grows with each new pin during the block, and never shrinks."""
+        """Yield the names of the archives that submissions are using, which a deletion must skip.
+
+        The set grows with each new pin during the block and never shrinks, so no overlapping submission is missed.
+        """
         seen = set[str]().union(*self._pinned.values())
         with _registered(self._watches, seen):
             yield seen

@@ -39,6 +39,7 @@ async def tasks_referencing(names: set[str], store: Store, query: Query) -> Asyn
 
 
 def _search(rows: list[TaskRow], names: set[str]) -> list[tuple[TaskRow, set[str]]]:
+    """Return the rows that reference any archive in `names`, each with the names that it references."""
     return [(row, referenced) for row in rows if (referenced := archives_of_task(row).retained & names)]
 
 
@@ -59,14 +60,17 @@ class HeldTasks:
         )
 
     async def add_file_sources(self) -> None:
-        """Add the tasks whose files an unfinished task will receive through `after_files`."""
+        """Retain the tasks whose result files an unfinished dependent task still needs as input (`after_files`)."""
         async for rows in scan_pages(replace(UNFINISHED, types=("command",), limit=ROWS_MAX), self._store):
             specs = [decode_spec(row.spec) for row in rows if b"after_files" in row.spec]  # Skip the costly decode.
             waiting = [spec for spec in specs if spec.files is not None and spec.files.after_files]
             await self._add_with_retries({condition.id for spec in waiting for condition in spec.after})
 
     async def add_unexpired_sweeps(self, is_expired: Callable[[TaskRow], bool]) -> None:
-        """Add each sweep that has an unexpired array, because array tasks age from when their whole sweep finishes."""
+        """Retain all tasks of each sweep in which any array (the first run or a retry) has not expired.
+
+        A sweep's files expire together, counting from when its last array finished.
+        """
         async for rows in scan_pages(Query(only_arrays=True, limit=ROWS_MAX), self._store):
             await self._add_with_retries({row.id for row in rows if not is_expired(row)})
 

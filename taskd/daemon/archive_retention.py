@@ -1,7 +1,7 @@
 """Applies the retention policy to a scheduler's file store, based on its local database.
 
 An archive is safe while it is referenced by a schedule, or by a task that is unfinished, younger than
-`finished_age_max`, or held by such a task. After that, sent files are deleted. Results and final snapshots become
+`finished_age_max`, or held by such a task. After that, input files are deleted. Results and final snapshots become
 evictable: they stay with their task unless the file server needs the space (fileserver/eviction.py).
 
 An archive is expired if it has been unused for `finished_age_max`, and released if its deletion was requested. "Purge"
@@ -55,7 +55,7 @@ class _ArchiveClaims:
 
     safe: set[str] = field(default_factory=set)
     evictable: dict[str, tuple[EvictableKind, float]] = field(default_factory=dict)  # with the latest task finish time
-    deletable: set[str] = field(default_factory=set)  # sent files and superseded snapshots of expired tasks
+    deletable: set[str] = field(default_factory=set)  # input files and superseded snapshots of expired tasks
 
     def add_expired_task(self, row: TaskRow, names: set[str]) -> None:
         """Classify an expired task's archives: its results and final snapshot are evictable, the rest deletable."""
@@ -103,7 +103,7 @@ class ArchiveRetention:
                 log("error", "cannot delete expired task files", reason=str(error))
 
     def _next_interval_s(self, default_s: float, started_at: float) -> float:
-        """Return how long to wait before repeating a scan that began at `started_at` and just finished.
+        """Return how long to wait before repeating a scan that started at `started_at` and just finished.
 
         The result is less than `default_s` if `finished_age_max` is short, and more if the scan was slow.
         """
@@ -191,9 +191,10 @@ class ArchiveRetention:
         return claims
 
     async def _purge_released(self, names: set[str], archives: ArchiveStore) -> None:
-        """Delete the released archives that no task needs, and renew the others.
+        """Delete the archives whose deletion was requested, unless a task still needs them. Those are renewed instead.
 
-        A task needs an archive that it references if the task is unfinished or finished after the archive was cleaned.
+        A task needs an archive that it references if the task is unfinished, or finished after `taskd clean` deleted
+        the archive.
         """
         cleaned = await asyncio.to_thread(lambda: {name: archives.tombstones.cleaned_utc(name) for name in names})
         earliest_utc = min(filter(None, cleaned.values()), default=None)
@@ -215,7 +216,7 @@ class ArchiveRetention:
     async def clean(self, request: CleanRequest) -> CleanedArchives:
         """Delete the archives requested by `taskd clean`, here and on the connected standbys.
 
-        An archive is kept if another task or a schedule needs it, another user sent it, or it was used recently.
+        An archive is kept if another task or a schedule needs it, another user uploaded it, or it was used recently.
         """
         archives = self._files.access.store
         # An archive used after its task finished may belong to a task whose row has not been written yet.
@@ -225,7 +226,7 @@ class ArchiveRetention:
         with self._files.deletion.pins.watch() as pinned:
             for name in await self._referenced_only_by(request.tasks, set(used_before_utc)):
                 async with self._files.deletion.lock:
-                    # The user is empty if the sender is unknown.
+                    # The user is empty if the uploader is unknown.
                     can_owners_delete = archives.sender(name).user in ("", *request.owners)
                     if (
                         can_owners_delete
@@ -256,7 +257,11 @@ class ArchiveRetention:
 
 
 def _needs_released_archive(row: TaskRow, cleaned_utc: float | None) -> bool:
-    """Whether a task needs a released archive that it references. `cleaned_utc` is None if it was not cleaned."""
+    """Whether a task still needs an archive that it references but whose deletion was requested.
+
+    It does if it is unfinished, or finished after `cleaned_utc`: the time at which `taskd clean` deleted the archive,
+    or None if it did not.
+    """
     if not row.finished_s:
         return True
     if not cleaned_utc:
@@ -265,7 +270,7 @@ def _needs_released_archive(row: TaskRow, cleaned_utc: float | None) -> bool:
 
 
 def _archives_kept_after_expiry(row: TaskRow) -> set[str]:
-    """Return the archives that an expired task still retains: its results and its newest snapshot."""
+    """Return the archives that an expired task still retains: its results and its latest snapshot."""
     return output_archives(row) | archives_of_task(row).newest_snapshot_archives
 
 

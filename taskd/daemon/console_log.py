@@ -58,7 +58,6 @@ class ConsoleFormatter(logging.Formatter):
         }
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Whether to show this record on the console."""
         return record.levelno > logging.INFO or record.getMessage() in self._templates
 
     def format(self, record: logging.LogRecord) -> str:

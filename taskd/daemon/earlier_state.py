@@ -53,7 +53,7 @@ def record_machine_id(path: Path) -> None:
     """Record in a state directory that it belongs to this machine."""
     machine = _machine_digest()
     if machine != read_or_empty(path / _MACHINE_NAME):
-        with contextlib.suppress(OSError):  # Best effort: without the file, other machines ask their user.
+        with contextlib.suppress(OSError):  # Best effort: without the file, other machines prompt their user.
             (path / _MACHINE_NAME).write_text(machine)
 
 

@@ -174,9 +174,9 @@ class FileServerMonitor:
                 self._ping()
 
     async def serve_claim_checks(self, store: Store) -> None:
-        """Verify for the file server that uploads come from the attempts that they claim, until canceled.
+        """Serve the file server's requests to verify that an upload really comes from the attempt it names.
 
-        Only the daemon has access to the database.
+        The check needs the task's row, and only the daemon can read the database. Runs until canceled.
         """
         while True:
             claim = await self._claims.get()

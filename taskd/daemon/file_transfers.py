@@ -70,9 +70,10 @@ class FileTransfers:
         return errors[0] if errors else ApiResponse(content_type=TAR_TYPE, stream=chunks)
 
     async def read_stream(self, caller: Caller, name: str) -> ApiResponse:
-        """Return the archive that a shim is sending as a stream, which the caller must close.
+        """Relay an archive that a worker streams live, without storing it, to an API client.
 
-        Raises NotFound, WorkerUnreachable.
+        `name` is the stream's 32-digit hex ID. The caller must close the response's stream. Raises NotFound,
+        WorkerUnreachable.
         """
         if not re.fullmatch("[0-9a-f]{32}", name):
             raise NotFound("invalid stream name", field="id")
@@ -85,7 +86,7 @@ class FileTransfers:
                     yield chunk
 
         chunks = receive()
-        await anext(chunks)  # Connect now, so that an error is raised before the response begins.
+        await anext(chunks)  # Connect now, so that an error is raised before the response starts.
         return ApiResponse(content_type=TAR_TYPE, stream=chunks)
 
     @asynccontextmanager
@@ -162,5 +163,4 @@ async def read_response(response: aiohttp.ClientResponse) -> ApiResponse:
 
 
 def file_server_unavailable(error: Exception) -> Unavailable:
-    """Build the error for a failed file server request."""
     return Unavailable(f"the file server on this machine is not responding: {error!r}")

@@ -182,7 +182,6 @@ class HttpsServer:
             log(level, message, reason=error.message)
 
     async def close(self) -> None:
-        """Stop gracefully."""
         self._is_closed = True
         if self._server is not None:
             await self._server.close()

@@ -68,7 +68,6 @@ def set_up_logging(
 
 
 def set_level(level: str) -> None:
-    """Set the minimum log level."""
     _logger.setLevel(_LEVELS[level])
 
 

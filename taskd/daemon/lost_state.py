@@ -1,8 +1,8 @@
 """Detects that a scheduler's database lost its contents, so that the loss does not look like a first start.
 
-A marker file in the scheduler's directory records one commit that the database contained. A database never forgets
-which commits it has, and passes them on to standbys, backups and a shared database. The state is therefore lost for as
-long as that commit is missing.
+A marker file in the scheduler's directory records one commit that the database contained. A database permanently
+records which commits it has, and passes them on to standbys, backups and a shared database. The state is therefore lost
+for as long as that commit is missing.
 
 The scheduler starts anyway, because it can replicate everything from another scheduler. The problem never expires,
 since a nightly schedule may be missing for weeks before a user notices. Two cases are not detected: rollback to an
@@ -68,7 +68,10 @@ class StateLossCheck:
                 self.write_marker()
 
     def write_marker(self) -> None:
-        """Write the marker file, unless it exists or there is no commit yet. Blocks, but only once per directory."""
+        """Record one existing commit in the marker file, so that a later start can detect a lost database.
+
+        Does nothing if the file exists or there is no commit yet. Blocks, but only once per directory.
+        """
         if self._expected_commit is None and (commit_ids := self._outbox.version_vector.commit_ids()):
             # Any commit that the database has will do, so take the first one of a known term.
             self._expected_commit = CommitId(commit_ids[0].term, 1)
@@ -86,6 +89,9 @@ class StateLossCheck:
         self._was_lost = is_lost
 
     def _is_lost(self) -> bool:
+        """Whether the database is missing the commit in the marker file, which means that it was emptied or
+        replaced.
+        """
         return self._expected_commit is not None and not self._outbox.version_vector.covers(self._expected_commit)
 
 

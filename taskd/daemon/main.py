@@ -156,6 +156,7 @@ class Daemon:
         self._was_signalled = True
 
     def _on_restart(self) -> None:
+        """Handle SIGUSR2: stop the daemon for a restart, leaving its commands running."""
         self._is_restarting = True
         self._stop_requested.set()
 
@@ -235,7 +236,7 @@ class Daemon:
         return await self._run_until_stopped(components, reporter)
 
     async def _open_resources(self, stack: AsyncExitStack, state: StateDirectory, keys: Keys) -> Resources | None:
-        """Open the database, the file store and the runners. Returns None if the daemon is stopped meanwhile."""
+        """Open the database, the file store and the runners. Return None if the daemon is stopped meanwhile."""
         config = self._config
         roles = self._roles
         name = node_display_name(config)

@@ -37,7 +37,11 @@ class AccessCheck:
         self._lookups = asyncio.Semaphore(2)  # A hung user database or disk must not exhaust threads.
 
     async def is_access_revoked(self, access: Access) -> bool:
-        """Query the node where a schedule was created for whether its user or token lost access. False on failure."""
+        """Whether the user or token that created a schedule has lost access, so that its next run must not start.
+
+        Only the node that accepted the schedule can check this, so the leader queries it. Returns False if it does not
+        respond.
+        """
         request = ApiRequest("GET", ACCESS_PATH, {}, Caller(access.user, False, token=access.token))
         is_local = access.node_id == self._shell.node.info.node_id
         try:
@@ -52,7 +56,11 @@ class AccessCheck:
         return response.status == GONE
 
     async def handle_request(self, request: ApiRequest) -> ApiResponse:
-        """Respond with status GONE if this node would reject the caller. Raises Forbidden."""
+        """Handle the leader's query, sent before each scheduled run, of whether the schedule's owner still has access.
+
+        `request.caller` is that owner. Responds with 200 if this node still accepts the user or token, and with 410
+        (GONE) if access was revoked. Raises Forbidden unless the query comes from a scheduler.
+        """
         if request.origin != "scheduler":
             raise Forbidden("only schedulers may query a node's users")
         await self._lookups.acquire()

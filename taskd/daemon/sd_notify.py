@@ -106,17 +106,15 @@ class SystemdReporter:
         self._notifier.reloading()
 
     def reloaded(self) -> None:
-        """Report that the reload finished."""
         self._notifier.ready(self._refresh_status())
 
     def stopping(self, within_s: float) -> None:
-        """Report that the daemon is stopping, and ask the service manager to wait for `within_s`."""
+        """Report that the daemon is stopping, and extend the service manager's stop timeout to `within_s`."""
         running = self._worker.running_count if self._worker is not None else 0
         text = f"stopping: {_pluralize(running)} to finish" if running else "stopping"
         self._notifier.stopping(text, within_s)
 
     def _report_status(self) -> None:
-        """Report the status if it has changed."""
         previous = self._status
         if self._refresh_status() != previous:
             self._notifier.status(self._status)
@@ -203,11 +201,9 @@ class Notifier:
 
     @property
     def is_enabled(self) -> bool:
-        """Whether there is a service manager."""
         return self._address is not None
 
     def ready(self, status: str) -> bool:
-        """Report that the daemon is ready."""
         return self._send("READY=1", _status_field(status))
 
     def reloading(self) -> bool:
@@ -221,7 +217,6 @@ class Notifier:
         return self._send("STOPPING=1", *extra_lines, _status_field(status))
 
     def status(self, status: str) -> bool:
-        """Report a human-readable status."""
         return self._send(_status_field(status))
 
     def watchdog(self) -> bool:

@@ -168,7 +168,6 @@ class DaemonService:
         self._audit_log.record(request, response, self.now_utc())
 
     def key_ids(self) -> list[str]:
-        """Return the IDs of the accepted cluster keys, current key first."""
         return self._scheduler.signer.key_ids()
 
     def digests(self, text: str) -> list[bytes]:
@@ -208,6 +207,7 @@ class DaemonService:
         return self.feed.read(caller)
 
     def backup(self) -> AsyncIterator[bytes]:
+        """Stream a backup of the SQLite database. Raises Conflict if there is none, or if it has lost its state."""
         if self._shell.store is not None and self._shell.store.is_shared:
             raise Conflict("the tasks are in PostgreSQL: back up that database, for example with pg_dump")
         if self._backups is None:

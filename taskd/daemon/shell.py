@@ -220,7 +220,6 @@ class Shell:
 
     @property
     def leads(self) -> bool:
-        """Whether this node is the leader."""
         return self.node.scheduler is not None and self.leader == self.node.info.node_id
 
     def problems(self) -> list[Problem]:
@@ -305,7 +304,7 @@ class Shell:
         self._loop.call_soon(lambda: self._loop.call_soon(lambda: self._loop.call_soon(after)))
 
     def _commit(self, effect: fx.Commit) -> None:
-        """Hand a commit to `_write_commits`, and keep `newest_id` up to date with the rows that it adds."""
+        """Queue a commit for `_write_commits`, and update `latest_id` with the rows that it adds."""
         for rows in (effect.inserted, effect.replicated):
             if rows:
                 self.newest_id = max(self.newest_id, *map(_id_of, rows))
@@ -503,5 +502,6 @@ def _names(effects: Iterable[type[fx.Effect]]) -> str:
 
 
 def _measure_suspend() -> ev.SuspendMeasured:
+    """Return an event with the total time that this machine has spent suspended since boot."""
     # CLOCK_BOOTTIME advances during a suspend, and CLOCK_MONOTONIC does not.
     return ev.SuspendMeasured(monotonic() - time.monotonic())

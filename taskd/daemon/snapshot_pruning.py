@@ -44,7 +44,7 @@ class _SnapshotUsage:
     def add(self, row: TaskRow) -> ReferencedArchives:
         """Record which of a task's archives are needed and which are spare, and return all that it references.
 
-        An unfinished task needs its newest snapshots. A finished task or an array keeps them only until a retry
+        An unfinished task needs its latest snapshots. A finished task or an array keeps them only until a retry
         supersedes them.
         """
         referenced = archives_of_task(row)
@@ -63,7 +63,10 @@ class _SnapshotUsage:
         return name in self.needed or not self.superseded.issuperset(self.retained_by.get(name, ()))
 
     def mark_for(self, name: str) -> float | None:
-        """The mark that an archive should have, if any."""
+        """Return the garbage collection mark for an archive, or None if it must be kept unmarked for now.
+
+        SPARE_UTC means that only older snapshots reference it, and EXPIRED_UTC that nothing does.
+        """
         if self.is_needed(name) or name not in self.settled:
             return None
         return SPARE_UTC if name in self.spare else EXPIRED_UTC
@@ -79,9 +82,10 @@ class SnapshotPruner:
         self._expired_at: dict[str, float] = {}  # monotonic
 
     async def prune(self, archives: ArchiveStore, store: Store, metadata: MetadataRows) -> None:
-        """Mark the archives that are no longer needed, unmark those that are, and delete those expired for UNUSED_S.
+        """Run one garbage collection pass over the archives of superseded snapshots.
 
-        Raises OSError, StoreError, Overloaded.
+        Marks the archives that are no longer needed, unmarks those that are needed again, and deletes those that have
+        been marked as expired for UNUSED_S. Raises OSError, StoreError, Overloaded.
         """
         used_utc = await asyncio.to_thread(self._read_archives, archives)
         if not used_utc:
@@ -139,10 +143,14 @@ class SnapshotPruner:
         return usage
 
     def _add_task_usage(self, row: TaskRow, sent: dict[str, SnapshotId], usage: _SnapshotUsage) -> None:
-        """Update `usage` from one task's row. `sent` holds the archives that the task uploaded or references."""
+        """Update `usage` with the snapshot archives that one task still needs, and those that may be garbage-collected.
+
+        `task_archives` maps each stored archive that the task uploaded or references to its snapshot. An archive is
+        "settled" once no worker report that references it can still arrive; only then may it be deleted.
+        """
         attempts = decode_record(row.record).attempts
         referenced = usage.add(row)
-        # Give up older snapshots only if this store has all archives of the newest ones.
+        # Give up older snapshots only if this store has all archives of the latest ones.
         if referenced.newest_snapshot_archives <= self._snapshot_ids.keys():
             usage.superseded |= referenced.superseded
             usage.settled |= referenced.superseded  # The uploading task may have been purged.

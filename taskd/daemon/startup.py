@@ -229,7 +229,7 @@ async def start_worker(
     name: str,
     users: UserDirectory,
 ) -> WorkerRunners:
-    """Open the journal and the runners."""
+    """Open the worker's journal and start the runners that execute its tasks. `stack` closes them."""
     settings = replace(config.worker, task_user=await resolve_task_user(config.worker, users))
     if settings.task_user != config.worker.task_user:
         log("info", "tasks do not run as root; [worker] task_user sets their user", user=settings.task_user)
@@ -338,6 +338,7 @@ async def assemble(resources: Resources, keys: Keys, *, is_founder: bool) -> Com
 
 
 def _open_shell(resources: Resources, mesh: Mesh, *, is_founder: bool) -> Shell:
+    """Create the node's state machine and the I/O shell that drives it."""
     config = resources.config
     runners = resources.runners
     subscriptions = Subscriptions()
@@ -474,7 +475,7 @@ def scheduler_settings(config: Config) -> SchedulerSettings:
 
 
 async def join_cluster(components: Components) -> None:
-    """Listen for other nodes and look for schedulers. Raises ConfigError."""
+    """Listen for other nodes and discover schedulers. Raises ConfigError."""
     resources = components.resources
     network = resources.config.network
     mesh = components.mesh
@@ -588,7 +589,7 @@ async def serve_api(components: Components) -> HttpsServer | None:
     assert local_server.file is not None
     components.service.problems.add_checks(local_server.file.problems)
     listener_task = components.background.start(local_server.file.keep_listening(local_server.use_unix_listener))
-    stack.callback(listener_task.cancel)  # This runs before `local.close` removes the file.
+    stack.callback(listener_task.cancel)  # This runs before `local_server.close` removes the file.
     if local_server.file.path.name != SOCKET_NAME and not config.node.socket:
         default_socket = DefaultSocketLinks(local_server.file.path)
         default_socket.update()

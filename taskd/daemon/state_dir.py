@@ -99,7 +99,6 @@ class StateDirectory:
         return self.role_directory("scheduler" if "scheduler" in self.roles else self.roles[0])
 
     def close(self) -> None:
-        """Release the locks."""
         for lock in self._locks:
             os.close(lock)
         self._locks.clear()

@@ -33,8 +33,8 @@ async def wait_until_stopped(
 
     `grace_s` is the worker's grace period, and `longest_grace_s` is the longest of its tasks, which `resume` can
     extend. The deadline is extended while tasks are delivering files and the supervisor, which limits each delivery, is
-    responsive. If the whole machine is shutting down, tasks are cut short at `hurry_at`, so that no user can delay a
-    shutdown.
+    responsive. If the whole machine is shutting down, tasks are cut short at `force_stop_at`, so that no user can delay
+    a shutdown.
     """
     reporter.stopping(longest_grace_s + 2 * STOP_MARGIN_S)
     hurry_at = time.monotonic() + max(grace_s, min(longest_grace_s, RESUME_GRACE_S))

@@ -33,7 +33,6 @@ class StoreReader:
         self._queue.put_nowait(read)
 
     async def run(self) -> None:
-        """Serve queued reads until canceled."""
         async with asyncio.TaskGroup() as group:
             for _ in range(CONCURRENCY_MAX):
                 group.create_task(self._serve_reads())
@@ -57,6 +56,7 @@ class StoreReader:
             self._post_event(event)
 
     async def _read(self, read: fx.Read) -> ev.Event:
+        """Run one database read that the node requested, and return its result as an event for the node."""
         store = self._store
         match read:
             case fx.ReadAll(call):

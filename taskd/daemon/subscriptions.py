@@ -52,7 +52,6 @@ class TaskWatch:
         return len(self._unfinished_ids)
 
     def add_unfinished(self, task_ids: list[bytes]) -> None:
-        """Wait for these tasks."""
         for task_id in task_ids:
             if task_id not in self._unfinished_ids:
                 self._unfinished_ids.add(task_id)
@@ -72,7 +71,6 @@ class TaskWatch:
         self._finished.append(change)
 
     def drop(self, task_ids: list[bytes]) -> None:
-        """Stop waiting for these tasks."""
         self._unfinished_ids.difference_update(task_ids)
         for task_id in task_ids:
             self._subscriptions.unsubscribe(task_id, self)
@@ -103,7 +101,6 @@ class TaskWatch:
         return finished
 
     def close(self) -> None:
-        """Stop waiting."""
         remaining = self._unfinished_ids
         self._unfinished_ids = set()
         self._subscriptions.release(remaining, self)
@@ -150,7 +147,7 @@ class _EventStream:
         return bool(self._batches)
 
     def read(self) -> list[EventView]:
-        """Take up to EVENTS_PER_READ unread items, and return the events, if any, that pass the reader's filter."""
+        """Pop up to EVENTS_PER_READ unread items, and return the events, if any, that pass the reader's filter."""
         items = list(islice(self._batches[0], EVENTS_PER_READ))
         self._unread -= len(items)
         if len(items) < EVENTS_PER_READ:
@@ -219,7 +216,7 @@ class Subscriptions:
                     stream.add(batch, changes[-1].at_utc)
 
     def announce_rows(self, rows: list[TaskRow]) -> None:
-        """Forward rows that another scheduler decided."""
+        """Notify watches and event streams of task changes that were replicated from another scheduler."""
         watches = self._watches
         if self._streams:
             self.announce([change_of(row) for row in rows])

@@ -92,7 +92,7 @@ class DaemonTasks:
         self._runners = runners
         self._write_quota = FairShare(WRITING_TASKS_MAX, BATCH_TASKS)
         self._list_ids = itertools.count(1)
-        # However many usage reports are running, a search waits for at most one slice.
+        # However many usage reports are running, a search waits for at most one page.
         self._usage_lock = asyncio.Lock()
 
     @property
@@ -170,9 +170,10 @@ class DaemonTasks:
         return Receipt(known, receipt.durability)  # If the last batch is replicated, so are all earlier ones.
 
     async def _demands(self, owner: str, batches: list[list[ev.NewTask]]) -> tuple[list[Demand], int]:
-        """Return each batch's demand against the leader's limits, and how many leading tasks are already stored.
+        """Compute how much each batch of a long submission counts against the leader's limits.
 
-        Tasks are already stored when a list is resent. They do not count against the limits.
+        Also returns how many tasks at the start of the list are already stored. That happens when a list is resent
+        after a failover, and such tasks do not count against the limits again.
         """
         demands = []
         scheduling_classes: set[SchedulingClassKey] = set()
@@ -246,7 +247,7 @@ class DaemonTasks:
         return task_ids
 
     async def requeue(self, keys: list[AttemptKey]) -> list[bytes]:
-        """Ask workers to preempt these attempts. Return the IDs of the tasks whose worker was reached."""
+        """Request that workers preempt these attempts. Return the IDs of the tasks whose worker was reached."""
         reached: list[bytes] = (await self._shell.call(lambda call: ev.RequeueRequested(call, keys))).value
         return reached
 
@@ -257,7 +258,10 @@ class DaemonTasks:
         return reached
 
     async def enter(self, key: AttemptKey, stream: str) -> bool:
-        """Ask the worker of a running attempt to connect it to a stream. False if the worker is not connected."""
+        """Request that a running attempt's worker connect it to `stream`, for `taskd exec`.
+
+        Returns False if the worker is not connected.
+        """
         return bool((await self._shell.call(lambda call: ev.EnterRequested(call, key, stream))).value)
 
     async def query_directories(self, worker: int, query: DirectoryQuery, /) -> bytes:
@@ -304,6 +308,9 @@ class DaemonTasks:
         return ProgressView(progress.fraction, progress.text, progress.phase or None, progress.idle_s, problem, origin)
 
     def uploading_archive(self, id: bytes, caller: Caller) -> str:
+        """Return the name of the archive that a running task is uploading, or "" if none or if `caller` may not
+        see it.
+        """
         task = self._scheduler.task_cache.tasks.get(id)
         if task is None or task.progress is None or not (caller.is_admin or caller.user == task.spec.owner):
             return ""
@@ -461,7 +468,7 @@ class DaemonTasks:
         return await self._store.jobs(number, limit)
 
     async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
-        """Sum the resource usage of the next slice of tasks. Reports are serialized so that other reads are not
+        """Sum the resource usage of the next page of tasks. Reports are serialized so that other reads are not
         starved.
         """
         async with self._usage_lock:

@@ -33,6 +33,7 @@ async def resync_watches(shell: Shell, store: Store) -> None:
 
 
 async def _report_finished_from_store(subscriptions: Subscriptions, store: Store) -> None:
+    """Read the watched tasks from the database, and notify their watches of any that finished unannounced."""
     watched = subscriptions.watched_ids()
     if not watched:
         return

@@ -109,7 +109,6 @@ class Gateway:
         return f"http://{HOST}:{self.port}/#code={self._session.new_code(_now())}"
 
     async def close(self) -> None:
-        """Close all connections."""
         if self._listener is not None:
             self._listener.close()
             await self._http.shutdown(SHUTDOWN_GRACE_S)
@@ -176,7 +175,9 @@ class Gateway:
         return web.FileResponse(file, headers=_HEADERS)
 
     async def _start_session(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Exchange a code for the secret."""
+        """Exchange the single-use login code from the dashboard URL for the secret that authenticates later
+        requests.
+        """
         if request.method != "POST":
             raise MethodNotAllowed()
         try:
@@ -196,7 +197,7 @@ class Gateway:
     ) -> web.StreamResponse:
         """Serve a task's files.
 
-        Without `selector`, list the returned files. A number selects the file with that index in the list. "left"
+        Without `selector`, list the result files. A number selects the file with that index in the list. "left"
         selects the leftover file that the query specifies, from the task's directory on its worker.
 
         A browser sends the secret only from a dashboard script, so a file can never be opened as a page.
@@ -268,7 +269,6 @@ class _RestrictedConnection(HttpConnection):
         return InvalidRequest("this is not valid HTTP; use http://")
 
     def response_for(self, error: TaskdError, request: web.BaseRequest) -> web.Response:
-        """Return an error response with the dashboard's headers."""
         return _error_response(error)
 
 

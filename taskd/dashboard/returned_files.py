@@ -1,4 +1,4 @@
-"""Serves a task's returned or leftover files individually, by downloading the archive that contains them.
+"""Serves a task's result or leftover files individually, by downloading the archive that contains them.
 
 The dashboard process unpacks the archive, so that the daemon never parses data written by a task.
 """
@@ -60,7 +60,6 @@ class ReturnedArchive:
                     self.files.append(ReturnedFile(name, header.size, self.file.tell()))
 
     async def content(self, file: ReturnedFile) -> AsyncIterator[bytes]:
-        """Yield the contents of one of `files`."""
         for start in range(0, file.bytes, CHUNK_BYTES):
             size = min(CHUNK_BYTES, file.bytes - start)
             yield await asyncio.to_thread(os.pread, self.file.fileno(), size, file.offset + start)

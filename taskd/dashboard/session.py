@@ -42,5 +42,4 @@ class BrowserSession:
 
 
 def _constant_time_equal(given: str, expected: str) -> bool:
-    """Compare in constant time to prevent timing attacks."""
     return compare_digest(given.encode(errors="replace"), expected.encode())

@@ -1,7 +1,7 @@
 """The combined file in which a worker passes the results of upstream tasks (`after_files`) to a shim.
 
 A single file is used because a shim can receive at most 64 descriptors. Each archive is preceded by a JSON line with
-its directory and size. A result is followed by the sent archives that its manifest references. The worker only copies
+its directory and size. A result is followed by the input archives that its manifest references. The worker only copies
 the archives; the shim unpacks them with the task's permissions.
 """
 
@@ -46,9 +46,10 @@ def append(
     on_bytes: Callable[[int], object] = lambda _: None,
     sent_name: str = "",
 ) -> None:
-    """Append a seekable archive: a result or, with `sent_name`, a sent archive of the preceding result.
+    """Append an upstream task's archive to the combined file that passes `after_files` to the shim.
 
-    `on_bytes` is called with the size of each chunk. Raises OSError.
+    The archive is a result or, with `input_archive_name`, an input archive that the preceding result references.
+    `on_progress` is called with the size of each chunk. Raises OSError.
     """
     size = archive.seek(0, os.SEEK_END)
     archive.seek(0)
@@ -58,7 +59,7 @@ def append(
 
 
 def index_upstream_archives(file: BinaryIO) -> list[UpstreamArchives]:
-    """Index the combined file. Raises OSError."""
+    """Return the offsets of each upstream task's archives in the combined file that `append` wrote. Raises OSError."""
     tasks: list[UpstreamArchives] = []
     while line := file.readline():
         directory, size, sent_name = json.loads(line)

@@ -93,7 +93,7 @@ class HashingWriter:
 def link_may_escape(name: str, target: str) -> bool:
     """Whether a symlink could point outside the directory that `name` is relative to.
 
-    `..` is safe only at the start of the target: after a component that is itself a symlink, it could lead anywhere.
+    `..` is safe only at the start of the target: after a component that is itself a symlink, it could point anywhere.
     """
     parts = [part for part in target.split("/") if part not in ("", ".")]
     parent_steps = parts.count("..")
@@ -156,7 +156,6 @@ class ArchiveWriter:
             os.close(descriptor)
 
     def finish(self) -> None:
-        """Write the end-of-archive marker and flush."""
         self._chunks.append(tar.END)
         self._flush()
 

@@ -166,7 +166,11 @@ def _select_for_resource(
 def _take_enough(
     candidates: Iterator[StoredItem], required: int, amount: Callable[[StoredItem], int]
 ) -> list[StoredItem]:
-    """Take candidates in order until their amounts add up to `required`, or all of them if they never do."""
+    """Select the items to evict in order to free `required`, in the order of `candidates`, or all if that is
+    impossible.
+
+    `amount` returns the bytes or inodes of an item.
+    """
     taken = []
     while required > 0 and (candidate := next(candidates, None)) is not None:
         taken.append(candidate)

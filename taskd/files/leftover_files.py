@@ -69,7 +69,7 @@ class KnownFiles(Struct):
     """The files of an attempt that its user already has, as long as they stay unchanged."""
 
     sent: dict[str, State] = {}  # includes files written by the installation; for a symlink, its target's state
-    sent_links: dict[str, str] = {}  # the target of each sent symlink
+    sent_links: dict[str, str] = {}  # the target of each input symlink
     returned: list[State] = []  # no names, because a symlink can return a file under another name
 
     @classmethod
@@ -137,7 +137,6 @@ def survey(
         return state == known.sent.get(name) or state in returned
 
     def relative_name(path: str) -> str:
-        """Return the path relative to the scratch directory."""
         inner = path.removeprefix(f"{sandbox_root}/")
         return inner.removeprefix(f"{WORK}/") if inner.startswith(f"{WORK}/") else f"../{inner}"
 

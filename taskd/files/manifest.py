@@ -1,7 +1,7 @@
-"""A result's manifest: the sent files that match its patterns but are not in its archive.
+"""A result's manifest: the input files that match its patterns but are not in its archive.
 
 A result contains only new and changed files. The manifest lists the matches that the task deleted, so that a fetch can
-remove them, and those that it left unchanged, so that `after_files` can take them from the sent archives.
+remove them, and those that it left unchanged, so that `after_files` can take them from the input archives.
 
 The manifest follows the end of the tar data, where tar programs ignore it: msgpack, then a footer with its length. It
 is written by a task and is untrusted.
@@ -34,7 +34,7 @@ class ManifestFile(Struct, array_like=True, frozen=True, gc=False):
     """A file or directory as it was sent. Names are bytes, because they need not be UTF-8."""
 
     result_name: bytes  # as returned by `results.result_name`, so it may start with `..`
-    sent_name: bytes  # in the sent archive
+    sent_name: bytes  # in the input archive
     mode: Annotated[int, Meta(ge=0, le=0o177777)]
     size: int
     modified_ns: int
@@ -45,7 +45,6 @@ class ManifestFile(Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def name(self) -> str:
-        """`result_name` as text."""
         return name_text(self.result_name)
 
     @property
@@ -54,10 +53,10 @@ class ManifestFile(Struct, array_like=True, frozen=True, gc=False):
 
 
 class ResultManifest(Struct, frozen=True, omit_defaults=True):
-    """The sent files that a task deleted or left unchanged.
+    """The input files that a task deleted or left unchanged.
 
-    `unchanged` is keyed by the sent archive's name, or by NO_ARCHIVE for files that cannot be taken from one. It may be
-    truncated, in which case `unchanged_count` is larger.
+    `unchanged` is keyed by the input archive's name, or by NO_ARCHIVE for files that cannot be taken from one. It may
+    be truncated, in which case `unchanged_count` is larger.
     """
 
     deleted: list[ManifestFile] = []

@@ -26,7 +26,7 @@ class NewTree:
 
     Args:
         directory: A directory descriptor, which the caller closes.
-        on_bytes: Called with the size of each chunk written.
+        on_progress: Called with the size of each chunk written.
         is_read_only: Clear all write bits. Otherwise every directory is writable by its owner.
     """
 
@@ -43,7 +43,9 @@ class NewTree:
             self.add(header, content, on_file)
 
     def add(self, header: Header, content: Iterable[bytes] = (), on_file: OnFile = lambda name, status: None) -> None:
-        """Add one member."""
+        """Create one archive member in the tree. Symlinks are deferred until `finish`, and other special files are
+        ignored.
+        """
         try:
             self._make_directory(header.name.rpartition("/")[0])
             if header.is_file:

@@ -43,7 +43,7 @@ def file_state(status: os.stat_result) -> State:
 def link_target_state(path: str) -> State:
     """Return the state of a file, or of a symlink's target. Raises OSError.
 
-    Results follow symlinks, so a sent symlink counts as changed only if its target changed.
+    Results follow symlinks, so an input symlink counts as changed only if its target changed.
     """
     try:
         return file_state(os.stat(path))
@@ -118,7 +118,7 @@ class ResultSearch:
         root: The attempt's scratch directory.
         start: The command's working directory, relative to `root`.
         patterns: The patterns, relative to `start`.
-        sent: The sent files, which are returned only if they changed.
+        sent: The input files, which are returned only if they changed.
         warn: Called with a message for each file that cannot be returned.
         tree: The tree to search. Defaults to the local disk.
     """
@@ -134,7 +134,7 @@ class ResultSearch:
         tree: SearchedTree | None = None,
     ) -> None:
         self.changed: dict[str, Member] = {}  # the files and empty directories to return
-        self._unchanged: list[str] = []  # matching sent files that are unmodified
+        self._unchanged: list[str] = []  # matching input files that are unmodified
         self.links: list[FoundLink] = []  # only those not reached through another symlink
         # Those that match or contain a match, and are not reached through a symlink.
         self.directories: list[Member] = []
@@ -171,9 +171,9 @@ class ResultSearch:
         return sorted(members, key=lambda member: member.name.count(f"{PARENT}/"))
 
     def manifest(self, archives: Mapping[str, str]) -> ResultManifest:
-        """Build the manifest of matching sent files that the command deleted or left unchanged. Call after `run`.
+        """Build the manifest of matching input files that the command deleted or left unchanged. Call after `run`.
 
-        `archives` maps each file that can be taken from a sent archive to that archive's name.
+        `archives` maps each file that can be taken from an input archive to that archive's name.
         """
         unchanged: dict[str, list[ManifestFile]] = {}
         for name in self._unchanged:
@@ -190,7 +190,7 @@ class ResultSearch:
         return ManifestFile.from_names(result_name(self._stored_name(name)), name, mode, size, modified_ns)
 
     def _is_gone(self, name: str) -> bool:
-        """Whether a sent entry no longer exists, or was a directory and is now a file."""
+        """Whether an input entry no longer exists, or was a directory and is now a file."""
         try:
             status = self._tree.status(f"{self._root}/{name}")
         except OSError as error:
@@ -201,7 +201,7 @@ class ResultSearch:
     def _directories_replacing_links(self) -> Iterator[Member]:
         """Yield a directory member wherever a symlink on the user's machine must be replaced by a real directory.
 
-        This applies where the command created or changed a symlink to a directory, or replaced a sent symlink with a
+        This applies where the command created or changed a symlink to a directory, or replaced an input symlink with a
         directory. Otherwise the user's old symlink would redirect the results under it.
         """
         for link, matched_names in self.links:
@@ -310,13 +310,13 @@ class ResultSearch:
         return False
 
     def _record_match(self, name: str, path: str, status: os.stat_result, link: FoundLink | None) -> None:
-        """Add a match to `changed` unless it is an unmodified sent file, and mark its patterns as matched."""
+        """Add a match to `changed` unless it is an unmodified input file, and mark its patterns as matched."""
         if link is not None:
             link.matched_names.append(name)
         if file_state(status) != self._sent.states.get(name):
             self.changed[name] = self._tree.member(name, path, status)
         elif stat.S_ISDIR(status.st_mode):
-            return  # A sent directory that is still empty does not count as a match, so the user gets a warning.
+            return  # An input directory that is still empty does not count as a match, so the user gets a warning.
         elif name not in self._sent.built:
             self._unchanged.append(name)
         self._unmatched = [pattern for pattern in self._unmatched if not matches(name, [pattern])]

@@ -72,7 +72,7 @@ class StoredFiles(Struct, frozen=True):
     def from_descriptors(cls, transfer: FileTransfer, descriptors: Sequence[int]) -> StoredFiles:
         """Split the flat list of descriptors that the shim receives by purpose.
 
-        The order is: sent archives, data set parts, environment, input, `after_files`, snapshot. `transfer` specifies
+        The order is: input archives, data set parts, environment, input, `after_files`, snapshot. `transfer` specifies
         which are present, so the list is parsed from the end.
         """
         plan = transfer.resume
@@ -102,12 +102,12 @@ class StoredFiles(Struct, frozen=True):
 
 
 class Staging:
-    """Manages the files of one attempt. All methods raise OSError, TaskdError, and whatever `on_bytes` raises.
+    """Manages the files of one attempt. All methods raise OSError, TaskdError, and whatever `on_progress` raises.
 
     Args:
         directory: The attempt's scratch directory.
         names: See `StoredFiles`.
-        on_bytes: Called with the size of each unpacked chunk.
+        on_progress: Called with the size of each unpacked chunk.
     """
 
     def __init__(
@@ -128,7 +128,7 @@ class Staging:
         self._result_paths: list[str] = []
 
     def unpack_sent(self, stored: StoredFiles) -> None:
-        """Unpack the sent files and the results of upstream tasks into the directory."""
+        """Unpack the input files and the results of upstream tasks into the directory."""
         self.unpack(stored.send)
         if stored.after_files is not None:
             self.unpack_after_files(stored.after_files)
@@ -152,7 +152,7 @@ class Staging:
     def unpack_after_files(self, descriptor: int) -> None:
         """Unpack the results of upstream tasks. Call this after `unpack`.
 
-        Like sent files, they are returned only if they change.
+        Like input files, they are returned only if they change.
         """
         self.require_space([descriptor])
         inputs = os.path.join(self._transfer.directory, after_files.DIRECTORY)
@@ -179,9 +179,9 @@ class Staging:
     def _unpack_results(
         self, combined: BinaryIO, task: after_files.UpstreamArchives, manifest: ResultManifest, target: str
     ) -> set[ManifestFile]:
-        """Unpack one upstream task's results into the new directory `target`, and record them as sent.
+        """Unpack one upstream task's results into the new directory `target`, and record them as input files.
 
-        Returns the unchanged matches that were found in the task's sent archives. A result `../a` is unpacked as `a`,
+        Returns the unchanged matches that were found in the task's input archives. A result `../a` is unpacked as `a`,
         or under its name in the archive if `a` is taken.
         """
         if os.path.lexists(f"{self._directory}/{target}"):
@@ -224,9 +224,9 @@ class Staging:
             self._directory = original
 
     def set_sent(self, names: Sequence[str], applied: Collection[str]) -> None:
-        """Replace the record of sent files for a resumed directory, in which only `names` are unmodified.
+        """Replace the record of input files for a resumed directory, in which only `names` are unmodified.
 
-        `applied` lists every sent file that the directory has received, including any that the task has since deleted.
+        `applied` lists every input file that the directory has received, including any that the task has since deleted.
         A symlink to a regular file counts as unchanged only if that file is also in `names`.
         """
         self._sent_links = {name: self._sent_links[name] for name in names if name in self._sent_links}
@@ -252,7 +252,9 @@ class Staging:
 
     @contextlib.contextmanager
     def treat_changes_as_sent(self) -> Iterator[None]:
-        """Treat files written inside the block as sent, so that build output does not count as the command's result."""
+        """Treat files written inside the block as input files, so that build output does not count as the command's
+        result.
+        """
         before = dict(self._file_states())
         yield
         built = {name: state for name, state in self._file_states() if before.get(name) != state}
@@ -312,7 +314,7 @@ class Staging:
             shutil.copyfileobj(original, file)
 
     def find_results(self, warn: Callable[[str], None], *, status: int | None) -> list[Member]:
-        """Return the members of the result archive: files that match the patterns, except unmodified sent files.
+        """Return the members of the result archive: files that match the patterns, except unmodified input files.
 
         `status` is the command's exit code, or the negated signal number.
         """
@@ -324,7 +326,7 @@ class Staging:
         search.run()
         self.has_matched_all = not search.unmatched
         self.manifest = search.manifest(self._sent_archives)
-        # Array tasks share their sent files, so no single one may report changes to them.
+        # Array tasks share their input files, so no single one may report changes to them.
         if self._transfer.is_array_task:
             self.manifest = self.manifest.summary()
         followed = (link.member for link in search.links if link.matched_names)
@@ -335,7 +337,7 @@ class Staging:
         return search.members()
 
     def known_files(self, *, with_results: bool = False) -> KnownFiles:
-        """Return the sent and installed files, which the worker does not need to retain for the user.
+        """Return the input and installed files, which the worker does not need to retain for the user.
 
         With `with_results`, also include the readable files that `find_results` found.
         """

@@ -239,7 +239,9 @@ class SnapshotUpload:
             self._report("packs", 1.0)
 
     def check_space(self, size_bytes: int) -> None:
-        """Ask the store whether this many bytes fit, without sending any. Waits or raises if they do not."""
+        """Check with the file store whether this many bytes fit, without sending any. Waits or raises if they
+        do not.
+        """
         self._start_part(size_bytes)
         self._request("PUT", SIZE_CHECK_NAME, size_bytes)
 
@@ -280,7 +282,6 @@ class SnapshotUpload:
                 self._wait(error)
 
     def _start_part(self, size_bytes: int) -> None:
-        """Start reporting progress for a new part of the snapshot."""
         self._progress = replace(self._progress, size_bytes=size_bytes, part=self._progress.part + 1)
 
     def _report(self, step: Step, fraction: float) -> None:

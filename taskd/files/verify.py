@@ -70,7 +70,7 @@ def read_stored(descriptor: int, name: str, start: int, size: int = READ_CHUNK_B
 def open_verified(descriptor: int, name: str) -> Iterator[BinaryIO]:
     """Yield a stored file for reading. Raises FilesDamaged afterwards if the file does not match its name.
 
-    The file is also verified if the block fails, because damage can cause any kind of unpacking error.
+    The file is also verified if the block fails, because corruption can cause any kind of unpacking error.
     """
     reader = VerifyingReader(descriptor, name)
     with io.BufferedReader(reader, READ_BYTES) as file:

@@ -18,7 +18,7 @@ OnBytes = Callable[[int], object]
 
 
 def write_content(descriptor: int, content: Iterable[bytes], on_bytes: OnBytes) -> None:
-    """Write chunks to a descriptor, calling `on_bytes` with each chunk's size. Raises ProtocolError, OSError."""
+    """Write chunks to a descriptor, calling `on_progress` with each chunk's size. Raises ProtocolError, OSError."""
     written = 0
     for chunk in content:
         written = os.write(descriptor, chunk)

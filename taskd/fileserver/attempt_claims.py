@@ -35,7 +35,7 @@ class AttemptClaim(Struct, frozen=True, tag=True):
     task_id: bytes
     ticket: str  # see `attempt_ticket`
     owner: str
-    snapshot: str  # as in Sender
+    snapshot: str  # as in Uploader
 
 
 class CheckedClaim(Struct, frozen=True, tag=True):

@@ -82,12 +82,12 @@ class Sender(NamedTuple):
 
     @property
     def is_limited(self) -> bool:
-        """Whether the quotas for regular users (USER_SHARE, USER_UPLOADS_SHARE) apply to this sender."""
+        """Whether the quotas for regular users (USER_SHARE, USER_UPLOADS_SHARE) apply to this uploader."""
         return bool(self.user) and not self.is_admin
 
     @property
     def text(self) -> str:
-        """This sender serialized as one line of ASCII, for a file or an HTTP header."""
+        """This uploader serialized as one line of ASCII, for a file or an HTTP header."""
         return json.dumps(self)
 
 
@@ -95,7 +95,7 @@ NO_SENDER = Sender()
 
 
 def parse_sender(text: str | bytes) -> Sender:
-    """Parse `Sender.text`. Returns NO_SENDER if the text is empty or malformed."""
+    """Parse `Uploader.text`. Returns NO_UPLOADER if the text is empty or malformed."""
     try:
         return msgspec.json.decode(text, type=Sender)
     except ValueError:
@@ -133,13 +133,13 @@ class ArchiveStore:
             kind: directory / f"old-{kind}" for kind in get_args(EvictableKind)
         }
         self._all_directories = (directory, *self._evictable_directories.values())
-        self._evictable_cache: dict[str, EvictableArchive] = {}  # avoids rereading senders in `list_evictable`
+        self._evictable_cache: dict[str, EvictableArchive] = {}  # avoids rereading uploaders in `list_evictable`
         self._uploads: set[Upload] = set()
         self._files_max = config.node.files_max
         self.free_min_bytes = config.scheduler.free_disk_min_bytes
         self._retention_s = config.scheduler.finished_age_max or FOREVER_S
         self._is_cache = is_cache
-        self._sizes_and_senders: dict[str, tuple[int, Sender]] = {}  # file name -> (size on disk, sender)
+        self._sizes_and_senders: dict[str, tuple[int, Sender]] = {}  # file name -> (size on disk, uploader)
         # Bytes used, by (machine, user). None is the total over all machines or all users.
         self._charged_bytes: Counter[tuple[str | None, str | None]] = Counter()
         self._counted_at = 0.0
@@ -162,7 +162,7 @@ class ArchiveStore:
         return os.statvfs(self._directory if self._directory.exists() else self._directory.parent)
 
     def open(self) -> None:
-        """Remove a previous process's partial uploads and compute each sender's usage. Raises OSError."""
+        """Remove a previous process's partial uploads and compute each uploader's usage. Raises OSError."""
         for path in self._directory.glob("*.new"):
             path.unlink()
         for path in self._directory.glob(f"*{SENDER_SUFFIX}"):
@@ -179,8 +179,8 @@ class ArchiveStore:
         )
 
     def sender(self, name: str) -> Sender:
-        """Return the sender who is charged for an archive."""
-        for directory in self._all_directories:  # A power failure may have left the archive and its sender file apart.
+        """Return the uploader who is charged for an archive."""
+        for directory in self._all_directories:  # A power failure may have left the archive and its .sender file apart.
             with contextlib.suppress(OSError):
                 return parse_sender((directory / f"{name}{SENDER_SUFFIX}").read_bytes())
         return NO_SENDER
@@ -262,7 +262,7 @@ class ArchiveStore:
             self.tombstones.add(name, Deletion("purged", time.time()))
 
     def _remove(self, path: Path) -> bool:
-        """Delete an archive and its sender file. Returns False if the archive is no longer at this path."""
+        """Delete an archive and its .sender file. Returns False if the archive is no longer at this path."""
         try:
             path.unlink()
         except FileNotFoundError:
@@ -305,7 +305,9 @@ class ArchiveStore:
         return self.path(name).parent != self._directory
 
     def retire(self, name: str, kind: EvictableKind, finished_utc: float) -> None:
-        """Make an expired archive evictable, unless it was renewed in the meantime."""
+        """Make an expired archive evictable, so that it is kept only until its space is needed. No-op if it was
+        renewed.
+        """
         directory = self._evictable_directories[kind]
         directory.mkdir(exist_ok=True)
         expired_before_utc = time.time() - self._retention_s
@@ -353,8 +355,9 @@ class ArchiveStore:
     def bytes_to_evict(self, incoming_bytes: int) -> int:
         """Return how many bytes to evict before writing `incoming_bytes` more.
 
-        The store must stay within `bytes_max`. The disk should also keep some inodes and the database's reserve free,
-        with a margin if possible. A disk shortfall is ignored if evicting everything would not cover it.
+        The store must stay within `bytes_max`. The disk should also keep some inodes and the disk space reserved for
+        the database free, with a margin if possible. A disk shortfall is ignored if evicting everything would not cover
+        it.
         """
         if (
             self._used_bytes() + incoming_bytes > self.bytes_max
@@ -464,7 +467,7 @@ class ArchiveStore:
         self._require_space(size + FILE_OVERHEAD_BYTES, sender, is_result)
 
     def receive_replica(self, name: str, size: int, sender: Sender, used_utc: float | None) -> Upload:
-        """Like `receive`, but for a replica from another scheduler, which already checked the sender's quota."""
+        """Like `receive`, but for a replica from another scheduler, which already checked the uploader's quota."""
         self._reclaim_space(size + FILE_OVERHEAD_BYTES, sender._replace(is_admin=True, machine=""), is_result=True)
         return self._begin_upload(
             name, size + FILE_OVERHEAD_BYTES, sender, time.time() if used_utc is None else used_utc
@@ -523,12 +526,12 @@ class ArchiveStore:
         return obsolete
 
     def usable_disk_bytes(self) -> int:
-        """Return the free disk space minus the database's reserve."""
+        """Return the free disk space minus the space reserved for the database."""
         disk = self._disk_stats()
         return disk.f_bavail * disk.f_frsize - self.free_min_bytes
 
     def _replaceable_snapshots(self, sender: Sender) -> tuple[list[str], list[str]]:
-        """Return the (obsolete, superseded) snapshot archives whose space an upload from `sender` may use.
+        """Return the (obsolete, superseded) snapshot archives whose space an upload from `uploader` may use.
 
         Obsolete archives were marked by the daemon (daemon/snapshot_pruning.py). They are in deletion order: expired
         before spare, and within each kind, those of the same user and task first.
@@ -585,7 +588,7 @@ class ArchiveStore:
         return self.disk_full_error(size, free) if free < size else None
 
     def _begin_upload(self, name: str, size: int, sender: Sender, used_utc: float) -> Upload:
-        """Create an upload's temporary file and charge its sender for the full size up front."""
+        """Create an upload's temporary file and charge its uploader for the full size up front."""
         with _translate_disk_full(self.node_name):
             self._directory.mkdir(mode=0o700, exist_ok=True)
             upload = Upload(self._directory / name, size - FILE_OVERHEAD_BYTES, used_utc, sender, self.node_name)
@@ -594,7 +597,7 @@ class ArchiveStore:
         return upload
 
     def _check_size(self, size: int, sender: Sender, is_result: bool) -> None:
-        """Raise TooLarge if an archive exceeds what this sender could upload even to an empty store."""
+        """Raise TooLarge if an archive exceeds what this uploader could store even to an empty store."""
         user_share = USER_SHARE if sender.is_limited else 1.0
         machine_share = MACHINE_SHARE if sender.machine else 1.0
         size_max = int(self.bytes_max * min(_max_fill_ratio(sender, is_result), user_share) * machine_share)
@@ -605,7 +608,7 @@ class ArchiveStore:
             )
 
     def _free_bytes(self, sender: Sender, is_result: bool) -> dict[str, float]:
-        """Return this sender's remaining bytes under each quota, keyed by the quota's name for error messages.
+        """Return this uploader's remaining bytes under each quota, keyed by the quota's name for error messages.
 
         The shares apply to the whole store, and again to the portion that one machine may use.
         """
@@ -663,7 +666,6 @@ class ArchiveStore:
         return f"[node] files_max on {self.node_name} is {self.bytes_max >> 20} MiB{default}"
 
     def _store_full_error(self, size: int, quota_name: str, advice: str, details: dict[str, str]) -> DiskFull:
-        """Build the error for an exhausted quota."""
         return DiskFull(
             f"not enough space for these files ({format_size(size)}): {self._limit_text()}, and {quota_name} is full. "
             f"{advice}",
@@ -690,13 +692,13 @@ class ArchiveStore:
             self.tombstones.remove(upload.path.name)
 
     def _charge(self, name: str, size: int, sender: Sender) -> None:
-        """Charge a sender for an archive or upload, replacing any earlier charge for that name."""
+        """Charge an uploader for an archive or upload, replacing any earlier charge for that name."""
         self._uncharge(name)
         self._sizes_and_senders[name] = size, sender
         self._add_to_totals(size, sender)
 
     def _uncharge(self, name: str) -> tuple[int, Sender]:
-        """Remove the charge for an archive or an upload, if any, and return its size and sender."""
+        """Remove the charge for an archive or an upload, if any, and return its size and uploader."""
         size, sender = self._sizes_and_senders.pop(name, (0, NO_SENDER))
         self._add_to_totals(-size, sender)
         return size, sender
@@ -730,7 +732,6 @@ class Upload:
 
     @property
     def missing_bytes(self) -> int:
-        """The number of bytes not yet received."""
         return self.size_bytes - self._writer.bytes
 
     def write(self, chunk: bytes) -> None:
@@ -784,7 +785,7 @@ def _list_archive_names(directory: Path) -> set[str]:
 
 
 def _move(name: str, source: Path, target: Path) -> None:
-    """Move an archive and its sender file between directories, if the archive exists."""
+    """Move an archive and its .sender file between directories, if the archive exists."""
     with contextlib.suppress(FileNotFoundError):
         for file_name in (name, f"{name}{SENDER_SUFFIX}"):
             (source / file_name).rename(target / file_name)
@@ -805,7 +806,11 @@ def _primary_temporary_path(path: Path) -> Path:
 
 
 def _max_fill_ratio(sender: Sender, is_result: bool) -> float:
-    """Return the fraction of the store that may be filled when accepting this archive."""
+    """Return the fraction of the store that may be full after this upload.
+
+    Results may use all of it. Input files must leave space for results, and regular users must also leave space for
+    administrators.
+    """
     if is_result:
         return 1.0
     return USER_UPLOADS_SHARE if sender.is_limited else SUBMITTED_SHARE

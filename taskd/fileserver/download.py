@@ -93,7 +93,7 @@ async def send_while_fetching(
 async def send_growing_file(
     request: web.BaseRequest, followed: ActiveUpload, headers: dict[str, str]
 ) -> web.StreamResponse | None:
-    """Stream an upload's file as it grows, withholding the last byte until the archive is verified and durable.
+    """Stream an upload's file as it grows, deferring the last byte until the archive is verified and durable.
 
     Returns:
         The response, or None if the upload just finished and nothing was sent.
@@ -141,7 +141,7 @@ async def _send_range(
 
 
 async def _send_verified(request: web.BaseRequest, response: web.StreamResponse, reader: VerifyingReader) -> None:
-    """Send an archive while hashing it, withholding the last chunk until the digest is verified.
+    """Send an archive while hashing it, deferring the last chunk until the digest is verified.
 
     The receiver thus never gets a complete corrupt archive. Raises FilesDamaged, OSError.
     """

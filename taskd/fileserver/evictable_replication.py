@@ -39,7 +39,7 @@ class EvictableListing(Struct, frozen=True):
 
 
 class ArchiveLookup(Struct, frozen=True):
-    """Asks which archives are absent. `should_retain` protects evictable ones, because a new task needs them."""
+    """A query for which archives are absent. `should_retain` protects evictable ones, because a new task needs them."""
 
     names: list[ArchiveName]
     should_retain: bool = msgspec.field(name="keeps")

@@ -103,7 +103,7 @@ class StoreEvictor:
             self._rescan_at = min(self._rescan_at, time.monotonic() + RESCAN_INTERVAL_S)
 
     async def update_worker_evictable_bytes(self, upload_bytes: int) -> None:
-        """If an upload does not fit on the disk, tell the store how much space the local worker could free."""
+        """If an upload does not fit on the disk, record how much space the worker in this daemon could free for it."""
         if self._worker is None or upload_bytes > self._store.bytes_max:
             return
         available_without_worker = self._store.usable_disk_bytes() + self._store.evictable_bytes.total()

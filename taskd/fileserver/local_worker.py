@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
-RESPONSE_TIMEOUT_S = 30.0  # The upload stalls meanwhile, and its sender times out after a minute.
+RESPONSE_TIMEOUT_S = 30.0  # The upload stalls meanwhile, and its uploader times out after a minute.
 
 
 class ReclaimSpaceRequest(Struct, frozen=True, tag=True):
@@ -41,7 +41,7 @@ class LocalWorker:
         return response.evictable_bytes if response is not None else 0
 
     async def reclaim_space(self, free_bytes: int) -> None:
-        """Ask the worker to delete files until `free_bytes` are free, and wait. Best effort: measure afterwards."""
+        """Have the worker delete files until `free_bytes` are free, and wait. Best effort: measure afterwards."""
         await self._request(ReclaimSpaceRequest(free_bytes))
 
     def on_response(self, response: ReclaimSpaceResponse) -> None:
@@ -49,6 +49,7 @@ class LocalWorker:
             self._responses.put_nowait(response)
 
     async def _request(self, request: ReclaimSpaceRequest) -> ReclaimSpaceResponse | None:
+        """Send a request to the worker and wait for its response, skipping stale ones. Returns None on timeout."""
         try:
             async with asyncio.timeout(RESPONSE_TIMEOUT_S), self._lock:
                 self._send(request)

@@ -201,7 +201,6 @@ class FilesConnection(HttpConnection):
         return True
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        """Stop counting this connection."""
         super().connection_lost(exc)
         if self._early_admission is not None:
             self._early_admission.cancel()
@@ -379,7 +378,7 @@ class FileServer:
         return web.Response(body=await self._replicas.listing())
 
     async def _check_space(self, size: int, sender: Sender, *, is_result: bool = False) -> None:
-        """Raise TooLarge or DiskFull unless the store would accept `size` bytes from this sender."""
+        """Raise TooLarge or DiskFull unless the store would accept `size` bytes from this uploader."""
         await self._evictor.update_worker_evictable_bytes(size)
         try:
             self._store.check_space(size, sender, is_result=is_result)
@@ -454,8 +453,8 @@ class FileServer:
 
     def _replica_headers(self, name: str) -> dict[str, str]:
         """Return `replica_headers` for a stored archive. Raises NotFound."""
-        # Check that the archive exists before reading its sender. Otherwise an archive that arrives in between would
-        # be sent without its sender.
+        # Check that the archive exists before reading its uploader. Otherwise an archive that arrives in between would
+        # be sent without its uploader.
         try:
             used_utc = self._store.path(name).stat().st_mtime
         except FileNotFoundError:
@@ -660,7 +659,7 @@ def _check_store_health(directory: Path) -> str:
 
 
 def storage_error(error: OSError, node_name: str) -> TaskdError:
-    """Convert a local OSError into an API error that tells the sender to keep its files and retry."""
+    """Convert a local OSError into an API error that tells the client to keep its files and retry."""
     error_class = DiskFull if error.errno in (errno.EROFS, errno.EIO) else Unavailable
     return error_class(f"files cannot be stored or read on {node_name}: {error.strerror}")
 
@@ -674,12 +673,12 @@ async def _next_message(control: socket.socket) -> bytes:
 
 
 def sender_of(caller: Caller) -> Sender:
-    """Return the sender to charge for an API caller's uploads."""
+    """Return the uploader to charge for an API caller's uploads."""
     return Sender(caller.user, caller.is_admin, WORKER_ORIGIN_MACHINE if caller.origin == "worker" else "")
 
 
 def sender_headers(sender: Sender) -> dict[str, str]:
-    """Return the headers for a request made on behalf of `sender`."""
+    """Return the headers for a request made on behalf of `uploader`."""
     headers = {USER_HEADER: quote(sender.user)}
     if sender.is_admin:
         headers[_ADMIN_HEADER] = "1"

@@ -131,7 +131,7 @@ class ArchiveReplicator:
             await asyncio.wait([self._prefetches[name]])
 
     def active_upload(self, name: str) -> ActiveUpload | None:
-        """Return the newest in-progress upload of this archive, if any."""
+        """Return the latest in-progress upload of this archive, if any."""
         for upload, settled in reversed(self._active_uploads.items()):
             if upload.path.name == name:
                 return ActiveUpload(upload, settled)
@@ -142,7 +142,7 @@ class ArchiveReplicator:
         return await _single_flight(self._replication_tasks, name, lambda: self._send_to_all(name))
 
     async def check_space(self, size: int, sender: Sender) -> None:
-        """Raise TooLarge or DiskFull if any connected scheduler would reject `size` bytes from this sender.
+        """Raise TooLarge or DiskFull if any connected scheduler would reject `size` bytes from this uploader.
 
         Unresponsive schedulers are ignored, so that they cannot block the cluster.
         """
@@ -212,6 +212,7 @@ class ArchiveReplicator:
         raise best_error
 
     async def _follow_upload(self, name: str) -> None:
+        """Download an archive from the leader while the leader may still be receiving it."""
         headers = {FOLLOWS_UPLOAD_HEADER: "1", RECEIVER_VERIFIES_HEADER: "1"}
         await self._download_from(self._other_schedulers.leader(), name, None, headers)
 
@@ -388,7 +389,7 @@ class ArchiveReplicator:
 
 
 def replica_headers(used_utc: float, sender: Sender) -> dict[str, str]:
-    """Return the headers that pass an archive's last-use time and sender to another scheduler."""
+    """Return the headers that pass an archive's last-use time and uploader to another scheduler."""
     return {USED_HEADER: str(used_utc), SENDER_HEADER: sender.text}
 
 
@@ -416,6 +417,10 @@ async def _single_flight(
 def _start_once(
     running: dict[str, asyncio.Task[_Result]], name: str, operation: Callable[[], Coroutine[Any, Any, _Result]]
 ) -> asyncio.Task[_Result]:
+    """Return the task in `running` for this name, starting `operation` if there is none. It removes itself when
+    done.
+    """
+
     def on_done(task: asyncio.Task[_Result]) -> None:
         del running[name]
         if not task.cancelled():

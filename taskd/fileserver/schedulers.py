@@ -1,4 +1,6 @@
-"""The file server's view of the other schedulers: which one leads, and how to send requests to their file ports."""
+"""The file server's view of the other schedulers: which one is the leader, and how to send requests to their file
+ports.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +57,6 @@ class OtherSchedulers:
 
     @property
     def is_local_leader(self) -> bool:
-        """Whether this node is the leader."""
         return self.cluster.leader == self._local_id
 
     def leader(self) -> FilesPort:

@@ -13,7 +13,7 @@ from typing import get_args
 
 from taskd.core.tasks.archives import Deletion, DeletionReason
 
-TOMBSTONES_MAX = 100_000  # per reason; the newest are kept
+TOMBSTONES_MAX = 100_000  # per reason; the latest are kept
 _REASONS: tuple[DeletionReason, ...] = get_args(DeletionReason)
 
 

@@ -60,7 +60,6 @@ class ServiceDaemons:
         return self._property(role, "StatusText")
 
     def log_command(self, role: str) -> str:
-        """Return the command that shows a daemon's log."""
         return f"{'sudo journalctl' if self.is_system else 'journalctl --user'} -e -u {self._unit(role)}"
 
     def _is_older_than(self, role: str, files: Sequence[Path]) -> bool:

@@ -84,7 +84,7 @@ def _list_installations(programs: Path) -> list[Path]:
 
 
 def _running_programs_text() -> str:
-    """Return the command lines and executables of all processes as one string."""
+    """Return the command lines and executables of all processes as one string, to search for installations in use."""
     texts = []
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):

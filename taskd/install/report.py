@@ -42,6 +42,7 @@ def lines_after_install(
 
 
 def lines_after_removal(roles_before: Sequence[str], remaining_roles: Sequence[str]) -> list[str]:
+    """Return the closing lines of `taskd uninstall`: what the machine still runs, and the next step."""
     removed = [role for role in roles_before if role not in remaining_roles]
     if not removed:
         return []

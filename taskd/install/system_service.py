@@ -138,7 +138,6 @@ class SystemService:
             self._start_daemons(request, unit_links, has_new_units=has_new_units, has_changed=has_changed)
 
     def _disable_user_service(self) -> None:
-        """Stop and disable the sudo user's service, if there is one."""
         if user_roles := self._roles_of_user_service():  # After an interruption, a reboot must not restart it.
             units = [user_unit(paths.host_name(), role) for role in STOP_ORDER if role in user_roles]
             self._run_as_user("systemctl", "--user", "disable", "--now", "--quiet", *units)
@@ -150,7 +149,11 @@ class SystemService:
         steps.run("systemd-tmpfiles", *root, "--create", "taskd.conf")
 
     def _enable_roles(self, request: InstallRequest, *, has_new_units: bool) -> list[Path]:
-        """Enable the roles at boot. With the Debian package, return the symlinks of the already enabled units."""
+        """Enable the roles at boot.
+
+        With the Debian package, return the symlinks of the already enabled units: if one is newer than its daemon, the
+        daemon needs a restart. Otherwise return an empty list.
+        """
         steps = self._steps
         root = [f"--root={steps.root}"] if steps.is_image else []
         if not steps.is_image:
@@ -243,7 +246,6 @@ class SystemService:
             self._steps.run("systemctl", "daemon-reload")
 
     def enabled_roles(self) -> list[str]:
-        """Return the roles that are enabled at boot."""
         return system_roles(self._steps.root)
 
     def config(self) -> settings.Config:

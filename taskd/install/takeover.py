@@ -25,7 +25,6 @@ STOP_TIMEOUT_S = 60.0
 
 
 def default_directories(user: pwd.struct_passwd) -> paths.BaseDirectories:
-    """Return another user's default directories."""
     return paths.base_directories({"HOME": user.pw_dir, "XDG_RUNTIME_DIR": f"/run/user/{user.pw_uid}"}, is_root=False)
 
 

@@ -78,7 +78,6 @@ def settings_file() -> ServiceFile:
 
 
 def system_unit(role: str) -> str:
-    """Return the system unit name for a role."""
     return f"taskd@{role}.service"
 
 
@@ -98,7 +97,7 @@ def user_unit_text(program: Sequence[str], host: str, directory: Path, state: Pa
 def state_in_user_unit(text: str) -> str:
     """Return the state directory that `user_unit_text` wrote into a template; empty if there is none."""
     match = re.search(r'^Environment="?STATE_DIRECTORY=(.*?)"?$', text, re.MULTILINE)
-    # The substitution undoes the escapes of `_quoted`.
+    # The substitution undoes the escapes of `_systemd_quote`.
     return re.sub(r"\\(.)|%(%)|\$(\$)", r"\1\2\3", match[1]) if match else ""
 
 

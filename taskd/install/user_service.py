@@ -145,7 +145,6 @@ class UserService:
         remove_installations(steps, self.programs, user_command())
 
     def enabled_roles(self) -> list[str]:
-        """Return the roles that are enabled at boot."""
         return enabled_roles(self._xdg_config)
 
     def config(self) -> settings.Config:

@@ -133,12 +133,10 @@ class AttemptKey(MessageValue, frozen=True):
 
     @property
     def commit_id(self) -> CommitId:
-        """The commit that created this attempt."""
         return CommitId(self.term, self.lsn)
 
     @property
     def task_text(self) -> str:
-        """The task ID as a UUID string."""
         return id_text(self.task_id)
 
     @property
@@ -182,17 +180,15 @@ class TaskRow(MessageValue, frozen=True):
     lsn: Unsigned
     spec: bytes  # msgpack of a TaskSpec
     record: bytes  # msgpack of a Record
-    retried_as: bytes = b""  # the ID of this task's newest manual retry
+    retried_as: bytes = b""  # the ID of this task's latest manual retry
     job_number: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0  # the number of a Slurm job; 0 for other tasks
     notability: Annotated[int, Meta(ge=0, le=2)] = 0  # The retention mark: see core/tasks/history.py.
 
     @property
     def commit_id(self) -> CommitId:
-        """The commit of the last change."""
         return CommitId(Term(self.epoch, self.node_id, self.boot), self.lsn)
 
     def with_commit_id(self, commit_id: CommitId) -> TaskRow:
-        """Return a copy of this row with a different commit ID."""
         term = commit_id.term
         return structs.replace(self, epoch=term.epoch, node_id=term.node_id, boot=term.boot, lsn=commit_id.lsn)
 
@@ -200,7 +196,7 @@ class TaskRow(MessageValue, frozen=True):
 class NodeRow(MessageValue, frozen=True):
     """The persistent state of a node, stored as the JSON value of a MetadataRow of kind "node".
 
-    A row without roles means that the node was forgotten at `seen_utc`.
+    A row without roles is a tombstone: the node was removed at `seen_utc`.
     """
 
     node_id: Unsigned
@@ -237,7 +233,6 @@ class MetadataRow(MessageValue, frozen=True):
 
     @property
     def key(self) -> MetadataKey:
-        """The row's primary key."""
         return (self.kind, self.owner, self.name)
 
     @property
@@ -246,11 +241,11 @@ class MetadataRow(MessageValue, frozen=True):
         return self.number == inf
 
     def removal(self) -> MetadataRow:
-        """Return the row to commit in order to remove this one."""
+        """Return the deletion marker for this row: an empty value and an infinite `number`."""
         return structs.replace(self, value=b"", number=inf)
 
     def apply_to(self, rows: dict[MetadataKey, MetadataRow]) -> None:
-        """Write this row or removal to a table."""
+        """Store this row in `rows`, or delete its key if this row is a deletion marker."""
         if self.is_removal:
             rows.pop(self.key, None)
         else:
@@ -448,7 +443,7 @@ class AttemptOrigin(MessageValue, frozen=True):
     kind: OriginKind
     index: Annotated[str, Meta(max_length=64)]  # of the snapshot; empty for the other kinds
     text: Annotated[str, Meta(max_length=SNAPSHOT_TEXT_CHARS_MAX)]  # a human-readable description
-    unsaved_s: Timestamp = 0.0  # for a lost attempt's directory: how much work it has beyond the newest snapshot
+    unsaved_s: Timestamp = 0.0  # for a lost attempt's directory: how much work it has beyond the latest snapshot
 
     def bounded(self) -> AttemptOrigin:
         """Return a copy with `text` truncated to one line within the protocol's limit."""
@@ -634,7 +629,7 @@ class Problems(Message, frozen=True):
     Sent to every scheduler on each change, and when a connection opens if there is anything to report. The problems are
     cleared when the connection closes.
 
-    `fingerprint` identifies the sender's newest cluster key. The connection may have been opened with an older key.
+    `fingerprint` identifies the sender's latest cluster key. The connection may have been opened with an older key.
     """
 
     problems: Annotated[tuple[Problem, ...], Meta(max_length=NODE_PROBLEMS_MAX)]
@@ -854,7 +849,8 @@ class Cancel(Message, frozen=True):
     upload in progress.
 
     With `is_abandoned`, the leader already closed these attempts, and their tasks may still need to run. The worker
-    reports them as preempted, because another leader may still have them open and would treat a signal as a failure.
+    reports them as preempted, because another leader may still consider them active and would treat a signal as a
+    failure.
     """
 
     term: Term

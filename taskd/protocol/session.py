@@ -123,7 +123,7 @@ class PeerSession:
         self.refusal: VersionRefusal | None = None  # from a peer in our cluster with a different version
         self.protocol = msg.PROTOCOL_VERSION if protocol is None else protocol
         self.is_self = False  # the peer is this same process
-        self.last_acked_ping = 0  # the number of our newest ping that the peer responded to
+        self.last_acked_ping = 0  # the number of our latest ping that the peer responded to
         self.round_trip_s: float | None = None
         self.clock_offset_s: float | None = None
         self._node = node
@@ -149,7 +149,6 @@ class PeerSession:
         self._outgoing: list[bytes] = [encode(msg.Hello(self.protocol, cluster, node))]
 
     def take_outgoing(self) -> list[bytes]:
-        """Return and clear the frames that the session itself has queued."""
         frames = self._outgoing
         self._outgoing = []
         return frames

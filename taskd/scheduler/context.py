@@ -58,8 +58,8 @@ EnsureLoaded = Callable[[list[bytes], Callable[[dict[bytes, TaskRow], float], No
 
 
 class LeaderContext:
-    """One of this scheduler's terms. It starts with a claim, and is over when the claim fails or another scheduler
-    leads.
+    """One of this scheduler's terms. It starts with a leadership claim, and is over when the claim fails or another
+    scheduler leads.
 
     Callbacks go through `after_commit` and `read`, which drop them once the term is over.
     """

@@ -62,7 +62,6 @@ class Scheduler:
 
     @property
     def leader(self) -> Leader | None:
-        """The Leader object while this scheduler leads, otherwise None."""
         return self.leadership.leader
 
     @property
@@ -94,7 +93,7 @@ class Scheduler:
         return self.leader.registry if self.leader is not None else self._empty_registry
 
     def grace_deadline_utc(self, task: Task) -> float | None:
-        """Return when a task's open attempt will be declared lost if its worker stays disconnected."""
+        """Return when a task's active attempt will be declared lost if its worker stays disconnected."""
         return self.leader.grace_deadline_utc(task) if self.leader is not None else None
 
     def standbys(self, now: float) -> list[StandbyView]:
@@ -228,7 +227,7 @@ class Scheduler:
             self.outbox.emit_now(Reply(event.call, None))
 
     def on_list_ended(self, event: ev.ListEnded, now: float) -> None:
-        """Release the capacity that was reserved for the remaining parts of a long submission."""
+        """Release the capacity that was reserved for the remaining parts of a batch submission."""
         if self.leader is not None:
             self.leader.admission.end_list(event.list_id)
 
@@ -246,7 +245,7 @@ class Scheduler:
     # -- Replication ---------------------------------------------------------------------------------------------------
 
     def on_page(self, sender: int, message: msg.Page, now: float) -> None:
-        """Route a page of missing rows to the claim, the leader or the standby."""
+        """Route a page of missing rows to our leadership claim, the leader or the standby."""
         claim = self.leadership.claim
         leader = self.leader
         if self._disconnect_if_invalid(sender, message):
@@ -300,7 +299,6 @@ class Scheduler:
         self.outbox.is_disk_low = event.is_low
 
     def on_committed(self, event: ev.Committed, now: float) -> None:
-        """Release the effects that waited for this commit."""
         if self.leader is not None:
             self.leader.standbys.on_committed()
         self.outbox.emit_now(*self.outbox.on_committed(event.seq))

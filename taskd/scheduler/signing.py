@@ -48,7 +48,6 @@ class Signer:
         return _sign_term(term, self._secrets[0])
 
     def verify_term(self, term: Term, proof: bytes) -> bool:
-        """Whether `proof` is a valid signature of `term`."""
         return any(hmac.compare_digest(_sign_term(term, secret), proof) for secret in self._secrets)
 
     def sign_attempt(self, task_id: bytes, number: int, term: Term, lsn: int) -> bytes:
@@ -59,7 +58,6 @@ class Signer:
         return blake2s(_pack(self._term_key, task_id, number, lsn)).digest()[:SIGNATURE_BYTES]
 
     def verify_attempt(self, key: AttemptKey) -> bool:
-        """Whether the attempt has a valid signature."""
         for secret in self._accepted_secrets:
             block = _pack(_term_key(key.term, secret), key.task_id, key.number, key.lsn)
             expected = blake2s(block).digest()[:SIGNATURE_BYTES]

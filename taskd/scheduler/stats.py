@@ -59,7 +59,7 @@ class Stats:
         histogram.observe(duration_s)
 
     def _counter_key(self, type: str, queue: str) -> tuple[str, str]:
-        """Return the key to count a task under: its type and queue, or OTHER once NAMES_MAX keys exist."""
+        """Return the metric labels for a task: its type and queue, or OTHER if NAMES_MAX label pairs already exist."""
         key = (type, queue)
         if key in self._counter_keys:
             return key

@@ -90,9 +90,9 @@ class Store(Protocol):
     async def missing_rows(
         self, version_vector: Sequence[CommitId], after: bytes
     ) -> tuple[list[TaskRow], bytes | None]:
-        """Return a page of the tasks above `after` that `version_vector` does not cover, and the next cursor or None.
+        """Return a page of the tasks that a peer with `version_vector` is missing, and the next cursor or None.
 
-        A page has at most a few hundred tasks, or about 1 MiB.
+        Only IDs above `after` are read. A page has at most a few hundred tasks, or about 1 MiB.
         """
 
     async def rows(self, ids: Sequence[bytes]) -> list[TaskRow]:
@@ -144,7 +144,7 @@ class Store(Protocol):
         """Return up to `limit` IDs of Slurm jobs with this number, newest first."""
 
     async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
-        """Sum the resource usage of the next slice of tasks above the ID `after`. Takes a few milliseconds."""
+        """Sum the resource usage of the next page of tasks above the ID `after`. Takes a few milliseconds."""
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
         """Run one bounded step of a search, newest first. Returns the matches, and the next `before` or None."""

@@ -64,7 +64,7 @@ def recorded_cluster(directory: Path) -> str | None:
 
 
 def record_cluster(directory: Path, cluster: str) -> None:
-    """Record the cluster name in a role's directory. Raises ConfigError."""
+    """Record which cluster a role's state directory belongs to, for `check_cluster_name`. Raises ConfigError."""
     save_private(directory / FILE_NAME, cluster, force=True)
 
 

@@ -13,7 +13,7 @@ class ObsoleteFormat(StoreError):
 
 
 def obsolete_format_error(name: str, advice: str) -> ObsoleteFormat:
-    """Build the error for the obsolete `name`.
+    """Build the error for a database, backup or state directory (described by `name`) that is too old to read.
 
     It mentions no version, because builds with different formats can have the same version.
     """

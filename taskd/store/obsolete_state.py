@@ -53,6 +53,7 @@ def _is_obsolete(directory: Path) -> bool:
 
 
 def _is_obsolete_identity(content: bytes) -> bool:
+    """Whether this is a node identity file in the old format, which has no `format` key."""
     try:
         return msgspec.json.decode(content, type=dict).keys() == _OBSOLETE_IDENTITY_KEYS
     except (msgspec.DecodeError, UnicodeDecodeError):

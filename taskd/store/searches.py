@@ -15,7 +15,7 @@ from taskd.store.base import DOCTOR_ID_START, Query, Store
 ID_UPPER_BOUND = b"\xff" * 17  # sorts after every ID
 COLUMNS = ", ".join(TaskRow.__struct_fields__)
 RETAINED_COLUMNS = ", ".join(RetainedRow.__struct_fields__)
-KEYED_SLICE_DIVISOR = 10  # Keyed slices are smaller, because they are reread if other tasks fill the page.
+KEYED_SLICE_DIVISOR = 10  # Keyed pages are smaller, because they are reread if other tasks fill the page.
 # More than one row is needed: in a submitted list with dependencies, arrays can have higher IDs than the last task.
 NEWEST_FIRST_PAGE_ROWS = 10
 CLOCK_AHEAD_S_MAX = 60.0  # The clock of the last leader may be a little ahead of ours.
@@ -71,10 +71,11 @@ async def read_full_page(store: Store, query: Query) -> list[TaskRow]:
 def merge_slices(
     keyed: tuple[list[TaskRow], bytes], others: tuple[list[TaskRow], bytes], limit: int
 ) -> tuple[list[TaskRow], bytes]:
-    """Merge a slice of keyed tasks and a slice of other tasks by their list positions, newest first.
+    """Merge two pages of search results into one, newest first by list position.
 
-    Both slices start at the same position. Each is a (rows, cursor) pair; the cursor is empty at the end. The result
-    stops at the higher cursor, because below that, one slice is incomplete.
+    `keyed` has the tasks submitted with an idempotency key. They are scanned separately from `others` because they do
+    not sort by ID. Both pages start at the same position and are (rows, cursor) pairs; the cursor is empty at the end.
+    The result stops at the higher cursor, below which one page is incomplete.
     """
     cursor = max(keyed[1], others[1])
     rows = [row for row in (*keyed[0], *others[0]) if list_position(row) >= cursor]
@@ -85,7 +86,7 @@ def merge_slices(
 
 
 async def find_newest(store: Store, owner: str, now_utc: float, *, only_arrays: bool) -> bytes | None:
-    """Return the ID of the task or array that this owner submitted last. This implements `Store.newest`."""
+    """Return the ID of the task or array that this owner submitted last. This implements `Store.latest_submission`."""
     latest_utc = now_utc + CLOCK_AHEAD_S_MAX
     before = max_id_at(now_utc + ID_AHEAD_S_MAX)
     query = Query(

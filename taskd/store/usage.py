@@ -1,4 +1,4 @@
-"""Sums the resources that stored tasks' attempts reserved and used. All stores call `sum_usage` on slices of rows."""
+"""Sums the resources that stored tasks' attempts reserved and used. All stores call `sum_usage` on pages of rows."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from taskd.core.tasks.spec import MILLI_PER_UNIT, NOTIFY, Attempt, decode_record, decode_report
 
-SLICE_BYTES = 1 << 20  # Bytes of specs and records in one slice. A single row may be larger.
+SLICE_BYTES = 1 << 20  # Bytes of specs and records in one page. A single row may be larger.
 
 GroupBy = Literal["user", "queue", "machine"]
 # ID, owner, queue, type, finished_s, spec and record. The last two are None if the task is not part of the query.
@@ -55,7 +55,6 @@ class UsageSums(Struct, array_like=True, gc=False):
     estimated_attempts: int = 0  # attempts whose reservation comes from ASSUMED_SIZE
 
     def add(self, other: UsageSums) -> None:
-        """Add the sums of another slice or group to these."""
         self.tasks += other.tasks
         self.attempts += other.attempts
         self.cpu_reserved_s += other.cpu_reserved_s
@@ -69,11 +68,11 @@ class UsageSums(Struct, array_like=True, gc=False):
 
 
 class UsageSlice(Struct, frozen=True):
-    """The usage sums of one slice of tasks."""
+    """The usage sums of one page of tasks."""
 
     groups: dict[str | int, UsageSums]  # by user name, queue name, or worker node ID
     first_finished_utc: float | None  # earliest among these tasks, including those outside the query
-    last_id: bytes | None  # cursor for the next slice; None if there are no more tasks
+    last_id: bytes | None  # cursor for the next page; None if there are no more tasks
 
 
 class _ResourceRequest(Struct, gc=False):
@@ -114,7 +113,7 @@ def sum_usage(rows: Iterable[UsageColumns], query: UsageQuery) -> UsageSlice:
                 _add_reserved(sums, reservation, type, query.workers.get(attempt.worker), seconds)
                 _add_used(sums, attempt, seconds)
         if sums is not None:
-            sums.tasks += 1  # Only for the machine of the last attempt, so that the groups add up to the total.
+            sums.tasks += 1  # Only for the worker of the last attempt, so that the groups add up to the total.
         size_bytes += len(spec) + len(record)
         if size_bytes >= SLICE_BYTES:
             break

@@ -53,7 +53,6 @@ class Acceptor:
         self._loop.add_reader(listener.fileno(), self._on_readable)
 
     def close(self) -> None:
-        """Stop listening."""
         if self._resume_timer is not None:
             self._resume_timer.cancel()
         if self._listener.fileno() >= 0:

@@ -87,6 +87,7 @@ class AddressBook:
         self.on_reached(node_id, hint.verified_name if hint is not None else "", address, now)
 
     def on_disconnected(self, node_id: int, now: float) -> None:
+        """Record when the connection ended. The node is redialed for REDIAL_VERIFIED_S after that."""
         hint = self._verified.get(node_id)
         if hint is not None:
             hint.last_connected_at = now
@@ -100,7 +101,6 @@ class AddressBook:
         }
 
     def is_verified(self, node_id: int) -> bool:
-        """Whether this node was ever reached."""
         return node_id in self._verified
 
     def addresses(self, node_id: int, now: float) -> tuple[str, ...]:

@@ -123,7 +123,6 @@ class Connection(asyncio.Protocol):
     # -- Opening -------------------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Called by the event loop when TCP is connected."""
         if self._is_encrypted:
             return
         self._transport = cast(asyncio.Transport, transport)
@@ -270,7 +269,7 @@ class Connection(asyncio.Protocol):
         self._send_session_frames()  # Our hello, if still unsent, lets the peer detect the same mismatch.
         # Dialing ourselves is not a rejection: a taskd.toml shared by all machines also lists this one.
         is_rejection = not is_itself
-        if is_rejection:  # The peer has a key for this cluster, so it may be told the reason.
+        if is_rejection:  # The peer has a key for this cluster, so it is safe to send it the reason.
             self._queue(encode(Goodbye(f"refused: {reason}"[:GOODBYE_CHARS_MAX])))
         self._flush()
         self.close(reason, is_rejection)
@@ -361,11 +360,9 @@ class Connection(asyncio.Protocol):
             self.close("is reading too slowly")
 
     def pause_writing(self) -> None:
-        """Called by the event loop when the write buffer exceeds the high-water mark."""
         self._is_paused = True
 
     def resume_writing(self) -> None:
-        """Called by the event loop when the write buffer drains."""
         self._is_paused = False
         for waiter in self._drain_waiters:
             if not waiter.done():
@@ -419,7 +416,6 @@ class Connection(asyncio.Protocol):
             self.closed.set_result(None)
 
     def connection_lost(self, error: Exception | None) -> None:
-        """Called by the event loop."""
         self._fail_banner_wait("closed the connection")
         self.close(str(error) if error else "the connection was closed")
 

@@ -33,7 +33,7 @@ class DialErrors:
         self._by_address: dict[str, _DialError] = {}
 
     def record(self, address: str, cause: DialCause, problem: str, until: float) -> None:
-        """Record why an address could not be reached. The error expires at `until`; only the newest few are kept.
+        """Record why an address could not be reached. The error expires at `until`; only the latest few are kept.
 
         `problem` completes a sentence that starts with the address, such as "is not responding".
         """

@@ -26,7 +26,7 @@ FAST_REDIAL_MAX_S = 0.3
 # Maximum backoff for a node that was never connected. It can be long, because a scheduler announces itself on startup
 # and is then dialed immediately.
 UNVERIFIED_REDIAL_MAX_S = 30.0
-# Delay before redialing an address that led to this node itself. It may belong to another machine later.
+# Delay before redialing an address that resolved to this node itself. It may belong to another machine later.
 SELF_REDIAL_S = 60.0
 UNVERIFIED_PER_S = 10.0  # Attempts per second, shared by all nodes that were never connected.
 UNVERIFIED_BURST = 100.0
@@ -42,15 +42,14 @@ class Dialer:
         self._random = random
         self._resolver = Resolver()
         self._unverified_dial_budget = TokenBucket(UNVERIFIED_PER_S, UNVERIFIED_BURST, monotonic())
-        self._self_addresses: set[int | str] = set()  # configured addresses that lead to this node
-        self._version_mismatches: set[str] = set()  # addresses that just led to a scheduler of another version
+        self._self_addresses: set[int | str] = set()  # configured addresses that point to this node
+        self._version_mismatches: set[str] = set()  # addresses where we just found a scheduler of another version
         self._tasks: dict[int | str, asyncio.Task[None]] = {}
         self.started_at: dict[int | str, float] = {}  # when each target was first dialed, monotonic
         self._wake_events: dict[int | str, asyncio.Event] = {}
         self._tried_events: dict[int | str, asyncio.Event] = {}  # set when the first attempt succeeds or fails
 
     async def stop(self) -> None:
-        """Stop connecting."""
         tasks = list(self._tasks.values())
         for task in tasks:
             task.cancel()
@@ -74,7 +73,6 @@ class Dialer:
             await tried.wait()
 
     def drop(self, target: int) -> None:
-        """Stop connecting to this target."""
         task = self._tasks.get(target)
         if task is not None:
             task.cancel()
@@ -130,10 +128,10 @@ class Dialer:
         return self._unverified_dial_budget.take(now)
 
     def _take_version_mismatch(self, addresses: Sequence[str]) -> bool:
-        """Clear any version mismatch for these addresses, and return whether to keep redialing quickly because of it.
+        """Clear any recorded protocol version mismatch for these addresses. Return whether to keep redialing quickly.
 
-        Only schedulers do: each rejection tells both sides whether the other leads, and that information expires within
-        seconds.
+        That is True only if there was a mismatch and this node is a scheduler. Schedulers of different versions
+        exchange their leadership status only in the rejection, and that status expires within seconds.
         """
         is_found = not self._version_mismatches.isdisjoint(addresses)
         self._version_mismatches.difference_update(addresses)
@@ -190,7 +188,7 @@ class Dialer:
     async def _dial(self, address: str, expected_node_id: int | None) -> Connection | None:
         """Connect to one address and complete TLS and the hello. Return None on failure or if it is the wrong node.
 
-        An address that leads to this node itself or to another protocol version is recorded, because it changes the
+        An address that points to this node itself or to another protocol version is recorded, because it changes the
         backoff.
         """
         connection = await self._connect(address)

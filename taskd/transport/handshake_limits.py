@@ -97,7 +97,7 @@ def _get_or_create_bucket(
     bucket = buckets.get(source)
     if bucket is None:
         if len(buckets) >= SOURCES_MAX:
-            # Evict the least recently used bucket. Either it has refilled by now, or the common budget is throttling
+            # Evict the least recently used bucket. Either it has refilled by now, or the shared budget is throttling
             # all unknown addresses anyway.
             buckets.popitem(last=False)
         bucket = buckets[source] = TokenBucket(rate, burst, now)

@@ -54,7 +54,6 @@ class HttpConnection(web.RequestHandler):
         return response
 
     def malformed_error(self, reason: str) -> TaskdError:
-        """Build the error for a request that the HTTP parser rejected."""
         return InvalidRequest(f"this is not valid HTTP: {reason}")
 
     def response_for(self, error: TaskdError, request: web.BaseRequest) -> web.Response:

@@ -102,7 +102,7 @@ class Keys(Struct, frozen=True):
         """
         if until_utc is None:
             return Keys(key, replaced=self._all_as_replaced[:REPLACED_MAX])
-        # The current key, `_read_all[0]`, becomes the previous one, and all older keys count as replaced.
+        # The current key, `_all_as_replaced[0]`, becomes the previous one, and all older keys count as replaced.
         return Keys(key, self.current, until_utc, self._all_as_replaced[1:][:REPLACED_MAX])
 
     def without_previous(self) -> Keys:
@@ -205,7 +205,6 @@ class KeyRing:
 
     @property
     def current(self) -> Credentials:
-        """The credentials of the current key."""
         return self._credentials[0]
 
     @property

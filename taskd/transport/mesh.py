@@ -85,7 +85,7 @@ class Mesh:
     Args:
         will_restart: Make `stop` skip the Goodbye so that peers wait for this node, unless `mark_permanent_stop` was
             called.
-        standing: Returns what to report to a node of another version.
+        leadership_status: Returns what to report to a node of another version.
     """
 
     def __init__(
@@ -192,7 +192,7 @@ class Mesh:
             if host:
                 self.hosts = (*self.hosts, host)
             self._acceptors.append(Acceptor(listen_socket, self._admit, self._accept, self._log_accept_error))
-            self.port = self.port or listen_socket.getsockname()[1]  # Peers are told the first port.
+            self.port = self.port or listen_socket.getsockname()[1]  # The first port is advertised to peers.
             self._log("info", "listening", address=format_address(*listen_socket.getsockname()[:2]))
 
     def mark_permanent_stop(self) -> None:
@@ -223,7 +223,7 @@ class Mesh:
 
     @property
     def fingerprint(self) -> str:
-        """Identifies this node's newest cluster key."""
+        """Identifies this node's latest cluster key."""
         return self.ring.keys.current.fingerprint
 
     def _connections(self) -> list[Connection]:
@@ -315,7 +315,6 @@ class Mesh:
         self._dialer.start(node_id)
 
     def remove_hint(self, node_id: int, name: str = "") -> None:
-        """Remove a withdrawn announcement."""
         self.address_book.remove(node_id, name)
 
     def add_foreign_node(self, address: str, cluster: str = "") -> None:
@@ -349,7 +348,6 @@ class Mesh:
             self._duplicates.discard(addresses)
 
     def new_connection(self) -> Connection:
-        """Create an outbound connection that is about to be opened."""
         return Connection(self, is_outbound=True)
 
     def track_half_open(self, connection: Connection) -> None:
@@ -417,7 +415,6 @@ class Mesh:
             oldest.close("has too many unfinished connections", is_rejection=True)
 
     def _log_accept_error(self, error: OSError) -> None:
-        """Log that this process currently cannot accept connections."""
         self.rejections.log_throttled(
             "accept", monotonic(), "error", "cannot accept connections", reason=error.strerror
         )
@@ -489,7 +486,7 @@ class Mesh:
         """Determine whether a second process of a connected node is a restart or runs from a copied disk.
 
         After a restart the old process is dead, although its data may still arrive. So the old connection is pinged,
-        and the new process retries shortly. A reply to the ping proves that the new process is a copy.
+        and the new process retries shortly. A reply to the ping proves that the new process is a clone.
         """
         probe = self._probes.get(node.node_id)
         assert old.session is not None
@@ -537,8 +534,8 @@ class Mesh:
     def connection_lost(self, connection: Connection, reason: str, is_rejection: bool) -> None:
         """Clean up after a closed connection, and record the reason if it was rejected.
 
-        The core gets PeerDown if this was the peer's active connection, and Collided if our node ID turned out to be
-        taken.
+        The core gets PeerDown if this was the peer's active connection, and NodeIdCollided if our node ID turned out to
+        be taken.
         """
         self._half_open.pop(connection, None)
         session = connection.session
@@ -577,8 +574,9 @@ class Mesh:
             )
 
     def _on_other_version(self, connection: Connection, session: PeerSession, refusal: VersionRefusal) -> None:
-        """Record that a node of our cluster was rejected for its protocol version, and tell the core whether it
-        leads.
+        """Record that a node of our cluster was rejected for using another protocol version.
+
+        The core gets VersionRejected with that node's leadership status, which it cannot learn any other way.
         """
         now = monotonic()
         node_id = session.certified_id

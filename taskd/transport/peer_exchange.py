@@ -54,7 +54,9 @@ class PeerExchange:
             self._send_addresses(self._connections.values())
 
     def on_schedulers(self, connection: Connection, message: Schedulers) -> None:
-        """Handle a scheduler's report: tell our peers where it listens, and dial the other schedulers that it lists."""
+        """Handle a scheduler's report: send its listen address to our peers, and dial the other schedulers that it
+        lists.
+        """
         assert connection.peer is not None
         node_id = connection.peer.node_id
         address = format_address(connection.host, message.port)

@@ -50,7 +50,7 @@ class RejectedNodes:
         self._other_versions: dict[int, _OtherVersion] = {}
 
     def record(self, cause: Mismatch, host: str, reason: str, now: float) -> None:
-        """Record a host's latest rejection. Only the newest few hosts are kept per cause.
+        """Record a host's latest rejection. Only the latest few hosts are kept per cause.
 
         `reason` completes a sentence about the other node, such as "has another cluster key".
         """
@@ -61,6 +61,9 @@ class RejectedNodes:
             del by_host[next(iter(by_host))]
 
     def record_other_version(self, node_id: int, rejection: VersionRefusal, now: float) -> None:
+        """Record that a node was rejected for its protocol version. Only the latest OTHER_VERSIONS_MAX nodes
+        are kept.
+        """
         self._other_versions.pop(node_id, None)
         self._other_versions[node_id] = _OtherVersion(rejection, now)
         if len(self._other_versions) > OTHER_VERSIONS_MAX:

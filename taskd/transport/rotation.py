@@ -45,7 +45,6 @@ class KeyRotation:
             self._timer = asyncio.get_running_loop().call_later(min(remaining_s, GRACE_CHECK_S), self._check_expiry)
 
     def stop(self) -> None:
-        """Cancel the timer."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

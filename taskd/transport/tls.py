@@ -146,7 +146,6 @@ class SchedulerKey:
 
     @classmethod
     def generate(cls) -> SchedulerKey:
-        """Generate a key for a new cluster."""
         return cls(secrets.token_bytes(SECRET_BYTES))
 
     @property

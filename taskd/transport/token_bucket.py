@@ -21,12 +21,12 @@ class TokenBucket:
         return self._tokens >= 1.0
 
     def take(self, now: float) -> bool:
-        """Take a token. Return False if none is available."""
+        """Consume a token. Return False if none is available."""
         if not self.has_token(now):
             return False
         self._tokens -= 1.0
         return True
 
     def refund(self) -> None:
-        """Return a previously taken token to the bucket."""
+        """Return a consumed token to the bucket."""
         self._tokens = min(self._burst, self._tokens + 1.0)

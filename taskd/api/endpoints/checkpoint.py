@@ -72,11 +72,12 @@ async def find_repairs(owners: Iterable[str], since_utc: float, service: Service
 async def without_deleted_snapshots(
     states: dict[bytes, ResumeState], origins: Mapping[bytes, str], service: Service
 ) -> dict[bytes, ResumeState]:
-    """Adjust the resume states of finished tasks for snapshots that the file store deleted.
+    """Return the resume states that retries can still use, given that the file store may have deleted snapshots.
 
-    `states` and `origins` are keyed by task ID. If a task's newest snapshot was deleted, its retry continues in the
-    directory on its worker. If that is also gone or belongs to another origin, the state is dropped, unless an offline
-    scheduler may still have the snapshot. A missing snapshot with no recorded deletion is ignored.
+    `states` and `origins` (the role of the submitting node) are keyed by task ID. If a task's latest snapshot was
+    deleted, its retry continues in the directory on its worker instead. If that is also gone or belongs to another
+    origin, the state is dropped, unless an offline scheduler may still have the snapshot. A missing snapshot with no
+    recorded deletion is ignored.
     """
     newest_archives = {
         task_id: set(state.newest.snapshot.archives) for task_id, state in states.items() if state.newest is not None
@@ -129,9 +130,10 @@ async def _last_attempts(states: dict[bytes, ResumeState], service: Service) -> 
 
 
 async def protect_resume_directories(retries: Iterable[TaskSpec], service: Service) -> None:
-    """Tell workers to keep the directories that hold the only state of these retries, or a state that they abandon.
+    """Prevent workers from evicting directories that hold state of these retries which exists nowhere else.
 
-    A worker does not know about retries queued at the leader, or that a directory's snapshot was deleted.
+    This includes state that a retry abandons. A worker cannot protect them by itself: it does not know about retries
+    queued at the leader, or that a directory's snapshot was deleted.
     """
     workers = {}  # by directory
     for spec in retries:

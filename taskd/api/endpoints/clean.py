@@ -82,7 +82,7 @@ class _CleanupTargets:
     def __init__(self) -> None:
         self.order = CleanRequest()
         self.directories: dict[DirectoryId, int] = {}  # values are worker node IDs
-        self.input_archives: set[str] = set()  # a subset of those in `order`
+        self.input_archives: set[str] = set()  # a subset of those in `clean_request`
         self.inline_count = 0
         self.caching_workers: set[int] = set()
 

@@ -173,7 +173,7 @@ def _gap_reason(attempt: Attempt, stdout: _StreamReadResult, stderr: _StreamRead
     """Return the CurveGap reason why this attempt's output is missing, or "" if nothing is missing."""
     if reason := stdout.gap or stderr.gap:
         return reason
-    # A worker keeps no file for an empty stream. An open attempt without files has only just finished.
+    # A worker keeps no file for an empty stream. An active attempt without files has only just finished.
     has_file = stdout.found.is_found or stderr.found.is_found
     if has_file or attempt.outcome is None:
         return ""
@@ -181,7 +181,7 @@ def _gap_reason(attempt: Attempt, stdout: _StreamReadResult, stderr: _StreamRead
 
 
 async def _retry_chain(row: TaskRow, service: Service) -> AsyncGenerator[TaskRow, None]:
-    """Yield a task and the tasks whose state it inherited, newest first."""
+    """Yield a task and the tasks whose state it inherited, latest first."""
     chain_ids = [row.id]
     if is_array_task(row.id):
         with suppress(NotFound):  # An array task can exist without its array.

@@ -95,7 +95,7 @@ async def locate(request: ApiRequest, service: Service) -> ApiResponse:
 async def _query_directory(
     row: TaskRow, request: ApiRequest, service: Service, patterns: tuple[str, ...] = (), stream: str = ""
 ) -> tuple[str, FoundFiles]:
-    """Ask the task's worker to list the files in its directory, or to pack those that match `patterns`.
+    """List the files in a task's directory on its worker, or pack those that match `patterns`.
 
     A large archive is sent to the stream named `stream`. Returns the worker's name and its response. Raises TaskdError.
     """

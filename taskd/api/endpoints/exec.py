@@ -101,7 +101,10 @@ async def _kept_directory_fence(location: AttemptDirectory, service: Service) ->
 
 
 def _needs_stored_inputs(old: TaskSpec, fence: str) -> bool:
-    """Whether the worker would have to provide data, packages or (in a new directory) the uploaded files."""
+    """Whether an exec task needs the worker to restore the original task's data, packages or input files.
+
+    `fence` identifies the kept directory, which still has the input files. It is empty if a new directory is used.
+    """
     files = old.files
     if files is None:
         return False

@@ -144,7 +144,7 @@ async def requeue_jobs(request: ApiRequest, service: Service) -> ApiResponse:
 async def _running_attempts(
     requested: JobAttempts, request: ApiRequest, service: Service
 ) -> list[tuple[bool, AttemptKey]]:
-    """Return (may requeue, key) for each requested attempt that is still open. Raises Forbidden, InvalidRequest."""
+    """Return (may requeue, key) for each requested attempt that is still active. Raises Forbidden, InvalidRequest."""
     numbers = {_parse_full_id(text): number for text, number in requested.attempts.items()}
 
     def attempt_of(row: TaskRow) -> tuple[bool, AttemptKey] | None:

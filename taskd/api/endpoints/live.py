@@ -64,7 +64,7 @@ async def failures(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def _grouped_failures(service: Service, owners: tuple[str, ...]) -> Failures:
-    """Group the recently failed tasks that were not retried by cause, newest group first."""
+    """Group the recently failed tasks that were not retried by cause, latest group first."""
     failed = await _read_failed_tasks(service, owners)
     causes = await asyncio.to_thread(causes_of, list(failed.array_task_failures.values()))
     cause_by_id = dict(zip(failed.array_task_failures, causes, strict=True))
@@ -125,7 +125,7 @@ def _group_key(view: TaskView) -> tuple[str, ...]:
 
 
 def _group_summary(views: list[TaskView]) -> Failure:
-    """Summarize tasks that failed for the same cause, with the newest as the example."""
+    """Summarize tasks that failed for the same cause, with the latest as the example."""
     views.sort(key=lambda view: view.finished or 0.0, reverse=True)
     newest = views[0]
     exit = f"exit {newest.exit_code}" if newest.exit_code else ""

@@ -62,8 +62,8 @@ ATTEMPT = IntegerParameter("attempt", "Attempt number. Default: the latest", 1, 
 class _OutputSelection(Struct, frozen=True):
     """The output that a client requested.
 
-    `number` is None for the latest attempt, or for all attempts with `follow`. A negative `offset` counts from the end
-    of the output so far.
+    `attempt_number` is None for the latest attempt, or for all attempts with `follow`. A negative `offset` counts from
+    the end of the output so far.
     """
 
     task_id: bytes
@@ -255,7 +255,11 @@ class _Cursor:
         self._saved_offsets: dict[AttemptKey, int] = {}
 
     def find_attempt(self, record: Record) -> Attempt | None:
-        """Return the attempt to read now; None if it does not exist yet."""
+        """Move the cursor to the attempt whose output comes next, and return it, or None if it has not started yet.
+
+        After `leave_attempt`, that is the next attempt in the record, or the same one if it was presumed lost and has
+        since been adopted again. Its saved offset is restored.
+        """
         keys = [attempt.key(self._selection.task_id) for attempt in record.attempts]
         if self._key is None:
             attempt = _find_attempt(record, self._selection.number)
@@ -279,6 +283,7 @@ class _Cursor:
             self.offset += part.missing + len(part.data)
 
     def leave_attempt(self) -> None:
+        """Mark the current attempt as fully read, and save its offset in case the cursor returns to it."""
         assert self._key is not None
         self._saved_offsets[self._key] = self.offset
         self._has_left = True

@@ -91,7 +91,7 @@ async def array_task_pages(
 ) -> AsyncIterator[list[bytes]]:
     """Yield the IDs of the selected array tasks, in pages.
 
-    For each index, use its newest run in a `preferred` state, or else its newest run.
+    A retried index has several runs. Use the latest run in a `preferred` state, or else the latest run.
     """
     sweep, indexes, _ = selection
     while page := {index: sweep.current_task_id(index) for index in islice(indexes, ROW_BATCH_SIZE)}:
@@ -104,7 +104,7 @@ async def array_task_pages(
 async def _preferred_runs(
     sweep: Sweep, indexes: Collection[int], preferred: Collection[int], service: Service
 ) -> dict[int, bytes]:
-    """Map each retried index to the ID of its newest run in a `preferred` state, if there is one."""
+    """Map each retried index to the ID of its latest run in a `preferred` state, if there is one."""
     runs: list[bytes] = []  # oldest first
     for index in indexes:
         was_retried = sweep.array_with(index) is not sweep.first

@@ -83,7 +83,7 @@ def _user_lock(request: ApiRequest, service: Service) -> AbstractAsyncContextMan
 async def _find_retryable(
     selection: Selection, request: ApiRequest, service: Service
 ) -> tuple[list[TaskRow], bytes | None]:
-    """Return the selected tasks that one call retries, newest first, and the cursor for the next call."""
+    """Return the selected tasks that one call retries, latest first, and the cursor for the next call."""
     found: list[TaskRow] = []
     size = 0
     cursor = None

@@ -98,8 +98,9 @@ async def put_schedule(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 def _with_owners_tasks(schedule: Schedule, before: Schedule | None, owner: str) -> Schedule:
-    """Return another user's edit of a schedule, with the tasks as `owner` wrote them. Raises Forbidden if they
-    differ.
+    """Return an administrator's edit of another user's schedule, keeping the owner's tasks exactly as stored.
+
+    Raises Forbidden if the edit changes the tasks, because they run with the owner's files and secrets.
     """
     if before is None or not _are_same_tasks(before.tasks, schedule.tasks):
         raise Forbidden(
@@ -175,6 +176,7 @@ def _stored_schedule(row: MetadataRow) -> Schedule:
 
 
 def _migrated_task(task: msgspec.Raw) -> msgspec.Raw:
+    """Rename the obsolete field `array.at_once` to `array.max_concurrent` in one task's JSON."""
     fields = _decode_fields(task) or {}  # The values stay raw, so that the user's params keep their exact text.
     array = _decode_fields(fields.get("array", b"null"))
     if array is None or "at_once" not in array:
@@ -224,7 +226,10 @@ async def _validated_schedule(
 
 
 def _request_access(request: ApiRequest, service: Service) -> Access:
-    """Return the node, user and token through which this request was accepted. The key is not set."""
+    """Return the node, user and token that authorized this request, so that a revocation can pause the schedule.
+
+    The caller fills in `key`.
+    """
     node_id = service.node.node_id if request.relayed_by is None else request.relayed_by
     return Access(node_id, request.caller.user, request.caller.token)
 
@@ -391,12 +396,14 @@ def _submit_request(body: bytes, owner: str, origin: Role) -> ApiRequest:
 
 
 def _id_generators(row: MetadataRow, at_utc: float, service: Service) -> list[Callable[[int], bytes]]:
-    """Return the functions that generate a run's task IDs: for the current cluster key, then for the previous one."""
+    """Return functions that map a task's index to its deterministic ID in the schedule's run at `at_utc`.
+
+    The IDs derive from the cluster key, so the first function uses the current key and any other the previous one.
+    """
     return [run_ids(digest, at_utc).id for digest in service.node.digests(f"{row.owner}\0{row.name}\0{at_utc:.3f}")]
 
 
 def _last_run_utc(row: MetadataRow, schedule: Schedule, service: Service) -> float:
-    """Return the time of the last run, or 0 if there was none."""
     return service.cluster.metadata.watermark(row.owner, watermark_name("ran", row)) or schedule.last_run_utc
 
 

@@ -100,6 +100,10 @@ async def list_services(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 def _visible_instance(instance: InstanceView, caller: Caller) -> InstanceView:
+    """Return what a non-administrator may see of a service instance: no URL, and only the types that they may use.
+
+    The statistics are omitted if any type is hidden.
+    """
     types = [type for type in instance.types if may_use_type(caller, type)]
     statistics = instance.statistics if types == instance.types else None
     return replace(instance, url="", types=types, statistics=statistics)

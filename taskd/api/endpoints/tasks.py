@@ -204,7 +204,7 @@ async def plan(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 def _first_commands(task: NewTask) -> list[str]:
-    """Return the first commands of an array, or [] for any other task."""
+    """Return the first few command lines of an array for a dry run, or [] if the task is not an array of commands."""
     if task.spec.array is None or task.spec.type != "command":
         return []
     array_tasks = ArrayTaskBuilder(task.id, task.spec)
@@ -231,7 +231,7 @@ def _shell_line(array_task: TaskSpec, array: TaskSpec) -> str:
 
 
 async def list_tasks(request: ApiRequest, service: Service) -> ApiResponse:
-    """One page of tasks, newest first."""
+    """One page of tasks, latest first."""
     limit = LIMIT.read(request.query)
     assert limit is not None
     query = Query(

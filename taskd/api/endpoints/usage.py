@@ -57,7 +57,7 @@ async def _report_chunks(query: UsageQuery, now_utc: float, service: Service) ->
 
 
 class _UsageTotals:
-    """Accumulates usage slices."""
+    """Accumulates the pages of a usage query."""
 
     def __init__(self, service: Service) -> None:
         self._service = service

@@ -132,9 +132,9 @@ class RetryBuilder:
         return skip_reason
 
     async def _add_selected_task(self, row: TaskRow, spec: TaskSpec) -> str:
-        """Retry a task that is not part of a sweep. Return the reason if that is not currently possible.
+        """Retry a task that is not part of a sweep. Return the reason if that is not currently possible, else "".
 
-        If its newest retry has finished, that run is retried instead: it has the newest state, and dependents wait for
+        If its latest retry has finished, that run is retried instead: it has the latest state, and dependents wait for
         it.
         """
         newest = await self._newest_run(row) if row.retried_as else row
@@ -321,11 +321,15 @@ class RetryBuilder:
             )
 
     def _with_chosen_fallback(self, new: bytes, state: ResumeState) -> ResumeState:
-        """Apply `previous_snapshot` to a selected task. Prerequisites and dependents always use their newest state."""
+        """Apply `previous_snapshot` to a selected task. Prerequisites and dependents always use their latest state."""
         return with_chosen_fallback(state, use_previous=self._options.previous_snapshot and new in self.selected)
 
     def _check_keeps_repairs(self, spec: TaskSpec, states: Iterable[ResumeState]) -> None:
-        """Raise Conflict if this request's options exclude the only worker that has a repair."""
+        """Raise Conflict if the retry's new constraints or memory exclude the worker that has the user's changes.
+
+        Changes made with `taskd exec` ("repairs") exist only in the directory on that worker, so the retry must run
+        there.
+        """
         if not self._options.constraints and self._options.memory is msgspec.UNSET:
             return
         cluster = self._service.cluster
@@ -371,10 +375,11 @@ class RetryBuilder:
     async def _usable_states(
         self, recorded: dict[bytes, ResumeState], origins: Mapping[bytes, str]
     ) -> dict[bytes, ResumeState]:
-        """Adjust the recorded states of the original tasks for later repairs and deleted snapshots.
+        """Return the states that retries can resume from, given later `taskd exec` changes and deleted snapshots.
 
-        `origins` has each task's origin. States with nothing left are dropped and counted in `without_state`. Raises
-        Forbidden.
+        `recorded` and `origins` (the role of the submitting node) are keyed by the original task's ID. States with
+        nothing left are dropped and counted in `without_state`. Raises Forbidden if a state is only in a directory that
+        this request may not access.
         """
         repaired = {task_id: after_repairs(state, self._repairs) for task_id, state in recorded.items()}
         usable = await without_deleted_snapshots(repaired, origins, self._service)
@@ -399,7 +404,7 @@ class RetryBuilder:
         }
 
     async def link_dependencies(self) -> list[tuple[bytes, TaskSpec]]:
-        """Make the new tasks wait for the newest retries of their upstream tasks, and return them, upstream first."""
+        """Make the new tasks wait for the latest retries of their upstream tasks, and return them, upstream first."""
         if not any(spec.after for spec in self.new.values()):
             return list(self.new.items())
         await self._drop_fulfilled_conditions()
@@ -463,7 +468,7 @@ class RetryBuilder:
                 self._finished_rows[row.id] = row
 
     async def newest_retry(self, old: bytes) -> bytes:
-        """Return the ID of a task's newest retry, including this request's retries, or its own ID if there is none."""
+        """Return the ID of a task's latest retry, including this request's retries, or its own ID if there is none."""
         row = await self.row(old)
         if row is None:
             return old
@@ -489,7 +494,7 @@ def was_cancelled_by_dependency(row: TaskRow) -> bool:
 def _retry_template(run: SweepArray, sweep: Sweep) -> TaskSpec:
     """Return the spec for retrying the tasks that last ran in the array `run`, without indexes or items yet.
 
-    Options that a retry can change come from `run`; all others come from the sweep's newest array.
+    Options that a retry can change come from `run`; all others come from the sweep's latest array.
     """
     run_spec = run.spec
     return replace(

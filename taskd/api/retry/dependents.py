@@ -30,7 +30,7 @@ PREFIXES_MAX = 8  # The store compares each prefix with each task that has depen
 class _Node(Struct):
     """A task or sweep whose dependents are being searched for."""
 
-    id: bytes  # the newest run's ID, or the sweep's ID
+    id: bytes  # the latest run's ID, or the sweep's ID
     arrays: list[ArraySpec] = []  # the new arrays, if only some tasks of a sweep are retried
 
     def is_affected(self, upstream: bytes) -> bool:
@@ -43,7 +43,7 @@ class _Node(Struct):
 async def find_dependents(retries: Collection[TaskSpec], sweeps: Sweeps, service: Service) -> list[bytes]:
     """Return the dependents of the tasks that `retries` repeat, each after its own prerequisites.
 
-    A dependent is represented by its newest run, or by its sweep's ID. Notifications are omitted, as are
+    A dependent is represented by its latest run, or by its sweep's ID. Notifications are omitted, as are
     tasks that the caller may not see.
 
     Raises:
@@ -67,6 +67,7 @@ async def find_dependents(retries: Collection[TaskSpec], sweeps: Sweeps, service
 
 
 async def _roots(retries: Iterable[TaskSpec], sweeps: Sweeps) -> list[_Node]:
+    """Return the starting nodes of the search for dependents: one per task or sweep that `retries` repeat."""
     roots: dict[bytes, _Node] = {}
     for spec in retries:
         if spec.array is not None:
@@ -117,7 +118,7 @@ class _Edges:
         self._sweeps = sweeps
         self._service = service
         self._scanned: set[bytes] = set()  # prefixes of TIME_PREFIX_BYTES
-        self._edges = defaultdict[bytes, list[tuple[bytes, bytes]]](list)  # by `_key`: upstream and dependent
+        self._edges = defaultdict[bytes, list[tuple[bytes, bytes]]](list)  # by `_upstream_key`: upstream and dependent
 
     async def direct_dependents(self, upstreams: dict[bytes, _Node]) -> AsyncIterator[tuple[bytes, _Node]]:
         """Yield each direct dependent of `upstreams`, paired with its prerequisite's node."""
@@ -131,6 +132,7 @@ class _Edges:
                         yield (await self._sweeps.of_array(dependent)).id if is_array(dependent) else dependent, node
 
     async def _scan(self, prefixes: set[bytes]) -> None:
+        """Read and cache the dependency edges whose upstream task's ID starts with one of these time prefixes."""
         self._scanned |= prefixes
         async for row in scan_rows(Query(after_prefixes=covering_prefixes(prefixes)), self._service.tasks):
             if row.type == NOTIFY or (row.retried_as and not is_array(row.id)):
@@ -141,7 +143,7 @@ class _Edges:
 
 
 def covering_prefixes(keys: Iterable[bytes]) -> tuple[bytes, ...]:
-    """Shorten the keys until at most PREFIXES_MAX distinct prefixes remain.
+    """Return at most PREFIXES_MAX prefixes that cover all these task IDs, to keep a store query cheap.
 
     IDs start with their timestamp, so even short prefixes exclude most other tasks.
     """

@@ -122,6 +122,9 @@ class RelatedTasks:
         return await self._service.tasks.rows([row.id for row in rows])
 
     async def _is_unsettled(self, row: TaskRow) -> bool:
+        """Whether a dependent's cancellation is imminent or not yet replicated, so it is too early to decide on its
+        retry.
+        """
         if row.state != WAITING:
             return was_cancelled_by_dependency(row) and self._service.tasks.is_provisional(row.commit_id)
         for condition in decode_spec(row.spec).after:
@@ -177,9 +180,9 @@ class RelatedTasks:
         return newest is not None and (await self._sweeps.with_sweep_state(newest)).state == SUCCEEDED
 
     async def _failed_run(self, task_id: bytes) -> TaskRow | None:
-        """Return a task's newest run if it finished unsuccessfully and this request does not retry it yet.
+        """Return a task's latest run if it finished unsuccessfully and this request does not retry it yet.
 
-        For a sweep, return its newest array if that is true of any of its tasks.
+        For a sweep, return its latest array if that is true of any of its tasks.
         """
         if is_array(task_id):
             if not await self._service.tasks.states([task_id]):
@@ -208,6 +211,10 @@ class RelatedTasks:
                 )
 
     async def _record_skipped(self, row: TaskRow, reason: SkipReason, text: str, task_id: bytes = b"") -> None:
+        """List a dependent in the response as not retried, unless it is still waiting and the retry does not affect it.
+
+        `task_id` overrides the reported ID, for a sweep.
+        """
         if row.state == WAITING:
             # It also waits for the retries of a sweep, so it is only stale if another prerequisite was replaced.
             runs = [after.id for after in decode_spec(row.spec).after if not is_array(after.id)]

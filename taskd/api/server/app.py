@@ -229,7 +229,6 @@ def _authorization(request: web.BaseRequest) -> str | None:
 
 
 def _buffered_response(response: ApiResponse, request: web.BaseRequest) -> web.Response:
-    """Convert a non-streaming API response to an aiohttp response."""
     headers = {**_COMMON_HEADERS, "Content-Type": response.content_type, **_STATUS_HEADERS.get(response.status, {})}
     if response.status == HTTPStatus.METHOD_NOT_ALLOWED:
         headers["Allow"] = ", ".join(allowed_methods(request.raw_path.partition("?")[0]))
@@ -368,7 +367,7 @@ class _Connection(HttpConnection):
         """Count this connection against a user. If that exceeds a limit, reject it and return False."""
         http = self._http
         self._charge_to(user)
-        # Local administrators have a reserve, so that two users cannot lock them out.
+        # Some connections are reserved for local administrators, so that two users cannot lock them out.
         connections_max = CONNECTIONS_MAX + CONNECTIONS_MAX // 16 if is_admin else CONNECTIONS_MAX
         if not is_admin and http.by_user[user] > USER_CONNECTIONS_MAX:
             self._reject_over_limit()

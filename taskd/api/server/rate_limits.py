@@ -33,7 +33,7 @@ class RateLimit:
         self._buckets: dict[str, TokenBucket] = {}  # by user or address, least recently used first
 
     def take(self, user: str, now: float) -> bool:
-        """Whether this user may send one more request at the monotonic time `now`."""
+        """Consume one token from this user's bucket at the monotonic time `now`. Return False if it is empty."""
         if not self._per_s:
             return True
         bucket = self._buckets.pop(user, None) or TokenBucket(self._per_s, self._burst, now)

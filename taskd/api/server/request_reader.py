@@ -127,7 +127,6 @@ async def skip_body(request: web.BaseRequest) -> None:
 
 
 def send_continue(request: web.BaseRequest) -> None:
-    """Send "100 Continue" if the client expects it."""
     if _expects_continue(request) and request.transport is not None:
         request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
 

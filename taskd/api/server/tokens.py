@@ -47,7 +47,6 @@ _decode = msgspec.json.Decoder(list[Token]).decode
 
 
 def digest(secret: str) -> str:
-    """Return the digest that identifies a token."""
     return hashlib.sha256(secret.encode("utf-8", "replace")).hexdigest()
 
 

@@ -54,7 +54,6 @@ class UnixListener:
         self._listen()
 
     def close(self) -> None:
-        """Close the listening socket."""
         if self._resume is not None:
             self._resume.cancel()
         if self._listener.fileno() >= 0:
@@ -222,13 +221,18 @@ def close_listener(listener: socket.socket) -> None:
 
 
 def _prepare(connection: socket.socket) -> None:
+    """Make an accepted connection non-blocking, and keep out-of-band data inline so that `_receive` sees it."""
     connection.setblocking(False)
     # Otherwise reading would drop a byte that was sent out of band, and close its descriptors.
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_OOBINLINE, 1)
 
 
 def _receive(connection: socket.socket) -> int:
-    """Read into `_buffer`, and return the number of bytes. Raises _DescriptorsAttached, OSError."""
+    """Read into `_buffer` and return the byte count, unless the peer attached file descriptors.
+
+    Peeks first, because a regular read would close the descriptors, which can block. Raises _DescriptorsAttached,
+    OSError.
+    """
     size, _, flags, _ = connection.recvmsg_into([_buffer], 0, socket.MSG_PEEK)
     if flags & socket.MSG_CTRUNC:
         raise _DescriptorsAttached

@@ -51,8 +51,9 @@ _strings_decoder = msgspec.json.Decoder(list[str])
 
 
 def array_ids(submitted_id: bytes, service: Service) -> list[bytes]:
-    """Return the possible IDs of an array submitted as `submitted_id`: under the current cluster key, then the
-    previous.
+    """Return the IDs that an array submitted as `submitted_id` can have: the first for a new array, any for a lookup.
+
+    An array's ID derives from the cluster key, so after a key rotation there is a second ID for the previous key.
     """
     return [arrays.array_id(submitted_id, digest) for digest in service.node.digests(submitted_id.hex())]
 
@@ -290,7 +291,11 @@ def _item_validator(requested: ArrayRequest, spec: TaskSpec) -> tuple[Callable[[
 
 
 def _count_placeholders(spec: TaskSpec, submission: Submission) -> int:
-    """Return the count of the most frequent value placeholder. Raises TooLarge if there are too many in total."""
+    """Return how often the most frequent placeholder occurs in an array's task template.
+
+    Each occurrence repeats the item, so this count lowers the item size limit. Raises TooLarge if there are too many
+    placeholders in total.
+    """
     assert submission.array is not None
     names = submission.array.names
     texts = [spec.name, spec.shell, *spec.argv, *submission.fetch, *submission.send_each]

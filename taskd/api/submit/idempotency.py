@@ -86,5 +86,4 @@ async def count_existing(tasks: list[NewTask], service: Service) -> int:
 
 
 def _compared_fields(spec: TaskSpec) -> dict[str, object]:
-    """Return the fields that must be equal for two submissions to count as the same task."""
     return {name: value for name, value in asdict(spec).items() if name not in _NOT_COMPARED}

@@ -16,9 +16,7 @@ validated_names: set[str] = set()  # A cache: thousands of tasks share a few nam
 
 
 def check_name(name: str, field: str) -> None:
-    """Raise InvalidRequest if `name` is invalid; otherwise add it to `validated_names` so callers can skip the
-    check.
-    """
+    """Raise InvalidRequest if a type, queue or limit name is invalid. Valid names are cached in `validated_names`."""
     if _NAME.fullmatch(name) is None or not name.isprintable() or len(name) > NAME_CHARS_MAX:
         raise InvalidRequest(f"{name!r}: use printable characters, and no commas", field=field)
     if len(validated_names) >= _NAME_CACHE_SIZE:

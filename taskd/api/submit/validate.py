@@ -131,8 +131,8 @@ def _with_constraints(spec: TaskSpec, added: tuple[str, ...]) -> TaskSpec:
 async def build_new_tasks(request: ApiRequest, service: Service, id_of: Callable[[int], bytes]) -> list[NewTask]:
     """Validate and convert all tasks in a request.
 
-    `id_of` generates the ID for the task at a given index, unless the client supplied one. Raises InvalidRequest or
-    TooLarge, identifying the offending field.
+    `task_id_for_index` generates the ID for the task at a given index, unless the client supplied one. Raises
+    InvalidRequest or TooLarge, identifying the offending field.
     """
     validator = SubmissionValidator(is_list(request.body), request, service, id_of)
     tasks = await service.time_slicer.each(validator.new_task, split_list(request.body))
@@ -382,7 +382,7 @@ def _check_command(task: Submission) -> None:
 
 
 def _check_strings(strings: tuple[str, ...], field: str, bytes_max: int) -> None:
-    """Check for NUL characters, the length of each string, and the total length."""
+    """Validate a command's arguments against what exec() accepts: no NUL characters, and the size limits."""
     joined = "\0".join(strings)
     if joined.count("\0") >= len(strings):
         raise InvalidRequest("a NUL character cannot be passed to a program", field=field)

@@ -62,7 +62,6 @@ def backup(session: Session, file: str, *, force: bool, as_json: bool) -> None:
 
 
 def _is_regular_or_new(file: str) -> bool:
-    """Whether `file` is a regular file or does not exist yet."""
     if file == "-" or not os.path.basename(file):
         return False
     path = Path(file)
@@ -142,7 +141,6 @@ def _download_from_scheduler(session: Session, partial: Path) -> None:
 
 
 def _download(session: Session, partial: Path) -> None:
-    """Download the backup to `partial` and fsync it."""
     try:
         with (
             session.transport.open(endpoints.backup()) as stream,

@@ -38,7 +38,7 @@ The exit code is 1 if a worker does not respond.""",
 @click.option("--json", "as_json", is_flag=True, help="Print what was deleted as JSON.")
 @pass_session
 def clean_tasks(session: Session, *, ids: tuple[str, ...], filters: dict[str, Any], as_json: bool) -> int:
-    """Delete the files of finished tasks: their directories on the workers, and their sent and returned files."""
+    """Delete the files of finished tasks: their directories on the workers, and their input and result files."""
     cleaned = session.read(endpoints.clean(build_selector(ids, filters)), Cleaned)
     if as_json:
         print_json(cleaned)

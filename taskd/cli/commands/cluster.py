@@ -86,7 +86,6 @@ def files(session: Session, as_json: bool) -> None:
 
 
 def _print_status(view: ClusterView) -> None:
-    """Print the cluster's health, problems and summary, followed by a table of its schedulers."""
     click.echo(f"cluster {click.style(sanitize(view.cluster), bold=True)} is {state_text(view.health)}")
     print_problems(view.problems, time.time())
     _print_summary(view)
@@ -123,7 +122,6 @@ def _print_summary(view: ClusterView) -> None:
 
 
 def _print_schedulers(view: ClusterView) -> None:
-    """Print a table of the schedulers, omitting the NOTE column if it is empty."""
     now_utc = time.time()
     rows = [
         [
@@ -158,7 +156,6 @@ def _durability_text(view: ClusterView) -> str:
 
 
 def _replication_state_text(replica: SchedulerView) -> str:
-    """Format a scheduler's STATE column: its replication state, such as "standby, in sync"."""
     state = replica.replication
     if state in ("in_sync", "catching_up"):
         return f"standby, {state_text(state)}"
@@ -166,7 +163,6 @@ def _replication_state_text(replica: SchedulerView) -> str:
 
 
 def _lag_text(replica: SchedulerView) -> str:
-    """Format a scheduler's BEHIND column: its replication lag."""
     if replica.lag_commits is None or replica.replication == "leading":
         return "-"
     if not replica.lag_commits:

@@ -199,7 +199,7 @@ def _check_task_users(nodes: list[NodeView]) -> Iterator[Finding]:
 
 
 def _check_keys(nodes: list[NodeView]) -> Finding:
-    """Check that all connected nodes agree on the newest cluster key. They differ during a key rotation."""
+    """Check that all connected nodes agree on the latest cluster key. They differ during a key rotation."""
     names_by_key: dict[str, set[str]] = {}
     for node in nodes:
         if node.fingerprint:

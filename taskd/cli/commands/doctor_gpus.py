@@ -56,7 +56,7 @@ class _CudaResult(Struct, frozen=True):
     is_nvidia: bool = True
     error: str = ""
     model: str = ""
-    version: str = ""  # the newest CUDA version that the driver supports
+    version: str = ""  # the latest CUDA version that the driver supports
 
 
 def run_gpu_tests(session: Session, nodes: list[NodeView]) -> list[Finding]:

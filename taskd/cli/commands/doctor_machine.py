@@ -122,7 +122,6 @@ def _load_settings(file: str | None, state_dir: str, installation: Installation)
 
 
 def _check_key(settings: Config, *, has_daemon: bool, are_settings_loaded: bool) -> Finding:
-    """Check that the cluster key exists and can be loaded."""
     from taskd.config.settings import key_path
     from taskd.transport.keyring import load_keys
 
@@ -236,7 +235,6 @@ def _check_secrets(settings: Config) -> Finding:
 
 
 def _check_fsync(settings: Config) -> Finding:
-    """Measure the fsync latency of the state directory."""
     directory = _nearest_existing(_state_dir(settings))
     durations_s = []
     try:

@@ -204,7 +204,11 @@ def _build_test_task(task_id: str, worker: NodeView, fields: Json) -> Json:
 
 
 def _verdict_for_waiting_task(explanation: Explanation, node: NodeView) -> TaskVerdict | None:
-    """Return the verdict for a worker whose test task is unfinished, or None if it is worth waiting longer."""
+    """Return the verdict for a worker whose test task has not finished, based on the scheduler's explanation.
+
+    A busy or unsuitable worker counts as not tested, so that `taskd doctor` need not wait for it. None means keep
+    waiting.
+    """
     reason = explanation.reason
     if unavailable_reason := node.unavailable_reason:
         return TaskVerdict(
@@ -223,6 +227,5 @@ def _verdict_for_waiting_task(explanation: Explanation, node: NodeView) -> TaskV
 
 
 def format_worker_names(names: list[str]) -> str:
-    """Join the first NAMES_SHOWN_MAX names, followed by a count of the rest."""
     omitted = len(names) - NAMES_SHOWN_MAX
     return ", ".join(names[:NAMES_SHOWN_MAX]) + (f" and {omitted} more" if omitted > 0 else "")

@@ -130,7 +130,6 @@ def _node_text(session: Session, event: EventView, names: dict[int, str]) -> str
 
 
 def _print_event(event: EventView, node: str) -> None:
-    """Print an event as one line: its time, the two parts of its kind, and a description."""
     kind = event.kind
     detail = sanitize(event.detail)
     clock_time = time.strftime("%H:%M:%S", time.localtime(event.at))

@@ -54,7 +54,7 @@ def explain(session: Session, task_id: str, as_json: bool) -> None:
 
 
 def _print_machines(explanation: Explanation) -> None:
-    """Print whether each machine could run the task, with advice if none can."""
+    """Print whether each worker could run the task, with advice if none can."""
     rows = [[fit.name, _fit_text(fit, explanation.reason), fit.reason] for fit in explanation.nodes]
     rows.sort(key=lambda row: natural_key(row[0]))
     print_table(["MACHINE", "COULD RUN IT", "NOW"], rows, flexible=["MACHINE"])
@@ -65,7 +65,7 @@ def _print_machines(explanation: Explanation) -> None:
 
 
 def _fit_text(fit: NodeFit, reason: str) -> str:
-    """Format the COULD RUN IT column: whether and when a machine could run a task that is waiting for `reason`."""
+    """Format the COULD RUN IT column: whether and when a worker could run a task that is waiting for `reason`."""
     if fit.fits:
         return click.style("now", fg="green")
     if fit.ever is None:

@@ -135,7 +135,7 @@ def _without_common_words(tasks: list[TaskView]) -> list[TaskView]:
 
 
 def _stuck_reasons(session: Session, tasks: list[TaskView]) -> dict[str, str]:
-    """Return the reason for each queued task that no machine can run, by ID.
+    """Return the reason for each queued task that no worker can run, by ID.
 
     Each task costs a request, so only the first EXPLAINED_MAX queued tasks are checked.
     """
@@ -191,7 +191,6 @@ def reason_text(task: TaskView) -> str:
 
 
 def _note_text(task: TaskView, now_utc: float) -> str:
-    """Format a task's NOTE column: attempts, retry, progress, checkpoint and finish reason."""
     if is_array(task.id):
         return reason_text(task) or _progress_note(task)
     retried = task.retried_as

@@ -127,7 +127,9 @@ def _resolve_tasks(session: Session, task_id: str) -> list[Result]:
 
 
 def _task_batches(session: Session, sweep_id: str) -> Iterator[list[Result]]:
-    """Yield a sweep's tasks, then those retried in the meantime, until no new task appears."""
+    """Yield batches of a sweep's tasks for `logs -f`: first the current tasks, then any retries added in the
+    meantime.
+    """
     seen: set[str] = set()
     while True:
         unseen = [task for task in _resolve_tasks(session, sweep_id) if task.id not in seen]

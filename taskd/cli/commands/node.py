@@ -122,7 +122,6 @@ def current_nodes(nodes: list[NodeView]) -> list[NodeView]:
 
 
 def gpus_used_outside_text(gpus: list[str]) -> str:
-    """List the GPUs that programs outside taskd are using."""
     return f"GPU {sanitize(', '.join(gpus))}: {USED_OUTSIDE_TEXT}"
 
 
@@ -287,7 +286,6 @@ def _gpu_text(gpu: GpuView) -> str:
 
 
 def _tasks_text(view: NodeView) -> str:
-    """Format one line per running task that the daemon lists."""
     tasks = view.tasks
     lines = [
         f"{short_id(task.id)}  {sanitize(task.owner)}  {sanitize(task.name or task.command)}".rstrip() for task in tasks

@@ -245,7 +245,6 @@ def _render_table(task_results: Sequence[Result], rows: list[Row], sort: str | N
     }
 
     def cells(row: Row, selected_columns: Iterable[str]) -> list[str]:
-        """Format the selected columns of a row."""
         default_format = _format_metric_cell if row["index"] in with_metrics else _format_cell
         texts = []
         for column in selected_columns:

@@ -82,7 +82,7 @@ def retry(
     `submit --wait` would, but rejects a directory whose owner has changed.
 
     The exit code is 1 if the given IDs leave nothing to retry. With --wait, it is the exit code of `taskd wait`, or 125
-    if a returned file cannot be written to its destination.
+    if a result file cannot be written to its destination.
     """
     selector = build_selector(ids, filters)
     if not ids:

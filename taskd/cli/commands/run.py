@@ -119,7 +119,9 @@ def run(
 
 
 def _check_interactive(session: Session, task: TaskDraft, *, has_terminal: bool) -> None:
-    """Reject -t or --port where it cannot work."""
+    """Raise UsageError if -t or --port cannot work: both need a local daemon, and -t needs a terminal and no
+    --input.
+    """
     require_local_daemon(session, "-t" if has_terminal else "--port")
     from taskd.client.interactive import terminal
 
@@ -217,7 +219,6 @@ class ForegroundRun:
         return result
 
     def _report_failure(self, result: Json) -> None:
-        """Print the reason if the task did not succeed."""
         if result["state"] == "failed":
             self._submission.explain_failure(result["reason"])
         # A command that exited with an error has printed its own message, as in a shell.

@@ -181,7 +181,6 @@ def _check_timing(cron: str | None, every: float | None, zone: str | None) -> No
 
 
 def _print_added(name: str, owner: str, view: ScheduleView, previous: ScheduleView | None) -> None:
-    """Print the new schedule's timing, the timing that it replaces, and its next run."""
     replaced = f" (replaces {_timing_text(previous)})" if previous else ""
     schedule_arguments = shlex.join([name, "--owner", owner]) if owner else name
     status = (

@@ -102,6 +102,10 @@ def deregister(session: Session, name: str, url: str | None, as_json: bool) -> N
 
 
 def _wait_until_drained(session: Session, name: str, url: str | None) -> DeregisteredService:
+    """Wait until a deregistered service has no calls in flight, so that it can be stopped safely.
+
+    A worker that restarted during the wait no longer knows the service, which is reported as an error.
+    """
     try:
         return session.read(endpoints.deregister_service(name, url, WAIT_S_MAX), DeregisteredService)
     except ApiError as error:

@@ -301,7 +301,6 @@ def _show_attempt(attempt: AttemptView, now_utc: float, *, with_leader: bool) ->
 
 
 def _leftover_text(leftover: LeftoverFilesView | None) -> str:
-    """Format the number and size of an attempt's leftover files."""
     if leftover is None or not leftover.count:
         return ""
     return f"{plural(leftover.count, 'file')} ({size_text(leftover.bytes)})" + (
@@ -329,7 +328,7 @@ def _show_files(session: Session, task: TaskDetail) -> None:
 
 
 def _show_tails(task: TaskDetail) -> None:
-    """Print the last TAIL_LINES lines of stdout and stderr of the newest attempt."""
+    """Print the last TAIL_LINES lines of stdout and stderr of the latest attempt."""
     last = task.attempts[-1]
     streams = ("stdout", last.stdout_tail, last.stdout_bytes), ("stderr", last.stderr_tail, last.stderr_bytes)
     for stream, tail, size_bytes in streams:

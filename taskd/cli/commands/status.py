@@ -107,7 +107,6 @@ def _down_summary(cluster: ClusterView, problems: tuple[ProblemView, ...]) -> Li
 
 
 def _problem_from_error(error: TaskdError) -> ProblemView:
-    """Present a failed request as a cluster problem."""
     return ProblemView(NO_LEADER, node_id=None, node="", since=time.time(), text=error.message, advice="")
 
 

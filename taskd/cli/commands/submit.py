@@ -113,7 +113,7 @@ def read_submission(
     """Build the submission that the command line specifies. Raises UsageError."""
     task = with_command(options, submission, verb=verb)
     array = array_from_options(task, submission, is_scheduled=is_scheduled)
-    task = task._replace(array=array, input=None)  # `prepare` reads --input once for all tasks.
+    task = task._replace(array=array, input=None)  # `prepare_submission` reads --input once for all tasks.
     if options.input == "-" and submission.reads_stdin:
         raise click.UsageError("standard input can only be read once: specify a file for --input")
     task = with_resolved_dependencies(session, task)
@@ -142,7 +142,6 @@ def _read_toml_tasks(toml: str, options: TaskDraft, *, is_scheduled: bool) -> tu
     base_directory = os.path.join(os.getcwd(), ".") if directory else ""
 
     def merge_paths(from_file: Sequence[str] | None, from_command_line: Sequence[str] | None) -> Sequence[str] | None:
-        """Return a task's paths from the file, followed by those from the command line."""
         if from_command_line is None:
             return from_file
         added = [os.path.join(base_directory, path) for path in from_command_line]

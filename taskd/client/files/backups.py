@@ -54,7 +54,11 @@ class FetchBackups:
         shutil.move(path, target)
 
     def _base_for(self, path: str) -> str:
-        """Return the outermost directory between the root and `path` on the same file system, so a rename works."""
+        """Return the directory that should hold the backup of `path`.
+
+        This is the outermost directory between the root and `path` that is on the same file system, so that the file
+        can be renamed rather than copied.
+        """
         device = os.stat(os.path.dirname(path)).st_dev
         base = self._root
         for part in PurePath(os.path.relpath(path, self._root)).parts[:-1]:
@@ -72,6 +76,7 @@ class FetchBackups:
                     self._trim(Path(backup_root))
 
     def _trim(self, backup_root: Path) -> None:
+        """Delete expired backups under `backup_root`, then earlier fetches' largest files until within BYTES_MAX."""
         old_sizes: dict[Path, int] = {}
         for directory, created_utc in _fetch_directories(backup_root):
             if time.time() - created_utc > AGE_S_MAX:

@@ -157,7 +157,7 @@ class DestinationWriter:
         self.written: dict[str, WrittenFile] = {}  # by path, in order
         self.replaced: list[str] = []  # paths of the user's files that were replaced
         self.removed: list[str] = []  # paths of the user's files that the task deleted
-        self.missing: list[str] = []  # paths of sent files that are missing from a fetched directory
+        self.missing: list[str] = []  # paths of input files that are missing from a fetched directory
         self.backups = FetchBackups(fixed_prefix(destination.to))
         self.rejection = ""  # message about the last file that could not be written anywhere
         self._destination = destination
@@ -169,9 +169,9 @@ class DestinationWriter:
         self._record_of = cache(records.load_one)
         self._fetch_history = records.FetchHistory()
         self._overlaid: dict[str, tuple[IncomingArchive, str]] = {}  # directories with replaced files, and their names
-        self._unchanged_paths: set[str] = set()  # sent files that are also part of the results
+        self._unchanged_paths: set[str] = set()  # input files that are also part of the results
         self._unrecorded_files: dict[str, os.stat_result] = {}  # files from the current archive, by path
-        self._paths_by_folded_path: dict[str, str] = {}  # each written path, by its `folded` form
+        self._paths_by_folded_path: dict[str, str] = {}  # each written path, by its `fold_path` form
 
     def write(self, archive: IncomingArchive, file: BinaryIO, conflicts: Mapping[str, ConflictReason]) -> None:
         """Write an archive's requested members. `conflicts` maps paths that other tasks may also write to a reason."""
@@ -261,7 +261,7 @@ class DestinationWriter:
             self._record_missing(archive)
 
     def _remove_deleted(self, archive: IncomingArchive) -> None:
-        """Move sent files that the task deleted into the backup, if they are unchanged locally."""
+        """Move input files that the task deleted into the backup, if they are unchanged locally."""
         for file in sorted(archive.manifest.deleted, key=lambda file: file.result_name, reverse=True):
             member = Header(file.name, stat.S_IFDIR if file.is_directory else stat.S_IFREG)
             if archive.unsafe_reason(member) or self._pattern_conflict_reason(member, archive) is not None:
@@ -280,7 +280,11 @@ class DestinationWriter:
                     self.removed.append(path)
 
     def _record_overlaid(self, archive: IncomingArchive, overwritten: Collection[str]) -> None:
-        """Record, for `stale_files`, the directories in the patterns that contain an `overwritten` directory."""
+        """Record the fetched directories in which local files were overwritten, so that `stale_files` can scan them.
+
+        Such a directory now mixes new results with older files. `overwritten` holds the parent directories of the
+        overwritten files.
+        """
         if not overwritten:
             return
         self._unchanged_paths.update(archive.path_of(file.name) for file in archive.manifest.unchanged_files())
@@ -289,7 +293,11 @@ class DestinationWriter:
                 self._overlaid.setdefault(archive.path_of(directory), (archive, directory))
 
     def _record_missing(self, archive: IncomingArchive) -> None:
-        """Record unchanged sent files that are missing from a fetched directory, as happens with `--to`."""
+        """Record the input files that are missing from a fetched directory, in order to warn the user.
+
+        A task does not return input files that it left unchanged, so a directory fetched elsewhere with `--to` is
+        incomplete.
+        """
         if not archive.manifest.unchanged:
             return
         directories = [f"{directory}/" for directory in literal_prefixes(archive.allowed)]
@@ -318,9 +326,9 @@ class DestinationWriter:
                 self.written[new_path] = self.written.pop(path)._replace(conflict_reason=ConflictReason.SAME_NAME)
 
     def _conflict_reason(self, member: Header, archive: IncomingArchive, blocker: str) -> ConflictReason | None:
-        """Return why a member must be diverted regardless of the local file's state, or None.
+        """Return why an archive member must go to the conflict directory regardless of local edits, or None.
 
-        `blocker` is the result of `_find_blocker`.
+        `blocker` is the name of a local file that is where the member needs a directory, or "".
         """
         if (reason := self._pattern_conflict_reason(member, archive)) is not None:
             return reason
@@ -331,12 +339,21 @@ class DestinationWriter:
         return ConflictReason.OCCUPIED if is_irreplaceable or self._has_other_file(path, member, archive) else None
 
     def _pattern_conflict_reason(self, member: Header, archive: IncomingArchive) -> ConflictReason | None:
+        """Return why the user's patterns do not permit writing a member in place, or None if they do.
+
+        Patterns that came from the daemon (`start` is None) are untrusted without `force`. A member that matches no
+        pattern is a hidden file produced by a placeholder.
+        """
         if self._destination.start is None and not self._destination.force:
             return ConflictReason.NOT_REQUESTED
         return None if matches(member.name, archive.allowed) else ConflictReason.HIDDEN
 
     def _local_file(self, name: str, archive: IncomingArchive) -> LocalFile | None:
-        """Describe the local file or symlink for this archive name, or return None if there is none."""
+        """Inspect the local file or symlink at a member's destination, to decide whether it may be replaced.
+
+        The result shows whether it is identical to the member, changed after the submission, or came from an earlier
+        fetch of this task. None means that there is nothing to protect.
+        """
         path = archive.path_of(name)
         if not os.path.lexists(path):
             return None
@@ -376,7 +393,7 @@ class DestinationWriter:
     def _has_other_file(self, path: str, member: Header, archive: IncomingArchive) -> bool:
         """Whether this writer already wrote a different result file to this path.
 
-        Paths are also compared in `folded` form, because a file system may treat A.txt and a.txt as one file.
+        Paths are also compared in `fold_path` form, because a file system may treat A.txt and a.txt as one file.
         """
         written_path = self._paths_by_folded_path.get(fold_path(path), path)
         other = self.written.get(written_path)
@@ -386,7 +403,11 @@ class DestinationWriter:
     def _write_member(
         self, member: Header, content: Iterator[bytes], archive: IncomingArchive, action: FileAction | ConflictReason
     ) -> None:
-        """Apply `action` to one member, and record the written file."""
+        """Write one archive member, and record the written file.
+
+        `action` is what to do at its destination, or the reason for diverting it to the conflict directory. An
+        identical file (SKIP) only has its metadata updated.
+        """
         reason = action if isinstance(action, ConflictReason) else None
         conflict_dir = self._conflict_directory(archive) if reason else ""
         path = archive.path_of(member.name, conflict_dir)

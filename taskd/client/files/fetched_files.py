@@ -374,7 +374,11 @@ class FetchedFiles:
         return dict.fromkeys(archive.files if shared and is_array_task else shared, ConflictReason.SAME_NAME)
 
     def _should_defer(self, archive: IncomingArchive) -> bool:
-        """Whether to defer an archive, because other tasks may still return files with the same names."""
+        """Whether to postpone writing an archive, because later tasks may still return files with the same names.
+
+        This applies to a sweep's first task, unless its file names contain its parameters, and to any archive that
+        would replace a local file.
+        """
         if self._is_single or _has_unique_paths(archive.result, self.destination):
             return False
         if self._writer.diverts_all(archive.result):
@@ -518,7 +522,6 @@ def _is_occupied(path: str) -> bool:
 
 
 def _format_file_count(paths: Sequence[str]) -> str:
-    """Return a string such as "1 file" or "3 files"."""
     return f"{len(paths):,} file{'' if len(paths) == 1 else 's'}"
 
 

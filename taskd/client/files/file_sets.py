@@ -46,7 +46,6 @@ class FileSet:
 
     @property
     def files(self) -> list[Member]:
-        """The members that are not directories."""
         return [member for member in self.members.values() if not stat.S_ISDIR(member.mode)]
 
     def add(self, source: Source, nested_names: Collection[str] = ()) -> None:
@@ -115,7 +114,6 @@ class FileSet:
                 self._add_contents(member, source_prefix, inner_rules, skipped)
 
     def _advice_for_link(self, link: Member) -> str:
-        """Return advice for a symlink that points outside the directory being sent."""
         if not self._is_filtered:
             return "pass --data a directory that also contains the target, or replace the link with a copy"
         # Specifying the link helps only if it then arrives at the same path. A path inside the root does. Any other
@@ -176,5 +174,4 @@ def is_never_sent(path: str, *, may_be_directory: bool = True) -> bool:
 
 
 def size_of(members: Iterable[Member]) -> int:
-    """Return the total size of these members in bytes."""
     return sum(member.size for member in members)

@@ -93,7 +93,7 @@ class IgnoreRules(NamedTuple):
         return rules._with_patterns_of(directory)
 
     def is_excluded(self, name: str, *, is_directory: bool) -> bool:
-        """Whether a name in the directory is excluded."""
+        """Whether an entry of this directory is excluded. `.taskdignore` takes precedence over git."""
         is_listed = self._key_of(name) in self.listed
         if self.is_ignored and not is_listed:
             return True  # As in git, `!` cannot re-include a file in an ignored directory.
@@ -120,11 +120,9 @@ class IgnoreRules(NamedTuple):
         )
 
     def _key_of(self, name: str) -> str:
-        """Normalize a name for lookup in `listed`."""
         return fold_path(name) if self.ignores_case else name
 
     def _with_patterns_of(self, directory: str) -> IgnoreRules:
-        """Return these rules plus the patterns in the directory's .gitignore and .taskdignore."""
         return self._replace(
             git_patterns=self.git_patterns.with_files([os.path.join(directory, GITIGNORE_NAME)]),
             taskd_patterns=self.taskd_patterns.with_files([os.path.join(directory, TASKDIGNORE_NAME)]),
@@ -162,7 +160,6 @@ class _Patterns(NamedTuple):
         return _Patterns((*self.levels, ("", GitIgnoreSpec.from_lines(lines)))) if lines else self
 
     def inside(self, name: str) -> _Patterns:
-        """Return the same patterns as they apply in the subdirectory `name`."""
         return _Patterns(tuple((f"{prefix}{name}/", spec) for prefix, spec in self.levels))
 
     def decide(self, name: str, *, is_directory: bool) -> bool | None:
@@ -209,7 +206,6 @@ def _git(*arguments: str) -> str:
 
 
 def _global_ignore_file() -> str:
-    """Return the path of the user's global gitignore file."""
     if configured := _git("config", "--global", "--includes", "--path", "--get", "core.excludesFile").strip():
         return configured
     return os.path.join(os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), "git", "ignore")

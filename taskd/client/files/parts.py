@@ -69,7 +69,6 @@ class _SortedSource:
             self._cuts = [position for _, position in heapq.nsmallest(PARTS_MAX - 1, self._candidate_cuts())]
 
     def part_count(self, parts_max: int) -> int:
-        """Return how many parts `parts` would return."""
         return min(len(self._cuts) + 1, parts_max)
 
     def parts(self, parts_max: int) -> list[Members]:
@@ -78,10 +77,11 @@ class _SortedSource:
         return [self._members[start:end] for start, end in pairwise(bounds)]
 
     def _candidate_cuts(self) -> Iterator[tuple[float, int]]:
-        """Yield (rank, position) for each candidate cut. A lower rank is better.
+        """Yield (rank, position) for each position at which the sorted files could be split into separate archives.
 
-        The boundary between small and large files comes first. Every other rank is a pseudo-random number divided by
-        the weight of the two neighbors, so a huge file tends to get its own part.
+        A lower rank is better. The boundary between small and large files comes first. Every other rank is a hash of
+        the file name divided by the size of the two neighbors, so cuts are stable across submissions and a huge file
+        tends to get its own archive.
         """
         for position, (before, after) in enumerate(pairwise(self._members), 1):
             if before.size < LARGE_BYTES <= after.size:

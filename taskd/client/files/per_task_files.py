@@ -135,7 +135,7 @@ class PerTaskFiles:
     def __init__(self, requested: PerTaskPaths, directory: str, start: str) -> None:
         self.requested = requested
         self._sets: dict[str, FileSet] = {}  # by path
-        # Names to exclude from the common files. A symlink to a directory would block the files below it.
+        # Names to exclude from the shared files. A symlink to a directory would block the files below it.
         self.reserved_names: set[str] = set()
         for path in requested.paths:
             name = posixpath.normpath(posixpath.join(start, path))
@@ -149,7 +149,6 @@ class PerTaskFiles:
 
     @property
     def files(self) -> list[Member]:
-        """The files of all array tasks."""
         return [member for file_set in self._sets.values() for member in file_set.files]
 
     def exclude_common(self, common: FileSet, data_links: Collection[str]) -> None:
@@ -204,8 +203,6 @@ def _group_paths(sizes: Mapping[str, int]) -> Iterator[list[str]]:
 
 
 class _ConcatenatedArchives:
-    """The archives of several paths, concatenated."""
-
     def __init__(self, members_by_path: Mapping[str, Sequence[Member]]) -> None:
         self.offsets: dict[str, int] = {}  # by path; set by the first call of `write`
         self._members_by_path = members_by_path

@@ -53,13 +53,13 @@ class SubmissionRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @classmethod
     def create(cls, directory: str = "", to: str = "") -> SubmissionRecord:
-        """Return the record of a submission that is made now and sends nothing."""
+        """Return a new record, timestamped now and without any input paths. `to` defaults to `directory`."""
         directory = os.path.abspath(directory)
         to = os.path.abspath(to or directory)
         return cls(directory, to, frozenset(owner for _, owner in _owners(directory, to)), time.time_ns())
 
     def with_inputs(self, task: TaskDraft, command_args: Sequence[str], inputs: TaskInputs) -> SubmissionRecord:
-        """Return this record with the paths of the task from which `inputs` were gathered."""
+        """Return this record with the task's input paths, so that a retry can send them again."""
         per_task = inputs.per_task.requested
         return msgspec.structs.replace(
             self,
@@ -90,7 +90,6 @@ class FetchRecord(NamedTuple):
 
 
 def save(records: Mapping[str, SubmissionRecord]) -> None:
-    """Save records by task ID."""
     if records:
         _RECORDS.put(msgspec.to_builtins(records))
 

@@ -16,7 +16,7 @@ class RetriedFiles:
 
     Args:
         writers: The writer for each retry that has `fetch`, by ID. Retries with the same directory share a writer.
-        results_of: Returns the results of a task, or of an array's whole sweep.
+        get_results: Returns the results of a task, or of an array's whole sweep.
     """
 
     def __init__(self, writers: dict[str, FetchedFiles], results_of: Callable[[str], Iterable[Result]]) -> None:

@@ -140,7 +140,6 @@ class Retry:
         )
 
     def _lost_state_text(self) -> str:
-        """Return the warning about `resume` retries whose saved state is gone, or ""."""
         if not self._without_state_count:
             return ""
         subject = "1 task starts" if self._without_state_count == 1 else f"{self._without_state_count:,} tasks start"
@@ -201,7 +200,9 @@ class Retry:
         return response
 
     def _current_files(self, record: SubmissionRecord, task_id: str) -> _CurrentFiles:
-        """Gather the current contents of a record's files. Raises InvalidRequest and Forbidden."""
+        """Rehash the files at a submission's recorded paths, so that its retry gets their current contents. Raises
+        InvalidRequest and Forbidden.
+        """
         # Clear what differs between submissions of the same paths, so that they share their archive fields. With
         # `resume`, keep the time, because each submission fetched different files.
         record = replace(record, submitted_ns=record.submitted_ns if record.resume else 0, archives="", retried_ns=0)

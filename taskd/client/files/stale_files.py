@@ -28,7 +28,7 @@ def literal_prefixes(patterns: Iterable[str]) -> set[str]:
 def matching_files(name: str, patterns: Sequence[str], path_of: Callable[[str], str]) -> Iterator[str]:
     """Yield the names of the local files below the directory `name` that match the patterns, in order.
 
-    `path_of` converts a name to its local path. Caches and git's files, such as `.gitkeep`, are skipped.
+    Caches and git's files, such as `.gitkeep`, are skipped.
     """
     entries = []
     with suppress(OSError), os.scandir(path_of(name)) as scan:

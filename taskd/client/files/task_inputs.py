@@ -44,7 +44,7 @@ class TaskInputs(NamedTuple):
     per_task: PerTaskFiles  # files that only some tasks of an array get
     notes: ProjectNotes  # for the user: what the project has locally but will not have on a worker
     warning: str = ""  # shown to the user on every submission
-    fetched_list: str = ""  # for a retry with `resume`: the archive that lists the sent files that a fetch wrote
+    fetched_list: str = ""  # for a retry with `resume`: the archive that lists the input files that a fetch wrote
 
     @property
     def retry_fields(self) -> dict[str, Any]:
@@ -191,7 +191,10 @@ def gather(
 
 
 def _add_fetched_list(fetched: object, archives: Archives) -> str:
-    """Add the archive that tells a retry which of its sent files were fetched earlier, and return its name."""
+    """Add an archive that lists which input files are results of an earlier fetch, and return its name.
+
+    It is sent with a `resume` retry, so that the worker can distinguish fetched checkpoints from the user's own files.
+    """
     contents = {FETCHED_LIST: json.dumps(fetched, sort_keys=True).encode()}
     return archives.add("the list of fetched files", partial(write_contents, contents))
 
@@ -244,7 +247,10 @@ def _add_result_directories(sent: FileSet, layout: _Layout, fetch: Sequence[str]
 
 
 def _shared_checkpoint_warning(inputs: TaskInputs, task: TaskDraft) -> str:
-    """Return a warning if the `fetch` patterns of a `resume` sweep match sent files, else ""."""
+    """Return a warning if all tasks of a `resume` sweep would start from the same checkpoint, else "".
+
+    That is the case if an input file that they all receive matches a `fetch` pattern.
+    """
     # A pattern for the whole directory also matches the code, so it does not show what the checkpoint is.
     specific = [pattern for pattern in task.fetch_patterns if pattern.strip("./*")]
     patterns = [rebase_on_root(inputs.start, pattern) for pattern in expand_hidden_parents(specific)]

@@ -36,7 +36,6 @@ class UploadBody:
         self._on_sent = on_sent
 
     def write(self, data: bytes, /) -> None:
-        """Send the next bytes."""
         if self.sent_bytes + len(data) > self._size:
             raise self._too_long_error
         self._connection.write(data)

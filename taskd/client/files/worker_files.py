@@ -63,7 +63,7 @@ class WorkerFileFetcher:
         remaining = iter(results)
         while group := list(islice(remaining, DIRECTORY_LOOKUPS_MAX)):
             ids_on_workers = [result.id for result in group if self._needs_directory(result)]
-            # Locate them in one batch, so that an offline machine times out only once.
+            # Locate them in one batch, so that an offline worker times out only once.
             locations = {}
             if len(ids_on_workers) > 1 and self._attempt is None:
                 locations = locate(self._api, ids_on_workers)
@@ -84,7 +84,6 @@ class WorkerFileFetcher:
         return result.attempts > 0
 
     def _record_no_match(self, result: Result) -> None:
-        """Register a task that has none of the requested files."""
         self._fetched.register_for_conflicts(replace(result, files=None))
         self._fetched.record_no_match()
 

@@ -45,6 +45,5 @@ class BlobCache:
                 yield name
 
     def in_use(self) -> list[str]:
-        """Return the names of the blobs that still exist."""
         with self._lock:
             return list(self._in_use)

@@ -134,7 +134,7 @@ class Executor(futures.Executor):
         self._manager = ManagerThread(self._client, self._codec, executor_id, may_run_twice=may_run_twice)
         self._unsent_initializer = None if initializer is None else (initializer, tuple(initargs))
         self._initializer_lock = threading.Lock()
-        self._last_batch: tuple[CallBatch, Pickled] | None = None  # the newest batch from `submit`, and its function
+        self._last_batch: tuple[CallBatch, Pickled] | None = None  # the latest batch from `submit`, and its function
         self._is_shut_down = False
         weakref.finalize(self, self._manager.close, wait=False)
 

@@ -201,7 +201,9 @@ class _Digest:
 
 
 def _fingerprint(value: object) -> Variable:
-    """Compute the digest of a variable. The digest is empty if the value cannot be pickled."""
+    """Hash a global variable, so that later in-place changes can be detected. The digest is empty if it cannot be
+    pickled.
+    """
     if value is _UNDEFINED or isinstance(value, ModuleType):
         return Variable(value, b"no contents", is_small=True)
     digest = _Digest()

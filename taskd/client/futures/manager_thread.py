@@ -76,12 +76,11 @@ class ManagerThread:
 
     @property
     def is_idle(self) -> bool:
-        """Whether all batches have finished or were cancelled."""
         return not self._unfinished_batches
 
     @property
     def is_forked(self) -> bool:
-        """Whether this is a copy in a child process, which does not have the thread."""
+        """Whether the current process is a forked child, which does not inherit the manager thread."""
         return self._process_id != os.getpid()
 
     def send(self, batch: CallBatch) -> None:
@@ -110,7 +109,6 @@ class ManagerThread:
                 self._wake()
 
     def cancel_queued(self) -> None:
-        """Cancel all tasks that have not started."""
         with self.lock:
             if self._thread is not None:
                 self._must_cancel_queued = True
@@ -250,7 +248,6 @@ class ManagerThread:
         return [batch for batch in batches if batch.submissions == 1]
 
     def _cancel_tasks(self, batches: list[CallBatch]) -> None:
-        """Finish these batches as cancelled, and cancel their tasks."""
         cancelled = [batch for batch in batches if self._in_flight.pop(batch.task_id, None) is not None]
         for batch in cancelled:
             self._finish(batch, None)
@@ -350,7 +347,11 @@ class ManagerThread:
         self._finish(batch, error)
 
     def _try_stream(self, stream: ResultStream[Result], operation: Callable[[], Value]) -> Value | None:
-        """Open or read a stream. Return None if the daemon rejected the request."""
+        """Run `operation`, which opens or reads `stream`, and return its result, or None on an API error.
+
+        If the daemon is overloaded, the stream is retried after a pause. On any other API error, it is closed and its
+        tasks are resubmitted or failed.
+        """
         try:
             return operation()
         except ApiError as error:

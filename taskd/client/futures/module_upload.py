@@ -135,7 +135,6 @@ def loaded_user_modules() -> dict[str, ModuleType]:
 
 
 def _is_user_module(name: str, path: str) -> bool:
-    """Whether a module is the user's own: not installed, not in the standard library, and not taskd."""
     return not _is_installed(path) and name.partition(".")[0] != "taskd"
 
 

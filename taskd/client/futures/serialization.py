@@ -105,7 +105,6 @@ class PickleOutput:
 
 
 def main_globals() -> dict[str, Any]:
-    """Return the globals of the main program or notebook."""
     return vars(sys.modules["__main__"])
 
 
@@ -117,7 +116,7 @@ def name_in_main(value: object) -> str:
 
 
 def _is_found_by_name(value: Any) -> bool:
-    """Whether looking up the value's module and qualified name, as pickle does, leads to this same object."""
+    """Whether looking up the value's module and qualified name, as pickle does, resolves to this same object."""
     found: object = sys.modules.get(value.__module__)
     for part in getattr(value, "__qualname__", "").split("."):
         found = getattr(found, part, None)

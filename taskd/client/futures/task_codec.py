@@ -48,7 +48,7 @@ class TaskCodec:
         common: ExecutorFiles,
         params: dict[str, Any],
     ) -> None:
-        """All tasks share `params`, and the options and archives in `common`, which `files` has uploaded."""
+        """All tasks share `params`, and the options and archives in `executor_files`, which `files` has uploaded."""
         self.initializer: Initializer | None = None
         self._files = files
         self._blobs = blobs

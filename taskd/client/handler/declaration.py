@@ -486,7 +486,6 @@ def around_calls(hook: Hook) -> Hook:
 
 
 def find_handler(type: str) -> Handler | None:
-    """Return the handler of this type declared in this process, if any."""
     return _registry.get(type)
 
 
@@ -543,7 +542,9 @@ def load(
 
 
 def _add_if_usable(handler: Handler, handlers: dict[str, Handler]) -> None:
-    """Add a handler if it can be used. Raises UnusableHint, HandlerError."""
+    """Add a handler to `handlers`. Raises HandlerError if its name is ambiguous, or UnusableHint for an unsupported
+    type hint.
+    """
     if handler.is_ambiguous:
         raise HandlerError('a function creates several handlers with this name: name each with @task("NAME")')
     _ = handler.parameters  # Reads the type hints, and raises if one cannot be used.

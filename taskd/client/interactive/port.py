@@ -60,7 +60,7 @@ class PortForwarder:
         probe = self._wait_for_task_port()
         if probe is None:
             return
-        try:  # With the same number on both sides, the addresses that the program prints work here too.
+        try:  # With the same port number on both sides, the addresses that the program prints work here too.
             listener = socket.create_server((LOOPBACK, probe.port))
         except OSError:
             listener = socket.create_server((LOOPBACK, 0))
@@ -69,7 +69,11 @@ class PortForwarder:
             threading.Thread(target=self._forward, args=[self._accept(listener)], daemon=True).start()
 
     def _accept(self, listener: socket.socket) -> socket.socket:
-        """Accept the next local connection. Closing it sends a reset, until all of the task's data has arrived."""
+        """Accept the next local connection, retrying on errors.
+
+        The socket is set to reset on close until all of the task's data has arrived, so that a client cannot mistake a
+        truncated response for a complete one.
+        """
         while True:
             try:
                 connection = listener.accept()[0]

@@ -105,9 +105,7 @@ class CondaEnvironment:
         return contents | {environment_archive.CONDA: msgspec.json.encode(conda_list)}
 
     def names_with_credentials(self) -> list[str]:
-        """Return the variables and scripts that have credentials in a URL. The credentials are removed before
-        sending.
-        """
+        """Return the names of variables and scripts that contain URL credentials, which are stripped before sending."""
         return [
             name for name, text in (self._variables() | self._scripts()).items() if strip_url_credentials(text) != text
         ]

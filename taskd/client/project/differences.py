@@ -77,9 +77,7 @@ def initial_notes(
 
 
 def missing_variable_notes(package_list: str, variables: Collection[str]) -> Iterator[ProjectNote]:
-    """Yield a note for each ${VARIABLE} in the package list that the task does not set. uv expands them on the
-    worker.
-    """
+    """Yield a note for each ${VARIABLE} in the package list that the task does not set, so uv could not expand it."""
     for name in dict.fromkeys(VARIABLE.findall(package_list)):
         if name not in variables:
             text = (
@@ -324,7 +322,7 @@ def _build_setting_notes(project: Project) -> Iterator[str]:
 
 
 def _uv_files_outside(project: Project) -> list[Path]:
-    """Return the local paths outside the project at which uv may find settings."""
+    """Return the possible uv config files outside the project, which apply locally but not on workers."""
     ancestors = [directory / UV_SETTINGS for directory in project.settings_directory.parents]
     return [*ancestors, *uv_config_files(os.environ)]
 

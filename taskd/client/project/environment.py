@@ -76,7 +76,7 @@ def describe_environment(
         workers: The workers' Python versions and architectures.
         variables: The names of the task's environment variables, including its secrets.
         sends_git: The task gets the project's .git directory.
-        choice: Decisions already made.
+        environment_choice: The Python version and local environment to use, if already chosen.
 
     Raises:
         InvalidRequest: Workers would be unable to build the environment, as far as can be determined locally.
@@ -193,7 +193,6 @@ def _package_sources(project: Project, local: LocalEnvironment, resolution: Reso
 
 
 def with_notes(error: InvalidRequest, notes: list[ProjectNote]) -> InvalidRequest:
-    """Return the error followed by notes that may explain it."""
     return InvalidRequest("\n".join([error.message, *(note.text for note in notes)]))
 
 

@@ -19,7 +19,10 @@ Index = dict[str, Any]  # a table of `[[tool.uv.index]]`
 
 
 def index_lines(project: Project) -> list[str]:
-    """Return the options that give a worker the indexes of a requirements.txt, in addition to its own index."""
+    """Return requirements.txt lines that add the project's indexes on a worker.
+
+    `--index-url` becomes `--extra-index-url`, so that the worker's own index remains in use.
+    """
     return [
         f"{option.replace('--index-url', '--extra-index-url')} {_require_remote(value)}"
         for option, value in _options(project)
@@ -83,7 +86,9 @@ def _indexes_in(settings: Mapping[str, Any]) -> Iterator[Index]:
 
 
 def _require_remote(location: str) -> str:
-    """Return the location of an index unchanged. Raises InvalidRequest if it is a path, which workers cannot reach."""
+    """Return the location of an index unchanged. Raises InvalidRequest if it is a local path, which workers cannot
+    read.
+    """
     if not location.startswith(("http://", "https://", "${")):
         problem = f"the project takes packages from {redact_password(location)}, which the workers do not have"
         raise InvalidRequest(f"{problem}: put all its wheels into the directory wheelhouse/ of the project")

@@ -110,7 +110,6 @@ class LocalEnvironment(NamedTuple):
 
     @property
     def project_package_names(self) -> set[str]:
-        """The names of the packages that were built from the project."""
         return {package.name for package in self.directories.values()}
 
     def was_built_without_isolation(self, directory: Path) -> bool:

@@ -55,8 +55,8 @@ class PackageResolver:
         )
 
     def resolve_as_installed(self, target: Target) -> list[Pin]:
-        """Return the pins for a target: those of the lock file, or else the user's versions plus whatever else is
-        needed.
+        """Return the pins for a target: those of the lock file, or else the installed versions plus missing
+        dependencies.
         """
         has_own_settings = self._project.is_script and uv_settings(self._manifest) and not target.wheelhouse
         if self._project.lock is not None or has_own_settings:
@@ -135,10 +135,12 @@ class PackageResolver:
         return self._resolve_declared(target, overrides) if overrides else list(declared)
 
     def _build_specific_dependencies(self, installed: Sequence[Pin], target: Target) -> list[Pin]:
-        """Resolve the dependencies that may be missing because builds of one version need different packages.
+        """Resolve extra dependencies of packages whose build on the worker may need packages that the user does not
+        have.
 
-        This concerns a standard build that replaces the user's special build, and a build from PyTorch's index if the
-        user's environment does not supply its dependencies.
+        Builds of one version can have different dependencies (torch 2.5.1 and 2.5.1+cpu). This covers a standard build
+        that replaces the user's variant, and a build from PyTorch's index if the user's environment does not supply the
+        package list.
         """
         from_indexes = [pin for pin in installed if pin.version]
         substitutes = [pin for pin in from_indexes if not self._local.packages[pin.name].is_pinned_by(pin)]
@@ -242,7 +244,6 @@ class PackageResolver:
                 requirements_to_find[name] = local_version["usual_build"]  # For example, 2.5.1 instead of 2.5.1+cu121.
 
     def _directory_pins(self) -> list[Pin]:
-        """Return pins for the packages that the user installed from project directories."""
         return self._parse_pins("\n".join(self._directory_lines))
 
     def _parse_pins(self, text: str) -> list[Pin]:
@@ -291,7 +292,7 @@ class PackageResolver:
     def _export_as_installed(self, target: Target) -> list[Pin]:
         """Export the lock file, with each extra and dependency group whose packages the user has installed.
 
-        If two of these conflict, the one with more of the user's versions is taken.
+        If two of these conflict, the one with more of the user's versions wins.
         """
         installed = {name: package.version for name, package in self._local.packages.items()} | self._local.from_conda
 

@@ -180,7 +180,6 @@ def _package_key(line: str) -> str:
 
 
 def path_of_url(url: str) -> Path:
-    """Return the path in a `file:` URL."""
     return Path(url2pathname(urlsplit(url).path))
 
 

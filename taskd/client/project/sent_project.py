@@ -1,4 +1,4 @@
-"""Gathers everything that the `project` option adds to a task."""
+"""Collects everything that the `project` option adds to a task."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def prepare_project(
         paths: The values of `send` and `data`.
         fetch: The patterns of `fetch`.
         variables: The names of the task's environment variables, including its secrets.
-        choice: Decisions already made.
+        environment_choice: The Python version and local environment to use, if already chosen.
     """
     explicit_paths = [os.path.join(directory, path) for path in paths]
     project, root_notes = with_repository(

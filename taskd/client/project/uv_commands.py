@@ -299,9 +299,7 @@ def _cache_options() -> list[str]:
 
 
 def _run(project: Project, arguments: Sequence[str], problem: str, variables: Mapping[str, str] | None = None) -> str:
-    """Run uv in the manifest's directory and return its output. Raises UvFailed, whose message starts with
-    `problem`.
-    """
+    """Run uv in the manifest's directory and return its stdout. Raises UvFailed, prefixed with `problem`."""
     assert project.manifest is not None
     directory = project.manifest.parent
     reject_untrusted_files(directory, os.stat(project.root).st_uid, filter(None, (project.manifest, project.lock)))

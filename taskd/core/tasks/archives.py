@@ -84,7 +84,7 @@ def archives_of_task(row: TaskRow) -> ReferencedArchives:
             )
     if row.state < SUCCEEDED:
         for attempt in record.attempts:
-            if attempt.is_presumed_lost and attempt.snapshots:  # An adoption would make this the newest snapshot again.
+            if attempt.is_presumed_lost and attempt.snapshots:  # An adoption would make this the latest snapshot again.
                 referenced.evictable.update(attempt.snapshots[-1].archives)
     if spec.files is not None and spec.files.inherited is not None:
         referenced.superseded = spec.files.inherited.archives - referenced.newest_snapshot_archives
@@ -92,7 +92,7 @@ def archives_of_task(row: TaskRow) -> ReferencedArchives:
 
 
 def output_archives(row: TaskRow) -> set[str]:
-    """Return the archives that hold the returned files and stored output of all of a task's attempts."""
+    """Return the archives that hold the result files and stored output of all of a task's attempts."""
     attempts = decode_record(row.record).attempts
     returned = {files.name for attempt in attempts if (files := decode_report(attempt.report).files) is not None}
     return returned | set(filter(None, map(snapshot_output_archive, attempts)))

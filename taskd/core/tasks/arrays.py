@@ -79,7 +79,6 @@ def array_task_id(array: bytes, index: int) -> bytes:
 
 
 def array_index_of(task_id: bytes) -> int:
-    """Extract an array task's index from its ID."""
     return int.from_bytes(task_id[ARRAY_PREFIX_BYTES:])
 
 
@@ -92,7 +91,6 @@ def short_id(task_id: bytes) -> str:
 
 
 def array_size(array: ArraySpec) -> int:
-    """Return the number of tasks in an array."""
     return sum(last - first + 1 for first, last in array.index_ranges)
 
 
@@ -150,7 +148,7 @@ class ArrayTaskBuilder:
         return spec
 
     def per_task_archives(self, index: int) -> tuple[tuple[str, int], ...]:
-        """Return (name, offset) for each archive with input files specific to this array task.
+        """Return (archive name, byte offset) for each input file that is specific to the array task with this index.
 
         Raises ValueError if the task's item cannot be read, or if one of its files is not in any archive.
         """

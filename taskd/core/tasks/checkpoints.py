@@ -82,12 +82,10 @@ def dispatch_order(fence: str) -> tuple[int, ...]:
 
 
 def attempt_of_fence(fence: str) -> int:
-    """Extract the attempt number from a fencing token."""
     return int(fence.split(".")[-2])
 
 
 def task_of_fence(fence: str) -> bytes:
-    """Extract the task ID from a fencing token."""
     return bytes.fromhex(fence.rpartition(".")[2])
 
 
@@ -95,7 +93,10 @@ def task_of_fence(fence: str) -> bytes:
 
 
 def record_snapshots(attempt: Attempt, status: SnapshotStatus | None) -> bool:
-    """Record a worker's reported origin and snapshot on an attempt. Returns whether anything changed."""
+    """Store what a worker reported about an attempt: the state that it resumed from, and its latest snapshot.
+
+    Returns whether the attempt changed.
+    """
     if status is None:
         return False
     before = attempt.origin, attempt.snapshots
@@ -106,7 +107,7 @@ def record_snapshots(attempt: Attempt, status: SnapshotStatus | None) -> bool:
 
 
 def merge_snapshots(snapshots: Iterable[DirectorySnapshot]) -> tuple[DirectorySnapshot, ...]:
-    """Merge the snapshots listed by several versions of one attempt, keeping the newest SNAPSHOTS_KEPT, oldest first.
+    """Merge the snapshots listed by several versions of one attempt, keeping the latest SNAPSHOTS_KEPT, oldest first.
 
     Ties between equal numbers are broken by the encoding, so the input order does not matter.
     """
@@ -118,7 +119,10 @@ def merge_snapshots(snapshots: Iterable[DirectorySnapshot]) -> tuple[DirectorySn
 
 
 def merge_origins(one: AttemptOrigin | None, other: AttemptOrigin | None) -> AttemptOrigin | None:
-    """Merge the origins in two versions of one attempt. If they differ, the choice is arbitrary but deterministic."""
+    """Reconcile what two replicas of one attempt record as the state that it resumed from.
+
+    If they differ, the result is arbitrary but deterministic, so that all schedulers converge.
+    """
     return max(filter(None, (one, other)), key=encode, default=None)
 
 
@@ -170,7 +174,7 @@ def with_chosen_fallback(state: ResumeState, *, use_previous: bool) -> ResumeSta
 def after_repairs(state: ResumeState, repairs: Mapping[str, int]) -> ResumeState:
     """Return the state after `taskd exec` modified some directories.
 
-    If the newest directory was modified, the next attempt must run on that worker. It must not fall back to an older
+    If the latest directory was modified, the next attempt must run on that worker. It must not fall back to an older
     snapshot, which would not have the changes.
 
     Args:
@@ -186,7 +190,7 @@ def after_repairs(state: ResumeState, repairs: Mapping[str, int]) -> ResumeState
 
 
 def _after_attempt(before: ResumeState, fence: str, attempt: Attempt, *, was_cancelled: bool) -> ResumeState:
-    """Apply one attempt to the state: add its run time, snapshots and directory.
+    """Return a task's resume state after one more attempt, adding its run time, snapshots and directory.
 
     If the directory holds substantial work that is in no snapshot, the next attempt is pinned to the same worker
     (`required_worker`).
@@ -216,10 +220,11 @@ def _after_attempt(before: ResumeState, fence: str, attempt: Attempt, *, was_can
 def _with_fallback(
     state: ResumeState, new_snapshots: list[SavedSnapshot], attempt: Attempt, *, was_cancelled: bool
 ) -> ResumeState:
-    """Update the fallback candidates, and choose one if this attempt failed early.
+    """Return the resume state with a fallback snapshot chosen if this attempt failed soon after resuming.
 
-    An attempt that started from scratch or ran for PROVEN_S had a sound state, so its `new_snapshots` become the
-    candidates. After an early failure, the newest untried candidate is chosen, unless the task has already fallen back.
+    An early failure suggests a corrupt saved state, so the next attempt starts from the latest untried snapshot in
+    `while_running`, unless the task has already fallen back. An attempt that started from scratch or ran for PROVEN_S
+    had a sound state, so its `new_snapshots` replace those candidates.
     """
     assert attempt.origin is not None
     new_while_running = tuple(saved for saved in new_snapshots if not saved.snapshot.is_final)
@@ -235,9 +240,11 @@ def _with_fallback(
 
 
 def _state_at_start(state: ResumeState, origin: AttemptOrigin) -> ResumeState:
-    """Return the state at the instant an attempt starts from `origin`.
+    """Return the resume state as of an attempt's start. `origin` is what it resumed from: nothing, a directory or a
+    snapshot.
 
-    `work_s` is set to the work that the origin contains. Starting from the fallback discards all other saved states.
+    `work_s` is set to the work that the origin contains. Starting from the fallback snapshot discards all other saved
+    states.
     """
     fallback = state.fallback
     state = replace(state, fallback=None)
@@ -256,7 +263,7 @@ def _state_at_start(state: ResumeState, origin: AttemptOrigin) -> ResumeState:
 def _run_time_s(attempt: Attempt) -> float:
     """Return how long an attempt's command is known to have run.
 
-    An open or lost attempt counts only up to its last snapshot, because its real end time is unknown.
+    An active or lost attempt counts only up to its last snapshot, because its real end time is unknown.
     """
     until_snapshot_s = attempt.snapshots[-1].ran_s if attempt.snapshots else 0.0
     if attempt.outcome in (None, Outcome.LOST) or _has_final_snapshot(attempt):
@@ -286,7 +293,7 @@ def _with_directory(state: ResumeState, directory: UsedDirectory) -> ResumeState
 
 
 def newest_files(attempts: Sequence[Attempt]) -> ReturnedFiles | None:
-    """Return the files returned by the latest attempt, if any. Attempts whose command never started are skipped."""
+    """Return the latest attempt's result files, if any. Attempts whose command never started are skipped."""
     for attempt in reversed(attempts):
         files = decode_report(attempt.report).files
         if files is not None or attempt.origin is not None:
@@ -316,9 +323,9 @@ def earlier_run_s(spec: TaskSpec, attempts: Sequence[Attempt]) -> float:
 
 
 def is_settled(snapshot: SnapshotId, attempts: Sequence[Attempt]) -> bool:
-    """Whether the task's row shows definitively if this uploaded snapshot is needed.
+    """Whether it is safe to decide from a task's attempts if this uploaded snapshot is needed or is garbage.
 
-    A worker uploads a snapshot before reporting it, so a snapshot missing from the row may still be added. That is
+    A worker uploads a snapshot before reporting it, so a snapshot missing from the attempts may still be added. That is
     ruled out once the attempt has reported its outcome, or once this snapshot or a newer one is recorded.
     """
     for index, attempt in enumerate(attempts):

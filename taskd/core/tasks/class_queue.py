@@ -89,7 +89,7 @@ class ClassQueue:
 
     @property
     def is_ready(self) -> bool:
-        """Whether a task can be taken now."""
+        """Whether a task is in memory and can be popped now."""
         return bool(self._head_tasks)
 
     @property
@@ -161,7 +161,7 @@ class ClassQueue:
     # -- Outside the head ----------------------------------------------------------------------------------------------
 
     def _spill(self) -> None:
-        """Spill the second half of the head."""
+        """Bound memory use by moving the lower-ranked half of the in-memory heap to `_spilled`, for later eviction."""
         ranks = sorted({rank for rank in self._heap if rank[1] in self._head_tasks})
         keep = max(1, self._window // 2)
         self._heap = ranks[:keep]
@@ -186,7 +186,6 @@ class ClassQueue:
             self._head_bound = (-priority, first)
 
     def _on_disk_set(self, negated_priority: int) -> PackedSet:
-        """Return the set of on-disk timed IDs with this negated priority, creating it if necessary."""
         packed = self._on_disk.get(negated_priority)
         if packed is None:
             packed = self._on_disk[negated_priority] = PackedSet(TIMED_ID_BYTES)
@@ -225,7 +224,10 @@ class ClassQueue:
         return list(self._being_read)
 
     def on_page_read(self, page: list[bytes], tasks: list[Task]) -> list[Task]:
-        """Add a page read from disk to the head, and return the tasks that were still needed."""
+        """Add the `tasks` read from disk to the in-memory heap, and return those that were not loaded in the meantime.
+
+        `page` is the timed IDs that `next_page` returned. Those without a task are dropped.
+        """
         needed = []
         for task in tasks:
             rank = rank_of(task)
@@ -249,9 +251,9 @@ class ClassQueue:
         return min(map(rank_of, self._spilled.values()))
 
     def _unspill(self) -> None:
-        """Move spilled tasks back to the headwhile they rank before all tasks on disk, and update `_head_bound`.
+        """Move spilled tasks back into the in-memory heap while they rank before all tasks on disk.
 
-        Must not be called while a page is being read.
+        Also updates `_head_bound`. Must not be called while a page is being read.
         """
         bound = self._first_on_disk() if self._on_disk else None
         ranks = nsmallest(max(1, self._window // 2), map(rank_of, self._spilled.values())) if self._spilled else []

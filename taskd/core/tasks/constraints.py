@@ -65,7 +65,7 @@ class Constraint(Struct, frozen=True):
 
 
 def parse(text: str) -> Constraint:
-    """Parse a constraint. Raises ValueError with a message that says what is wrong and what is allowed."""
+    """Parse a constraint. Raises ValueError if it is invalid."""
     stripped = text.strip()
     if not stripped.isprintable():
         raise ValueError(f"the constraint {text!r} contains unprintable characters")
@@ -132,7 +132,9 @@ def matches(constraint: Constraint, labels: Mapping[str, str]) -> bool:
 
 
 def mixes_size_and_number(constraint: Constraint, labels: Mapping[str, str]) -> bool:
-    """Whether `>=` has a size on one side and a bare number on the other. Such a constraint is never met."""
+    """Whether `>=` has a size on one side and a bare number on the other. It can never match, and probably needs a
+    unit.
+    """
     if constraint.op != ">=":
         return False
     sides = (labels.get(constraint.key, ""), constraint.values[0])
@@ -170,7 +172,6 @@ def _parse_size_range(value: str) -> range | None:
 
 
 def _parse_size(text: str) -> int | None:
-    """Parse a number with a unit into bytes. Returns None for any other text."""
     if not text[:1].isdecimal() or not text[-1].isalpha():
         return None
     try:

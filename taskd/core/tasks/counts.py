@@ -79,15 +79,12 @@ class Counts:
             self.items_bytes.pop(owner, None)
 
     def of_owner(self, owner: str) -> int:
-        """Return this owner's number of unfinished tasks."""
         return self._owners.get(owner, 0)
 
     def classes_of(self, owner: str) -> Collection[SchedulingClassKey]:
-        """Return the scheduling classes of this owner's unfinished tasks."""
         return self._classes_by_owner.get(owner, ())
 
     def weight_of(self, owner: str) -> int:
-        """Return the total weight of this owner's scheduling classes."""
         return self._weights[owner]
 
     def of_queue(self, queue: str) -> StateCounts:

@@ -38,8 +38,9 @@ class Demand(Struct, frozen=True):
         )
 
     def without(self, part: Demand) -> Demand:
-        """Return the demand left after `part` was accepted. Scheduling classes remain, since later parts may
-        use them.
+        """Return the demand that remains after `part` was accepted.
+
+        Scheduling classes are not subtracted, because the remaining tasks may also use them.
         """
         return Demand(
             self.owner,

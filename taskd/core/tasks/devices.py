@@ -63,7 +63,7 @@ class DeviceLoads:
 
 
 def per_device_share(amount: int) -> int:
-    """Return how much of each of its devices a task that requests `amount` takes."""
+    """Return the per-device load of a request for `amount` milli-units: a fraction, or the whole device."""
     return min(amount, WHOLE_DEVICE)
 
 

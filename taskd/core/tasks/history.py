@@ -57,7 +57,7 @@ def retention_mark_of(spec: TaskSpec, record: Record, finished_s: float) -> int:
 
 
 def _has_files(spec: TaskSpec, attempt: Attempt) -> bool:
-    """Whether an attempt returned or left files, or may have repaired another task's files."""
+    """Whether an attempt has result files, leftover files or snapshots, or may have changed another task's files."""
     report = decode_report(attempt.report)
     if spec.exec_of is not None and spec.exec_of.fence:
         return not report.has_no_file_changes

@@ -34,7 +34,6 @@ class PackedSet:
         return chunk[offset : offset + self._width] == element
 
     def add(self, element: bytes) -> None:
-        """Add an element, unless it is already present."""
         width = self._width
         chunks = self._chunks
         if not chunks or element > chunks[-1][-width:]:
@@ -102,7 +101,6 @@ class PackedSet:
         return True
 
     def first(self) -> bytes | None:
-        """Return the smallest element, or None if the set is empty."""
         return self._first_elements[0] if self._first_elements else None
 
     def starting_with(self, prefix: bytes, count: int, after: bytes = b"") -> list[bytes]:
@@ -123,7 +121,6 @@ class PackedSet:
         return found
 
     def take(self, count: int) -> list[bytes]:
-        """Remove and return the smallest elements, at most `count`."""
         found = self.starting_with(b"", count)
         bytes_left = len(found) * self._width
         self._count -= len(found)

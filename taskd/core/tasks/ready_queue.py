@@ -43,7 +43,7 @@ class ReadyQueue:
         self.stuck: dict[ClassQueue, None] = {}
         self.to_refill: dict[ClassQueue, None] = {}  # queues that need their next page
         self.to_evict: dict[ClassQueue, None] = {}  # queues with tasks that can be evicted
-        self.held_until_utc: float | None = None  # until then, tasks that must not run twice are held back
+        self.held_until_utc: float | None = None  # until then, tasks that must not run twice are not dispatched
         # Parked class queues, by the queue or limit that blocks them.
         self.parked: dict[Blocker, dict[ClassQueue, None]] = {}
         # The lowest load limit at which a class queue found no capacity. That queue would starve if other classes were
@@ -95,7 +95,6 @@ class ReadyQueue:
         self._update_sets(class_queue)
 
     def pop(self, class_queue: ClassQueue) -> Task:
-        """Remove and return the first task of a class queue."""
         task = class_queue.pop()
         if class_queue.restriction is not None:
             del self._side_queue_of[task.id]
@@ -145,7 +144,7 @@ class ReadyQueue:
         return [*self._class_queues.values(), *self._side_queues.values()]
 
     def _update_sets(self, class_queue: ClassQueue) -> None:
-        """Update the sets that a class queue is in, after a task was added or removed."""
+        """Update a class queue's membership in the fresh, stuck, parked, refill and evict sets after it changed."""
         if not class_queue.is_ready:
             self.fresh.pop(class_queue, None)
             self.stuck.pop(class_queue, None)
@@ -168,14 +167,14 @@ class ReadyQueue:
     # -- Only on disk --------------------------------------------------------------------------------------------------
 
     def load(self, spec: TaskSpec, timed_ids: bytes) -> None:
-        """Add many tasks of one scheduling class and priority that are only on disk."""
+        """Enqueue tasks of one scheduling class and priority by ID, leaving their rows on disk to save memory."""
         scheduling_class = self.class_of(spec)  # This call may replace `_class_queues`.
         class_queue = self._class_queues[scheduling_class]
         class_queue.load(spec.priority, timed_ids)
         self._update_sets(class_queue)
 
     def evict(self, is_durable: Callable[[bytes], bool]) -> list[Task]:
-        """Drop spilled tasks that are durable from memory, and return them."""
+        """Drop spilled tasks (those beyond a queue's in-memory window) that are safely on disk, and return them."""
         to_evict = self.to_evict
         self.to_evict = {}
         evicted = [task for class_queue in to_evict for task in class_queue.evict(is_durable)]
@@ -263,11 +262,11 @@ class ReadyQueue:
             self._update_sets(class_queue)
 
     def is_held_back(self, scheduling_class: SchedulingClass) -> bool:
-        """Whether tasks of this class are held back, because they may have run already and must not run twice."""
+        """Whether dispatch is paused for this class, because its tasks may have run already and must not run twice."""
         return self.held_until_utc is not None and scheduling_class.runs_once
 
     def mark_fresh(self, scheduling_class: SchedulingClass) -> None:
-        """Let the tasks of this class try all workers again, if they are stuck."""
+        """Let a scheduling class that found no capacity try all workers again at the next placement."""
         class_queue = self._class_queues.get(scheduling_class)
         if class_queue in self.stuck:
             del self.stuck[class_queue]
@@ -281,7 +280,7 @@ class ReadyQueue:
     def position(self, task: Task, compare: Callable[[SchedulingClass], int]) -> int:
         """Count the ready tasks ahead of `task`.
 
-        `compare` says which tasks of a class are ahead: all (positive), those with a better rank (0), or none
+        `compare` selects which tasks of a class are ahead: all (positive), those with a better rank (0), or none
         (negative).
         """
         rank = rank_of(task)
@@ -300,7 +299,6 @@ class ReadyQueue:
         return task.id if task is not None else b""
 
     def first_task(self, scheduling_class: SchedulingClass) -> Task | None:
-        """Return this scheduling class's first task, or None if none is in memory."""
         class_queues = [queue for queue in self._side_queues.values() if queue.scheduling_class is scheduling_class]
         class_queues.append(self._class_queues[scheduling_class])
         return min(filter(None, map(ClassQueue.first, class_queues)), key=rank_of, default=None)

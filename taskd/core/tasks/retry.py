@@ -28,7 +28,7 @@ def count_failures(record: Record) -> int:
 
 
 def without_duplicates(record: Record) -> list[Attempt]:
-    """Return the attempts, excluding those dispatched to replace an attempt that was later adopted."""
+    """Return the attempts, excluding redundant replacements for an attempt that was presumed lost but reappeared."""
     kept: list[Attempt] = []
     for attempt in record.attempts:
         while kept and kept[-1].number > attempt.number:  # An adoption moves an attempt after its replacements.

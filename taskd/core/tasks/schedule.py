@@ -50,7 +50,7 @@ class Schedule(Struct, frozen=True, omit_defaults=True):
     paused_reason: str = msgspec.field(default="", name="paused_because")
 
     def is_in_future(self, handled_utc: float, now_utc: float) -> bool:
-        """Whether the schedule cannot run because a clock was ahead.
+        """Whether the schedule is stalled because a leader with a fast clock stored a future timestamp for it.
 
         `handled_utc` is the time of the last run that was started or skipped.
         """

@@ -44,7 +44,7 @@ def class_key(spec: TaskSpec) -> SchedulingClassKey:
 
 
 def weight_of(key: SchedulingClassKey) -> int:
-    """Return how many times a scheduling class counts toward CLASSES_MAX."""
+    """Return how much a scheduling class counts toward CLASSES_MAX. Complex classes cost more, so they count more."""
     _, limits, _, _, constraints, needs, _ = key
     terms = len(limits) + len(constraints) + len(needs)
     return 1 + terms // WEIGHT_TERMS + sum(map(len, constraints)) // WEIGHT_CHARS
@@ -113,5 +113,4 @@ class SchedulingClass:
         self.last_placements: dict[int, int] = {}  # node ID -> number of the last call that the worker received
 
     def record_duration(self, duration_s: float) -> None:
-        """Add a task's duration to the moving mean. The first duration sets the mean."""
         self.mean_s = duration_s if self.mean_s is None else self.mean_s + (duration_s - self.mean_s) * 0.1

@@ -55,10 +55,9 @@ def check_spec_size(spec: TaskSpec, spec_bytes: bytes) -> None:
 
 
 def sanitize_attempt_ended(ended: AttemptEnded) -> AttemptEnded:
-    """Return `ended` in a form that every node accepts and every reader can decode.
+    """Enforce the size and value limits on an attempt's final report, so that every node can store and decode it.
 
-    A report that exceeds the limits is given an error that says so. An attempt that loses its result this way counts as
-    failed.
+    A report that exceeds the limits gets an error instead. An attempt that loses its result this way counts as failed.
     """
     substitute = _substitute_report(ended.report)
     has_valid_times = 0.0 <= ended.started_utc <= TIMESTAMP_MAX and 0.0 <= ended.ended_utc <= TIMESTAMP_MAX
@@ -74,7 +73,7 @@ def sanitize_attempt_ended(ended: AttemptEnded) -> AttemptEnded:
 
 
 def sanitize_attempt_started(started: AttemptStarted) -> AttemptStarted:
-    """Return an attempt's start or progress report in a form that every node accepts."""
+    """Replace out-of-range values in an attempt's start or progress report, so that every node accepts it."""
     progress = started.progress.bounded() if started.progress is not None else None
     return AttemptStarted(
         started.key, _valid_time_utc(started.started_utc), progress, started.snapshots, started.memory_bytes

@@ -63,7 +63,7 @@ class TaskState(IntEnum):
     ASSIGNED = 5  # dispatched to a worker, not started
     RUNNING = 6
     RETRYING = 7  # waiting for its next attempt
-    CANCELLING = 8  # a cancellation was requested, but an attempt is still open
+    CANCELLING = 8  # a cancellation was requested, but an attempt is still active
     DEFERRED = 9  # about to fail, unless a command that is presumed lost turns out to be alive
     SUCCEEDED = 20
     FAILED = 21
@@ -77,7 +77,6 @@ class TaskState(IntEnum):
 
     @property
     def display_name(self) -> str:
-        """The state's user-facing name."""
         if self is TaskState.DEFERRED:
             return "waiting"
         return "running" if self is TaskState.OPEN else self.name.lower()
@@ -180,7 +179,7 @@ class UsedDirectory(Struct, frozen=True, array_like=True, gc=False):
     """An attempt's directory, which may still exist on its worker."""
 
     fence: str  # the attempt's fencing token
-    snapshotted_utc: float  # The newest snapshot covers the attempt's work up to this time (worker's clock).
+    snapshotted_utc: float  # The latest snapshot covers the attempt's work up to this time (worker's clock).
     is_lost: bool  # The attempt was lost, perhaps in a power failure.
     is_repaired: bool = False  # It may have `taskd exec` changes that are in no snapshot.
     worker: int = 0  # node ID
@@ -191,13 +190,13 @@ class ResumeState(Struct, frozen=True, omit_defaults=True, gc=False):
 
     chain: bytes  # the ID of the first of these tasks, which is also the directory's name
     newest: SavedSnapshot | None = None
-    while_running: tuple[SavedSnapshot, ...] = ()  # the last snapshots of a healthy run, newest first
+    while_running: tuple[SavedSnapshot, ...] = ()  # the last snapshots of a healthy run, latest first
     fallback: SavedSnapshot | None = None  # one of those, if the next attempt must start from it
     has_fallen_back: bool = False  # An attempt used a fallback, and none has had a long run since.
     directories: tuple[UsedDirectory, ...] = ()  # those that are at least as new as `newest`
-    # The node ID of the only worker with the newest state; 0 if a snapshot suffices.
+    # The node ID of the only worker with the latest state; 0 if a snapshot suffices.
     required_worker: int = msgspec.field(default=0, name="only_on")
-    work_s: float = 0.0  # as in SavedSnapshot, for the newest directory
+    work_s: float = 0.0  # as in SavedSnapshot, for the latest directory
 
     @property
     def is_repaired(self) -> bool:
@@ -206,14 +205,12 @@ class ResumeState(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def displaced_worker(self) -> int:
-        """The node ID of the worker whose directory holds the state that the fallback abandons; 0 without a
-        fallback.
-        """
+        """The worker whose newer directory is abandoned by falling back to an older snapshot; 0 without a fallback."""
         return self.directories[-1].worker if self.fallback is not None and self.directories else 0
 
     @property
     def snapshot_work_s(self) -> float:
-        """The seconds of work in the newest snapshot, or 0 if there is none."""
+        """The seconds of work in the latest snapshot, or 0 if there is none."""
         return self.newest.work_s if self.newest is not None else 0.0
 
     @property
@@ -238,7 +235,7 @@ class ResumePlan(Struct, frozen=True, array_like=True, gc=False):
     packs: tuple[str, ...] = ()
     unsaved_s: float = 0.0  # see AttemptOrigin
     is_repaired: bool = False  # see UsedDirectory
-    is_fallback: bool = False  # The snapshot is not the newest, so the directory that it displaces is unsaved work.
+    is_fallback: bool = False  # The snapshot is not the latest, so the directory that it displaces is unsaved work.
 
 
 # Stored file name -> path -> the offset in that file at which the path's tar archive starts.
@@ -273,7 +270,7 @@ class ArrayTask(Struct, frozen=True, omit_defaults=True, gc=False):
     parameters: dict[str, str] = {}  # only if the array has `names`
 
     def variables(self) -> dict[str, str]:
-        """Return the environment variables that tell an array task its array, index and item."""
+        """Return the environment variables that identify an array task's array, index and item."""
         return {"TASKD_ARRAY_ID": id_text(self.array), "TASKD_INDEX": str(self.index), "TASKD_ITEM": self.item}
 
 
@@ -316,7 +313,7 @@ class FilesSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     resume: bool = False  # Each attempt starts in the directory left by the previous one (see checkpoints.py).
     # For an array task, its archives from `ArraySpec.send`: (stored file name, offset) pairs.
     per_task: tuple[tuple[str, int], ...] = msgspec.field(default=(), name="own")
-    after_files: bool = False  # The task gets the files returned by the tasks in `TaskSpec.after`.
+    after_files: bool = False  # The task gets the result files of the tasks in `TaskSpec.after`.
     inherited: ResumeState | None = None  # for a `resume` retry: the original task's final state
     plan: ResumePlan | None = None  # Never submitted or stored: the worker sets it before an attempt starts.
 
@@ -327,7 +324,6 @@ class FilesSpec(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def data_parts(self) -> dict[str, tuple[str, ...]]:
-        """`data`, normalized so that every value is a tuple of parts."""
         return {link: (parts,) if isinstance(parts, str) else parts for link, parts in self.data.items()}
 
     @property
@@ -339,7 +335,7 @@ class FilesSpec(Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class ReturnedFiles(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
-    """The archive of the files that a command returned. Other users see neither its name nor its data."""
+    """The archive of a command's result files. Other users see neither its name nor its data."""
 
     name: str
     bytes: Annotated[int, Meta(ge=0, le=1 << 53)]
@@ -555,7 +551,7 @@ class Report(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True
 
 
 class Attempt(Struct, array_like=True, gc=False):
-    """One attempt as the leader records it. `outcome` is None while it is open."""
+    """One attempt as the leader records it. `outcome` is None while it is active."""
 
     number: int
     term: Term
@@ -580,7 +576,6 @@ class Attempt(Struct, array_like=True, gc=False):
     generation: int = 0
 
     def key(self, task_id: bytes) -> AttemptKey:
-        """Return this attempt's key, given its task's ID."""
         return AttemptKey(task_id, self.number, self.term, self.lsn, self.signature)
 
     @classmethod
@@ -640,13 +635,11 @@ class Record(Struct, array_like=True, gc=False):
 
     @property
     def open_attempt(self) -> Attempt | None:
-        """The unfinished attempt, if there is one."""
         attempts = self.attempts
         return attempts[-1] if attempts and attempts[-1].outcome is None else None
 
     @property
     def may_have_launched(self) -> bool:
-        """Whether any attempt may have started."""
         return any(attempt.may_have_launched for attempt in self.attempts)
 
     @property
@@ -705,6 +698,6 @@ def to_milli_units(amount: float) -> int:
 
 
 def sent_archives(spec: TaskSpec) -> tuple[str, ...]:
-    """Return the archives sent with a task. For an array, this includes those of all its tasks."""
+    """Return the names of a task's input archives. For an array, this includes those of all its tasks."""
     common = spec.files.required_archives if spec.files is not None else ()
     return (*common, *spec.array.archives) if spec.array is not None else common

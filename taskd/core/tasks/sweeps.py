@@ -1,6 +1,6 @@
 """Sweeps: an array together with all its retries.
 
-Each index in a sweep has one current task: the one in the newest array that contains that index. See
+Each index in a sweep has one current task: the one in the latest array that contains that index. See
 docs/decisions/0047-array-tasks-are-ordinary-tasks.md.
 
 The leader and the API each load the rows in their own way, but only this module interprets them.
@@ -19,7 +19,9 @@ from taskd.protocol.messages import TaskRow
 
 
 def linked_arrays(row: TaskRow) -> list[bytes]:
-    """Return the arrays that an array or array task references. Following these leads to all arrays in its sweep."""
+    """Return the arrays that an array or array task references. Following these links reaches all arrays in its
+    sweep.
+    """
     spec = decode_spec(row.spec)
     ids = (spec.retry_of, row.retried_as) if spec.array_task is None else (spec.array_task.array,)
     return [task_id for task_id in ids if task_id and is_array(task_id)]
@@ -54,9 +56,9 @@ class SweepArray:
 
     @property
     def has_opened(self) -> bool:
-        """Whether this finished array was ever open, as opposed to finishing while scheduled or waiting.
+        """Whether this finished array ever began running tasks (state OPEN), or finished while scheduled or waiting.
 
-        An array that was open has its task counts as its `reason`.
+        Only an array that was OPEN has its task counts as its `reason`.
         """
         record = decode_record(self.row.record)
         return bool(record.reason) and record.reason_code != "dependency"
@@ -128,7 +130,7 @@ class Sweep:
         """Return the array whose state is reported as the state of the whole sweep.
 
         An unfinished array wins, preferably one that is open and not cancelled. Next is the last to finish of
-        `unsuccessful` (the arrays with a current task that did not succeed), and otherwise the newest.
+        `unsuccessful` (the arrays with a current task that did not succeed), and otherwise the latest.
         """
         if self.unfinished:
             return max(
@@ -164,7 +166,7 @@ class Sweep:
 def _sweep_arrays(array_id: bytes, rows: Mapping[bytes, TaskRow]) -> list[SweepArray]:
     """Return all arrays of the sweep that `array_id` belongs to, oldest first.
 
-    The links are followed forward to the newest retry, and from there back to the first array. Both loops stop at an
+    The links are followed forward to the latest retry, and from there back to the first array. Both loops stop at an
     array that they have already seen, because corrupt rows could form a cycle.
     """
     seen = {array_id}

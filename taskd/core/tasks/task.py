@@ -55,17 +55,18 @@ class Task:
         self.record = record
         self.changed_s = spec.submitted_s
         self.finished_s = 0.0
-        self.key: AttemptKey | None = None  # the key of the open attempt
+        self.key: AttemptKey | None = None  # the key of the active attempt
         self.scheduling_class: SchedulingClass | None = None  # set by the ready queue
-        self.run_number = 0  # which Run message carried the open attempt
-        self.is_recalled = False  # whether the open attempt was recalled
+        self.run_number = 0  # which Run message carried the active attempt
+        self.is_recalled = False  # whether the active attempt was recalled
         # Unlike `record.cancel_requested`, set only if a client sent the request to this leader. Never stored.
         self.is_cancelled_by_user = False
-        self.progress: AttemptProgress | None = None  # the progress that the open attempt has reported; never stored
-        self.retried_as = b""  # the ID of the newest manual retry of this task
+        self.progress: AttemptProgress | None = None  # the progress that the active attempt has reported; never stored
+        self.retried_as = b""  # the ID of the latest manual retry of this task
         self.notability = 0  # the retention mark: see history.py
-        self.measured_bytes = 0  # the open attempt's recent memory peak, if significant and not reserved; never stored
-        self.unreachable_since_utc = 0.0  # when the leader lost contact with the open attempt, or 0; never stored
+        # The active attempt's recent memory peak, if significant and not reserved; never stored.
+        self.measured_bytes = 0
+        self.unreachable_since_utc = 0.0  # when the leader lost contact with the active attempt, or 0; never stored
 
     @property
     def needs_whole_machine(self) -> bool:
@@ -74,7 +75,7 @@ class Task:
 
     @property
     def preemption_reason(self) -> str:
-        """Why the leader is preempting the open attempt; empty if it is not."""
+        """Why the leader is preempting the active attempt; empty if it is not."""
         return self.record.attempts[-1].preemption_reason if self.key is not None else ""
 
     def move(self, state: TaskState, now_utc: float) -> None:
@@ -89,7 +90,11 @@ class Task:
             self.finished_s = now_utc
 
     def update_from(self, merged: Task) -> None:
-        """Copy all stored fields from the result of a merge. TRANSITIONS does not apply to this state change."""
+        """Overwrite the stored fields with those of `merged`, the result of merging two schedulers' versions of this
+        task.
+
+        TRANSITIONS does not apply to this state change.
+        """
         if merged.spec.runs_alone != self.spec.runs_alone:
             self.scheduling_class = None
         self.spec = merged.spec
@@ -114,7 +119,7 @@ class Task:
         self.scheduling_class = None
 
     def attempt(self, key: AttemptKey) -> Attempt | None:
-        """Return the attempt with this key, whether open or closed."""
+        """Return the attempt with this key, whether active or finished."""
         for attempt in self.record.attempts:
             if (attempt.number, attempt.term, attempt.lsn) == (key.number, key.term, key.lsn):
                 return attempt

@@ -46,7 +46,6 @@ class TaskTimers:
         self._near[kind].set(task_id, due_utc)
 
     def clear(self, kind: TimerKind, task_id: bytes) -> None:
-        """Remove a timer, if it exists."""
         self._near[kind].clear(task_id)
 
     def next(self) -> float | None:
@@ -61,21 +60,21 @@ class TaskTimers:
         return due_utc
 
     def pop_due(self, now_utc: float) -> list[tuple[TimerKind, bytes]]:
-        """Remove and return the near timers that are due, READY timers first. At most one page."""
+        """Remove and return up to PAGE_TASKS due timers of in-memory tasks, READY timers first."""
         due: list[tuple[TimerKind, bytes]] = []
         for kind, near in self._near.items():
             due += [(kind, task_id) for task_id in near.pop_due(now_utc, PAGE_TASKS - len(due))]
         return due
 
     def has_due(self, now_utc: float) -> bool:
-        """Whether a near timer is due."""
+        """Whether a timer of an in-memory task is due."""
         due_utc = earliest(*(near.next() for near in self._near.values()))
         return due_utc is not None and due_utc <= now_utc
 
     # -- Tasks only on disk --------------------------------------------------------------------------------------------
 
     def load(self, kind: TimerKind, timed_ids: bytes) -> None:
-        """Add many far timers."""
+        """Bulk-add timers for tasks that are only on disk. `timed_ids` holds packed (due time, task ID) pairs."""
         self._far[kind].extend(timed_ids)
 
     @property
@@ -84,7 +83,11 @@ class TaskTimers:
         return len(self._near[READY]) > self._window
 
     def spill_latest(self, is_durable: Callable[[bytes], bool]) -> list[bytes]:
-        """Make the latest READY timers far, until half a window remains near. Returns the IDs of the tasks to evict."""
+        """Free memory by making the tasks that start last disk-only, until half a window remains in memory.
+
+        Only tasks whose rows are durable qualify. Their timers are kept in packed form. Returns the IDs of the tasks to
+        evict.
+        """
         if not self.is_over_window:
             return []
         near = self._near[READY]
@@ -99,20 +102,20 @@ class TaskTimers:
         return evicted
 
     def evict(self, task_id: bytes) -> None:
-        """Turn an evicted task's start deadline into a far timer."""
+        """Move a task's start deadline to the disk-only (far) timers, because the task is being evicted from memory."""
         due_utc = self._near[START_DEADLINE].get(task_id)
         if due_utc is not None:
             self._near[START_DEADLINE].clear(task_id)
             self._far[START_DEADLINE].add(pack_timed_id(due_utc, task_id))
 
     def mark_loaded(self, kind: TimerKind, task_id: bytes, due_utc: float) -> bool:
-        """Remove the far timer of a task that is loaded into memory. Returns whether the timer existed."""
+        """Remove the disk-only (far) timer of a task that is loaded into memory. Returns whether the timer existed."""
         return self.finish_read(kind, task_id) or self._far[kind].discard(pack_timed_id(due_utc, task_id))
 
     def take_far(self, now_utc: float) -> list[tuple[TimerKind, bytes]]:
-        """Mark a page of due far timers as being read, and return them so that their tasks can be read.
+        """Return a page of due timers whose tasks are only on disk, so that the caller can load those tasks.
 
-        Returns nothing while the previous page is still being read.
+        The timers count as being read until `finish_read`. Returns nothing while the previous page is still being read.
         """
         if self._being_read:
             return []

@@ -70,7 +70,7 @@ class _OutgoingCall:
         raise part
 
     def close(self, *, is_complete: bool) -> None:
-        """Stop reading and, unless `is_complete`, ask the other node to stop sending. Idempotent."""
+        """Stop reading and, unless `is_complete`, notify the other node to stop sending. Idempotent."""
         self._is_closed = True
         self._release(is_complete)
 
@@ -99,7 +99,6 @@ class PeerCalls:
 
     @property
     def open_count(self) -> int:
-        """The number of calls in progress, in both directions."""
         return len(self._outgoing) + self._inbox.open_count
 
     # -- Outgoing calls ------------------------------------------------------------------------------------------------
@@ -230,6 +229,7 @@ class PeerCalls:
             task.add_done_callback(lambda _: self._inbox.remove(incoming))
 
     def _reject(self, node_id: int, call_id: int, error: TaskdError) -> None:
+        """Respond to an incoming call with an error, without handling it."""
         response = error_response(error)
         self._mesh.send(
             node_id, msg.Response(call_id, response.status, response.content_type, response.body, last=True)

@@ -34,7 +34,7 @@ class ExecutorShutdown:
         await asyncio.gather(*(self._notify_worker(worker, request) for worker in other_workers))
 
     def handle_request(self, request: ApiRequest) -> ApiResponse:
-        """Handle the request on the worker."""
+        """On a worker, stop the idle processes of the Executor whose ID is in the request path."""
         if self._stop_local is not None:
             self._stop_local(request.path.removeprefix(PREFIX))
         return ApiResponse(body=b"{}")

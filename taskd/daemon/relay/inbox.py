@@ -52,7 +52,10 @@ class Inbox:
         return self._calls.get(node_id, {}).get(call_id)
 
     def add(self, node_id: int, request: msg.Request) -> IncomingCall | None:
-        """Add a new call. Returns it if it is complete."""
+        """Register the first message of a peer's call. Return the call if its body is complete and it can be handled.
+
+        Returns None if more of the body will follow, or if the call was rejected for exceeding a limit.
+        """
         calls = self._calls.get(node_id, {})
         if request.call in calls:
             return None  # A call ID must not be reused, so there is no way to respond.
@@ -144,6 +147,5 @@ class Inbox:
             incoming.task.cancel()
 
     def on_peer_down(self, node_id: int) -> None:
-        """Cancel all calls from a disconnected peer."""
         for incoming in list(self._calls.get(node_id, {}).values()):
             self.cancel(incoming)

@@ -138,10 +138,11 @@ class _RelayedRequest:
 
 
 async def _stream_across_leaders(relayed: _RelayedRequest, response: ApiResponse) -> AsyncIterator[bytes]:
-    """Yield an empty part, then the leader's streamed response, resuming with the next leader if it is interrupted.
+    """Yield the leader's streamed response, resuming with the next leader if a failover interrupts it.
 
-    Results continue without duplicates, and events continue from the new leader. Any other stream is retried only if
-    nothing has been forwarded yet.
+    The first part is empty; the caller consumes it to start the generator, so that closing it cleans up. Results
+    continue without duplicates, and events continue from the new leader. Any other stream is retried only if nothing
+    has been forwarded yet.
     """
     route, _ = find_route(relayed.request.method, relayed.request.path)
     is_event_stream = route.resumes == "events"
@@ -209,7 +210,7 @@ class _ResultDeduplicator:
         self._partial_line = b""
 
     def take_new_lines(self, part: bytes) -> bytes:
-        """Take the next part of the stream, and return the complete lines that the client has not received yet.
+        """Consume the next part of the stream, and return the complete lines that the client has not received yet.
 
         An Unavailable error is not forwarded. It sets `has_ended_early`, so that the request is retried.
         """

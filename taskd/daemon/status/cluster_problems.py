@@ -124,14 +124,14 @@ class ClusterProblems:
         others = [view for view in self._views.schedulers() if view.replication != "leading"]
         if others and scheduler.durability == "local" and not scheduler.outbox.is_shared:
             stages = ", ".join(f"{it.name} is {STAGES.get(it.replication or '', 'away')}" for it in others)
-            # While tasks are rejected, it would be wrong to say that they are on one disk.
+            # While tasks are rejected, it would be wrong to report that they are on one disk.
             summary = SINGLE_DISK_MESSAGE if self._views.refusal() is None else "no standby is in sync"
             yield None, Problem("single_replica", f"{summary} ({stages})", "taskd cluster status")
         for node_id, text in self._files_problems().items():
             yield node_id, Problem("file_replication", text, "run `taskd doctor` on each scheduler")
 
     def _lost_nodes(self, scheduler: Scheduler) -> Iterator[NodeProblem]:
-        """Report workers and schedulers that should be connected but have been away for RECONNECT_S.
+        """Report workers and schedulers that should be connected but have been offline for RECONNECT_S.
 
         Stopped and drained workers are excluded. A new leader first gives all nodes that long to find it.
         """
@@ -234,6 +234,7 @@ def _deadlocks(leader: Leader, now_utc: float) -> Iterator[NodeProblem]:
 
 
 def _idle_reservations(leader: Leader, now_utc: float) -> Iterator[NodeProblem]:
+    """Report workers whose slots stay idle because they are reserved for a large task that does not fit yet."""
     for idle in idle_reservations(leader, now_utc):
         slots = "a slot stays" if idle.idle_slots == 1 else f"{idle.idle_slots} slots stay"
         text = f"{slots} idle while tasks wait, because this worker is being emptied for a task of {idle.owner}"
@@ -242,7 +243,7 @@ def _idle_reservations(leader: Leader, now_utc: float) -> Iterator[NodeProblem]:
 
 
 def _stalled_tasks(leader: Leader, now_utc: float) -> Iterator[NodeProblem]:
-    """Report tasks that do not start or make no progress, one problem per machine and owner.
+    """Report tasks that do not start or make no progress, one problem per worker and owner.
 
     A full file store is attributed to the leader, not the worker.
     """
@@ -261,7 +262,11 @@ def _stalled_tasks(leader: Leader, now_utc: float) -> Iterator[NodeProblem]:
 
 
 def _deferred_failures(leader: Leader) -> Iterator[NodeProblem]:
-    """Report each disconnected worker whose tasks are waiting instead of failing."""
+    """Report each disconnected worker whose tasks are kept waiting instead of being failed as lost.
+
+    Failing them is deferred while a scheduler is missing, because the worker may still be running them on the other
+    side of a network partition.
+    """
     tasks = leader.task_cache.deferred.values()
     counts = Counter(worker for task in tasks for worker in leader.deferred_failures.awaited_workers(task))
     for worker, count in counts.items():
@@ -292,7 +297,7 @@ def _overdue_snapshots(leader: Leader) -> Iterator[NodeProblem]:
 
 
 def _states_on_drained_workers(leader: Leader) -> Iterator[NodeProblem]:
-    """Report tasks that would wait forever because the worker with their newest state is drained."""
+    """Report tasks that would wait forever because the worker with their latest state is drained."""
     for side_queue in leader.task_cache.queue.side_queues():
         task = side_queue.first()
         worker = leader.rules.awaited_worker(task) if task is not None else None
@@ -327,6 +332,7 @@ def _failing_workers(leader: Leader) -> Iterator[NodeProblem]:
 
 
 def _unknown_tasks(leader: Leader) -> Iterator[NodeProblem]:
+    """Report workers that hold attempts unknown to this leader, for example after a restore from a backup."""
     for worker in leader.registry:
         if worker.is_connected and worker.foreign_attempts:
             count = "a task" if len(worker.foreign_attempts) == 1 else f"{len(worker.foreign_attempts):,} tasks"

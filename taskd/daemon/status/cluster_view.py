@@ -66,7 +66,7 @@ class _Link(msgspec.Struct, frozen=True):
     clock_offset_s: float | None
     round_trip_s: float | None
     files_port: int
-    fingerprint: str  # of that node's newest cluster key
+    fingerprint: str  # of that node's latest cluster key
 
 
 class _Sighting(NamedTuple):
@@ -147,6 +147,7 @@ class ClusterViews:
         return await service_list(leader, monotonic())
 
     async def wait_for_offers(self) -> bool:
+        """Wait briefly for the workers to reconnect to a new leader and send their offers. Return whether it waited."""
         deadline = monotonic() + AWAIT_WORKERS_S
         has_waited = False
         while (leader := self._scheduler.leader) is not None and leader.is_awaiting_workers and monotonic() < deadline:
@@ -157,9 +158,7 @@ class ClusterViews:
     # -- Schedulers ----------------------------------------------------------------------------------------------------
 
     def schedulers(self) -> list[SchedulerView]:
-        """Return all known schedulers that were not forgotten: the leader first, then in order of succession
-        (by ID).
-        """
+        """Return all known schedulers: the leader first, then the others in order of succession (by ID)."""
         connected = {peer.node.node_id: peer.node.name for peer in self._peers() if "scheduler" in peer.node.roles}
         scheduler = self._node.scheduler
         local_info = self._node.info
@@ -175,7 +174,7 @@ class ClusterViews:
         return sorted(views, key=lambda view: (view.replication != "leading", view.node_id))
 
     def _update_sightings(self, connected: dict[int, str]) -> None:
-        """Update when each scheduler was last seen, and drop unregistered ones that have been away for
+        """Update when each scheduler was last seen, and drop unregistered ones that have been offline for
         OUT_OF_SYNC_S_MAX.
 
         The database has these times too, but is updated infrequently, so this node's may be newer.
@@ -189,7 +188,8 @@ class ClusterViews:
         for node_id, sighting in list(self._sightings.items()):
             if sighting.seen_utc > now_utc - OUT_OF_SYNC_S_MAX:
                 continue
-            # A scheduler stored by the cluster stays until it is forgotten. Workers are not notified of that.
+            # A scheduler stored by the cluster stays until `taskd node forget` removes it. Workers are not notified of
+            # that.
             if scheduler is None or not scheduler.nodes.is_scheduler(node_id):
                 del self._sightings[node_id]
 
@@ -199,7 +199,7 @@ class ClusterViews:
             sighting = self._sightings.get(row.node_id)
             if sighting is not None and sighting.seen_utc >= row.seen_utc:
                 continue
-            if not row.roles:  # The node was forgotten after we last saw it.
+            if not row.roles:  # The node was removed (a tombstone) after we last saw it.
                 self._sightings.pop(row.node_id, None)
             elif "scheduler" in row.roles:
                 self._sightings[row.node_id] = _Sighting(row.name, row.seen_utc)
@@ -298,7 +298,7 @@ class ClusterViews:
         peer: PeerView | None,
         replica: SchedulerView | None,
     ) -> NodeView:
-        """Combine everything known about a node. A source is None if the node is away or does not have that role."""
+        """Combine everything known about a node. A source is None if the node is offline or does not have that role."""
         is_self = node_id == self._node.info.node_id
         is_connected = is_self or peer is not None
         running = 0
@@ -350,6 +350,9 @@ class ClusterViews:
         return ["worker"]
 
     def _link(self, peer: PeerView | None, *, is_self: bool) -> _Link:
+        """Return the connection details of a node: this node itself, a connected `peer`, or (if None) an
+        offline node.
+        """
         if is_self:
             scheduler = self._node.scheduler
             files_port = scheduler.leadership.files_port if scheduler is not None else 0
@@ -506,7 +509,7 @@ class ClusterViews:
         return None
 
     def problems(self) -> list[Problem]:
-        """Report a full disk if this node is a standby. For the leader, see `refusal`."""
+        """Report a full disk if this node is a standby. For the leader, see `rejection_problem`."""
         if self._shell.leads or not self.disk_full:
             return []
         return [Problem("disk", self.disk_full, self._disk_advice, subject="database")]

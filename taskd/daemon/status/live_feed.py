@@ -137,7 +137,6 @@ class LiveFeed:
             del curve[:-STEPS]
 
     def _update_rates(self, scheduler: Scheduler, now: float) -> None:
-        """Update the rates of finished and failed tasks per second."""
         previous = self._last_counts
         if now < previous.counted_at + RATE_WINDOW_S:
             return

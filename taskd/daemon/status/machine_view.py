@@ -18,7 +18,6 @@ OWNERS_MAX = 5  # Owners listed per node.
 
 
 def usage_view(usage: Usage | None) -> UsageView | None:
-    """Convert a worker's usage report to its API form."""
     if usage is None:
         return None
     gpus = [

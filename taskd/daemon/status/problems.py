@@ -58,7 +58,6 @@ class ProblemList:
         self._announced: dict[_Key, ProblemView] = {}
 
     def add_checks(self, *checks: Check) -> None:
-        """Register checks for this node."""
         self._checks += checks
 
     def current(self) -> list[ProblemView]:

@@ -112,6 +112,7 @@ def _add_worker(
 
 
 def _instances(worker: KnownWorker) -> Iterator[InstanceView]:
+    """Yield a worker's instances: one per registered service, and one for all of its Python handlers together."""
     for service in worker.offer.services:
         yield _service_instance(worker, service)
     if types := [handler.type for handler in worker.offer.handlers]:
@@ -157,6 +158,7 @@ def _health(worker: KnownWorker, state: InstanceHealth) -> InstanceHealth:
 
 
 def _handler_capacity(worker: KnownWorker, type: str) -> int:
+    """Return how many calls of a handler type the worker can run concurrently. Several calls may share one slot."""
     return worker.offer.slots * (SLOT_PARTS // worker.slot_parts.get(type, SLOT_PARTS))
 
 

@@ -70,7 +70,11 @@ async def open_after_files(results_path: str, archives: ArchiveAccess, on_bytes:
 async def _append_result(
     joined: BinaryIO, directory: str, files: ReturnedFiles, archives: ArchiveAccess, on_bytes: OnBytes
 ) -> None:
-    """Append a task's result and the sent archives that hold its unchanged matches. The shim reports missing ones."""
+    """Append the result files of one dependency to `joined`, the combined input for an `after_files` task.
+
+    A result omits files that were unchanged from the task's input, so the input archives that hold them are appended
+    too. The shim reports any that are missing.
+    """
     with (
         io.BytesIO(decompress(files.data))
         if files.data

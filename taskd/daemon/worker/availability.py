@@ -73,9 +73,10 @@ class Availability:
         )
 
     def _excused_until_utc(self) -> float:
-        """Return until when this worker may be off without being reported as missing, or 0 if it is expected now.
+        """Return the UTC time until which this worker may be offline without being reported as a problem, or 0.
 
-        Outside its hours, that is until they start. During a pause, it may stay away until the cluster forgets it.
+        Outside its configured hours, that is when they next start. During a pause, it is OUT_OF_SYNC_S_MAX after the
+        pause ends.
         """
         if self._pause is not None and time.time() < self._pause.until_utc:
             return self._pause.until_utc + OUT_OF_SYNC_S_MAX

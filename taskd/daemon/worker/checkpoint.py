@@ -57,7 +57,7 @@ class ResumePlanner:
 
         1. A directory from a later attempt than the leader knows about.
         2. The fallback snapshot.
-        3. The directory on this worker, unless a power cut may have damaged it.
+        3. The directory on this worker, unless a power cut may have corrupted it.
         4. The snapshots, newest first.
         5. The beginning.
 
@@ -90,6 +90,10 @@ class ResumePlanner:
         return plan, descriptors
 
     async def _from_fallback(self, checkpoint: Checkpoint, fallback: SnapshotView, *, is_local: bool) -> OpenedPlan:
+        """Plan to resume from an earlier snapshot instead of the task's latest state, which may be corrupt.
+
+        `is_local` means that the directory with the latest state is on this worker, and is therefore kept.
+        """
         plan, descriptors = await self._from_snapshot(checkpoint, fallback, ", its previous snapshot")
         remarks = (_displaced_text(directory.fence, is_local=is_local) for directory in checkpoint.directories[-1:])
         return replace(plan, text=". ".join([plan.text, *remarks]), is_fallback=True), descriptors
@@ -97,6 +101,11 @@ class ResumePlanner:
     async def _from_newest_state(
         self, checkpoint: Checkpoint, directory: UsedDirectoryView | None, last_use: LastUse | None
     ) -> OpenedPlan:
+        """Plan to resume from the task's latest state: its directory on this worker, else a snapshot, else the
+        beginning.
+
+        `directory` and `last_use` describe that directory, as known to the leader and to the supervisor, if it exists.
+        """
         if directory is not None and last_use is not None:
             if should_prefer_snapshot(directory, last_use):
                 reason = ", because this machine restarted without a clean stop"
@@ -113,7 +122,7 @@ class ResumePlanner:
         return await self._from_newest_available_snapshot(checkpoint)
 
     async def _from_newest_available_snapshot(self, checkpoint: Checkpoint) -> OpenedPlan:
-        """Resume from the newest snapshot that a scheduler still has. Raises NotFound if all are gone."""
+        """Resume from the latest snapshot that a scheduler still has. Raises NotFound if all are gone."""
         reason = _describe_missing_changes(checkpoint)
         errors = []
         for snapshot in checkpoint.snapshots:
@@ -147,7 +156,7 @@ class ResumePlanner:
     ) -> OpenedPlan:
         """Plan to continue in a directory that is still on this worker."""
         text = f"{ORIGIN_TEXT_PREFIX} continues in the directory that the task left on this worker"
-        # How long a lost attempt kept working after its newest snapshot.
+        # How long a lost attempt kept working after its latest snapshot.
         unsnapshotted_s = (
             min(max(0.0, last_use.until_utc - directory.snapshotted), TIMESTAMP_MAX) if directory.lost else 0.0
         )
@@ -182,7 +191,10 @@ class ResumePlanner:
 
 
 def should_prefer_snapshot(directory: UsedDirectoryView, last_use: LastUse) -> bool:
-    """Whether a power cut may have damaged the directory, and the newest snapshot would lose little work."""
+    """Whether to resume from the latest snapshot although the task's directory is still on this worker.
+
+    That is the case if a power cut may have corrupted the directory, and the snapshot would lose little work.
+    """
     is_after_power_cut = last_use.is_before_boot and directory.lost and not last_use.is_clean
     return is_after_power_cut and not directory.repaired and last_use.until_utc - directory.snapshotted <= RECENT_S
 
@@ -197,7 +209,7 @@ def _no_fallback_reason(
 ) -> str:
     """Return why the fallback snapshot cannot be used, or "" if it can.
 
-    A fallback abandons the newest state, so unless the user requested it, that state must be on this worker.
+    A fallback abandons the latest state, so unless the user requested it, that state must be on this worker.
     """
     assert checkpoint.fallback is not None
     if not _has_space_for(checkpoint.fallback, last_use):
@@ -210,6 +222,7 @@ def _no_fallback_reason(
 
 
 def _displaced_text(fence: str, *, is_local: bool = True) -> str:
+    """Return a message that explains how to fetch the directory of attempt `fence`, which a snapshot is replacing."""
     attempt_number = attempt_of_fence(fence)
     command = f"taskd fetch {short_id(task_of_fence(fence))} . --attempt {attempt_number} --to attempt-{attempt_number}"
     if is_local:
@@ -218,9 +231,10 @@ def _displaced_text(fence: str, *, is_local: bool = True) -> str:
 
 
 async def _is_ahead_of_leader(last_use: LastUse, checkpoint: Checkpoint, owner: str, api: RequestHandler) -> bool:
-    """Whether the leader has no record that a directory's last attempt started, and knows of no later one.
+    """Whether the task's directory on this worker has newer state than anything that the leader knows about.
 
-    This happens if a scheduler that was offline for a while boots first. Its snapshots may then be days old.
+    That is so if the leader has no record that the directory's last attempt started, and knows of no later attempt. It
+    happens if a scheduler that was offline for a while boots first. Its snapshots may then be days old.
     """
     if not last_use.fence or any(
         dispatch_order(it.fence) > dispatch_order(last_use.fence) for it in checkpoint.directories
@@ -240,7 +254,7 @@ def _from_beginning(checkpoint: Checkpoint, reason: str) -> OpenedPlan:
 
 
 def _describe_missing_changes(checkpoint: Checkpoint) -> str:
-    """Describe what the newest snapshot is missing, as a message suffix. Return "" if it is up to date."""
+    """Describe what the latest snapshot is missing, as a message suffix. Return "" if it is up to date."""
     if any(directory.repaired for directory in checkpoint.directories):
         return ", without the changes of `taskd exec`, whose directory is not available"
     snapshot = checkpoint.snapshots[0]

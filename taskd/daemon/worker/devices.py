@@ -3,7 +3,7 @@
 The worker's run queue picks an attempt's devices from the offer and lists them in TASKD_RESOURCE_*. After a restart,
 the daemon recovers the allocations from these variables.
 
-Amounts are in thousandths of a device. A GPU is excluded from new attempts while it is, for example, broken or in use
+Amounts are in milli-units of a device. A GPU is excluded from new attempts while it is, for example, broken or in use
 outside taskd.
 """
 
@@ -40,7 +40,7 @@ class GpuSet(Struct, frozen=True):
     """A worker's GPUs at a point in time."""
 
     names: tuple[str, ...] = ()
-    amount: int = 0  # in thousandths, including excluded GPUs
+    amount: int = 0  # in milli-units, including excluded GPUs
     excluded: frozenset[str] = frozenset()  # not given to new attempts
     excluded_reason: str = ""  # see Offer
     variables: tuple[str, ...] = ()  # environment variables that libraries use to select these GPUs
@@ -90,7 +90,7 @@ class Devices:
 
     @property
     def unoffered_amount(self) -> int:
-        """The amount of GPU capacity that is not offered, in thousandths.
+        """The amount of GPU capacity that is not offered, in milli-units.
 
         The share of an excluded GPU that attempts are using stays in the offer until they finish. Otherwise it would
         count twice, and another GPU would stay idle.
@@ -180,7 +180,7 @@ class Devices:
         return bool(allocation.names) and fitting.issuperset(allocation.names)
 
     def _used_by_gpu(self) -> Counter[str]:
-        """Return the allocated share of each GPU, in thousandths."""
+        """Return the allocated share of each GPU, in milli-units."""
         used = Counter[str]()
         for allocation in self.held.values():
             used.update(dict.fromkeys(allocation.names, allocation.share))

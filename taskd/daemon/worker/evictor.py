@@ -217,7 +217,7 @@ class Evictor:
             log("info", "evicted stored files", kind=kind, count=count, size=size, reason=reason)
 
     def _remove_archives(self, names: list[str]) -> None:
-        """Blocking. Raises OSError."""
+        """Delete archives from the worker's cache, or evict them from a scheduler's store. Blocking. Raises OSError."""
         if self._files.access.is_cache:
             self._files.deletion.remove_cached(names)
         else:

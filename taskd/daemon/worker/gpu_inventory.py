@@ -155,6 +155,9 @@ class GpuInventory:
         return os.environ[variable].replace(",", " ").split()
 
     def _is_visible(self, number: str) -> bool:
+        """Whether the daemon's own environment (such as CUDA_VISIBLE_DEVICES) allows it to use the GPU with
+        this index.
+        """
         visible = self._visible_names()
         if visible is None:
             return True
@@ -252,6 +255,7 @@ def _matches_gpu(name: str, number: str, uuid: str) -> bool:
 
 
 def _model_label(gpus: list[FoundGpu | None]) -> str:
+    """Return the GPUs' model as a label value: MIXED if they differ, and "" if unknown."""
     models = {"" if gpu is None else model_slug(gpu) for gpu in gpus}
     return MIXED if len(models) > 1 else next(iter(models), "")
 

@@ -78,7 +78,6 @@ class GpuMonitor:
             await self._request_report(self._query_s_max)  # The restart may have been slow.
 
     def usage(self) -> tuple[GpuUsage, ...]:
-        """Return the usage of this worker's GPUs that nvidia-smi lists."""
         gpus = [
             _gpu_usage(name, gpu, self._devices.owners_of_gpu(name)) for name, gpu in self.inventory.listed().items()
         ]

@@ -63,7 +63,7 @@ class WorkerHealth:
 
     Args:
         directories: Where the worker writes. The first is its state directory.
-        on_ended: Receives the attempts that `hold_back` held.
+        on_ended: Receives the attempts that `defer_start_failures` deferred.
     """
 
     def __init__(
@@ -107,10 +107,10 @@ class WorkerHealth:
             self._check_requested.set()
 
     def hold_back(self, ended: list[AttemptEnded]) -> list[AttemptEnded]:
-        """Return the finished attempts that can be reported now, and hold the rest until the next check.
+        """Return the finished attempts that can be reported now, and defer the rest until the next health check.
 
-        An attempt is held if the machine could not start it and no problem is known yet. It keeps its slot meanwhile,
-        so that this worker does not receive and reject tasks in a tight loop.
+        An attempt is deferred if this worker could not start it and no problem is known yet. It keeps its slot
+        meanwhile, so that this worker does not receive and reject tasks in a tight loop.
         """
         reportable = []
         for attempt in ended:
@@ -187,6 +187,7 @@ class WorkerHealth:
                 del self._seen_at[key]
 
     def _requeue_held(self) -> None:
+        """Report the attempts that `defer_start_failures` deferred, so that the leader requeues them."""
         ended = [_as_requeued(attempt) for attempt in self._held_attempts]
         self._held_attempts = []
         if ended:
@@ -208,7 +209,6 @@ class _RepeatedCheck:
 
     @property
     def age_s(self) -> float:
-        """Seconds since the last check started."""
         return monotonic() - self._started_at
 
     def run(self, margin: int) -> asyncio.Future[list[Problem]]:

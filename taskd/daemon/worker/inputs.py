@@ -77,7 +77,7 @@ class InputFetcher:
         self._supervisor = supervisor
         self._api: asyncio.Future[RequestHandler] = asyncio.get_running_loop().create_future()
         # A file is removed when the last reference to its download is dropped. `downloads_in_use` holds the attempts'
-        # references, and `_newest_download` keeps the last file for an array's next task.
+        # references, and `_latest_download` keeps the last file for an array's next task.
         self.downloads_in_use: dict[AttemptKey, asyncio.Task[str]] = {}
         self._newest_download: asyncio.Task[str] | None = None
         self._downloads = weakref.WeakValueDictionary[tuple[str, tuple[Condition, ...], bool], asyncio.Task[str]]()
@@ -99,7 +99,7 @@ class InputFetcher:
         self._api.set_result(api)
 
     def start(self, requests: list[LaunchRequest]) -> None:
-        """Start these attempts as soon as their files are complete."""
+        """Fetch each attempt's inputs in the background, and start the attempt when they are complete."""
         for request in requests:
             # Attempts with the same arguments for `_fetch` share one download of the results.
             download_key = request.spec.owner, request.spec.after, request.spec.type == NOTIFY
@@ -123,7 +123,6 @@ class InputFetcher:
     kill = terminate
 
     def requeue_waiting(self) -> None:
-        """Requeue all attempts that are waiting for their files."""
         for key in tuple(self._waiting):
             self.terminate(key)
 
@@ -199,7 +198,7 @@ class InputFetcher:
                 for condition in after:
                     target = f"/v1/tasks/{id_text(condition.id)}/results"
                     query = {"with_array": "true"} if with_arrays else {}
-                    query["without_metrics"] = "true"  # They decide nothing.
+                    query["without_metrics"] = "true"  # Metrics are not needed here.
                     # A retry created after the condition was met must not leave a gap.
                     query["prefer"] = "finished" if condition.allows_failure else "succeeded"
                     await _write_body(await api(ApiRequest("GET", target, query, caller)), file)
@@ -233,7 +232,7 @@ class _FetchProgress:
         self._size_bytes += size_bytes
 
     def report_done(self) -> None:
-        """Report that the files are complete, if anything was reported before."""
+        """Clear the attempt's "getting files" phase, if it was reported."""
         if self._has_reported:
             self._on_progress([AttemptStarted(self._key, started_utc=0.0, progress=NO_PROCESS)], [])
 
@@ -241,7 +240,6 @@ class _FetchProgress:
         self._timer.cancel()
 
     def _report(self) -> None:
-        """Report the bytes that have arrived so far, and schedule the next report."""
         self._timer = asyncio.get_running_loop().call_later(REPORT_INTERVAL_S, self._report)
         self._has_reported = True
         size_bytes = self._size_bytes

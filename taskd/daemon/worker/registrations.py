@@ -68,7 +68,7 @@ class Registrations:
         self._apply()
 
     def set_handler_types(self, types: Iterable[str]) -> None:
-        """Apply the types of this worker's Python handlers."""
+        """Record the task types that Python handlers serve, and suspend registrations that conflict with them."""
         self._handler_types = frozenset(types)
         self._apply()
 
@@ -160,6 +160,7 @@ class Registrations:
             return self._services.instances[name]
 
     async def _remove(self, name: str, url: str, owner: str) -> bool:
+        """Remove a registration. Return False if it was already removed, so that deregistration is idempotent."""
         async with self._lock:
             self._check_owner(name, owner)
             registration = self._registered.get(name)
@@ -196,6 +197,7 @@ class Registrations:
         return holders
 
     def _check_usable(self, name: str, registration: _Registration, type_holders: Mapping[str, str]) -> None:
+        """Raise Forbidden if the owner may not register the service, or Conflict if its name or a type is in use."""
         if registration.owner:
             check_registration(registration.owner, registration.declaration, self._restricted_users)
         if name in self._configured:
@@ -205,6 +207,7 @@ class Registrations:
                 raise Conflict(f"on this worker, the type {type!r} belongs to {type_holders[type]}", field="types")
 
     def _apply(self) -> None:
+        """Activate the configured services and all usable registrations, and suspend the other registrations."""
         active = dict(self._configured)
         type_holders = self._type_holders({})
         self._suspended = {}

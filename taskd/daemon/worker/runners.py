@@ -178,7 +178,6 @@ class WorkerRunners:
             self._post_event(ev.OfferChanged(self.offer()))
 
     def on_handlers_changed(self) -> None:
-        """Offer the handlers that the pool can run now."""
         self.registrations.set_handler_types(handler.type for handler in self.pool.handlers)
         self.report_offer()
 
@@ -190,7 +189,7 @@ class WorkerRunners:
             self.runner.start_with_inputs(request, archives)
 
     def _on_progress(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
-        """Report the attempts that started or finished, except for failures that the health check holds back."""
+        """Report the attempts that started or finished, except for start failures that await a health check."""
         self.inputs.task_archives.on_ended(ended)
         self._release_and_report(started, self.health.hold_back(ended))
 
@@ -219,6 +218,7 @@ class WorkerRunners:
         self._report_offer_if_gpus_changed()
 
     def _report_gpu_names(self) -> None:
+        """Report the current GPU names of running attempts to the node, because GPUs can be renumbered."""
         if self._post_event is not None and self._devices.held:
             self._post_event(ev.GpusRenumbered({key: picked.names for key, picked in self._devices.held.items()}))
 
@@ -243,7 +243,6 @@ class WorkerRunners:
         return replace(self.journal.load(), held=held)
 
     def apply_settings(self, settings: WorkerSection, restricted_users: RestrictedUsers) -> None:
-        """Apply reloaded settings."""
         self._current_settings = settings
         self._devices.apply_settings(settings)
         self.gpus.apply_setting(settings.gpus)

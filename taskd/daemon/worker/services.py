@@ -97,7 +97,6 @@ class ServiceInstance:
         return self.check is None and not is_busy and monotonic() >= self.check_due_at
 
     def reset_failures(self) -> None:
-        """Clear the call error and make a connection check due."""
         self.call_error = ""
         self.check_due_at = 0.0
 
@@ -163,7 +162,6 @@ class Services:
         self._update()
 
     def reset_failures(self) -> None:
-        """Clear the call errors of all services and make their connection checks due."""
         for instance in self.instances.values():
             instance.reset_failures()
         self._update()
@@ -256,7 +254,6 @@ class Services:
         return LaunchRequest(request.key, replace(spec, http=call, timeout_s=timeout_s, disables_timeout=not timeout_s))
 
     async def open(self) -> None:
-        """See HttpCalls."""
         await self._calls.open()
 
     async def call(self, key: AttemptKey, spec: TaskSpec) -> CallResult:
@@ -292,6 +289,7 @@ class Services:
         return result
 
     def _finish_call(self, instance: ServiceInstance) -> None:
+        """Count a call as closed. If it was the last call of a withdrawn instance, mark the instance as drained."""
         instance.open_calls -= 1
         if instance.drained is not None and not instance.open_calls:
             instance.drained.set()
@@ -299,7 +297,6 @@ class Services:
             self._update()
 
     async def close(self) -> None:
-        """See HttpCalls."""
         self._on_change = lambda: None  # A check may still complete.
         await self._calls.close()
 

@@ -117,7 +117,7 @@ class TaskArchives:
         if not self._opened:
             return
         if len(self._maybe_damaged) > SUSPECTED_MAX:
-            self._maybe_damaged.clear()  # Shims find the damaged archives again.
+            self._maybe_damaged.clear()  # Shims will detect the corrupt archives again.
         for attempt in attempts:
             self._unpacked_data.on_ended(attempt.key)
             names = self._opened.pop(attempt.key, ())

@@ -55,12 +55,12 @@ class StoredSnapshot(NamedTuple):
 
 
 class DirectoryCapture:
-    """Takes the snapshots of one attempt. Methods raise OSError, TaskdError, and whatever `on_bytes` raises.
+    """Takes the snapshots of one attempt. Methods raise OSError, TaskdError, and whatever `on_progress` raises.
 
     Args:
         index: The known state of the directory, which this object keeps up to date.
         installed: Files that are reinstalled for every attempt. They are excluded while they match these states.
-        on_bytes: Called frequently with the number of bytes read since the last call.
+        on_progress: Called frequently with the number of bytes read since the last call.
     """
 
     def __init__(
@@ -184,7 +184,7 @@ class DirectoryCapture:
     def _read_node(
         self, name: bytes, status: os.stat_result, *, is_reliable: bool, overflow: SnapshotStore | None
     ) -> TreeNode:
-        """Read a file and return its index node. Its chunks are spooled unless it is an unmodified sent file.
+        """Read a file and return its index node. Its chunks are spooled unless it is an unmodified input file.
 
         If its timestamps are unreliable, the node gets `changed_ns=0`, which makes the next pass reread the file.
         """
@@ -244,8 +244,8 @@ class DirectoryCapture:
 
 
 def _may_be_unmodified(sent: SentFile, status: os.stat_result) -> bool:
-    """Whether a file's type and mtime match the sent file, so that comparing contents is worthwhile.
+    """Whether a file's type and mtime match the input file, so that comparing contents is worthwhile.
 
-    A file that the task has hard-linked does not count as sent.
+    A file that the task has hard-linked counts as modified.
     """
     return stat.S_ISREG(sent.mode) and sent.matches_mtime(status) and status.st_nlink == 1

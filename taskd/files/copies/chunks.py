@@ -133,7 +133,7 @@ class ChunkSet:
         """Move all spooled chunks into new packs.
 
         With `in_groups`, each of the largest files gets a dedicated pack and the chunks of discarded packs share
-        another, so that chunks that become obsolete together are packed together. All other chunks go into one common
+        another, so that chunks that become obsolete together are packed together. All other chunks go into one shared
         pack.
         """
         sizes = {group: sum(it.size for it in chunks.values()) for group, chunks in self._spooled_chunks.items()}

@@ -27,11 +27,15 @@ def next_version(
     newest_output_ns: Callable[[], int],
     on_bytes: OnBytes,
 ) -> DataVersion:
-    """Describe a new version of one `--data` path. Raises OSError.
+    """Record a new version of one `--data` path, and choose which of its files get a new mtime. Raises OSError.
+
+    A file that changed since `previous` must be newer than the task's output, or `make` would not notice the change.
 
     Args:
+        previous: The version that the previous attempt had, if any.
+        parts: The names of the new version's archives.
         unpacked: The file or directory in the worker's cache.
-        newest_output_ns: Returns the latest mtime of the files that the task has written.
+        latest_output_ns: Returns the latest mtime of the files that the task has written.
     """
     now_ns = time.time_ns()
     previous_signatures = set(_split_signatures(previous.signatures)) if previous is not None else set()

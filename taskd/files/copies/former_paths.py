@@ -74,7 +74,7 @@ class FormerPaths:
         return ""
 
     def remove(self) -> None:
-        """Undo `link`."""
+        """Remove the symlinks and parent directories that `link` created, restore what they displaced, and unlock."""
         for path in self.paths:
             with contextlib.suppress(OSError):
                 if os.readlink(path) == self._work:

@@ -56,7 +56,7 @@ class TreeNode(Struct, array_like=True, frozen=True, gc=False):
         return recorded == (status.st_ino, status.st_ctime_ns, status.st_mtime_ns, status.st_size, status.st_mode)
 
     def packed_digests(self) -> list[bytes]:
-        """Return the digests of the chunks that must be in packs, which excludes holes and unchanged sent files."""
+        """Return the digests of the chunks that must be in packs, which excludes holes and unchanged input files."""
         if self.is_sent or not self.is_file:
             return []
         return [digest for digest in split_digests(self.content) if digest != HOLE]
@@ -107,7 +107,7 @@ class DirectoryHistory(Struct, array_like=True):
     """State that later attempts need but cannot derive from the directory itself."""
 
     sent: dict[bytes, SentFile] = {}
-    # Sent files that were not installed because the task's version took precedence.
+    # Input files that were not installed because the task's version took precedence.
     declined: dict[bytes, SentFile] = {}
     sandbox_roots: list[bytes] = []  # every path that the sandbox root has had, on any worker
     data: dict[str, DataVersion] = {}  # by the name of its symlink

@@ -38,7 +38,7 @@ def restore(
 
     Args:
         packs: Open pack descriptors, by name.
-        sent: The source of the sent files that are unchanged.
+        input_files: The source of the input files that are unchanged.
     """
     prefix = os.fsencode(sandbox_root) + b"/"
     first_paths: dict[tuple[int, bytes], bytes] = {}  # by inode and content

@@ -1,6 +1,6 @@
-"""Overlays an attempt's sent files on the directory left by earlier attempts.
+"""Overlays an attempt's input files on the directory left by earlier attempts.
 
-The user's edits apply only to files that the task has not modified. A new file is withheld if the task has a file with
+The user's edits apply only to files that the task has not modified. A new file is skipped if the task has a file with
 that name or has created files in the same subdirectory: it probably comes from a local test run and could be mistaken
 for a newer checkpoint. Files written by a fetch are never added.
 """
@@ -33,7 +33,7 @@ class SentFiles:
     Names are relative to `sandbox_root`.
 
     Args:
-        unpacked: A directory laid out like the sandbox root that holds only the sent files. They are moved out of it.
+        unpacked: A directory laid out like the sandbox root that holds only the input files. They are moved out of it.
         history: What was sent to earlier attempts. This object keeps it up to date.
     """
 
@@ -54,7 +54,7 @@ class SentFiles:
         }
 
     def restore(self, name: bytes) -> None:
-        """Recreate a sent file, whose content snapshots omit.
+        """Recreate an input file, whose content snapshots omit.
 
         If the user has since changed or removed the file, it stays empty until `overlay` runs.
         """
@@ -64,7 +64,7 @@ class SentFiles:
         self._moved_names.add(name)
 
     def move_all(self) -> None:
-        """Move all sent files into an empty sandbox root, preserving their mtimes."""
+        """Move all input files into an empty sandbox root, preserving their mtimes."""
         for basename in os.listdir(self._unpack_directory):
             os.rename(self._source_of(basename), self._path_of(basename))
         self._history.sent.update(self._files)
@@ -73,7 +73,7 @@ class SentFiles:
     def overlay(self, is_result: IsResult, start: bytes, provided: Collection[bytes]) -> None:
         """Update an earlier attempt's directory with the files that the user sent this time.
 
-        Outdated sent files that the task has not modified are removed, and the new versions are moved in. They get the
+        Outdated input files that the task has not modified are removed, and the new versions are moved in. They get the
         current time as their mtime, so that `make` and Python notice them.
 
         Args:
@@ -92,7 +92,7 @@ class SentFiles:
             self._install(name, now_ns)
 
     def _remove_outdated(self) -> set[bytes]:
-        """Drop outdated sent files from the history. Delete and return those that the task has not modified."""
+        """Drop outdated input files from the history. Delete and return those that the task has not modified."""
         previously_sent = self._history.sent
         outdated = [name for name in previously_sent if not self._is_same_as_before(name)]
         removed = {name for name in sorted(outdated, reverse=True) if self._remove_if_unmodified(name)}
@@ -103,7 +103,7 @@ class SentFiles:
         return removed
 
     def _accept_new(self, name: bytes, outputs: _OutputDirectories, is_result: IsResult) -> bool:
-        """Decide whether to add a sent file or empty directory that replaces no earlier version, or to decline it."""
+        """Decide whether to add an input file or empty directory that replaces no earlier version, or to decline it."""
         sent = self._files[name]
         if self._fetched_list.get(name):
             return False
@@ -116,13 +116,15 @@ class SentFiles:
         return True
 
     def _decline(self, name: bytes) -> None:
-        """Record that a sent file was not applied, so it stays excluded even if the task later deletes its version."""
+        """Record that an input file was not applied, so it stays excluded even if the task later deletes its
+        version.
+        """
         self._history.declined[name] = self._files[name]
         if not self._has_content(name, self._files[name]):
             self.withheld.append(name)
 
     def unchanged(self) -> dict[bytes, os.stat_result]:
-        """Return the stat results of all sent files that are still unmodified."""
+        """Return the stat results of all input files that are still unmodified."""
         unchanged_files = {}
         for name, sent in self._history.sent.items():
             status = self._safe_lstat(name)
@@ -144,7 +146,7 @@ class SentFiles:
         )
 
     def _remove_if_unmodified(self, name: bytes) -> bool:
-        """Remove a previously sent file unless the task modified it. Return whether it was removed."""
+        """Remove a previously input file unless the task modified it. Return whether it was removed."""
         previous = self._history.sent[name]
         path = self._path_of(name)
         if name not in self._moved_names and not self._has_content(name, previous):
@@ -157,7 +159,7 @@ class SentFiles:
         return not os.path.lexists(path)
 
     def _install(self, name: bytes, now_ns: int) -> None:
-        """Move a sent file into place, unless the task replaced one of its parent directories with a file or
+        """Move an input file into place, unless the task replaced one of its parent directories with a file or
         symlink.
         """
         sent = self._files[name]
@@ -177,7 +179,7 @@ class SentFiles:
         self.updated.append(name)
 
     def _make_directories(self, name: bytes) -> bool:
-        """Create a sent directory and its parents. Returns False if the task has a symlink or file in the way."""
+        """Create an input directory and its parents. Returns False if the task has a symlink or file in the way."""
         if not name:
             return True
         if not self._make_directories(os.path.dirname(name)):
@@ -255,9 +257,10 @@ def _is_cache(path: bytes) -> bool:
 
 
 def _take_fetched_list(unpacked: str) -> dict[bytes, bool]:
-    """Read FETCHED_LIST and delete it from the sent files.
+    """Read and delete FETCHED_LIST, which the client adds to a retry's input files.
 
-    Returns a map from each name written by a fetch to whether it came from this task.
+    It lists the local files that an earlier fetch wrote, so that results are not sent back into the task's directory as
+    if the user had edited them. Returns a map from each name to whether it came from this task.
     """
     path = f"{unpacked}/{WORK}/{FETCHED_LIST}"
     if not os.path.lexists(path):

@@ -58,7 +58,7 @@ class SnapshotResults:
         search = ResultSearch("", start, patterns, self._tree.sent(), self._warn, tree=self._tree)
         search.run()
         included = (member for member in search.members() if not matches(result_name(member.name), excluded))
-        # A symlink can point to a sent file, whose content is not in any pack.
+        # A symlink can point to an input file, whose content is not in any pack.
         self.members = [member for member in included if not (member.is_file and self._tree.nodes[member.path].is_sent)]
 
     def _warn(self, text: str) -> None:
@@ -67,7 +67,6 @@ class SnapshotResults:
 
     @property
     def size_bytes(self) -> int:
-        """The total size of all files."""
         return sum(member.size for member in self.members)
 
     @property
@@ -122,7 +121,7 @@ class _SnapshotTree:
         self._lookups_remaining = LOOKUPS_MIN + LOOKUPS_PER_NODE * len(self.nodes)
 
     def sent(self) -> SentTree:
-        """Return the links that the user sent, and the sent files and directories that the task left unchanged."""
+        """Return the links that the user sent, and the input files and directories that the task left unchanged."""
         states = {}
         links = {}
         for name, sent in self._history.sent.items():

@@ -137,7 +137,6 @@ class AddOperation:
         self._bundles[machine] = machine.bundle_for(self._program)
 
     def _plan_row(self, machine: ManagedMachine) -> list[str]:
-        """Return the machine's row in the plan table; see _COLUMNS."""
         facts = machine.facts
         is_clock_ok = abs(facts.clock_offset_s) <= CLOCK_OFFSET_S_MAX
         plan = f"{'repair' if machine.roles else 'install'} the {machine.scope} service"
@@ -156,7 +155,7 @@ class AddOperation:
         ]
 
     def _prompt_for_trust(self) -> None:
-        """Ask whether machines with both roles in a user service may run tasks that were submitted on workers.
+        """Prompt whether machines with both roles in a user service may run tasks that were submitted on workers.
 
         Tasks there can read the scheduler key, so by default such a worker rejects them. If the user agrees, these
         machines get `task_user = "self"`. That includes this machine when the first other machine is added.
@@ -311,7 +310,6 @@ def _local_address(ssh_connection: str) -> str:
 
 
 def _amount_text(amount: float, noun: str) -> str:
-    """Format an amount with its singular or plural noun. Empty for 0."""
     if not amount:
         return ""
     unit = noun if amount == 1 else f"{noun}s"

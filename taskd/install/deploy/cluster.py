@@ -34,8 +34,9 @@ def connected_node(nodes: list[Node], name: str, role: str) -> Node | None:
 def wait_for_nodes(
     local_machine: ManagedMachine, is_done: Callable[[list[Node]], bool], timeout_s: float
 ) -> list[Node]:
-    """Poll the nodes until they satisfy `is_done` or the timeout expires. The list is empty while there is no
-    leader.
+    """Poll the node list until it satisfies `is_done` or the timeout expires, and return it.
+
+    The list is empty while there is no leader.
     """
     deadline = time.monotonic() + timeout_s
     while True:

@@ -88,8 +88,9 @@ class Fleet:
     def run_on_each(
         self, step: Callable[[ManagedMachine], object], machines: Sequence[ManagedMachine] | None = None
     ) -> None:
-        """Run a step on these machines (default: all remote ones). A machine where it fails is excluded from
-        then on.
+        """Run a step in parallel on these machines (default: all remote ones).
+
+        A machine where it fails is recorded in `failures` and excluded from later steps.
         """
         for machine, error in run_in_parallel(list(self.machines if machines is None else machines), step).items():
             self.failures.setdefault(machine.label, error)

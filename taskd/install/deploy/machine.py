@@ -104,7 +104,6 @@ class ManagedMachine:
         return all(f"{self.programs_directory}/{program.name}/" in commands[role] for role in self.roles)
 
     def check_installed(self) -> None:
-        """Raise MachineFailed if the machine has no service."""
         if not self.roles:
             raise MachineFailed(f"taskd is not installed there: run `taskd node add {self.label}`, or `node remove`")
 
@@ -125,8 +124,9 @@ class ManagedMachine:
             self.check_disk_space(program)
 
     def bundle_for(self, program: Program) -> str:
-        """Return the architecture of the bundle that the machine needs, or "" if it needs none. Raises
-        MachineFailed.
+        """Return the architecture of the bundle (a Python plus wheels) that the machine needs, or "" if it needs none.
+
+        Raises MachineFailed.
         """
         return (
             ""

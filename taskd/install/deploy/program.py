@@ -86,9 +86,10 @@ class Program:
         self._lock = threading.Lock()
 
     def bundle_for(self, machine: MachineFacts, python: str) -> str:
-        """Return the architecture of the bundle that a machine with this Python needs, or "" if it needs no bundle.
+        """Return the architecture of the bundle (a Python plus wheels) that a machine needs, or "" if it can run this
+        installation as is.
 
-        Raises MachineFailed if the machine can run neither this installation nor a bundle.
+        `python` is the machine's compatible Python, or "" if it has none. Raises MachineFailed if it can run neither.
         """
         glibc = platform.libc_ver()[1]
         is_compatible = machine.architecture == platform.machine() and _version_numbers(

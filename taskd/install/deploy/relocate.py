@@ -13,7 +13,9 @@ from pathlib import Path
 
 
 def relocate(directory: str) -> None:
-    """Replace the prefix in the files that `sysconfig` reads. Raises OSError."""
+    """Rewrite the running Python's install prefix to `directory` in the files that `sysconfig` reads. Raises
+    OSError.
+    """
     for file in Path(sysconfig.get_path("stdlib")).glob("_sysconfigdata*.py"):
         variables = runpy.run_path(str(file))["build_time_vars"]
         old_prefix = variables["prefix"]

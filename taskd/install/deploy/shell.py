@@ -56,7 +56,6 @@ class MachineShell:
             raise Unreachable("ssh cannot log in")
 
     def close(self) -> None:
-        """Close the shared ssh connection, if there is one."""
         if self.destination and shutil.which("ssh"):
             subprocess.run([*self._ssh, "-Oexit", "--", self.destination], capture_output=True, check=False)
 

@@ -123,6 +123,10 @@ def _back_up(fleet: Fleet) -> None:
 
 
 def _restart_together(fleet: Fleet, machines: list[ManagedMachine]) -> None:
+    """Restart all daemons on the new version.
+
+    The schedulers stop first and start last, so that no leader times out a restarting worker and reassigns its tasks.
+    """
     schedulers = [machine for machine in machines if "scheduler" in machine.roles]
     workers = [machine for machine in machines if "worker" in machine.roles]
     try:

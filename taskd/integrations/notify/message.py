@@ -79,6 +79,9 @@ def compose_message(subject: MessageSubject, results: Iterable[Result], *, only_
 
 
 def _overall_verdict(tasks: Sequence[Result], array_tasks: dict[str, list[Result]]) -> Verdict:
+    """Return "failed" if any task failed, "succeeded" if all did, and else "cancelled". `array_tasks` is keyed by array
+    ID.
+    """
     # Use an array's tasks, because the array's own state is "failed" even if one of them was merely cancelled.
     states = {unit.state for task in tasks for unit in array_tasks.get(task.id, [task])}
     if states & _FAILED_STATE_NAMES:
@@ -88,7 +91,11 @@ def _overall_verdict(tasks: Sequence[Result], array_tasks: dict[str, list[Result
 
 
 def _uncancelled_retry(array: Result, array_tasks: Sequence[Result]) -> list[Result]:
-    """Return the tasks of `array` if it is a sweep's latest retry and none of them was cancelled, else []."""
+    """Return the tasks of a sweep's latest retry, so that their outcome is reported instead of the sweep's state.
+
+    A cancelled sweep remains "cancelled" after a partial retry, which would suppress the notification for that retry.
+    Returns [] if `array` is not the latest retry, or if any of its tasks was cancelled too.
+    """
     retry_tasks = [task for task in array_tasks if task.array == array.id]
     is_newest_retry = not array.retried_as and len(retry_tasks) < len(array_tasks)
     was_cancelled = any(task.state == "cancelled" for task in retry_tasks)

@@ -85,9 +85,9 @@ def acquire(directory: str, allocation: JobAllocation, demand: StepDemand, on_wa
 
 
 def _try_to_acquire(directory: str, allocation: JobAllocation, demand: StepDemand) -> StepShare | None:
-    """Take the resources of `demand` and the next step number, or return None if not enough is free.
+    """Acquire the resources of `demand` and the next step number, or return None if not enough is free.
 
-    The lock on the step counter prevents other `srun` processes from taking the same resources concurrently.
+    The lock on the step counter prevents other `srun` processes from acquiring the same resources concurrently.
     """
     with _locked(f"{directory}/step-count") as counter:
         running = list(_running_shares(f"{directory}/shares"))

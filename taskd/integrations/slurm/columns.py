@@ -57,6 +57,7 @@ def job_id(job: Job) -> str:
 
 
 def number(job: Job) -> str:
+    """Format the plain job number, without an array index (sacct's JobIDRaw)."""
     return str(job.number)
 
 
@@ -173,7 +174,7 @@ def nodes_or_reason(job: Job) -> str:
 
 
 def node_count(job: Job) -> str:
-    """Always 1, because a job runs on one machine."""
+    """Always 1, because a job runs on one node."""
     return "1"
 
 
@@ -255,7 +256,7 @@ def _generic_resources(job: Job) -> dict[str, int]:
 
 
 def over_subscribe(job: Job) -> str:
-    """Return Slurm's value for whether other jobs may share the job's machine."""
+    """Return Slurm's value for whether other jobs may share the job's node."""
     return "NO" if job.exclusive else "OK"
 
 
@@ -268,6 +269,7 @@ def cpu_used(job: Job) -> str:
 
 
 def cpu_reserved(job: Job) -> str:
+    """Format sacct's CPUTime: the elapsed time multiplied by the allocated CPUs."""
     return values.format_duration(int(cpu_reserved_seconds(job)))
 
 

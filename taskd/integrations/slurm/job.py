@@ -125,7 +125,7 @@ def _script_environment(
     """Return the script's environment variables.
 
     Later sources override earlier ones: the worker, a login shell if requested, the submitter, and finally the
-    variables that describe this job and its machine. The Slurm commands come first in PATH.
+    variables that describe this job and its node. The Slurm commands come first in PATH.
     """
     task_variables = {
         name: value for name, value in os.environ.items() if name.startswith(("SLURM_", "SLURMD_", "TASKD_"))

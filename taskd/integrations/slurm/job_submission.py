@@ -83,11 +83,11 @@ def build_task(options: OptionValues, name: str, argv: Sequence[str]) -> Json:
 
 
 def _check_one_machine(options: OptionValues) -> None:
-    """Raise InvalidRequest if Slurm would spread a job with these options over several machines."""
+    """Raise InvalidRequest if Slurm would spread a job with these options over several nodes."""
     tasks = options.get(opt.NTASKS) or 1
     if tasks > (options.get(opt.NTASKS_PER_NODE) or tasks):
         raise InvalidRequest("--ntasks exceeds --ntasks-per-node, but a job runs on one machine: pass only one of them")
-    # Slurm allocates all listed machines, unless the options allow only one.
+    # Slurm allocates all listed nodes, unless the options allow only one.
     hosts = options.get(opt.NODELIST) or ()
     allows_only_one = opt.NODES in options or options.get(opt.NTASKS) == 1
     if len(hosts) > 1 and not allows_only_one:
@@ -97,6 +97,9 @@ def _check_one_machine(options: OptionValues) -> None:
 
 
 def _reserved_cpus(options: OptionValues, resources: ResourceRequest) -> int:
+    """Return the number of CPUs to reserve for the job. Unless --overcommit is set, this covers --ntasks-per-node
+    tasks.
+    """
     if options.get(opt.OVERCOMMIT):
         return resources.cpus
     # Slurm reserves for --ntasks-per-node even if --ntasks is lower, and mpirun starts that many ranks.
@@ -106,14 +109,14 @@ def _reserved_cpus(options: OptionValues, resources: ResourceRequest) -> int:
 def _reserved_memory_bytes(options: OptionValues, resources: ResourceRequest) -> int:
     """Return the memory to reserve for the job, or 0 for no limit. An exclusive job is limited only by --mem."""
     if opt.EXCLUSIVE in options and opt.MEM not in options:
-        return 0  # --mem-per-cpu and --mem-per-gpu depend on the size of the machine, which is not chosen yet.
+        return 0  # --mem-per-cpu and --mem-per-gpu depend on the size of the node, which is not chosen yet.
     return resources.memory_bytes
 
 
 def _host_constraints(options: OptionValues) -> list[str]:
     """Return the task constraints for --nodelist and --exclude. Raises InvalidRequest.
 
-    A machine must satisfy all constraints, so a long --exclude can be split into several, but --nodelist cannot.
+    A node must satisfy all constraints, so a long --exclude can be split into several, but --nodelist cannot.
     """
     included = list(_chunk_hosts(options.get(opt.NODELIST) or ()))
     if len(included) > 1:
@@ -201,7 +204,7 @@ def _soft_limits(names: Iterable[str]) -> dict[str, int]:
 def check_machines(
     transport: Transport, task: Json, command: str, alternative_advice: Callable[[], str] | None = None
 ) -> None:
-    """Reject a job that no known machine could ever run, and warn if it must wait for an offline machine.
+    """Reject a job that no known worker could ever run, and warn if it must wait for an offline worker.
 
     Also warn if the job uses a GPU-like partition name without requesting a GPU, or cannot access this directory. In
     the latter case, `alternative_advice` supplies the lines after the warning. Raises InvalidRequest, ApiError.

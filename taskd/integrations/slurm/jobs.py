@@ -216,7 +216,6 @@ def _user_name(user: str) -> str:
 
 
 def parse_id_arguments(arguments: Iterable[str]) -> list[JobId]:
-    """Parse job IDs from command-line arguments. Raises InvalidRequest."""
     try:
         return parse_job_ids(",".join(arguments))
     except ValueError as error:

@@ -47,7 +47,7 @@ class Machine(NamedTuple):
 
 
 class Partition(NamedTuple):
-    """A queue. Each queue may use all machines."""
+    """A queue. Each queue may use all nodes."""
 
     name: str
     is_up: bool

@@ -12,7 +12,7 @@ NO_ARRAY_INDEX = "4294967294"  # Slurm's value for %a outside of arrays.
 
 
 def without_inherited_array(variables: Mapping[str, str]) -> Mapping[str, str]:
-    """Return a running job's variables, without SLURM_ARRAY_* unless the job is itself an array task.
+    """Return a job's environment for expanding output file names: without SLURM_ARRAY_* unless it is an array task.
 
     A job submitted by an array task inherits those variables, but they must not fill in %A and %a in its file names.
     """

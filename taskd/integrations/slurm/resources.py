@@ -72,7 +72,6 @@ def _gpus_for_job(options: OptionValues) -> int:
 
 
 def gpu_count(options: OptionValues, option: Option[list[GenericResource]]) -> int:
-    """Return the number of GPUs that one option requests."""
     return sum(resource.amount for resource in options.get(option) or () if resource.name == GPU)
 
 

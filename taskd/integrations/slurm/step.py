@@ -174,7 +174,7 @@ def _insufficient_resources_error(plan: StepPlan, allocation: JobAllocation) -> 
 
 
 def _host_mismatch_error(options: OptionValues, host: str, environ: Mapping[str, str]) -> str:
-    """Return an error message if the step's options exclude the job's machine, else ""."""
+    """Return an error message if the step's options exclude the job's node, else ""."""
     names = {host, environ.get("SLURMD_NODENAME", host)}
     requested = options.get(opt.NODELIST) or names
     excluded = options.get(opt.EXCLUDE) or ()
@@ -197,7 +197,7 @@ def _wait_for_share(directory: str, allocation: JobAllocation, demand: StepDeman
         """Handle the SIGALRM that ends the wait when the --immediate timeout expires."""
         raise InvalidRequest("other steps are using the job's resources: remove --immediate, or add --overlap")
 
-    # A warning meant for running tasks must not kill a waiting step.
+    # The --signal warning is meant for running tasks, and must not kill a waiting step.
     for signal_number in (signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(signal_number, lambda signal_number, frame: None)
     signal.signal(signal.SIGALRM, on_timeout)

@@ -29,7 +29,6 @@ def parse_integer(text: str) -> int:
 
 
 def parse_count(text: str) -> int:
-    """Parse a non-negative integer."""
     if parse_integer(text) < 0:
         raise ValueError("specify a non-negative number")
     return int(text)
@@ -42,7 +41,6 @@ def parse_positive(text: str) -> int:
 
 
 def split_commas(text: str) -> list[str]:
-    """Split a comma-separated list, dropping empty items."""
     return [item for item in text.split(",") if item]
 
 

@@ -21,7 +21,7 @@ from taskd.scheduler.disk.outbox import Outbox
 from taskd.scheduler.disk.version_vector import VersionVector
 
 LEADER_TIME_WATERMARK = "leader seconds"  # It has no owner.
-TERMS_MAX = 1000  # Only this many newest terms get stamps. Earlier terms count as old once the first of these does.
+TERMS_MAX = 1000  # Only this many latest terms get stamps. Earlier terms count as old once the first of these does.
 
 
 class Stamp(Struct, frozen=True, array_like=True):
@@ -59,14 +59,17 @@ class Ages:
         return _decode_stamps(row.value) if row is not None else Stamps()
 
     def lsns_older_than(self, age_s: float) -> dict[Term, int]:
-        """Return, for each stamped term, the lsn of the last commit that is at least `age_s` old."""
+        """Return, per term, the sequence number (lsn) of the last commit that is at least `age_s` old in leader time.
+
+        Leader time counts only the seconds that leaders have run, so a wrong wall clock cannot make a commit look old.
+        """
         cutoff_s = self.leader_time_s - age_s
         return {stamp.commit_id.term: stamp.commit_id.lsn for stamp in self.stamps.commits if stamp.count_s <= cutoff_s}
 
     def commits_older_than(self, age_s: float, durable: VersionVector) -> tuple[CommitId, ...]:
         """Return, for each term, the last commit that is at least `age_s` old.
 
-        Only the newest TERMS_MAX terms of `durable` have stamps. If the first of them is old, so are all earlier terms.
+        Only the latest TERMS_MAX terms of `durable` have stamps. If the first of them is old, so are all earlier terms.
         """
         lsns = self.lsns_older_than(age_s)
         commit_ids = [CommitId(term, lsn) for term, lsn in lsns.items()]

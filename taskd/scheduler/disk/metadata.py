@@ -40,7 +40,6 @@ class MetadataTable:
         self.schedulers: dict[int, VersionVector] = {}  # the commits that each scheduler has
 
     def load(self, rows: Iterable[MetadataRow]) -> None:
-        """Replace all rows with the rows that were read from disk."""
         self._outbox.durable_metadata = {row.key: row for row in rows}
         self._reset(self._outbox.durable_metadata.values())
 
@@ -87,7 +86,7 @@ class MetadataTable:
             self._remove_unused_watermarks()
 
     def raise_watermark(self, owner: str, name: str, number: float, now_utc: float, value: bytes = b"") -> None:
-        """Raise a watermark with our next commit. A lower number is ignored."""
+        """Raise a watermark (a stored number that only grows) in our next commit. A lower number is ignored."""
         if number > self.watermark(owner, name):
             self._write(self._new_row(("mark", owner, name), value, number, now_utc))
 
@@ -167,7 +166,6 @@ class MetadataTable:
     # -- Memory --------------------------------------------------------------------------------------------------------
 
     def _reset(self, rows: Iterable[MetadataRow]) -> None:
-        """Replace all rows in memory, without writing to the disk."""
         for row in list(self._rows.values()):
             self._apply_in_memory(row.removal())
         for row in rows:

@@ -15,10 +15,10 @@ from taskd.scheduler.disk.outbox import Outbox
 from taskd.scheduler.disk.version_vector import VersionVector
 
 OUT_OF_SYNC_S_MAX = 7 * 86_400.0  # A scheduler that has been out of sync for this long is no longer waited for.
-# The name of a forgotten node is kept for this long, and for this many nodes.
+# Tombstones of removed nodes are kept for this long, and for this many nodes.
 FORGOTTEN_S = HISTORY_S
 FORGOTTEN_MAX = 1000
-TERMS_MAX = 1000  # The newest terms in the row of a scheduler. This keeps the row below METADATA_BYTES_MAX.
+TERMS_MAX = 1000  # The latest terms in the row of a scheduler. This keeps the row below METADATA_BYTES_MAX.
 
 
 class KnownNodes(Mapping[int, NodeRow]):
@@ -40,14 +40,13 @@ class KnownNodes(Mapping[int, NodeRow]):
         return len(self._rows)
 
     def write(self, row: NodeRow) -> None:
-        """Store a row, unless it is unchanged."""
         if self._rows.get(row.node_id) != row:
             self._metadata.change("node", "", str(row.node_id), msgspec.json.encode(row), row.seen_utc)
 
     def forget(self, node_ids: Iterable[int], now_utc: float) -> None:
-        """Reduce the rows of these nodes to their names, which are still shown with the attempts of old tasks.
+        """Replace the rows of these nodes with tombstones, and delete tombstones that are too old or too many.
 
-        A row without roles marks a forgotten node. Such rows are removed when they are too old or too many.
+        A tombstone has no roles. It keeps the node's name, which is still shown with the attempts of old tasks.
         """
         for node_id in node_ids:
             existing = self._rows.get(node_id)
@@ -91,8 +90,9 @@ class KnownNodes(Mapping[int, NodeRow]):
         return (node_id for node_id, theirs in self._metadata.schedulers.items() if not theirs.covers(commit_id))
 
     def absent_schedulers(self, now_utc: float, present: Container[int]) -> list[NodeRow]:
-        """Return recent schedulers not in `present`, which may have commits we are missing. Empty if the store is
-        shared.
+        """Return the recently synced schedulers that are not in `present`, and so may have commits that we are missing.
+
+        Empty if all schedulers share one database.
         """
         return [] if self._outbox.is_shared else self.recently_seen(now_utc, exclude=present)
 

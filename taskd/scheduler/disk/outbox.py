@@ -70,7 +70,6 @@ class Outbox:
     def load(
         self, version_vector: Iterable[CommitId], last_purge: CommitId | None, *, has_unreplicated: bool = False
     ) -> None:
-        """Set the state that was read from disk at startup."""
         self.version_vector = VersionVector(version_vector)
         self.recent_changes = RecentChanges(self.version_vector)
         self.last_purge = last_purge
@@ -85,7 +84,7 @@ class Outbox:
         self._open_batch.greatest_term = term
 
     def write_greatest_term(self, term: Term) -> None:
-        """Make the greatest term seen durable with the next commit."""
+        """Persist the greatest leader term seen so far with the next commit."""
         self._open_batch.greatest_term = term
 
     def resign(self) -> list[Effect]:
@@ -137,14 +136,13 @@ class Outbox:
                 self._open_batch.amended.discard(task.id)
 
     def amend(self, task: Task) -> None:
-        """Write new information about a task whose state is unchanged. An amendment alone is not announced."""
+        """Write new information about a task whose state is unchanged, without notifying clients of a state change."""
         if task.id not in self._open_batch.inserted:
             if task.id not in self._open_batch.updated:
                 self._open_batch.amended.add(task.id)
             self._open_batch.updated[task.id] = task
 
     def write_metadata(self, row: MetadataRow) -> None:
-        """Write a metadata row, or its removal."""
         self._open_batch.metadata[row.key] = row
 
     def purge(self, ids: list[bytes]) -> None:
@@ -159,11 +157,9 @@ class Outbox:
         self._open_batch.received_rows += rows
 
     def apply_remote_purge(self, purge: Purge) -> None:
-        """Remove the tasks that another scheduler purged."""
         self._open_batch.purges.append(purge)
 
     def advance_version_vector(self, commit_ids: Iterable[CommitId]) -> None:
-        """Advance the version vector to these commit IDs with the next commit."""
         version_vector = self._open_batch.version_vector
         for commit_id in commit_ids:
             if commit_id.lsn > max(self.version_vector.lsn_of(commit_id.term), version_vector.get(commit_id.term, 0)):
@@ -178,7 +174,7 @@ class Outbox:
             self.has_unreplicated = self._open_batch.has_unreplicated = has_unreplicated
 
     def record_purge(self, commit_id: CommitId) -> None:
-        """Record the last purge that we have applied."""
+        """Persist the commit ID of the latest task purge that this scheduler has applied."""
         self._open_batch.last_purge = commit_id
 
     # -- Effects -------------------------------------------------------------------------------------------------------
@@ -252,7 +248,11 @@ class Outbox:
     # -- Commits -------------------------------------------------------------------------------------------------------
 
     def release(self) -> list[Effect]:
-        """Return the next commit, or else the effects that have nothing to wait for."""
+        """Return what can proceed now: the next commit if there are rows to write, or else the effects that waited for
+        it.
+
+        Returns nothing while a commit is in flight, or after one has failed.
+        """
         if self._in_flight is not None or self._is_broken:
             return []
         if self._open_batch.has_rows:
@@ -317,7 +317,10 @@ class Outbox:
         return released
 
     def _with_durability(self, effects: list[Effect], is_replicated: bool) -> list[Effect]:
-        """Return the effects, with the durability filled in for each reply that promises it."""
+        """Return the effects, marking each reply to a write as "replicated" or "local".
+
+        If a replica is required and the write has none, the reply becomes an Unavailable error instead.
+        """
         is_replicated |= self.is_store_replicated
         durability = "replicated" if is_replicated else "local"
         is_rejected = self.requires_replica and not is_replicated

@@ -34,7 +34,6 @@ class Reads:
         self._start_waiting()
 
     def on_read_done(self, event: ReadDone, now: float) -> None:
-        """Pass a read's result to its callback, and start the next waiting read."""
         callback, read = self._in_progress.pop(event.call)
         self._outbox.recent_changes.end_read(read)
         self._start_waiting()

@@ -22,7 +22,7 @@ class _LastChange(Struct):
 class RecentChanges:
     """The last change of each recently changed task. Changes up to the initial `version_vector` are unknown.
 
-    Beyond `ids_max` tasks the oldest changes are forgotten, except changes since the start of the oldest read in
+    Beyond `ids_max` tasks the oldest changes are dropped, except changes since the start of the oldest read in
     progress.
     """
 
@@ -36,7 +36,10 @@ class RecentChanges:
         self._open_reads: dict[int, None] = {}  # the numbers of the reads in progress, oldest first
 
     def begin_read(self) -> int:
-        """Keep all changes from now on, until end_read is called with the returned number."""
+        """Retain all changes from now on, so that stale results of a database read can be detected.
+
+        Returns an ID to pass to `end_read`.
+        """
         self._read_count += 1
         self._open_reads[self._read_count] = None
         return self._read_count
@@ -46,7 +49,9 @@ class RecentChanges:
 
     @contextmanager
     def reading(self) -> Iterator[None]:
-        """Keep all changes that happen during the `with` block."""
+        """Retain all changes made during the `with` block, so that rows read in it can be checked with
+        `is_outdated`.
+        """
         number = self.begin_read()
         try:
             yield
@@ -75,12 +80,14 @@ class RecentChanges:
             self._last_changes.pop(task_id, None)
 
     def forget_all(self) -> None:
-        """Forget all changes, for example after a purge of tasks whose IDs are unknown."""
+        """Drop all changes, for example after a purge of tasks whose IDs are unknown."""
         self.forget_before(change.commit_id for change in self._last_changes.values())
         self._last_changes.clear()
 
     def forget_before(self, commit_ids: Iterable[CommitId]) -> None:
-        """Record that the changes up to these commits may be incomplete."""
+        """Mark the change history up to these commits as incomplete, so that peers that far behind get a full table
+        scan.
+        """
         for commit_id in commit_ids:
             self._floor.advance(commit_id)
 
@@ -94,7 +101,7 @@ class RecentChanges:
     def changed_between(self, theirs: VersionVector, ours: VersionVector) -> list[bytes] | None:
         """Return the tasks whose last change is covered by `ours` but not by `theirs`.
 
-        Returns None if some of these changes may have been forgotten.
+        Returns None if some of these changes may have been dropped.
         """
         missing_terms: set[Term] = set()
         for commit_id in ours.commit_ids():

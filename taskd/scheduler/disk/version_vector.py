@@ -26,7 +26,6 @@ class VersionVector:
         return self._lsns.get(term, 0)
 
     def covers(self, commit_id: CommitId) -> bool:
-        """Whether the vector includes this commit."""
         return commit_id.lsn <= self._lsns.get(commit_id.term, 0)
 
     def advance(self, commit_id: CommitId) -> None:

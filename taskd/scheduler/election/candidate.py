@@ -40,7 +40,7 @@ class Candidate:
         self._awaited_schedulers = {self.term.node_id: None}
 
     def start(self, others: list[int]) -> None:
-        """Make the term durable, and send the claim to the other schedulers."""
+        """Make the term durable, and send the leadership claim to the other schedulers."""
         self._had_unreplicated = self._outbox.has_unreplicated
         self._outbox.begin_term(self.term)
         self._context.after_commit(partial(self._stop_waiting_for, self.term.node_id))
@@ -50,7 +50,9 @@ class Candidate:
             self.request_rows(node_id)
 
     def request_rows(self, node_id: int) -> None:
-        """Request the rows that we are missing from a scheduler. Also called if one connects during the claim."""
+        """Request the rows that we are missing from a scheduler. Also called if one connects during our leadership
+        claim.
+        """
         if self.is_loading or self._outbox.is_shared:
             return
         self._awaited_schedulers[node_id] = None
@@ -63,7 +65,7 @@ class Candidate:
         self._stop_waiting_for(node_id, now)
 
     def close(self) -> None:
-        """Abandon the claim. Its pending callbacks are dropped."""
+        """Abandon the leadership claim. Its pending callbacks are dropped."""
         self._context.is_over = True
 
     def _stop_waiting_for(self, node_id: int, now: float) -> None:
@@ -115,7 +117,10 @@ class Candidate:
         self._load_parts(event.backlog.split(GROUPS_PER_TICK), event.after, now)
 
     def _load_parts(self, parts: list[Backlog], after: bytes | None, now: float) -> None:
-        """Load the parts of one page, one per tick. After the last page, the claim is won."""
+        """Load one page of unfinished tasks, one part per tick so that the event loop stays responsive.
+
+        `after` is the cursor of the next page. If it is None, this is the last page, and the leadership claim succeeds.
+        """
         self._leader.load(parts[0], now)
         if parts[1:]:
             # An empty read yields: it ends this tick, and its result starts the next.

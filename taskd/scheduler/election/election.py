@@ -59,7 +59,9 @@ class Election:
     # -- Time ----------------------------------------------------------------------------------------------------------
 
     def join(self, now: float, wait_s: float = JOIN_S) -> None:
-        """Discover other nodes for `wait_s` before claiming. Called at startup and after the process was paused."""
+        """Discover other nodes for `wait_s` before claiming leadership. Called at startup and after the process was
+        paused.
+        """
         self._joined_at = now + wait_s
 
     def end_search(self, now: float) -> None:
@@ -155,7 +157,10 @@ class Election:
                 self.followed_term = None
 
     def grant(self, term: Term, now: float) -> None:
-        """Wait for this term's candidate. Called again for each page that the candidate acknowledges."""
+        """Accept another scheduler's leadership claim, and make no claim ourselves for GRANT_S while it catches up.
+
+        Called again for each page of rows that the candidate acknowledges, which extends the wait.
+        """
         self.followed_term = None
         self.granted_term = term
         self._granted_until = now + GRANT_S
@@ -171,7 +176,9 @@ class Election:
         return self._joined_at is not None and now >= self._joined_at and not self.is_dialing
 
     def may_claim(self, now: float) -> bool:
-        """Whether to claim now: no node leads or follows a leader, and no scheduler with a lower ID would claim."""
+        """Whether to claim leadership now: no node leads or follows a leader, and no scheduler with a lower ID would
+        claim.
+        """
         if self.followed_term is not None:
             return False
         if self.granted_term is not None and now < self._granted_until:
@@ -183,7 +190,9 @@ class Election:
         return all(not self._blocks_claim(peer, now) for peer in self._peers.values())
 
     def _blocks_claim(self, peer: _Peer, now: float) -> bool:
-        """Whether this peer prevents our claim: it may know another leader, or it would lead and has a lower ID."""
+        """Whether this peer blocks our leadership claim: it may know another leader, or it would lead and has a lower
+        ID.
+        """
         if not peer.has_reported:
             return now < peer.report_due_at  # The peer is about to report its leader.
         if peer.follows is not None and peer.follows.node_id != self.node.node_id:
@@ -212,7 +221,8 @@ class Election:
         return self.greatest_term
 
     def on_heartbeat(self, term: Term | None, now: float) -> None:
-        """Postpone our claim because the shared database has a heartbeat for `term`, or is not responding (None).
+        """Postpone our leadership claim because the shared database has a heartbeat for `term`, or is not responding
+        (None).
 
         A heartbeat that arrives just after the leader's connection broke is ignored, because it was written earlier.
         """
@@ -221,5 +231,5 @@ class Election:
             self._wait_until = max(self._wait_until, now + HEARTBEAT_TIMEOUT_S)
 
     def on_denied(self, now: float) -> None:
-        """Back off briefly after our claim was denied."""
+        """Back off briefly after our leadership claim was denied."""
         self._wait_until = max(self._wait_until, now + DENIED_WAIT_S)

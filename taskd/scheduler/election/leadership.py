@@ -91,7 +91,7 @@ class Leadership:
         self.on_peer_up(ev.PeerUp(self._node), now)
 
     def on_peer_down(self, event: ev.PeerDown, now: float) -> None:
-        """Remove a disconnected node from the election, from replication, and from our claim or term."""
+        """Remove a disconnected node from the election, from replication, and from our leadership claim or term."""
         node_id = event.node_id
         term_before = self.election.followed_term
         node = self._connected.pop(node_id, None)
@@ -188,13 +188,11 @@ class Leadership:
         return self._followed_term, self.election.is_ready(now) and not self.is_stopping
 
     def _leading_message(self, now: float) -> msg.Leading:
-        """Build the message that reports which leader we follow."""
         term, may_lead = self._local_status(now)
         signature = self._signer.sign_term(self.leader.term) if self.leader is not None else b""
         return msg.Leading(term, may_lead, signature, self.files_port)
 
     def broadcast_leading(self, now: float) -> None:
-        """Send every connected node the term that we follow."""
         leading = self._leading_message(now)
         for node_id in self._connected:
             self._outbox.send(node_id, leading)
@@ -255,7 +253,9 @@ class Leadership:
     # -- Claims --------------------------------------------------------------------------------------------------------
 
     def advance_election(self, now: float) -> None:
-        """At the end of a tick, start a claim or handover if one is due, and respond to another scheduler's claim."""
+        """At the end of a tick, start a leadership claim or handover if one is due, and respond to another scheduler's
+        claim.
+        """
         self._yield_to_newer_version(now)
         if self.leader is not None:
             successor = self.leader.standbys.hand_over_target(now) if not self.quiesce else None
@@ -275,7 +275,7 @@ class Leadership:
         self.claim.start([node.node_id for node in self.election.schedulers()])
 
     def _on_won(self, leader: Leader, now: float) -> None:
-        """Start leading, because our claim is complete."""
+        """Start leading, because our leadership claim is complete."""
         self.claim = None
         self.leader = leader
         self._common.stats.leader_changes += 1
@@ -295,7 +295,7 @@ class Leadership:
         return in_sync_since is None or now < in_sync_since + self._common.settings.restart_grace_s
 
     def _drop_claim(self) -> None:
-        """Abandon our claim, if we have one."""
+        """Abandon our leadership claim, if we have one."""
         if self.claim is not None:
             self.claim.close()
             self.claim = None
@@ -326,7 +326,10 @@ class Leadership:
         self.quiesce.end(now)  # The deferred calls now find that we do not lead.
 
     def on_claim(self, sender: int, message: msg.Claim, now: float) -> None:
-        """Obey the term of another scheduler that wants to lead. It is sent its missing rows once they are durable."""
+        """Grant or deny another scheduler's leadership claim.
+
+        A granted candidate is sent the rows that it is missing, once they are durable here.
+        """
         if message.term.node_id != sender:
             self._outbox.emit_now(Disconnect(sender, "it claimed leadership for another node"))
             return
@@ -339,7 +342,9 @@ class Leadership:
         self._pending_claim = _ReceivedClaim(sender, message)
 
     def on_page_taken(self, sender: int, message: msg.PageTaken, now: float) -> None:
-        """Handle the acknowledgment that one of our pages is durable at the receiver."""
+        """Continue a row transfer after a page was acknowledged. If the receiver is our candidate, keep waiting
+        for it.
+        """
         if message.term == self.election.granted_term and sender == message.term.node_id:
             self.election.grant(message.term, now)
         self._page_sender.on_page_taken(sender, message)
@@ -354,7 +359,7 @@ class Leadership:
         self.election.on_denied(now)
 
     def obey_term(self, term: msg.Term, now: float) -> None:
-        """Obey the term that leads according to the shared database."""
+        """Adopt the leader term found in the shared database, stepping down if it is greater than ours."""
         self._observe_term(self._node.node_id, lambda: self.election.observe_term(term), now)
 
     def abandon_term(self, term: msg.Term, now: float) -> None:
@@ -434,9 +439,11 @@ class Leadership:
         self._outbox.after_durable(Continue(claim))
 
     def _on_quiesce_timeout(self, now: float) -> None:
-        """Continue leading after a quiesce has timed out: the wait after a pause is over, or the handover failed.
+        """Resume leading after a timed pause in decisions (a quiesce): the wait after a stall is over, or a handover
+        failed.
 
-        A successor that was asked to claim may have taken the next term. In that case, skip that term and claim again.
+        A successor that was told to take over may already have used the next term. In that case, skip that term and
+        claim leadership again.
         """
         was_successor_notified = self.quiesce.reason is QuiesceReason.HANDING_OVER
         if self.quiesce.successor is not None and self.leader is not None:

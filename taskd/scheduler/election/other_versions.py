@@ -26,7 +26,7 @@ class _OtherScheduler(Struct):
 
     @property
     def blocks_until(self) -> float:
-        """Until when this scheduler prevents us from claiming."""
+        """Until when this scheduler prevents us from claiming leadership."""
         if self.is_newer:
             return max(self.leads_until, self.may_lead_until)
         return self.leads_until
@@ -54,16 +54,18 @@ class OtherVersions:
             del self._schedulers[next(iter(self._schedulers))]
 
     def forget(self, node_id: int) -> None:
-        """Forget a scheduler that has connected, because it now has our version."""
+        """Stop tracking a scheduler that has connected, because it now has our version."""
         self._schedulers.pop(node_id, None)
 
     def next_deadline(self, now: float) -> float | None:
-        """Return when the next rejection that prevents us from claiming expires."""
+        """Return the next time at which a scheduler with another version stops blocking our leadership claim,
+        or None.
+        """
         times = [other.blocks_until for other in self._schedulers.values()]
         return min((time for time in times if time > now), default=None)
 
     def claim_blocked_reason(self, now: float) -> str:
-        """Explain to a user why this scheduler must not claim. Empty if no other-version scheduler blocks it."""
+        """Explain which scheduler with another version blocks our leadership claim. Empty if none does."""
         blocking = [other for other in self._schedulers.values() if now < other.blocks_until]
         for other in blocking:
             if now < other.leads_until:
@@ -88,8 +90,11 @@ class OtherVersions:
         return None
 
     def has_blocked_too_long(self, now: float, *, blocks_without_workers: bool) -> bool:
-        """Record whether we lead without workers while a newer scheduler waits. Returns whether that lasted too
-        long.
+        """Whether this leader should step down for a newer-version scheduler, having had no workers for
+        WITHOUT_WORKERS_S.
+
+        `blocks_without_workers` is whether a newer scheduler is waiting and no worker is connected now. It starts or
+        resets the timer.
         """
         if not blocks_without_workers:
             self._without_workers_since = None

@@ -37,7 +37,7 @@ class Quiesce:
         return self.reason is not None
 
     def begin(self, reason: QuiesceReason, until: float, successor: int | None = None) -> None:
-        """Start a quiesce, or move to the next step of a handover."""
+        """Pause the leader's decisions for `reason` until the deadline, or move to the next step of a handover."""
         self.reason = reason
         self.until = until
         self.successor = successor if successor is not None else self.successor
@@ -46,7 +46,7 @@ class Quiesce:
         self._deferred.append(callback)
 
     def end(self, now: float) -> None:
-        """End the quiesce and run the deferred calls."""
+        """Let the leader make decisions again, and run the calls that were deferred in the meantime."""
         deferred = self._deferred
         self._deferred = []
         self.reason = self.successor = self.until = None

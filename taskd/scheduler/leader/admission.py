@@ -2,8 +2,8 @@
 
 Quotas cover unfinished tasks, scheduling classes, limit names, arrays and job numbers.
 
-A long submission (a list) arrives in parts. It is admitted as a whole with its first part, and capacity is then
-reserved for the remaining parts. `may_use_reserve` grants access to the part of each limit that is set aside for
+A long submission (a batch) arrives in parts. It is admitted as a whole with its first part, and capacity is then
+reserved for the remaining parts. `may_use_reserve` grants access to the part of each limit that is reserved for
 administrators (quotas.py).
 """
 
@@ -35,7 +35,7 @@ class Admission:
     def __init__(self, context: LeaderContext, counts: Counts) -> None:
         self._context = context
         self._counts = counts
-        # Tasks that are admitted but not counted yet. The key is ("list", list ID) for the later parts of a list, or
+        # Tasks that are admitted but not counted yet. The key is ("list", batch ID) for the later parts of a batch, or
         # ("call", call number) for a retry.
         self.reserved: dict[tuple[str, int], Demand] = {}
         # Slurm job array tasks that each owner has submitted since the day started.
@@ -44,7 +44,11 @@ class Admission:
         self._day_ends_at = 0.0
 
     def admit(self, event: Submitted, now: float) -> Overloaded | None:
-        """Return an error if a submission does not fit. Otherwise reserve capacity for the rest of its list."""
+        """Return an error if a submission would exceed its owner's quotas, or None to admit it.
+
+        A large batch arrives in parts. It is checked as a whole with its first part, and quota is reserved for the
+        rest.
+        """
         if ("list", event.list_id) not in self.reserved and (event.tasks or event.remaining_demand is not None):
             demand = _total_demand(event)
             if reason := self._rejection_reason(demand, event.may_use_reserve, now):
@@ -59,11 +63,11 @@ class Admission:
         return None
 
     def end_list(self, list_id: int) -> None:
-        """Release the capacity that was reserved for a list."""
+        """Release the quota reserved for the remaining parts of a batch submission."""
         self.reserved.pop(("list", list_id), None)
 
     def reserve(self, event: Submitted) -> None:
-        """Reserve capacity for admitted tasks that are accepted only after a read, so that others cannot take it."""
+        """Reserve quota for admitted tasks that must wait for a disk read, so that other submissions cannot use it."""
         specs = [task.spec for task in event.tasks]
         self.reserved["call", event.call] = demand_of(specs[0].owner, specs)
 
@@ -72,7 +76,7 @@ class Admission:
         del self.reserved["call", event.call]
 
     def array_task_capacity(self, owner: str) -> int:
-        """Return how many tasks this owner's arrays may materialize now."""
+        """Return how many more array tasks (rows) may be created for this owner within the unfinished-task quota."""
         owner_usage, others_usage = self._owner_and_other_tasks(owner)
         return max(0, owner_quota(self._context.settings.queued_max, others_usage, may_use_reserve=False) - owner_usage)
 
@@ -111,7 +115,6 @@ class Admission:
         )
 
     def _class_quota_error(self, demand: Demand, may_use_reserve: bool) -> str | None:
-        """Return an error message if the demand exceeds its owner's quota of scheduling classes or limit names."""
         counts = self._counts
         owner = demand.owner
         new_classes = demand.scheduling_classes.difference(counts.scheduling_classes)
@@ -142,7 +145,6 @@ class Admission:
         return f"the unfinished tasks of {owner} may use {quota:,} limits at the moment; use fewer, or try again later"
 
     def _array_quota_error(self, demand: Demand, may_use_reserve: bool) -> str | None:
-        """Return an error message if the demand exceeds its owner's quota of arrays or of memory for their items."""
         if not demand.arrays:
             return None
         counts = self._counts
@@ -186,7 +188,7 @@ class Admission:
 
 
 def _total_demand(event: Submitted) -> Demand:
-    """Return the demand of these tasks plus that of the remaining parts of their list."""
+    """Return the demand of these tasks plus that of the remaining parts of their batch."""
     specs = [task.spec for task in event.tasks]
     if event.remaining_demand is None:
         return demand_of(specs[0].owner, specs)

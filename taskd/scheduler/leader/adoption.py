@@ -25,7 +25,7 @@ class Adoption:
         self._context = context
         self._lifecycle = lifecycle
         self._registry = registry
-        # Tasks with orphans, whose open attempt cannot be compared yet.
+        # Tasks with orphans, whose active attempt cannot be compared yet.
         self.postponed: dict[bytes, Task] = {}
 
     def orphans(self, task: Task) -> list[Attempt]:
@@ -39,9 +39,10 @@ class Adoption:
         return orphans
 
     def decide(self, task: Task, now: float) -> None:
-        """Adopt the best orphan of a task if it should survive, and stop the attempts that lose. Idempotent.
+        """Decide which attempt of a task keeps running after one that was presumed lost (an orphan) reappears.
 
-        Nothing is stopped before the decision is durable, because the outbox holds messages back until then.
+        The orphan with the most work is adopted if it beats the active attempt. The losers are stopped, but only once
+        the decision is durable. Idempotent.
         """
         self.postponed.pop(task.id, None)
         orphans = self.orphans(task)
@@ -56,21 +57,22 @@ class Adoption:
             if not rejection_reason:
                 self._adopt(task, best, now)
                 orphans.remove(best)
-            elif task.key is None:  # Otherwise the open attempt shows why.
+            elif task.key is None:  # Otherwise the active attempt shows why.
                 best.reason = f"its worker was unreachable, and {rejection_reason}"
                 self._context.outbox.amend(task)
         for orphan in orphans:
             self._stop(task, orphan)
 
     def decide_postponed(self, now: float) -> None:
-        """Retry postponed decisions. Call before placement, so a task that just lost its attempt is not
-        redispatched.
+        """Retry postponed adoption decisions.
+
+        Call this before placement, so that a task that just lost its attempt is not dispatched again.
         """
         for task in list(self.postponed.values()):
             self.decide(task, now)
 
     def _is_outcome_pending(self, task: Task) -> bool:
-        """Whether the open attempt may be about to be lost, or has exited and may be about to succeed."""
+        """Whether the active attempt may be about to be lost, or has exited and may be about to succeed."""
         current = task.record.open_attempt
         if current is None:
             return False
@@ -79,11 +81,13 @@ class Adoption:
         return has_exited or not worker.is_connected
 
     def _rejection_reason(self, task: Task, orphan: Attempt, now: float) -> str:
-        """Return why this orphan must not be adopted, or an empty string if it should be."""
+        """Return why an orphan (an attempt that was presumed lost but is alive) must not be adopted; empty if it may
+        be.
+        """
         rival_s = self._rival_work_s(task, orphan, now)
         if rival_s is not None and self._work_s(task, orphan, now) <= rival_s:
             return "another attempt has done more work"
-        # A limit may protect a license or a database. An open attempt passes its place under the limit to the orphan.
+        # A limit may protect a license or a database. An active attempt passes its place under the limit to the orphan.
         scheduling_class = self._lifecycle.queue.class_of(task.spec)
         if task.key is None and self._registry.policy.would_exceed_limit_if_reopened(
             scheduling_class, orphan.dispatched_utc
@@ -92,8 +96,10 @@ class Adoption:
         return ""
 
     def _rival_work_s(self, task: Task, orphan: Attempt, now: float) -> float | None:
-        """Return the work that adopting this orphan would discard; None if there is no open attempt or later
-        snapshot.
+        """Return the seconds of work that would be discarded by reviving `orphan`, an attempt that was presumed lost.
+
+        That is the work of the active attempt, or of a later attempt's snapshot. Returns -inf if the active attempt is
+        not running and no such snapshot exists, and None if there is neither.
         """
         current = task.record.open_attempt
         if current is not None and (work_s := self._work_s(task, current, now)) > -inf:
@@ -111,6 +117,7 @@ class Adoption:
         return attempt.initial_work_s + self._context.common.awake(now) - started_at
 
     def _adopt(self, task: Task, orphan: Attempt, now: float) -> None:
+        """Make an attempt that was presumed lost the task's active attempt again, and stop its replacement."""
         now_utc = self._context.utc(now)
         worker = self._worker_of(orphan)
         key = orphan.key(task.id)

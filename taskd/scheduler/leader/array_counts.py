@@ -28,7 +28,7 @@ class ArrayCount(Struct, eq=False):
     # The indexes that still need a row; None until they are known.
     pending_indexes: Iterator[int] | None = None
     _next_index: int | None = None  # the next value of `pending_indexes`
-    position: int = -1  # the last index that was taken
+    position: int = -1  # the last index that was materialized
     materialized_ahead: set[int] = set()  # indexes after `position` that already have a row
     to_cancel: list[int] | None = None  # the indexes of the tasks to cancel; None unless the array is being cancelled
     is_reading: bool = False  # whether a read or cancellation of its tasks is in progress
@@ -69,7 +69,7 @@ class ArrayCounts:
         return self._by_prefix.get(array_task_id_prefix(task_id))
 
     def open_arrays(self) -> list[tuple[ArrayCount, Task]]:
-        """Return (counters, array) for each open array."""
+        """Return (counters, array) for each array that has started and not yet finished."""
         return [
             (array_count, array_count.array)
             for array_count in self._by_prefix.values()

@@ -81,7 +81,6 @@ class Arrays:
         return progress_of(array_count.array.spec, array_count.counts)
 
     def progress_text(self, array: bytes) -> str:
-        """Describe an open array's progress for users."""
         progress = self.progress(array)
         if progress is None:
             return "its tasks are being counted"
@@ -185,9 +184,9 @@ class Arrays:
                 writes_left -= self._materialize_next(array_count, array, min(writes_left, capacity), now)
 
     def _materialize_next(self, array_count: ArrayCount, array: Task, count_max: int, now: float) -> int:
-        """Materialize as many tasks as the array's limit allows, up to `count_max`. Returns how many.
+        """Create rows for an array's next tasks, up to `count_max` and its concurrency limit. Returns how many.
 
-        Once all tasks are materialized and finished, this starts the final count of their rows.
+        Once all tasks exist and have finished, this starts the final row count that finishes the array.
         """
         array_spec = array.spec.array
         assert array_spec is not None
@@ -233,9 +232,10 @@ class Arrays:
     # -- Unmaterialized tasks ------------------------------------------------------------------------------------------
 
     def materialize_missing(self, ids: Iterable[bytes], now: float) -> None:
-        """Materialize those of `ids` that belong to an open array. None of them may have a row yet.
+        """Create rows ahead of their turn for those of `ids` that belong to a running array. None may have a row yet.
 
-        A worker may report such a task's result because another leader was further ahead, or a client may cancel it.
+        This is needed when a client cancels such a task, or a worker reports its result because another leader was
+        further ahead.
         """
         for task_id in ids:
             array_count = self._array_counts.get(task_id) if is_array_task(task_id) else None
@@ -313,7 +313,6 @@ class Arrays:
             self._finish(array_count, array, now)
 
     def _has_too_many_failures(self, array_count: ArrayCount, array: Task) -> bool:
-        """Whether more tasks have failed than the array's `max_failures` allows."""
         assert array.spec.array is not None
         max_failures = array.spec.array.max_failures
         return max_failures is not None and _failed_count(array_count.counts) > max_failures
@@ -351,7 +350,6 @@ def _failed_count(counts: Sequence[int]) -> int:
 
 
 def progress_of(spec: TaskSpec, counts: Sequence[int]) -> Progress:
-    """Compute an array's progress from its row counts by state."""
     assert spec.array is not None
     total = array_size(spec.array)
     written = sum(counts)

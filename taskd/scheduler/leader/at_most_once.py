@@ -1,4 +1,4 @@
-"""Holds back tasks that must not run twice, while another scheduler may know that they already ran.
+"""Pauses the dispatch of tasks that must not run twice, while another scheduler may know that they already ran.
 
 A new leader may be missing an earlier leader's last decisions, because it was down or out of sync. Tasks that ran in
 the meantime are then still in its queue. Most tasks may run again. Those with `on_lost = "fail"` wait until all
@@ -16,7 +16,7 @@ from taskd.scheduler.replication.standby_tracker import StandbyTracker
 
 
 class AtMostOnceGuard:
-    """Decides how long a new leader holds back the tasks that must not run twice."""
+    """Decides how long a new leader pauses the dispatch of tasks that must not run twice."""
 
     def __init__(self, context: LeaderContext, queue: ReadyQueue, standbys: StandbyTracker) -> None:
         self._context = context
@@ -25,13 +25,21 @@ class AtMostOnceGuard:
         self._held_until = 0.0
 
     def begin(self, until: float, *, is_behind: bool) -> None:
-        """Start the term. `is_behind` means that this scheduler may be missing commits from the last known leader."""
+        """At the start of a term, set the deadline for pausing tasks that must not run twice.
+
+        If `is_behind`, this scheduler may be missing the previous leader's last commits, so the pause starts
+        immediately.
+        """
         self._held_until = until
         if is_behind:
             self._hold_back()
 
     def on_attempts_reported(self, keys: Iterable[AttemptKey], now: float) -> None:
-        """Check the attempts that a worker reports. An attempt from an unknown commit shows that rows are missing."""
+        """Pause the dispatch of at-most-once tasks if a worker reports an attempt from a commit that we do not have.
+
+        Such an attempt proves that an earlier leader made decisions that we are missing, so tasks that look queued here
+        may have run already. Only validly signed keys count, and only early in the term.
+        """
         if now >= self._held_until:
             return
         covers = self._context.outbox.version_vector.covers
@@ -44,11 +52,11 @@ class AtMostOnceGuard:
 
     @property
     def next_deadline(self) -> float | None:
-        """The monotonic time at which the tasks are released, or None if none are held back."""
+        """The monotonic time at which dispatch resumes, or None if it is not paused."""
         return self._held_until if self._queue.held_until_utc is not None else None
 
     def end_turn(self, now: float) -> None:
-        """Release the tasks if the hold has expired, or if all schedulers have been merged."""
+        """Resume dispatching at-most-once tasks once the pause has expired or we have every scheduler's commits."""
         if self._queue.held_until_utc is not None and (now >= self._held_until or self._standbys.has_all_commits(now)):
             self._queue.held_until_utc = None
             self._queue.mark_all_fresh()

@@ -107,7 +107,10 @@ class Breakers:
         )
 
     def baseline(self, group: BreakerGroup, task: Task) -> float:
-        """Return the consecutive failures of the best peer for this task; infinite if there is no peer."""
+        """Return the fewest consecutive failures of any available worker that could run this task; infinite if none.
+
+        A worker is ejected only if it fails much more than this baseline, because bad inputs fail on every worker.
+        """
         if task.scheduling_class is None:  # A finished task may have lost it.
             return inf
         best = inf
@@ -123,6 +126,7 @@ class Breakers:
         return best
 
     def _expects_healthy_worker(self, group: BreakerGroup) -> bool:
+        """Whether a worker that recently left, and is healthy or not yet registered, may soon return to this group."""
         # Otherwise a reboot of the healthy worker, or a failover, would hand the whole sweep to the broken one.
         for worker in self._departures.recent(group.last_task.spec.type):
             is_unregistered = worker.info is None and not worker.has_stopped and worker.drain_reason is None
@@ -147,7 +151,9 @@ class Breakers:
         return breaker.successes > 0 and len(worker.assigned) < window and not breaker.is_suspect
 
     def on_placed(self, task: Task, worker: KnownWorker) -> None:
-        """Record a placement. On an ejected worker it is a probe, and starts the next pause."""
+        """Record a placement. On a worker ejected for repeated failures, the task is a probe, and starts the next
+        backoff.
+        """
         group = self.tripped.get(group_of(task.id, task.spec))
         breaker = group.suspects.get(worker.node_id) if group is not None else None
         if group is None or breaker is None or not breaker.is_half_open:
@@ -185,6 +191,7 @@ class Breakers:
                 suspect.is_half_open = True  # If a run of bad inputs ejected the worker, that run is over.
 
     def _forgive_shared_streak(self, group: BreakerGroup, task: Task, now: float) -> None:
+        """Subtract the failure streak that all workers share, because a success shows that bad inputs caused it."""
         shared = self.baseline(group, task)
         if 0 < shared < inf:
             for breaker in group.breakers.values():
@@ -219,11 +226,15 @@ class Breakers:
         return is_new_suspect
 
     def _pause_limit_s(self, group: BreakerGroup, breaker: Breaker, now: float) -> float:
+        """Return the maximum backoff between probes of an ejected worker. It grows while a sweep still runs on any
+        worker.
+        """
         if group.is_sweep and any(group.key in worker.groups for worker in self._registry):
             return FIRST_PAUSE_S_MAX + now - breaker.backoff_started_at  # Limits only probes in quick succession.
         return PROBE_PAUSE_S_MAX
 
     def _cap_shared_streak(self, group: BreakerGroup, task: Task) -> None:
+        """Lower all failure streaks together, so that the best worker's does not exceed FAILURE_THRESHOLD."""
         # Otherwise a worker that joins after 10,000 bad inputs would eject all others for the next 10,000.
         excess = self.baseline(group, task) - FAILURE_THRESHOLD
         if 0 < excess < inf:
@@ -282,6 +293,7 @@ class Breakers:
         return group, group.breakers[node_id]
 
     def _update_suspects(self, group: BreakerGroup) -> None:
+        """Recompute which workers have reached FAILURE_THRESHOLD in this group, and whether the group is tripped."""
         self.has_changed |= bool(group.suspects)
         group.suspects = {node_id: it for node_id, it in group.breakers.items() if it.is_suspect}
         if group.suspects:

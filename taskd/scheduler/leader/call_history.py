@@ -68,7 +68,9 @@ class CallHistory:
         self._last_overflow_step = -STEPS  # the last step in which a call was not tracked
 
     def record(self, worker: KnownWorker, calls: Iterable[tuple[Task, AttemptEnded]], now: float) -> None:
-        """Count the attempts of one report, except those that have not started, or were interrupted or cancelled."""
+        """Add the latency and outcome of finished calls to the statistics, skipping unstarted, interrupted and
+        cancelled ones.
+        """
         number = self._step_number(now)
         series_by_type: dict[str, list[_Series]] = {}
         for task, ended in calls:
@@ -86,7 +88,11 @@ class CallHistory:
                     series.failed_tasks.append((number, task.id))
 
     def _current_series(self, type: str, worker: KnownWorker, number: int) -> list[_Series]:
-        """Return the tracked series for a type and for its instance, each advanced to step `number`."""
+        """Return the statistics series in which to count a call: one for its type, and one for the instance that ran
+        it.
+
+        Each is advanced to the time step `step_index`. A series is omitted if too many are tracked.
+        """
         service = worker.services.get(type)
         if service is None and type not in worker.types:  # Its instance is draining, or just finished draining.
             service = self._registry.declaration_of(type)
@@ -100,6 +106,10 @@ class CallHistory:
         return tracked
 
     def _add_series(self, key: SeriesKey, number: int) -> _Series | None:
+        """Start tracking call statistics for `key` at the time step `step_index`, first dropping expired series.
+
+        Returns None if SERIES_MAX series are still in use, which bounds memory.
+        """
         if self._last_gc_step != number:
             self._last_gc_step = number
             self._series = {key: it for key, it in self._series.items() if it.steps[-1].number > number - STEPS}

@@ -49,17 +49,20 @@ class DeferredFailures:
         return workers
 
     def review_all(self, now: float) -> None:
-        """Review the tasks that were deferred in earlier ticks. Called once a second."""
+        """Check whether the tasks whose failure was deferred in earlier ticks must still wait. Called once a second."""
         newly_deferred = self._task_cache.newly_deferred  # These may be adopted at the end of this tick.
         self._review([task for task in self._task_cache.deferred.values() if task.id not in newly_deferred], now)
 
     def review_new(self, now: float) -> None:
-        """Review the tasks that were deferred in this tick."""
+        """Check whether the tasks whose failure was deferred in this tick need to wait at all."""
         self._review(self._task_cache.take_newly_deferred(), now)
 
     def _review(self, tasks: Iterable[Task], now: float) -> None:
+        """Fail or retry each deferred task, unless its command may still be running on a partitioned or returning
+        worker.
+        """
         if self._standbys.is_merging:
-            return  # Node rows come last in a merge, so a worker that seems forgotten may only be unknown so far.
+            return  # Node rows come last in a merge, so a worker that seems removed may only be unknown so far.
         may_be_partitioned = self._may_be_partitioned(now)
         for task in tasks:
             workers = self.awaited_workers(task)

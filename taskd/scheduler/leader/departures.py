@@ -28,9 +28,9 @@ class Departures:
         self._availabilities = {worker.node_id: self._availability_of(worker) for worker in self._registry}
 
     def recent(self, type: str) -> Iterator[KnownWorker]:
-        """Yield the workers that do not accept this type, and whose accepted types changed within RETURN_WINDOW_S.
+        """Yield the workers that do not accept this task type now, but changed recently and so may be about to return.
 
-        Disconnecting and being drained both count as such a change.
+        A change is a new set of accepted types, a disconnect or a drain, within RETURN_WINDOW_S.
         """
         for worker in self._registry:
             availability = self._availability_of(worker)

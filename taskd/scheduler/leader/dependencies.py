@@ -83,7 +83,6 @@ class Dependencies:
 
     @property
     def has_pending_work(self) -> bool:
-        """Whether there is more to do in the next tick."""
         return bool(self._finished_upstreams)
 
     def wait_text(self, task_id: bytes) -> str:
@@ -105,7 +104,9 @@ class Dependencies:
         )
 
     def register(self, task_id: bytes, state: int, after: Iterable[Condition]) -> None:
-        """Register the conditions of an unfinished task."""
+        """Track the `--after` conditions of an unfinished task, and queue a check of the upstream tasks that it waits
+        for.
+        """
         for condition in after:
             self._conditions.add(_pack(condition, task_id))
             if state == WAITING:
@@ -259,7 +260,6 @@ def _pack(condition: Condition, dependent: bytes) -> bytes:
 
 
 def _unpack(key: bytes) -> tuple[Condition, bytes]:
-    """Decode an element of `_conditions` into the condition and the ID of its dependent."""
     flags = key[ID_BYTES]
     condition = Condition(key[:ID_BYTES], allows_failure=bool(flags & 1), allows_success=bool(flags & 2))
     return condition, key[ID_BYTES + 1 :]

@@ -122,7 +122,7 @@ class Dispatch:
 
 
 def _spec_of_attempt(task: Task) -> bytes:
-    """Return the encoded spec for the newest attempt: the stored spec, adjusted for earlier attempts."""
+    """Return the encoded spec for the latest attempt: the stored spec, adjusted for earlier attempts."""
     spec = task.spec
     # The worker cannot count restarts, because attempt numbers also count attempts that never started.
     if spec.job_number and (restarts := task.record.restarts):

@@ -20,7 +20,10 @@ EXEC_TASKS_MAX = 4  # per worker, in place of its slots
 def place_exec_tasks(
     queue: ReadyQueue, registry: WorkerRegistry, rules: PlacementRules
 ) -> Iterator[tuple[Task, KnownWorker]]:
-    """Yield (exec task, worker) pairs. Each task is already assigned to its worker."""
+    """Assign queued `taskd exec` tasks to workers that are low on disk space, and yield the (task, worker) pairs.
+
+    Regular placement skips these workers, but users need exec sessions there to free space.
+    """
     class_queues = [class_queue for class_queue in (*queue.stuck, *queue.fresh) if class_queue.scheduling_class.is_exec]
     for worker in registry.under_disk_pressure.values():
         if not worker.is_connected or worker.drain_reason is not None:
@@ -37,6 +40,7 @@ def place_exec_tasks(
 def _may_start_first(
     class_queue: ClassQueue, worker: KnownWorker, queue: ReadyQueue, registry: WorkerRegistry, rules: PlacementRules
 ) -> bool:
+    """Whether the first task in `class_queue` may start on this worker now."""
     scheduling_class = class_queue.scheduling_class
     task = class_queue.first()
     if task is None or queue.is_held_back(scheduling_class) or registry.policy.blocking_limit(scheduling_class):
@@ -45,6 +49,7 @@ def _may_start_first(
 
 
 def _has_capacity(worker: KnownWorker, scheduling_class: SchedulingClass) -> bool:
+    """Whether a worker under disk pressure can run another exec task. It offers no slots, so EXEC_TASKS_MAX applies."""
     specs = [task.spec for task in worker.without_deliveries()]
     if not worker.could_run(scheduling_class) or any(spec.exclusive for spec in specs):
         return False

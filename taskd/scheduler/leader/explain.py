@@ -122,6 +122,7 @@ def explain(scheduler: Scheduler, task: Task) -> WaitReason:
 
 
 def _explain_deferred(leader: Leader, task: Task) -> WaitReason:
+    """Explain why a task's failure is deferred: its command was presumed lost, but may still be running."""
     absent = [worker.name for worker in leader.deferred_failures.awaited_workers(task) if not worker.is_connected]
     if not absent:
         return WaitReason("MayStillRun", "its command no longer runs, and its result is about to be recorded")
@@ -268,7 +269,6 @@ def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task:
 def _queue_position(
     scheduler: Scheduler, task: Task, scheduling_class: SchedulingClass, connected: list[KnownWorker]
 ) -> int | None:
-    """Count the ready tasks ahead of this task."""
     policy = scheduler.registry.policy
 
     def compare(other: SchedulingClass) -> int:
@@ -502,7 +502,7 @@ def _explain_rules(
 def _fits_under_rules(
     fits: tuple[WorkerFit, ...], rule_by_worker: dict[KnownWorker, PlacementRule], reserved: KnownWorker | None
 ) -> tuple[WorkerFit, ...]:
-    """Adjust `fits` for the workers that a rule excludes, and for the worker reserved for the task."""
+    """Mark workers as not fitting, with a reason, if a placement rule excludes them or they are still being emptied."""
     texts = {worker.node_id: _RULE_TEXTS[rule] for worker, rule in rule_by_worker.items()}
     if reserved is not None:
         texts[reserved.node_id] = "is being emptied for it"
@@ -731,7 +731,6 @@ def _phase_text(progress: AttemptProgress) -> str:
 
 
 def _unmet_text(unmet: list[Constraint], labels: dict[str, str]) -> str:
-    """Explain why a worker does not meet these constraints."""
     for constraint in unmet:
         if constraint.op == "has" and all(key.startswith(PYTHON_LABEL) for key in constraint.keys):
             return "does not have Python " + " or ".join(key.removeprefix(PYTHON_LABEL) for key in constraint.keys)

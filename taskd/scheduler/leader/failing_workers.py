@@ -49,7 +49,7 @@ class FailingWorkers:
                     yield _describe(group, node_id, breaker)
 
     def ejected_names(self, array: bytes) -> str:
-        """Return the names of the workers that are ejected from this sweep; empty if there are none."""
+        """Return the names of the workers excluded from this sweep for repeated failures; empty if there are none."""
         group = self._breakers.tripped.get(array)
         return "" if group is None else self._format_names(self._ejected_node_ids(group))
 
@@ -69,6 +69,9 @@ class FailingWorkers:
         return f"all on {self._format_names(list(broken))}, where none succeeded"
 
     def _ejected_node_ids(self, group: BreakerGroup) -> list[int]:
+        """Return the workers excluded from this task group, because they fail much more often in a row than the best
+        worker.
+        """
         limit = self._breakers.baseline(group, group.last_task) + FAILURE_THRESHOLD
         return [node_id for node_id, breaker in group.suspects.items() if breaker.failures >= limit]
 

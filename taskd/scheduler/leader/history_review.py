@@ -51,7 +51,9 @@ class HistoryReview:
         return not self._remaining_marks and not self._to_unmark
 
     def step(self, then: Callable[[float], None], now: float) -> None:
-        """Unmark a batch of tasks or, if none are queued, check the next page. Then call `then`."""
+        """Advance the review by one batch: remove queued retention marks, or else check the next page. Then call
+        `then`.
+        """
         if self._to_unmark:
             self._unmark_batch(then, now)
             return
@@ -88,14 +90,17 @@ class HistoryReview:
         read_arrays(self._context, array_ids, on_arrays, now)
 
     def _check_task(self, row: RetainedRow) -> None:
-        """Queue a task for unmarking if it has expired or exceeds its owner's quota."""
+        """Queue a task to lose its retention mark, and so become purgeable, if it has expired or exceeds its owner's
+        quota.
+        """
         if self._is_expired(row) or not self._charge_quota(row.owner, 1):
             self._to_unmark.append({row.id: row.commit_id})
 
     def _check_sweep(self, sweep: Sweep, task_counts: dict[bytes, int]) -> None:
-        """Queue all arrays of a sweep for unmarking if all have expired, or if the sweep exceeds its owner's quota.
+        """Queue a sweep's arrays to lose their retention marks if all have expired, or the sweep exceeds its owner's
+        quota.
 
-        A sweep with an unfinished or recently finished array is left alone.
+        They can then be purged. A sweep with an unfinished or recently finished array is left alone.
         """
         arrays = [part.row for part in sweep.arrays]
         self._checked_arrays.update(row.id for row in arrays)

@@ -1,4 +1,4 @@
-"""Handles late results: results of attempts that are not, or are no longer, their task's open attempt.
+"""Handles late results: results of attempts that are not, or are no longer, their task's active attempt.
 
 A success finishes an unfinished task, regardless of which leader dispatched the attempt. If the task has already
 finished, the result is added to its record so that duplicate runs are visible. A result is not acknowledged while the
@@ -54,10 +54,11 @@ class LateResults:
         self._on_finished = on_finished
 
     def process(self, sender: int, results: list[AttemptEnded], now: float) -> None:
-        """Process late results and acknowledge those whose commit is known, possibly after a disk read.
+        """Record results of attempts that are not their task's active attempt, such as ones that were presumed lost.
 
-        A result with an invalid signature is ignored but not acknowledged, because another scheduler may know an older
-        secret.
+        A success finishes an unfinished task. Other results are acknowledged only once the commit that dispatched the
+        attempt is known; until then the worker resends them. A result with an invalid signature is ignored but not
+        acknowledged, because another scheduler may know an older secret.
         """
         verified = set(self._context.common.signer.verified_keys(dict.fromkeys(result.key for result in results)))
         if forged := [result.key for result in results if result.key not in verified]:
@@ -83,21 +84,20 @@ class LateResults:
             self._load_and_process(sender, not_in_memory, now)
 
     def _acknowledge(self, sender: int, key: AttemptKey) -> None:
-        """Queue the acknowledgment of a late result, and stop tracking its attempt as foreign."""
+        """Queue the acknowledgment of a late result, and stop tracking its attempt as another leader's."""
         self._to_acknowledge[sender].append(key)
         self._stats.late_results += 1
         if (worker := self._registry.get(sender)) is not None:
             worker.foreign_attempts.pop(key, None)
 
     def _cancel_open_attempt(self, task: Task, key: AttemptKey) -> None:
-        """Cancel a task's open attempt because another attempt succeeded."""
+        """Cancel a task's active attempt because another attempt succeeded."""
         worker = self._registry.get_or_add(task.record.attempts[-1].worker)
         worker.release(task)
         if worker.is_connected:
             self._outbox.send(worker.node_id, Cancel(self._context.term, (key,), is_abandoned=True))
 
     def _load_and_process(self, sender: int, not_in_memory: dict[AttemptEnded, bool], now: float) -> None:
-        """Read the tasks for these results from disk, then process the results."""
         ids = sorted({result.key.task_id for result in not_in_memory})
 
         def on_loaded(rows: dict[bytes, TaskRow], now: float) -> None:

@@ -120,7 +120,7 @@ class Leader:
             self.context, self._retention, self._is_in_use, lambda: self.merger.is_busy, self.standbys.has_all_commits
         )
         self._retried_ids_by_call: dict[int, set[bytes]] = {}  # tasks whose rows are being read for a retry
-        # When each disconnected worker's open attempts are declared lost.
+        # When each disconnected worker's active attempts are declared lost.
         self._grace_deadlines: Deadlines[int] = Deadlines()
         # The extended deadline for long-running attempts.
         self._long_task_deadlines: Deadlines[int] = Deadlines()
@@ -151,7 +151,7 @@ class Leader:
     # -- Start and end of a term ---------------------------------------------------------------------------------------
 
     def load(self, backlog: Backlog, now: float) -> None:
-        """Load the unfinished tasks. Open attempts wait for their workers to reconnect."""
+        """Load the unfinished tasks. Active attempts wait for their workers to reconnect."""
         for task in self.lifecycle.load(backlog, self.context.utc(now)):
             worker = self.registry.get_or_add(task.record.attempts[-1].worker)
             worker.assign(task)
@@ -161,7 +161,8 @@ class Leader:
     def start(self, others: list[msg.NodeInfo], now: float, *, is_behind: bool) -> None:
         """Start leading, once the backlog is loaded.
 
-        `others` are the connected schedulers. For `is_behind`, see at_most_once.py.
+        `others` are the connected schedulers. `is_behind` means that we may be missing the previous leader's last
+        commits, so tasks that must not run twice wait (at_most_once.py).
         """
         self._record_scheduler_sync(now)
         self.worker_expiry.drop_former_workers([self.context.common.node, *others])
@@ -325,7 +326,7 @@ class Leader:
         self.outbox.after_durable(AnnounceNode("node.up", sender, worker.name))
 
     def _reconcile_again(self, worker: KnownWorker, rows: dict[bytes, msg.TaskRow], now: float) -> None:
-        """Reconcile the worker's foreign attempts again, now that their tasks are in memory."""
+        """Reconcile the attempts that another leader assigned to this worker, now that their tasks are in memory."""
         if worker.is_connected:
             self._resume_placement_for(worker.node_id)
             self._reconciler.reconcile_attempts(worker, tuple(worker.foreign_attempts), now)
@@ -464,7 +465,6 @@ class Leader:
             self._accept(event, now)
 
     def limits_in_use(self) -> set[str]:
-        """Return the names of the limits used by queued or running tasks."""
         waiting = {
             name for scheduling_class in self.lifecycle.queue.waiting_counts() for name, _ in scheduling_class.limits
         }
@@ -520,7 +520,7 @@ class Leader:
     def on_cancel_requested(self, event: ev.CancelRequested, now: float) -> None:
         """Cancel tasks for a client, and reply with the IDs of those that were unfinished.
 
-        If the user already cancelled all of them, also tell their workers to stop waiting for them.
+        A second cancel of the same tasks forces the stop: workers cut short a long grace period or a result upload.
         """
         self._calls_awaiting_read[event.call] = None
 
@@ -597,11 +597,11 @@ class Leader:
         )
 
     def on_enter_requested(self, event: ev.EnterRequested, now: float) -> None:
-        """Ask a worker to connect a client's stream to a running attempt, as for `taskd exec`."""
+        """Make a worker connect a client's stream to a running attempt, as for `taskd exec`."""
         self._forward_to_workers(event.call, [msg.Enter(self.term, event.key, event.stream)])
 
     def _forward_to_workers(self, call: int, messages: Iterable[msg.Preempt | msg.Signal | msg.Enter]) -> None:
-        """Send each message to the worker of its attempt, if the attempt is open and the worker is connected."""
+        """Send each message to the worker of its attempt, if the attempt is active and the worker is connected."""
         reached = []
         for message in messages:
             task = self.lifecycle.task_of_open_attempt(message.key)
@@ -628,7 +628,7 @@ class Leader:
         self.outbox.after_durable(AnnounceNode(kind, worker.node_id, event.reason or ""))
 
     def on_forget_requested(self, event: ev.ForgetRequested, now: float) -> None:
-        """Forget a disconnected node and declare its attempts lost."""
+        """Handle `taskd node forget`: remove a disconnected node from the cluster, and declare its attempts lost."""
         worker = self.registry.get(event.node_id)
         if worker is not None and event.node_id not in self._connected:
             self._declare_lost(worker, worker.assigned.values(), "its worker was forgotten", "worker_lost", now)
@@ -689,7 +689,7 @@ class Leader:
 
     def _on_merged(self, now: float) -> None:
         """After a merge, reconcile the attempts that the other scheduler dispatched."""
-        self._record_scheduler_sync(now)  # The other scheduler may have forgotten some schedulers.
+        self._record_scheduler_sync(now)  # The other scheduler may have removed some schedulers.
         for worker in self.registry:
             self._reconciler.reconcile_attempts(worker, tuple(worker.foreign_attempts), now)
             if worker.assigned and not worker.is_connected and self._grace_deadlines.get(worker.node_id) is None:
@@ -779,7 +779,7 @@ class Leader:
         """Declare a disconnected worker's attempts lost, except those still in their extended grace period."""
         worker = self.registry.get(node_id)
         if worker is None:
-            return  # The worker was forgotten.
+            return  # The worker was removed.
         if node_id in self._registering:  # The worker has reconnected and is only waiting for a disk read.
             self._grace_deadlines.set(node_id, now + REVIEW_S)
             return
@@ -810,7 +810,7 @@ class Leader:
         return is_changing or is_retried or self.dependencies.is_needed(task_id)
 
     def grace_deadline_utc(self, task: Task) -> float | None:
-        """Return when this task's open attempt will be declared lost. Its worker must be disconnected."""
+        """Return when this task's active attempt will be declared lost. Its worker must be disconnected."""
         node_id = task.record.attempts[-1].worker
         due = self._grace_deadlines.get(node_id)
         if due is None or self._has_extended_grace(task, due):

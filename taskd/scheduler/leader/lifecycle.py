@@ -2,7 +2,7 @@
 
 task_cache.py decides which tasks are in memory and which are only on disk.
 
-Task times use the wall clock; connection times use the monotonic clock. An attempt is *open* until it has an outcome.
+Task times use the wall clock; connection times use the monotonic clock. An attempt is *active* until it has an outcome.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class TaskLifecycle:
     # -- External changes ----------------------------------------------------------------------------------------------
 
     def load(self, backlog: Backlog, now_utc: float) -> list[Task]:
-        """Load unfinished tasks from the store, and return those with an open attempt."""
+        """Load unfinished tasks from the store, and return those with an active attempt."""
         tasks = self.task_cache.load(backlog)
         for task in tasks:
             if task.spec.after:
@@ -89,7 +89,10 @@ class TaskLifecycle:
         return [task for task in tasks if task.key is not None]
 
     def adopt(self, row: TaskRow, *, is_new: bool, now_utc: float) -> Task:
-        """Replace a task with the merged `row`, and persist it."""
+        """Replace a task with `row`, the result of merging with another scheduler, and persist it.
+
+        `is_new` means that this scheduler had no row for the task.
+        """
         task = self.tasks.get(row.id)
         merged = Task.from_row(row)
         if task is None:
@@ -111,12 +114,12 @@ class TaskLifecycle:
         return task
 
     def report_to_dependencies(self, task: Task) -> None:
-        """Notify dependencies.py of a task that has dependencies or may have dependents."""
+        """Queue a task for the dependency tracker, which updates `--after` conditions at the end of the tick."""
         self.dependency_changes.append(task)
         self.has_dependents = True
 
     def _resolve_merged(self, task: Task, now_utc: float) -> None:
-        """Prevent a task from rerunning if a merge left it without an open attempt and it must not get another.
+        """Prevent a task from rerunning if a merge left it without an active attempt and it must not get another.
 
         One leader may have stored a cancellation while the attempt finished under another. Open arrays are skipped,
         because an array finishes only after its tasks do. The merge itself also closes attempts, regardless of
@@ -174,7 +177,7 @@ class TaskLifecycle:
             self._outbox.update(task)
 
     def cancel(self, task: Task, now_utc: float, user: str = "") -> None:
-        """Cancel a task immediately if it has no open attempt, otherwise once the attempt finishes.
+        """Cancel a task immediately if it has no active attempt, otherwise once the attempt finishes.
 
         `user` is the requester, or empty if taskd itself cancels the task.
         """
@@ -217,12 +220,12 @@ class TaskLifecycle:
         return key
 
     def task_of_open_attempt(self, key: AttemptKey) -> Task | None:
-        """Return the task whose open attempt is `key`, or None if that attempt is closed or unknown."""
+        """Return the task whose active attempt is `key`, or None if that attempt has finished or is unknown."""
         task = self.tasks.get(key.task_id)
         return task if task is not None and task.key == key else None
 
     def on_started(self, started: AttemptStarted, now_utc: float) -> None:
-        """Record the snapshots, progress and start time that a worker reports for an open attempt."""
+        """Record the snapshots, progress and start time that a worker reports for an active attempt."""
         task = self.task_of_open_attempt(started.key)
         if task is not None and started.snapshots is not None and task.spec.resumes:
             self._record_snapshots(task, started.key, started.snapshots)
@@ -252,11 +255,10 @@ class TaskLifecycle:
         return self._snapshot_problems.get(task.key, "") if task.key is not None else ""
 
     def tasks_with_snapshot_problems(self) -> list[Task]:
-        """Return the running tasks whose snapshots are currently failing."""
         return [task for key in self._snapshot_problems if (task := self.task_of_open_attempt(key)) is not None]
 
     def on_ended(self, task: Task, result: AttemptEnded, now_utc: float) -> None:
-        """Record the result of a task's open attempt, then finish, retry or requeue the task."""
+        """Record the result of a task's active attempt, then finish, retry or requeue the task."""
         outcome = _OUTCOMES[result.outcome]
         attempt = task.record.attempts[-1]
         attempt.started_utc = result.started_utc or attempt.started_utc
@@ -302,7 +304,7 @@ class TaskLifecycle:
             self._fail_or_defer(task, now_utc)
 
     def lose_attempt(self, task: Task, reason: str, cause: str, now_utc: float) -> None:
-        """Close the open attempt as lost, and requeue the task unless `on_lost` or the crash limit forbids it."""
+        """Close the active attempt as lost, and requeue the task unless `on_lost` or the crash limit forbids it."""
         attempt = task.record.attempts[-1]
         attempt.reason = reason
         attempt.ended_utc = attempt.ended_utc or now_utc
@@ -332,14 +334,13 @@ class TaskLifecycle:
             self._fail(task, now_utc)
 
     def _fail(self, task: Task, now_utc: float) -> None:
-        """Finish a task as failed or timed out, depending on its last attempt."""
         has_timed_out = task.record.attempts[-1].outcome is Outcome.TIMEOUT
         self.finish(task, TIMED_OUT if has_timed_out else FAILED, now_utc, _failure_reason(task))
 
     # -- Foreign, lost and late attempts -------------------------------------------------------------------------------
 
     def adopt_attempt(self, task: Task, key: AttemptKey, worker: int, now_utc: float) -> None:
-        """Make `key` the open attempt of a queued task.
+        """Make `key` the active attempt of a queued task.
 
         Another leader dispatched the attempt, and its row has not been merged yet.
         """
@@ -350,7 +351,10 @@ class TaskLifecycle:
         self._outbox.update(task)
 
     def supersede(self, task: Task, reason: str, now_utc: float) -> None:
-        """Close the open attempt in favor of one about to be reopened. This does not count toward any limit."""
+        """Close the active attempt as lost, so that an earlier attempt with more work can be revived in its place.
+
+        This does not count toward the task's retries or crash limit.
+        """
         attempt = task.record.attempts[-1]
         attempt.reason = reason
         attempt.ended_utc = now_utc
@@ -359,7 +363,7 @@ class TaskLifecycle:
         self._requeue(task, now_utc)
 
     def reopen(self, task: Task, attempt: Attempt, now_utc: float) -> None:
-        """Reopen an attempt that was presumed lost. The task must have no open attempt. See adoption.py."""
+        """Reopen an attempt that was presumed lost. The task must have no active attempt. See adoption.py."""
         if task.state is not QUEUED:
             self._requeue(task, now_utc)
             task.record.due_utc = 0.0
@@ -429,7 +433,7 @@ class TaskLifecycle:
         self._outbox.update(task)
 
     def _close_attempt(self, task: Task, attempt: Attempt, outcome: Outcome) -> None:
-        """Set the open attempt's outcome, reset per-attempt state, and trim old attempts from the record."""
+        """Set the active attempt's outcome, reset per-attempt state, and trim old attempts from the record."""
         attempt.outcome = outcome
         # The time taken to detect a loss does not count as run time.
         was_unreachable = outcome is _LOST and task.unreachable_since_utc > 0
@@ -455,7 +459,7 @@ class TaskLifecycle:
         self._outbox.update(task)
 
     def finish(self, task: Task, state: TaskState, now_utc: float, reason: str = "", code: ReasonCode = "") -> None:
-        """Move a task to a terminal state. It must have no open attempt."""
+        """Move a task to a terminal state. It must have no active attempt."""
         if state is CANCELLED and task.record.cancelled_by:
             reason = f"cancelled by {task.record.cancelled_by}" + (f"; {reason}" if reason else "")
             code = code or "administrator"
@@ -525,7 +529,10 @@ def _make_current(record: Record, attempt: Attempt) -> None:
 
 
 def _drop_oldest_rejection(attempts: list[Attempt], worker: int) -> None:
-    """Drop the oldest attempt that `worker` rejected, unless it is the last in the list."""
+    """Drop the oldest attempt that `worker` rejected, so that endless rejections do not grow the record.
+
+    The last attempt is always kept.
+    """
     for index, attempt in enumerate(attempts[:-1]):
         if attempt.outcome is _RETURNED and attempt.worker == worker:
             del attempts[index]
@@ -533,7 +540,7 @@ def _drop_oldest_rejection(attempts: list[Attempt], worker: int) -> None:
 
 
 def _apply_late_result(attempt: Attempt, result: AttemptEnded) -> None:
-    """Record a late result in an attempt that is not the open one."""
+    """Record the result of an attempt that is no longer the task's active attempt."""
     outcome = _OUTCOMES[result.outcome]
     # A lost attempt stays lost unless it succeeded. It was already counted as lost and probably failed only because we
     # cancelled it. Recording a failure would use up a retry.
@@ -546,7 +553,6 @@ def _apply_late_result(attempt: Attempt, result: AttemptEnded) -> None:
 
 
 def _record_late_snapshot(task: Task, attempt: Attempt) -> None:
-    """Record the snapshot listed in an attempt's late report, if the task uses `resume`."""
     if task.spec.resumes:
         record_snapshots(attempt, decode_report(attempt.report).snapshots)
 

@@ -142,7 +142,6 @@ class MemoryEstimator:
         return [worker.node_id for worker in eligible if worker.memory_bytes < SAME_SIZE_RATIO * required_bytes]
 
     def _largest_worker_bytes(self, task: Task) -> int:
-        """Return the memory of the largest worker that could run this task."""
         return max((worker.memory_bytes for worker in self._eligible_workers(task)), default=0)
 
     def _sweep_of(self, task: Task) -> SweepMemoryUsage | None:
@@ -157,7 +156,6 @@ class MemoryEstimator:
     # -- Measurements --------------------------------------------------------------------------------------------------
 
     def on_measured(self, task: Task, size: int) -> None:
-        """Record the memory use that a worker reports for a running task."""
         if size != task.measured_bytes:  # Workers repeat the size in every progress report.
             self._record_size(task, size)
 

@@ -12,9 +12,10 @@ OUTAGE_SPREAD_S = 5.0  # an outage drops and restores connections within this wi
 
 
 def take_outage_peers(reconnected: KnownWorker, registry: WorkerRegistry) -> list[KnownWorker]:
-    """Return the workers with lost commands that disconnected at about the same time as `reconnected`.
+    """Return the workers that lost commands in the same network outage as `reconnected`, and so may be back soon.
 
-    Each worker is returned only once, so a dead machine delays placement only once.
+    Placement briefly waits for them, to avoid duplicating their commands. Each is returned only once, so a dead worker
+    delays placement only once.
     """
     expected = []
     for worker in registry:

@@ -4,7 +4,7 @@
 
 1. Highest queue priority.
 2. Smallest owner share, if `fair_share` is on. A share is the largest fraction of any one resource, or of the slots,
-   used by the owner's open attempts. This is dominant resource fairness (Ghodsi et al., NSDI 2011); see policy.py.
+   used by the owner's active attempts. This is dominant resource fairness (Ghodsi et al., NSDI 2011); see policy.py.
    Shares are recomputed after each placement.
 3. Highest task priority.
 4. Oldest task.
@@ -201,6 +201,9 @@ class _Round:
             heapreplace(self._heap, item)
 
     def _park(self, item: _RoundItem, limit: Blocker) -> None:
+        """Drop the current class queue from this round, and skip it in later rounds until `limit` has capacity
+        again.
+        """
         self._queue.park(item.class_queue, limit)
         heappop(self._heap)
 
@@ -309,7 +312,10 @@ class _Round:
         return False
 
     def _move_to_side_queue(self, task: Task, item: _RoundItem) -> bool:
-        """Move the task to a side queue if tasks behind it can use workers that it cannot. Return whether it moved."""
+        """Move a task to a side queue if it is barred from workers that the tasks behind it can use.
+
+        This avoids head-of-line blocking. Returns whether the task moved.
+        """
         restriction = self._rules.restriction_of(task)
         if restriction is None or restriction == item.class_queue.restriction:
             return False

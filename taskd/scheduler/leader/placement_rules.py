@@ -171,7 +171,11 @@ class PlacementRules:
     # -- Side queues ---------------------------------------------------------------------------------------------------
 
     def restriction_of(self, task: Task) -> Restriction | None:
-        """Return the restriction that distinguishes this task from the rest of its scheduling class, if any."""
+        """Return what makes this task harder to place than others of its scheduling class, or None if nothing does.
+
+        Examples are a memory estimate, or workers on which it failed. Tasks with equal restrictions share a side queue,
+        so that they do not block the rest.
+        """
         estimate = self.memory.estimate(task)
         key = group_of(task.id, task.spec)
         shares_class = task.spec.array_task is not None or task.spec.type == "python"  # with other groups
@@ -201,14 +205,20 @@ class PlacementRules:
     # -- State updates -------------------------------------------------------------------------------------------------
 
     def on_placed(self, task: Task, worker: KnownWorker) -> None:
-        """Record a placement, which may be a probe."""
+        """Report a placement to the circuit breakers and the start backoff, which may count it as a probe of the
+        worker.
+        """
         if self.breakers.tripped:
             self.breakers.on_placed(task, worker)
         if self.backoff.pauses:
             self.backoff.on_placed(task, worker)
 
     def on_ended(self, task: Task, now: float) -> None:
-        """Record the outcome of the task's last attempt."""
+        """Update the circuit breakers and the start backoff with the outcome of the task's last attempt.
+
+        If the worker keeps failing this task's group, or is paused for it, this also schedules a recall of the group's
+        unstarted tasks there, so that they can run elsewhere.
+        """
         if task.state is SUCCEEDED:
             self.breakers.on_success(task, now)
             return
@@ -225,7 +235,9 @@ class PlacementRules:
             self._to_recall[attempt.worker, key] = None
 
     def take_tasks_to_recall(self) -> Iterator[tuple[KnownWorker, list[Task]]]:
-        """Yield each worker on which a group has become suspect or paused, with that group's unstarted tasks."""
+        """Yield (worker, tasks) pairs: unstarted tasks to recall, because their task group has started failing
+        there.
+        """
         while self._to_recall:
             (node_id, key), _ = self._to_recall.popitem()
             if (worker := self._registry.get(node_id)) is not None:

@@ -1,10 +1,10 @@
 """Scheduling policy: queue settings, named limits, and per-owner fair share.
 
-Usage is never stored. It is derived from the open attempts: `count_attempt` runs when an attempt is assigned and when
+Usage is never stored. It is derived from the active attempts: `count_attempt` runs when an attempt is assigned and when
 it finishes. The numbers are therefore correct immediately after a failover and during a merge.
 
-A *limit* (`Cap`) is anything that can block tasks even though workers have capacity: a queue's settings, a named limit,
-or `user_max`, the per-user maximum of a resource.
+A *limit* (`Blocker`) is anything that can block tasks even though workers have capacity: a queue's settings, a named
+limit, or `user_max`, the per-user maximum of a resource.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ DEFAULT_QUEUE_SETTINGS = QueueSettings()
 
 
 class SchedulingPolicy:
-    """Tracks the usage of open attempts, and decides which tasks may start alongside them."""
+    """Tracks the usage of active attempts, and decides which tasks may start alongside them."""
 
     def __init__(self) -> None:
         self.is_fair = True  # whether the owner with the lowest usage goes first
@@ -44,7 +44,7 @@ class SchedulingPolicy:
         self.totals: dict[str, int] = {}
         self.worker_count = 0  # connected workers as of the last recount
         self._usage_by_owner: dict[str, Counter[str]] = {}
-        self._exclusive_attempts = Counter[str]()  # the open attempts of exclusive tasks, by owner
+        self._exclusive_attempts = Counter[str]()  # the active attempts of exclusive tasks, by owner
 
     def configure(self, settings: SchedulerSettings) -> None:
         self.is_fair = settings.fair_share
@@ -70,7 +70,7 @@ class SchedulingPolicy:
             self._released_classes[scheduling_class] = None
 
     def count_delivery(self, scheduling_class: SchedulingClass, sign: int) -> None:
-        """Like `count_attempt`, for an attempt that is only uploading results.
+        """Add (`sign` 1) or remove (-1) an attempt that is only uploading results.
 
         It counts toward its queue and limits, but uses no resources.
         """
@@ -78,7 +78,7 @@ class SchedulingPolicy:
         self._released_classes[scheduling_class] = None
 
     def _count_limits(self, scheduling_class: SchedulingClass, count: int) -> None:
-        """Add `count` open attempts, which may be negative, to the queue and the limits of this class."""
+        """Add `count` active attempts, which may be negative, to the queue and the limits of this class."""
         for limit in scheduling_class.blockers:
             self._in_use[limit] += count
             if not self._in_use[limit]:
@@ -94,7 +94,7 @@ class SchedulingPolicy:
 
     @property
     def in_use(self) -> Counter[Blocker]:
-        """The number of open attempts per queue and limit."""
+        """The number of active attempts per queue and limit."""
         self._apply_pending_counts()
         return self._in_use
 
@@ -121,7 +121,7 @@ class SchedulingPolicy:
 
     @property
     def usage_by_owner(self) -> dict[str, Counter[str]]:
-        """The slots and resources used by each owner's open attempts."""
+        """The slots and resources used by each owner's active attempts."""
         self._apply_pending_counts()
         return self._usage_by_owner
 
@@ -131,7 +131,7 @@ class SchedulingPolicy:
         return 0.0 if used is None else self._dominant_share(used, self._exclusive_attempts[owner])
 
     def share_after(self, owner: str, changes: Mapping[SchedulingClass, int]) -> float:
-        """Return what `share` would be with `changes` added to the open attempt counts.
+        """Return what `share` would be with `changes` added to the active attempt counts.
 
         Classes of other owners are ignored.
         """
@@ -152,7 +152,10 @@ class SchedulingPolicy:
     # -- Limits and priorities -----------------------------------------------------------------------------------------
 
     def is_limited(self, scheduling_class: SchedulingClass) -> bool:
-        """Whether a queue or limit may block this class. Such tasks are never prefetched, so counted attempts run."""
+        """Whether a queue setting or limit may block this class.
+
+        Such tasks are never prefetched, so that every attempt counted toward a limit is really running.
+        """
         if self.user_max and self.counts_toward_user_max(scheduling_class):
             return True
         return (
@@ -191,7 +194,7 @@ class SchedulingPolicy:
     def would_exceed_limit_if_reopened(self, scheduling_class: SchedulingClass, dispatched_utc: float) -> bool:
         """Whether reopening an attempt would exceed one of its limits, or the `max_concurrent` of its queue.
 
-        A queue that was reconfigured after the dispatch is ignored, because a lowered limit only holds back new starts.
+        A queue that was reconfigured after the dispatch is ignored, because a lowered limit only blocks new starts.
         """
         if self._exhausted_limit(scheduling_class) is not None:
             return True
@@ -226,7 +229,6 @@ class SchedulingPolicy:
             raise InvalidRequest(f"the task requests too many resources: {self.describe_user_max(name)}")
 
     def describe_user_max(self, name: str) -> str:
-        """Return a human-readable description of the `user_max` setting for a resource."""
         maximum = self.user_max[name] // MILLI_PER_UNIT
         exemption = ", not counting preemptible tasks (--resume)" if self._has_preemption else ""
         return f"one user may hold at most {maximum} {name} (user_max){exemption}"
@@ -261,7 +263,6 @@ class SchedulingPolicy:
 
 
 def _add_usage(used: Counter[str], scheduling_class: SchedulingClass, count: int) -> None:
-    """Add the slots and resources of `count` tasks of this class to `used`."""
     used["slots"] += count
     for name, amount in scheduling_class.needs:
         used[name] += count * amount

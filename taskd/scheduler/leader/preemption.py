@@ -75,10 +75,10 @@ class Preemption:
         self._stops_sent.difference_update(task.key for task in worker.assigned.values())
 
     def explain_delay(self, task: Task, holders: Sequence[Task], now_utc: float) -> str:
-        """Explain why the running `holders` are not preempted for this task: preemption is off or they are still
-        exempt.
+        """Explain why the running tasks in `holders` are not preempted for `task`.
 
-        Returns "" if neither applies. Does not check whether they would free enough capacity.
+        Either preemption is off, or they are still exempt. Returns "" if neither applies. Does not check whether they
+        would free enough capacity.
         """
         if not self._policy.is_fair or task.scheduling_class is None or task.needs_whole_machine:
             return ""

@@ -1,7 +1,7 @@
 """Reconciles the attempts that workers hold, including those from unknown leaders, with this leader's rows.
 
 Unknown work is never discarded: an attempt is left alone until its leader's rows have been merged. After that, any
-attempt that is not its task's open attempt is cancelled, unless adoption.py lets it continue.
+attempt that is not its task's active attempt is cancelled, unless adoption.py lets it continue.
 """
 
 from __future__ import annotations
@@ -33,10 +33,11 @@ class Reconciler:
     # -- Attempts held by workers --------------------------------------------------------------------------------------
 
     def reconcile_attempts(self, worker: KnownWorker, held: tuple[AttemptKey, ...], now: float) -> None:
-        """Reconcile the attempts that a worker holds, and cancel the unwanted ones.
+        """Reconcile the attempts that a worker holds with our rows, and cancel those that are no longer needed.
 
-        A foreign attempt of a queued task becomes its open attempt. Attempts whose rows are missing are tracked in
-        `worker.foreign_attempts`. Attempts with an invalid signature are ignored.
+        If another leader dispatched a task that is still queued here, that attempt becomes the task's active attempt.
+        Other attempts whose rows are missing are tracked in `worker.foreign_attempts`. Attempts with an invalid
+        signature are ignored.
         """
         unwanted = []
         forged = []
@@ -70,7 +71,7 @@ class Reconciler:
         self._cancel_on_worker(worker, unwanted)
 
     def _resolve_orphans(self, worker: KnownWorker, held: tuple[AttemptKey, ...], now: float) -> set[AttemptKey]:
-        """Adopt or stop the orphans among the attempts that a worker holds, and return their keys."""
+        """Adopt or stop the attempts in `held` that were presumed lost but are still alive, and return their keys."""
         keys: set[AttemptKey] = set()
         for key in held:
             if key in worker.commands and (task := self.tasks.get(key.task_id)) is not None:
@@ -79,7 +80,9 @@ class Reconciler:
         return keys
 
     def _cancel_on_worker(self, worker: KnownWorker, keys: list[AttemptKey]) -> None:
-        """Tell a worker to cancel these attempts. A no-op if it is disconnected; it is reconciled on registration."""
+        """Cancel these attempts on a worker. A no-op if it is disconnected: it is reconciled when it registers
+        again.
+        """
         if not worker.is_connected:
             return
         for key in keys:
@@ -100,7 +103,10 @@ class Reconciler:
         return task.row(self._outbox.commit_id) if task is not None else None
 
     def adopt(self, row: TaskRow, local_row: TaskRow | None, now: float) -> None:
-        """Apply the merged `row`. `local_row` is the task's row before the merge, if it had one."""
+        """Apply `row`, the result of merging with another scheduler, and start or stop attempts on workers to match.
+
+        `local_row` is the task's row before the merge, if it had one.
+        """
         now_utc = self._context.utc(now)
         if local_row is not None:
             if row.job_number != local_row.job_number:  # A normal update would not write the spec.
@@ -124,7 +130,7 @@ class Reconciler:
     def _reconcile_local_attempt(
         self, task: Task, local_attempt: Attempt, progress: AttemptProgress | None, now: float
     ) -> None:
-        """Keep or stop the attempt that was open on this leader before a merge. If kept, restore its `progress`."""
+        """Keep or stop the attempt that was active on this leader before a merge. If kept, restore its `progress`."""
         key = local_attempt.key(task.id)
         worker = self._registry.get_or_add(local_attempt.worker)
         if worker.is_connected and task.spec.type == "command" and not local_attempt.started_utc:
@@ -154,7 +160,7 @@ class Reconciler:
         return task
 
     def _assign_or_lose(self, task: Task, key: AttemptKey, now_utc: float, *, was_open_here: bool) -> None:
-        """Assign a merged task's open attempt to its worker, or declare it lost if the worker does not have it.
+        """Assign a merged task's active attempt to its worker, or declare it lost if the worker does not have it.
 
         An attempt that `was_open_here` before the merge is not lost, because it may still be in transit to the worker.
         """

@@ -87,7 +87,7 @@ class RejectionTracker:
     # -- Results -------------------------------------------------------------------------------------------------------
 
     def on_ended(self, task: Task, result: AttemptEnded, now: float, now_utc: float) -> AttemptEnded:
-        """Process the result of a task's open attempt, and return the result to record.
+        """Process the result of a task's active attempt, and return the result to record.
 
         The outcome is changed if the worker is missing a prerequisite that another worker may have.
         """
@@ -246,7 +246,9 @@ class RejectionTracker:
         search.is_unsatisfiable = False
 
     def _on_started(self, task: Task) -> None:
-        """If the task's last attempt was a probe that started, clear its worker's streak and miss."""
+        """If the task's last attempt was a probe that started, clear its worker's rejection streak and missing
+        prerequisites.
+        """
         if self._backoff.on_started(task):
             node_id = task.record.attempts[-1].worker
             self.streaks.pop((node_id, task.spec.owner), None)
@@ -275,7 +277,7 @@ class RejectionTracker:
         return isinstance(key, bytes) and self._task_cache.array_counts.get(key) is not None
 
     def _is_ongoing(self, streak: RejectionStreak, node_id: int, owner: str) -> bool:
-        """Whether a streak is still active: its last rejection is recent, or another is expected.
+        """Whether a worker's series of task rejections continues: the last is recent, or another is expected.
 
         Another is expected while the task still avoids this worker, or while one of the owner's attempts is idle there.
         """

@@ -42,7 +42,10 @@ class Reservation:
         return self.class_queue.first()
 
     def may_be_awaited(self, task: Task) -> bool:
-        """Whether a deadlock suspect may have submitted this task (based on timestamps) and be waiting for it."""
+        """Whether a task that seems stuck on the reserved worker may have submitted this task, and be waiting for it.
+
+        The guess is based on timestamps. If it holds, blocking this task could cause a deadlock.
+        """
         return any(suspect.record.attempts[-1].dispatched_utc <= task.spec.submitted_s for suspect in self._suspects)
 
     def tick(self, now_utc: float, *, is_blocking_tasks: bool) -> None:
@@ -56,7 +59,7 @@ class Reservation:
             self._suspects = worker.started_tasks
 
     def review_suspects(self) -> None:
-        """Clear the deadlock suspects and double the timeout once any suspect has finished."""
+        """Once any task suspected of a deadlock has finished, clear the suspicion and double the deadlock timeout."""
         if any(suspect.id not in self.worker.assigned for suspect in self._suspects):
             self._suspects = []
             self._deadlock_timeout_s *= 2
@@ -86,7 +89,6 @@ class Reservations:
         self._claimed_workers: set[KnownWorker] = set()  # workers known to be able to run one of those classes
 
     def worker_for(self, task: Task) -> KnownWorker | None:
-        """Return the worker reserved for this task, if any."""
         for worker, reservation in self.by_worker.items():
             holder = reservation.holder
             if holder is not None and holder.id == task.id:
@@ -132,7 +134,6 @@ class Reservations:
         return rank_of(task) < rank_of(holder)
 
     def release(self, class_queue: ClassQueue) -> None:
-        """Release this class queue's reservation, if it has one."""
         reservation = self.by_class_queue.pop(class_queue, None)
         if reservation is not None:
             del self.by_worker[reservation.worker]
@@ -171,10 +172,10 @@ class Reservations:
         return not scheduling_class.is_notify and self._can_start(class_queue)
 
     def pinnable_workers(self, task: Task, workers: Iterable[KnownWorker]) -> Iterator[KnownWorker]:
-        """Yield the workers that can be pinned so that capacity freed by a preemption actually goes to this task.
+        """Yield the workers on which tasks could be preempted for `task`, and that can then be reserved for it.
 
-        Excludes workers that have prefetched tasks, are already pinned, or are reserved for a task that is placed
-        earlier.
+        Excludes workers that have prefetched tasks, already have a pinned reservation, or are reserved for a task that
+        is placed earlier.
         """
         assert task.scheduling_class is not None
         policy = self._registry.policy
@@ -193,7 +194,12 @@ class Reservations:
                 yield worker
 
     def pin(self, class_queue: ClassQueue, worker: KnownWorker) -> None:
-        """Create a pinned reservation, replacing any other reservation of the worker or the class queue."""
+        """Reserve a worker on which tasks are being preempted, so that the freed capacity goes to this queue's first
+        task.
+
+        A pinned reservation cannot be outranked or moved. It replaces any other reservation of the worker or the class
+        queue.
+        """
         reservation = self._set_reservation(class_queue, worker)
         reservation.is_pinned = True
         reservation.load_limit = 1.0
@@ -204,7 +210,9 @@ class Reservations:
         return [it.holder for it in self.by_worker.values() if it.is_pinned and it.holder is not None]
 
     def unpin_idle(self) -> None:
-        """Release each pinned reservation whose holder has not started even though all victims have stopped."""
+        """Release reservations made for a preemption if the waiting task has not started, although all victims
+        stopped.
+        """
         for worker, reservation in list(self.by_worker.items()):
             was_tried = reservation.is_pinned and worker.node_id not in self._registry.with_new_capacity
             if was_tried and not any(task.preemption_reason for task in worker.assigned.values()):
@@ -224,7 +232,7 @@ class Reservations:
         within `load_limit`.
         """
         if load_limit < 0:
-            return  # The class is held back and would not use any capacity.
+            return  # The class is on hold and would not use any capacity.
         scheduling_class = class_queue.scheduling_class
         reservation = self.by_class_queue.get(class_queue)
         if reservation is not None:

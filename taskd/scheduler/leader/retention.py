@@ -29,12 +29,18 @@ class Retention:
         self._released = VersionVector()  # all commits that `old_commits` has returned
 
     def start(self, now: float) -> None:
-        """Resume counting from the stored leader time. Time without a leader is not counted: only a clock knows it."""
+        """Resume counting leader time (the total seconds that leaders have run) from its stored value.
+
+        Time without a leader is not counted, because only the untrusted wall clock could measure it.
+        """
         self._leader_time_s = self._ages.leader_time_s
         self._counted_at = now
 
     def advance_leader_time(self, now: float) -> None:
-        """Add the time since the last call to the leader time, and stamp the durable commits."""
+        """Add the time since the last call to the stored leader time, and record which commits exist by now.
+
+        These records (stamps) later show a commit's age without relying on the wall clock.
+        """
         if self._ages.leader_time_s != self._leader_time_s:
             self.start(now)  # A merge brought in another leader's value, which may be very recent.
             return
@@ -60,9 +66,10 @@ class Retention:
         return bool(row.finished_s) and not row.notability and self._released.covers(row.commit_id)
 
     def _commit_stamps(self) -> tuple[Stamp, ...]:
-        """Return the stamps to store: the existing ones thinned out, plus one per term with unstamped commits.
+        """Return the (leader time, commit) stamps to store, from which the age of commits is later derived.
 
-        A term gets at most STAMPS_PER_AGE stamps within `finished_age_max`.
+        Existing stamps are thinned out, and each term with newer commits gets a new one, at most STAMPS_PER_AGE times
+        per `finished_age_max`.
         """
         age_max_s = self._context.settings.finished_age_max_s or OUT_OF_SYNC_S_MAX
         durable = self._context.outbox.version_vector.commit_ids()[-ages.TERMS_MAX :]

@@ -113,9 +113,9 @@ class Schedules:
                 self._requested_utc.pop(key, None)
 
     def _start_run(self, key: Key, at_utc: float, now: float) -> None:
-        """Ask the I/O shell to submit the run due at `at_utc`. The request is repeated until it gets a response.
+        """Request that the I/O layer submit the run due at `at_utc`. The request is repeated until it gets a response.
 
-        If several runs were missed, only the last is started, or none if the schedule says so.
+        If several runs were missed, only the last is started, or none if the schedule's `missed` is "none".
         """
         row, schedule = self._by_key[key]
         now_utc = self._context.utc(now)
@@ -167,7 +167,7 @@ class Schedules:
             self._context.outbox.after_durable(AnnounceNode(f"schedule.{kind}", node_id, text, owner=run.owner))
 
     def _mark_handled(self, run: ScheduledRun, now: float, reason: str = "") -> None:
-        """Raise the "dealt" watermark to this run, and set the timer for the next one.
+        """Record that this run was started or skipped (the "dealt" watermark), and set the timer for the next one.
 
         `reason` explains why the run was skipped, if it was.
         """

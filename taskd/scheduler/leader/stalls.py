@@ -1,6 +1,6 @@
 """Detects work that is making no progress even though no error was reported.
 
-These queries are read-only. They inspect class queue heads and open attempts, never the whole backlog. Times are UTC
+These queries are read-only. They inspect class queue heads and active attempts, never the whole backlog. Times are UTC
 seconds.
 """
 

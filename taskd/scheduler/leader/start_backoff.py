@@ -1,8 +1,8 @@
 """Pauses a task group on a worker that could not start one of its tasks, or whose service was unavailable.
 
-One such attempt is enough, and all workers can be paused at once, because a requeued attempt uses no retry. A paused
-worker receives single probes, with exponential backoff. rejections.py decides which outcomes count. The state is in the
-leader's memory. Times are monotonic, and workers are identified by node ID.
+One such attempt is enough, and all workers can be paused at the same time, because a requeued attempt uses no retry. A
+paused worker receives single probes, with exponential backoff. rejections.py decides which outcomes count. The state is
+in the leader's memory. Times are monotonic, and workers are identified by node ID.
 """
 
 from __future__ import annotations
@@ -38,7 +38,10 @@ class StartBackoff:
         self._now = 0.0  # the time of the last tick
 
     def key_of(self, task: Task) -> GroupKey:
-        """Return the key to pause if this task cannot start: its group, or its own ID if it is isolated or unique."""
+        """Return the key under which this task's start failures are backed off.
+
+        That is its task group, or its own ID if it was isolated or has different prerequisites than the group.
+        """
         if task.id in self._used_at or self.has_distinct_prerequisites(task):
             return task.id
         return group_of(task.id, task.spec)
@@ -58,14 +61,16 @@ class StartBackoff:
         self._used_at[task.id] = now
 
     def paused_workers(self, task: Task) -> frozenset[int]:
-        """Return the workers that must not receive this task now."""
+        """Return the workers that must not receive this task now, because they recently could not start one like it."""
         pauses = self.pauses.get(self.key_of(task)) if self.pauses else None
         if pauses is None:
             return NO_WORKERS
         return frozenset(node_id for node_id, pause in pauses.items() if not pause.is_half_open)
 
     def on_placed(self, task: Task, worker: KnownWorker) -> None:
-        """Record a placement. On a half-open worker it is a probe, and doubles the pause."""
+        """Record a placement. If the worker was paused and due for a probe, this task is the probe, and the pause
+        doubles.
+        """
         pause = self._pause_of(task, worker.node_id)
         if pause is not None and pause.is_half_open:
             pause.probes.add(task.id)
@@ -74,7 +79,7 @@ class StartBackoff:
             pause.probe_at = self._now + pause.pause_s
 
     def on_start_failure(self, task: Task, now: float) -> None:
-        """Pause the worker of the task's last attempt."""
+        """Stop sending tasks like this one to the worker that could not start it, until a probe succeeds there."""
         key = self.key_of(task)
         self._used_at[key] = now
         pause = self.pauses.setdefault(key, {}).setdefault(task.record.attempts[-1].worker, _Backoff(now))

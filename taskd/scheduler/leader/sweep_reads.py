@@ -27,8 +27,6 @@ def read_arrays(
     known = dict.fromkeys(ids)  # an ordered set
 
     def read(row_ids: list[bytes], now: float) -> None:
-        """Read these rows, and follow their links to further arrays."""
-
         def on_rows(rows: dict[bytes, TaskRow], now: float) -> None:
             """Read any newly linked arrays. Once there are none, reread all rows together and call `then`."""
             new_ids = {array: None for row in rows.values() for array in linked_arrays(row) if array not in known}

@@ -183,7 +183,7 @@ class TaskCache:
     def isolate(self, task: Task) -> None:
         """Run a call in a dedicated process from now on, and recount it under its new scheduling class.
 
-        Its attempt must still be open, but already released from its worker.
+        Its attempt must still be active, but already released from its worker.
         """
         self.counts.add(task.state, task.spec, -1)
         task.isolate()
@@ -211,7 +211,7 @@ class TaskCache:
         self._context.read(lambda call: ReadRows(call, ids), then)
 
     def _evict(self, now: float) -> None:
-        """Evict durable tasks that are not needed soon."""
+        """Free memory by dropping waiting tasks that are safely on disk and not needed soon."""
         self._is_evicting = False
         for task in self.queue.evict(self._is_durable):
             self.timers.evict(task.id)
@@ -261,7 +261,6 @@ class TaskCache:
                 self._set_deadline(task)
 
     def _on_due_tasks_read(self, due: list[tuple[TimerKind, bytes]], event: RowsRead, now: float) -> None:
-        """Load tasks that were read because their timers are due."""
         for row in event.rows:
             self.load_back(row)
         for kind, task_id in due:

@@ -1,7 +1,8 @@
-"""Persists worker rows, and forgets workers that stay offline.
+"""Persists worker rows, and removes workers that stay offline.
 
-An operator can forget an offline node. A worker is forgotten automatically after a week offline. If too many are
-offline, those offline the longest are forgotten sooner, because one worker key can register any number of IDs.
+An operator can remove an offline node with `taskd node forget`. A worker is removed automatically after a week offline.
+If too many are offline, those offline the longest are removed sooner, because one worker key can register any number of
+IDs.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
 PRUNE_S = 3600.0
 ROW_REFRESH_S = 86_400.0  # how often a connected worker's row is rewritten
 OFFLINE_WORKERS_MAX = 2000
-# How far the limit may be exceeded before the excess offline workers are forgotten in one batch.
+# How far the limit may be exceeded before the excess offline workers are removed in one batch.
 OFFLINE_WORKERS_SLACK = 500
 
 
@@ -53,17 +54,17 @@ class WorkerExpiry:
         )
         self._nodes.write_worker(row, is_connected=info is not None)
 
-    # -- Forgetting ----------------------------------------------------------------------------------------------------
+    # -- Removal -------------------------------------------------------------------------------------------------------
 
     def on_forget_requested(self, event: ev.ForgetRequested, now: float) -> None:
-        """Forget an offline node, which may be a worker or a scheduler."""
+        """Handle `taskd node forget`: remove an offline worker or scheduler from the cluster."""
         error = self._forget_error(event.node_id)
         if error is None:
             self._forget([event.node_id], now)
         self._outbox.after_durable(Reply(event.call, error))
 
     def _forget_error(self, node_id: int) -> TaskdError | None:
-        """Return an error explaining why this node cannot be forgotten, or None if it can."""
+        """Return why this node cannot be removed from the cluster, or None if it can."""
         worker = self._registry.get(node_id)
         row = self._nodes.get(node_id)
         if worker is None and (row is None or not row.roles):
@@ -92,7 +93,7 @@ class WorkerExpiry:
                 self._registry.remove(node.node_id)
 
     def prune(self, now: float) -> None:
-        """Forget workers that have been offline too long or exceed the limit, and refresh connected workers' rows."""
+        """Remove workers that have been offline too long or exceed the limit, and refresh connected workers' rows."""
         now_utc = self._context.utc(now)
         offline: list[KnownWorker] = []
         for worker in self._registry:
@@ -116,7 +117,7 @@ class WorkerExpiry:
     def on_row_merged(self, node_id: int) -> None:
         """Update the registry after a merge changed or removed this node's row.
 
-        If the other leader forgot a worker that is connected or has tasks here, its row is rewritten.
+        If the other leader removed a worker that is connected or has tasks here, its row is rewritten.
         """
         row = self._nodes.get(node_id)
         worker = self._registry.get(node_id)

@@ -87,8 +87,8 @@ class KnownWorker:
         self._concurrent_calls = 0  # assigned tasks that share slots
         self._concurrent_parts = 0
         self.foreign_attempts: dict[AttemptKey, None] = {}  # attempts of leaders whose rows are not merged yet
-        # The worker's adoptable commands (open or not) while it is connected. Each maps to its start time on the
-        # leader's clock (Node.awake), or None if it is not running.
+        # The worker's adoptable commands (active or presumed lost) while it is connected. Each maps to its start time
+        # on the leader's clock (Node.awake), or None if it is not running.
         self.commands: dict[AttemptKey, float | None] = {}
         self.pending_results: set[AttemptKey] = set()  # announced by its registration, or due after a Cancel
         self.used: dict[str, int] = {}
@@ -169,6 +169,10 @@ class KnownWorker:
             self._count_resources(task.scheduling_class, 1)
 
     def _set_services(self, offer: Offer) -> None:
+        """Index the offer's services by task type, and record new or changed declarations in the registry.
+
+        Resets the per-service call counts, which the caller must rebuild.
+        """
         previous = self.services
         self.services = {type: it for it in offer.services if it.state != "draining" for type in it.types}
         for type, service in self.services.items():
@@ -187,7 +191,10 @@ class KnownWorker:
         self._throttled_count = 0
 
     def set_commands(self, commands: Iterable[AdoptableCommand], awake_now: float) -> None:
-        """Record the adoptable commands from a registration that arrived at `awake_now`."""
+        """Record the worker's running commands and their start times, so that they can be revived if presumed lost.
+
+        `awake_now` is when the registration arrived, on the leader's clock that excludes suspends.
+        """
         self.commands = {it.key: None if it.ran_s is None else awake_now - it.ran_s for it in commands}
 
     def on_cancel_sent(self, key: AttemptKey) -> None:
@@ -196,21 +203,21 @@ class KnownWorker:
         self.pending_results.add(key)
 
     def on_command_progressed(self, report: AttemptStarted, awake_now: float) -> None:
-        """Record that an adoptable command has started, or has exited and is uploading its results."""
+        """Track a command's start time, which measures its work if attempts compete. Cleared once it only uploads
+        results.
+        """
         if report.progress is not None and report.progress.is_delivery:
             self.commands[report.key] = None
         elif report.started_utc and self.commands.get(report.key) is None:
             self.commands[report.key] = awake_now
 
     def set_held_devices(self, attempts: Iterable[AttemptDevices]) -> None:
-        """Apply the worker's report of which attempt holds which devices."""
         self._held_devices = {attempt.key: attempt.names for attempt in attempts}
         self._device_layout = None
         self._with_new_capacity[self.node_id] = self
 
     @property
     def device_layout(self) -> DeviceLayout:
-        """Which of the assigned tasks use which devices."""
         if self._device_layout is None:
             self._device_layout = DeviceLayout(self.offer.devices, self._held_devices, self.without_deliveries())
         return self._device_layout
@@ -268,7 +275,6 @@ class KnownWorker:
 
     @property
     def is_available(self) -> bool:
-        """Whether the worker can be assigned tasks."""
         return self.is_connected and self.drain_reason is None and not self.offer.unavailable_reason
 
     @property
@@ -307,7 +313,6 @@ class KnownWorker:
         return self._groups
 
     def array_tasks_of(self, array: bytes) -> list[Task]:
-        """Return the assigned tasks that belong to this array."""
         return [
             it for it in self.assigned.values() if it.spec.array_task is not None and it.spec.array_task.array == array
         ]
@@ -335,6 +340,7 @@ class KnownWorker:
         return self._calls_over_service_limit(self.without_deliveries()) if self._throttled_count else []
 
     def _calls_over_service_limit(self, tasks: Iterable[Task]) -> list[Task]:
+        """Return the calls among `tasks` that exceed their service's `max_concurrent`, and so must wait."""
         calls = Counter[str]()
         excess = []
         for task in tasks:
@@ -365,7 +371,6 @@ class KnownWorker:
 
     @property
     def memory_bytes(self) -> int:
-        """The memory that the worker offers to tasks."""
         return self.offer.capacity.get("memory", 0) // MILLI_PER_UNIT
 
     @property
@@ -422,7 +427,11 @@ class KnownWorker:
         return load
 
     def load_with_both(self, scheduling_class: SchedulingClass, waiting: SchedulingClass) -> float:
-        """Like `load_with`, but assuming that a task of class `waiting` also starts, using what it inherits."""
+        """Return the worker's load with one task of `scheduling_class` and the `waiting` task for which it is reserved.
+
+        This decides whether the first may backfill. Resources that must be freed anyway before the waiting task can
+        start are not counted.
+        """
         others = self.resource_amounts(waiting)
         inherited = self._inherited_by(waiting)
         load = (self.slots_taken + 2 - inherited["slots"]) / self.offer.slots
@@ -436,9 +445,10 @@ class KnownWorker:
         return load
 
     def load_for_reservation(self, waiting: SchedulingClass) -> float:
-        """Like `load_with`, but minus the resources that the task will inherit (see `_inherited_by`).
+        """Return the worker's load with a `waiting` task, for choosing which worker to reserve for it.
 
-        Tasks backfilled alongside a reservation never raise this above 1, so they do not make the reservation move.
+        Resources that must be freed anyway before the task gets its devices are not counted. Backfilled tasks therefore
+        never raise this above 1, and do not make the reservation move.
         """
         inherited = self._inherited_by(waiting)
         if not inherited:
@@ -538,7 +548,6 @@ class KnownWorker:
         return load <= load_limit and len(self.assigned) < ATTEMPTS_MAX
 
     def assign(self, task: Task) -> None:
-        """Count a task's attempt as assigned to this worker."""
         assert task.scheduling_class is not None
         self.assigned[task.id] = task
         self._groups = None
@@ -597,6 +606,9 @@ class KnownWorker:
                 self._device_layout = None
 
     def _count_service_call(self, service: ServiceInfo, sign: int) -> None:
+        """Add (`sign` 1) or remove (-1) a call to a service. Calls beyond `max_concurrent` wait, and use no slot or
+        CPUs.
+        """
         previous_count = self._service_calls.get(service.name, 0)
         self._service_calls[service.name] = previous_count + sign
         if previous_count > service.max_concurrent or previous_count + sign > service.max_concurrent:
@@ -653,7 +665,7 @@ class WorkerRegistry:
         return self._workers.get(node_id)
 
     def name_of(self, node_id: int) -> str:
-        """Return a worker's name, or its node ID if it was forgotten."""
+        """Return a worker's name, or its node ID if it was removed."""
         worker = self._workers.get(node_id)
         return worker.name if worker is not None else str(node_id)
 
@@ -664,7 +676,9 @@ class WorkerRegistry:
         return worker
 
     def declare(self, type: str, service: ServiceInfo) -> None:
-        """Record the newest declaration of a service type."""
+        """Remember the latest service definition for a task type, so that it outlives its instance during a
+        deployment.
+        """
         self._declarations.pop(type, None)
         self._declarations[type] = service
         if len(self._declarations) > DECLARATIONS_MAX:
@@ -702,7 +716,7 @@ class WorkerRegistry:
         return any(amount > self._slot_shares.get(name, amount) for name, amount in scheduling_class.needs)
 
     def limit_holders(self) -> dict[str, Counter[str]]:
-        """Return the number of open attempts per limit and owner."""
+        """Return the number of active attempts per limit and owner."""
         holders: dict[str, Counter[str]] = defaultdict(Counter)
         for worker in self:
             for task in worker.assigned.values():
@@ -723,7 +737,6 @@ class WorkerRegistry:
         self.under_disk_pressure.pop(node_id, None)
 
     def load_row(self, row: NodeRow) -> None:
-        """Restore a worker's state from its stored row."""
         worker = self.get_or_add(row.node_id, row.name)
         worker.drain(row.drain_reason)  # Another leader may have resumed the worker, so placement must retry it.
         worker.seen_utc = row.seen_utc

@@ -5,8 +5,8 @@ request is kept if either version has it. Between two results, the higher rank w
 therefore commutative, associative and idempotent: a CRDT join. (Shapiro, Preguiça, Baquero, Zawirski: "Conflict-free
 Replicated Data Types", SSS 2011.)
 
-Attempts are totally ordered, and only the last may stay open, even if it has actually finished. Rows cannot show which
-processes are alive, so this choice is provisional; leader/adoption.py corrects it.
+Attempts are totally ordered, and only the last may stay active, even if it has actually finished. Rows cannot show
+which processes are alive, so this choice is provisional; leader/adoption.py corrects it.
 """
 
 from __future__ import annotations
@@ -96,7 +96,10 @@ def _with_result_last(attempts: list[Attempt], state: TaskState, winner: Record)
 
 
 def _wait_rank(row: TaskRow, record: Record) -> tuple[object, ...]:
-    """A sort key for unfinished versions. A backoff or deferral counts only if it follows the current attempt."""
+    """Sort key that picks which of two unfinished versions of a task supplies the merged state and due time.
+
+    The version with the later attempt wins, so a backoff or deferral counts only if it follows the current attempt.
+    """
     return max(map(_precedence, record.attempts), default=()), row.state == TaskState.DEFERRED, record.due_utc
 
 
@@ -162,7 +165,7 @@ def _merge_attempt(one: Attempt, other: Attempt) -> Attempt:
 
 
 def _progress(attempt: Attempt) -> tuple[object, ...]:
-    """Sort key for versions of an attempt: open < closed by a merge < lost, within each generation.
+    """Sort key for versions of an attempt: active < closed by a merge < lost, within each generation.
 
     Any other outcome was reported by the worker and ranks above all of these.
     """
@@ -176,7 +179,7 @@ def _progress(attempt: Attempt) -> tuple[object, ...]:
 
 
 def _close_as_lost(attempt: Attempt) -> Attempt:
-    """Mark an open attempt as lost, with values that do not depend on the order of merges."""
+    """Mark an active attempt as lost, with values that do not depend on the order of merges."""
     if attempt.outcome is not None:
         return attempt
     return replace(

@@ -1,4 +1,4 @@
-"""Merges in the rows that another scheduler has and we do not, both during a claim and while leading.
+"""Merges in the rows that another scheduler has and we do not, both during a leadership claim and while leading.
 
 A row that supersedes ours replaces it. Concurrent rows are merged by merge_rules.py. If we do not have a task even
 though our version vector covers its acceptance, we purged it, so its row is ignored. Pages are processed one at a time,
@@ -204,7 +204,11 @@ class Merger:
     # -- Merging a single row ------------------------------------------------------------------------------------------
 
     def _merge_row(self, row: TaskRow, local_row: TaskRow | None, their_versions: VersionVector, now: float) -> None:
-        """Merge the sender's `row` with the local row of the same task (see the module docstring for the rules)."""
+        """Merge another scheduler's `row` with the local row of the same task, if there is one.
+
+        A row that supersedes ours replaces it, and concurrent changes are merged. A task that we once had and purged is
+        not restored.
+        """
         if local_row is None:
             accepted = decode_record(row.record).accepted
             if accepted is None or not self._outbox.version_vector.covers(accepted):

@@ -172,13 +172,11 @@ class _Stream(Struct, eq=False):
     ids_sent_up_to: bytes = b""
 
     def take_rows(self) -> tuple[TaskRow, ...]:
-        """Remove and return the rows for the next page."""
         batch = next(batches(self.rows, task_bytes, PAGE_BYTES, PAGE_ROWS))
         self.rows = self.rows[len(batch) :]
         return batch
 
     def take_metadata(self) -> tuple[MetadataRow, ...]:
-        """Remove and return the metadata for the next page."""
         batch = next(batches(self.metadata, encoded_bytes, PAGE_BYTES, PAGE_ROWS), ())
         self.metadata = self.metadata[len(batch) :]
         return batch

@@ -41,7 +41,6 @@ def _is_valid_node(row: MetadataRow) -> bool:
 
 
 def _validate_task_row(row: TaskRow) -> str:
-    """Return an error message for an invalid task row, or "" if it is valid."""
     try:
         spec = decode_spec(row.spec)
         record = decode_record(row.record)

@@ -60,7 +60,7 @@ class Standby:
         self._attach()
 
     def _attach(self) -> None:
-        """Restart replication. Once our local writes are durable, tell the leader which commits we have."""
+        """Restart replication. Once our local writes are durable, send the leader our version vector."""
         self.stage = Stage.ATTACHING
         self.in_sync_since = None
         self._page_number = 1

@@ -107,7 +107,7 @@ class StandbyTracker:
         self._update_durability(now)
 
     def expect_no_standbys(self, now: float) -> None:
-        """Handle having no other known scheduler connected: report local durability if none attaches in time."""
+        """Start the timer after which replies report local durability, because no other scheduler is connected."""
         self._stop_waiting_at = now + self._context.settings.replication_wait_s
 
     # -- Attached standbys ---------------------------------------------------------------------------------------------
@@ -191,7 +191,6 @@ class StandbyTracker:
 
     @property
     def in_sync(self) -> list[int]:
-        """The node IDs of the in-sync standbys, in ascending order."""
         return sorted(node_id for node_id, standby in self._standbys.items() if standby.stage is StandbyStage.IN_SYNC)
 
     @property
@@ -303,7 +302,11 @@ class StandbyTracker:
     # -- Durability ----------------------------------------------------------------------------------------------------
 
     def _update_durability(self, now: float, wait_max_s: float = inf) -> None:
-        """Update whether replies wait for replication. They do while a standby is in sync, and briefly afterward."""
+        """Update whether client replies wait for a standby's acknowledgment.
+
+        They do while a standby is in sync. After the last one is lost, they keep waiting for `replication_wait_s`, at
+        most `wait_max_s`, in case it returns.
+        """
         self._outbox.requires_replica = self._context.settings.min_replicas > 0
         if self._outbox.is_shared:
             return
@@ -331,7 +334,6 @@ class StandbyTracker:
             self._outbox.emit_now(*self._outbox.stop_awaiting_replication())
 
     def _mark_stalled(self, now: float) -> None:
-        """Mark standbys that have been behind for too long as stalled."""
         for standby in self._standbys.values():
             if now >= self._stall_deadline(standby):
                 standby.stage = StandbyStage.STALLED
@@ -377,7 +379,6 @@ class StandbyTracker:
         return max(standby.since + wait_s, standby.may_lead_at)
 
     def postpone_hand_over(self, node_id: int, now: float) -> None:
-        """Delay the next handover to this standby after a failed one."""
         if node_id in self._standbys:
             self._standbys[node_id].may_lead_at = now + HAND_OVER_RETRY_S
 

@@ -15,7 +15,7 @@ _PARAMETERS = ("passfile", "sslcert", "sslkey", "sslrootcert", "sslcrl")  # each
 
 
 def read_client_files(url: str) -> None:
-    """Read the files that a connection to this URL may need. Blocks if their disk hangs."""
+    """Read the password and certificate files for this URL, to detect a hung disk before asyncpg blocks on them."""
     configured_paths = [path for name, path in parse_qsl(url.partition("?")[2]) if name in _PARAMETERS]
     configured_paths += [os.environ.get(f"PG{name.upper()}", "") for name in _PARAMETERS]
     home = os.path.expanduser("~")

@@ -45,7 +45,7 @@ class ConnectionWatchdog:
 
     @contextlib.contextmanager
     def watch(self, connection: Any) -> Iterator[None]:
-        """Watch a connection during this block."""
+        """Monitor a connection for a server hang while this block runs."""
         use = _ConnectionUse(connection.get_server_pid(), connection._transport)
         self._uses.add(use)
         try:
@@ -69,12 +69,12 @@ class ConnectionWatchdog:
         active_pids = await self._active_pids({use.server_pid for use in overdue})
         if any(use in self._uses and use.server_pid not in active_pids for use in overdue):
             _log.error("the database server is not responding: reconnecting")
-            self._servers.close_connections()  # Idle connections lead to the same server.
+            self._servers.close_connections()  # Idle connections go to the same server.
         for use in overdue:
             use.waited_s = 0.0
 
     async def _active_pids(self, server_pids: set[int]) -> set[int]:
-        """Ask the primary, on a new connection, which of these backends are running a statement.
+        """Query the primary, on a new connection, for those of these backends that are running a statement.
 
         If it cannot be reached, none of them counts as active.
         """

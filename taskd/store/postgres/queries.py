@@ -158,13 +158,11 @@ IN_USE = """SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_
 
 
 def commit_id_values(commit_id: CommitId) -> tuple[int, int, int, int]:
-    """Return the values for COMMIT_ID_COLUMNS."""
     term = commit_id.term
     return term.epoch, term.node_id, term.boot, commit_id.lsn
 
 
 def read_commit_id(row: Mapping[str, Any]) -> CommitId:
-    """Build a CommitId from a row that has COMMIT_ID_COLUMNS."""
     return CommitId(Term(row["epoch"], row["node_id"], row["boot"]), row["lsn"])
 
 
@@ -210,7 +208,7 @@ IDS_WITH_SUFFIX = f"""SELECT id FROM taskd.tasks
     WHERE substr(id, $1) = $2 AND right(encode(id, 'hex'), $3) = $4 AND NOT {IS_ARRAY_TASK}
     ORDER BY id DESC LIMIT $5"""
 
-# One slice for store/usage.py: up to $2 tasks after ID $1, and about $3 bytes. $4 is `since_utc`; $5 is the owner.
+# One page for store/usage.py: up to $2 tasks after ID $1, and about $3 bytes. $4 is `since_utc`; $5 is the owner.
 USAGE = """WITH slice AS (
     SELECT id, owner, queue, type, finished_s, spec, record,
         (finished_s = 0 OR finished_s >= $4) AND $5 IN ('', owner) AS is_wanted

@@ -20,7 +20,7 @@ class RepairPlan(Struct, frozen=True, kw_only=True):
     # Some commits are permanently lost, so the leader's memory has diverged from the database. Claiming this term,
     # which no process owns, forces an election, and the new leader reloads the database.
     vacant_term: Term | None = None
-    deposed_by: Term | None = None  # Another scheduler leads. Write nothing.
+    deposed_by: Term | None = None  # Another scheduler is the leader. Write nothing.
 
 
 def plan_repair(
@@ -48,7 +48,7 @@ def plan_repair(
     ):
         return RepairPlan(resend=missing)
     if missing[-1] != last_durable:
-        missing = missing[:-1]  # This commit was never acknowledged, and its caller is told that it was not written.
+        missing = missing[:-1]  # This commit was never acknowledged, and it is reported to its caller as not written.
     return RepairPlan(
         skip_to_lsn=first.lsn - 1, resend=missing, vacant_term=Term(our_term.epoch + 1, our_term.node_id, 0)
     )
@@ -63,5 +63,5 @@ def _has_lost_own_commits(stored: CommitId, first_missing: CommitId) -> bool:
 def _has_lost_earlier_commits(
     stored: CommitId, our_term: Term, last_durable: CommitId | None, predecessor: CommitId | None
 ) -> bool:
-    """Whether the database has lost both our claim and earlier leaders' commits that our term builds on."""
+    """Whether the database has lost both our leadership claim and earlier leaders' commits that our term builds on."""
     return stored.term != our_term and last_durable is not None and stored != predecessor

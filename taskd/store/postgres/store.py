@@ -62,7 +62,7 @@ UNFINISHED_MOVE_MESSAGE = (
     "the tasks were copied here, but not moved: stop all schedulers, and run `taskd store move` again on each"
 )
 SCAN_STEP_TASKS = 20_000  # tasks examined per search step
-USAGE_TASKS = 400  # Tasks in one slice of `usage`. They are decoded on the event loop, in about 2 ms.
+USAGE_TASKS = 400  # Tasks in one page of `usage`. They are decoded on the event loop, in about 2 ms.
 
 _log = logging.getLogger(__name__)
 
@@ -237,7 +237,10 @@ class PostgresStore:
             await asyncio.shield(asyncio.ensure_future(self._commit(commit, commit.commit_id)))
 
     async def _commit(self, commit: Commit, commit_id: CommitId) -> None:
-        """Write a commit. If it does not directly follow the database's last commit, repair that or raise Deposed."""
+        """Write a commit. If the database is missing our earlier commits, rewrite them first.
+
+        Raises Deposed if this scheduler is no longer the leader.
+        """
         async with translate_errors(), self._acquire(self._writer) as connection, self._lock:
             # A commit that is being retried is already in `_buffered_commits`.
             if not self._buffered_commits or self._buffered_commits[-1].commit is not commit:
@@ -250,13 +253,13 @@ class PostgresStore:
 
     def _buffer_for_repair(self, commit: Commit, commit_id: CommitId) -> None:
         """Buffer a commit in case the database loses it, and evict commits beyond the age and size limits."""
-        if commit_id.lsn == 1:  # A new term begins.
+        if commit_id.lsn == 1:  # A new term starts.
             self._clear_repair_buffer()
         size_bytes = sum(len(row.spec) + len(row.record) for row in (*commit.inserted, *commit.updated))
         now = time.monotonic()
         self._buffered_commits.append(_BufferedCommit(commit, commit_id, now, size_bytes))
         self._buffered_bytes += size_bytes
-        while len(self._buffered_commits) > 1:  # The newest commit always stays.
+        while len(self._buffered_commits) > 1:  # The latest commit is always kept.
             oldest = self._buffered_commits[0]
             if oldest.at >= now - REPAIR_BUFFER_S and self._buffered_bytes <= REPAIR_BUFFER_BYTES:
                 break
@@ -280,7 +283,7 @@ class PostgresStore:
             stored = read_commit_id(await connection.fetchrow(queries.LOCK_LAST_COMMIT))
             if stored.term.rank() >= term.rank() or stored.lsn == MOVE_IN_PROGRESS_LSN:
                 return False
-            # A claim that is repeated in a repair must not change `_predecessor_commit`.
+            # A leadership claim that is repeated in a repair must not change `_predecessor_commit`.
             if self._last_durable is None:
                 self._predecessor_commit = stored
             if stored.term.epoch:
@@ -339,7 +342,7 @@ class PostgresStore:
     async def backlog(self, after: bytes) -> tuple[Backlog, bytes | None]:
         """Read a page of the unfinished tasks with IDs above `after`. Also returns the next cursor, or None.
 
-        Most tasks enter the backlog as summaries. `sift` yields those whose full rows must be read.
+        Most tasks enter the backlog as summaries. `add_tasks` yields those whose full rows must be read.
         """
         found = await self._fetch(queries.BACKLOG, after, PAGE_SIZE)
         backlog_loader = BacklogLoader()
@@ -370,7 +373,6 @@ class PostgresStore:
         return found, found[-1] if len(found) == PAGE_SIZE else None
 
     async def array_task_counts(self, array: bytes) -> tuple[dict[int, int], int | None]:
-        """Count an array's materialized tasks by state. Also return the highest index, or None if there are none."""
         found = await self._fetch(queries.ARRAY_TASK_COUNTS, *id_range_of(array))
         counts = {row["state"]: row["count"] for row in found}
         return counts, max((array_index_of(row["last_id"]) for row in found), default=None)
@@ -400,7 +402,6 @@ class PostgresStore:
         return found, end
 
     async def retained(self, notability: int, before: bytes) -> tuple[list[RetainedRow], bytes | None]:
-        """Return a page of the tasks with this retention mark, newest first, and the next cursor or None."""
         rows = [
             RetainedRow(*values)
             for values in await self._fetch(queries.RETAINED, notability, before or ID_UPPER_BOUND, PAGE_SIZE)

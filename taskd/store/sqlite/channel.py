@@ -111,7 +111,9 @@ class Channel(asyncio.Protocol):
         return await future
 
     async def _run_connection(self) -> None:
-        """Own the transport until this task is cancelled, by `_close_with_reason` or by event loop shutdown."""
+        """Attach an asyncio transport to the socket, send any queued requests, and keep it open until this task is
+        cancelled, by `_close_with_reason` or by event loop shutdown.
+        """
         loop = asyncio.get_running_loop()
         try:
             transport, _ = await loop.create_unix_connection(lambda: self, sock=self._socket.dup())

@@ -23,7 +23,10 @@ def _between(kinds: range) -> str:
 
 
 def _spec_contains(field: str) -> str:
-    """Specs omit fields that have their default value. The match can be a false positive, so callers recheck."""
+    """Return an SQL condition that the task's spec sets `field`. Callers must recheck for false positives.
+
+    This works because encoded specs omit fields that have their default value.
+    """
     return f"instr(spec, {blob(msgspec.msgpack.encode(field))})"
 
 

@@ -33,7 +33,7 @@ _SKIP_COUNTS = f"""INSERT INTO metadata
     FROM version_vector WHERE true LIMIT 1
     ON CONFLICT DO UPDATE SET number = number + :counts"""  # noqa: S608 - a constant
 READ_BYTES = 1 << 20
-DAMAGED_STATUS = 3  # The exit code if the database is damaged.
+DAMAGED_STATUS = 3  # The exit code if the database is corrupt.
 
 
 class Snapshot(Struct, frozen=True):

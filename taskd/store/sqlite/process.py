@@ -111,7 +111,7 @@ class Writer:
             pass  # A reader holds the log, or the disk is full. The log grows, and the next commit tries again.
 
     def maintain(self) -> None:
-        """Checkpoint and refill the disk reserve if needed. Call after sending a response."""
+        """Checkpoint and restore the reserved disk space if needed. Call after sending a response."""
         self.checkpoint()
         self._reserve.fill()
 

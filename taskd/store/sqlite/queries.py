@@ -1,6 +1,6 @@
 """Read queries: plain functions on a connection that raise apsw.Error.
 
-Long reads are split into slices. A slice examines a bounded number of tasks (newest first for users, in ID order for
+Long reads are split into pages. A page examines a bounded number of tasks (newest first for users, in ID order for
 schedulers) and returns a cursor for the next one. So no matter how many tasks there are, no reader delays others or
 blocks write-ahead log checkpoints.
 
@@ -58,16 +58,16 @@ from taskd.store.sqlite.expressions import (
 )
 from taskd.store.usage import UsageQuery, UsageSlice, sum_usage
 
-SLICE_TASKS = 20_000  # Tasks in one slice: about 10 ms.
-SLICE_IDS = 100_000  # Tasks per slice if only IDs are needed, which is an index-only scan.
-SLICE_BYTES = 4 << 20  # Bytes of specs and records in one slice. A single row may be larger.
+SLICE_TASKS = 20_000  # Tasks in one page: about 10 ms.
+SLICE_IDS = 100_000  # Tasks per page if only IDs are needed, which is an index-only scan.
+SLICE_BYTES = 4 << 20  # Bytes of specs and records in one page. A single row may be larger.
 UNFINISHED_ROWS = 10_000  # Unfinished tasks per response: about 30 ms.
 MISSING_ROWS_MAX = 500  # Rows per `missing_rows` response, which is sent to another scheduler as one message.
 MISSING_BYTES_MAX = 1 << 20  # Spec and record bytes per `missing_rows` response. A single row may be larger.
 FETCH_IDS = 2000  # IDs per request to read tasks.
 IDS_PER_SLICE = 20_000
 RETAINED_ROWS_MAX = 5000  # Tasks per `retained` response.
-USAGE_TASKS = 1000  # Tasks in one slice of `usage`, which decodes each of them: about 7 ms.
+USAGE_TASKS = 1000  # Tasks in one page of `usage`, which decodes each of them: about 7 ms.
 
 _GET = f"SELECT {COLUMNS} FROM carray(?) CROSS JOIN tasks ON id = value"  # CROSS JOIN keeps the order of the array.
 _SIZE = "SELECT total(length(spec) + length(record)) FROM carray(?) CROSS JOIN tasks ON id = value"
@@ -195,15 +195,15 @@ def jobs(connection: apsw.Connection, number: int, limit: int) -> list[bytes]:
 
 
 def encode_cover(version_vector: Sequence[CommitId]) -> bytes:
-    """Encode a version vector as the `:cover` parameter of WITH_COVER."""
+    """Encode a version vector as the JSON parameter of WITH_VERSION_VECTOR."""
     return encode_json(version_vector)
 
 
-# -- Long reads in slices, newest first --------------------------------------------------------------------------------
+# -- Long reads in pages, newest first --------------------------------------------------------------------------------
 
 
 def scan(connection: apsw.Connection, query: Query, limit: int) -> tuple[list[TaskRow], bytes]:
-    """Return one slice of up to `limit` matching tasks, newest first, and the next cursor."""
+    """Return one page of up to `limit` matching tasks, newest first, and the next cursor."""
     if not query.by_position or query.array:
         return _scan_by_id(connection, query, limit)
     keyed = _scan_keyed(connection, query, limit)
@@ -214,7 +214,7 @@ def scan(connection: apsw.Connection, query: Query, limit: int) -> tuple[list[Ta
 def _scan_by_id(
     connection: apsw.Connection, query: Query, limit: int, lowest: bytes = b"", extra: str = ""
 ) -> tuple[list[TaskRow], bytes]:
-    """Scan one slice in descending ID order, going no lower than `lowest`. `extra` is an additional condition."""
+    """Scan one page in descending ID order, down to `lowest`. Return the matching tasks and the next cursor."""
     index_and_where, conditions, values = _conditions(query)
     first, upper_bound = id_range_of(query.array)
     before = min(query.before or ID_UPPER_BOUND, upper_bound)
@@ -229,7 +229,10 @@ def _scan_by_id(
 
 
 def _scan_keyed(connection: apsw.Connection, query: Query, limit: int) -> tuple[list[TaskRow], bytes]:
-    """Scan one slice of the keyed tasks, ordered by list position."""
+    """Scan one page of the tasks submitted with an idempotency key. Return the matches and the next cursor.
+
+    These tasks do not sort by ID, so they are read through a separate index on their list position.
+    """
     by_id, conditions, values = _conditions(query)
     source = f"FROM tasks {_KEYED_COUNTERPART.get(by_id, _BY_KEYED_POSITION)} AND {POSITION} < ?"
     order = f"ORDER BY {POSITION} DESC"
@@ -258,7 +261,7 @@ def _matching_rows(cursor: apsw.Cursor, query: Query, limit: int) -> tuple[list[
 
 
 def scan_ids(connection: apsw.Connection, suffix: str, before: bytes, limit: int) -> tuple[list[bytes], bytes]:
-    """Return one slice of up to `limit` IDs whose hex form ends with `suffix`, newest first, and the next cursor."""
+    """Return one page of up to `limit` IDs whose hex form ends with `suffix`, newest first, and the next cursor."""
     before = before or ID_UPPER_BOUND
     end = _end_of_slice(connection, _BY_ID, before, SLICE_IDS)
     sql = f"""SELECT id FROM tasks {_BY_ID} AND id < ? AND id >= ? AND {IS_NOT_ARRAY_TASK} AND substr(hex(id), ?) = ?
@@ -268,7 +271,7 @@ def scan_ids(connection: apsw.Connection, suffix: str, before: bytes, limit: int
 
 
 def count_array_tasks(connection: apsw.Connection, before: bytes, array: bytes) -> tuple[dict[int, int], bytes]:
-    """Count one slice of an array's tasks by state. Also return the next cursor."""
+    """Count one page of an array's tasks by state. Also return the next cursor."""
     first, upper_bound = id_range_of(array)
     before = before or upper_bound
     end = max(first, _end_of_slice(connection, _BY_ID, before, SLICE_TASKS))
@@ -277,7 +280,7 @@ def count_array_tasks(connection: apsw.Connection, before: bytes, array: bytes) 
 
 
 def retained(connection: apsw.Connection, notability: int, before: bytes) -> tuple[list[RetainedRow], bytes]:
-    """Return one slice of the tasks with this retention mark, newest first, and the next cursor."""
+    """Return one page of the tasks with this retention mark, newest first, and the next cursor."""
     rows = [
         RetainedRow(*values)
         for values in connection.execute(_RETAINED, (notability, before or ID_UPPER_BOUND, RETAINED_ROWS_MAX))
@@ -286,7 +289,7 @@ def retained(connection: apsw.Connection, notability: int, before: bytes) -> tup
 
 
 def _end_of_slice(connection: apsw.Connection, index: str, before: bytes, tasks: int) -> bytes:
-    """Return the lowest ID in a slice of `tasks` rows of `index` below `before`; empty if fewer rows remain."""
+    """Return the lowest ID in a page of `tasks` rows of `index` below `before`; empty if fewer rows remain."""
     sql = f"SELECT id FROM tasks {index} AND id < ? ORDER BY id DESC LIMIT 1 OFFSET ?"
     end = connection.execute(sql, (before, tasks - 1)).get
     assert end is None or isinstance(end, bytes)
@@ -337,13 +340,13 @@ def _conditions(query: Query) -> tuple[str, str, list[apsw.SQLiteValue]]:
     return _BY_UNSUCCESSFUL_ID if only_unsuccessful else index, f"{conditions} AND {IS_NOT_SUPERSEDED}", values
 
 
-# -- Long reads in slices, in ID order ---------------------------------------------------------------------------------
+# -- Long reads in pages, in ID order ---------------------------------------------------------------------------------
 
 
 def backlog(connection: apsw.Connection, after: bytes) -> tuple[Backlog, bytes]:
-    """Return one slice of the unfinished tasks, and the next cursor.
+    """Return one page of the unfinished tasks, and the next cursor.
 
-    Most tasks enter the backlog as summaries; `sift` yields those whose full rows must be read. Also raises
+    Most tasks enter the backlog as summaries; `add_tasks` yields those whose full rows must be read. Also raises
     msgspec.DecodeError if the database is corrupt.
     """
     backlog_loader = BacklogLoader()
@@ -363,7 +366,7 @@ def backlog(connection: apsw.Connection, after: bytes) -> tuple[Backlog, bytes]:
 def missing_rows(
     connection: apsw.Connection, version_vector: Sequence[CommitId], after: bytes
 ) -> tuple[list[TaskRow], bytes]:
-    """Return one slice of the tasks whose last change `version_vector` does not cover, and the next cursor."""
+    """Return one page of the tasks that a peer with `version_vector` is missing, and the next cursor."""
     end = _upper_end_of_slice(connection, after, ID_UPPER_BOUND)
     values = {
         "cover": encode_cover(version_vector),
@@ -376,7 +379,7 @@ def missing_rows(
 
 
 def fetch(connection: apsw.Connection, ids: list[bytes]) -> tuple[list[TaskRow], bytes]:
-    """Return as many rows for `ids` as fit in a slice, and the last ID read (empty if all were read)."""
+    """Return as many rows for `ids` as fit in a page, and the last ID read (empty if all were read)."""
     rows, is_truncated = _read_rows(connection.execute(_GET, (apsw.carray(tuple(ids)),)), SLICE_BYTES)
     return rows, rows[-1].id if is_truncated else b""
 
@@ -387,14 +390,14 @@ def states(connection: apsw.Connection, ids: list[bytes]) -> dict[bytes, int]:
 
 
 def ids(connection: apsw.Connection, after: bytes) -> tuple[list[bytes], bytes]:
-    """Return one slice of all IDs, and the next cursor."""
+    """Return one page of all IDs, and the next cursor."""
     cursor = connection.execute(f"SELECT id FROM tasks {_BY_ID} AND id > ? ORDER BY id LIMIT ?", (after, IDS_PER_SLICE))
     ids = [id for (id,) in cursor]
     return ids, ids[-1] if len(ids) == IDS_PER_SLICE else b""
 
 
 def usage(connection: apsw.Connection, query: UsageQuery, after: bytes) -> UsageSlice:
-    """Sum the usage of one slice of tasks. Also raises msgspec.DecodeError if the database is corrupt."""
+    """Sum the usage of one page of tasks. Also raises msgspec.DecodeError if the database is corrupt."""
     values = {"since_utc": query.since_utc, "owner": query.owner, "after": after, "limit": USAGE_TASKS}
     with closing(connection.execute(_USAGE, values)) as rows:
         return sum_usage(rows, query)
@@ -403,11 +406,11 @@ def usage(connection: apsw.Connection, query: UsageQuery, after: bytes) -> Usage
 def purgeable_ids(
     connection: apsw.Connection, before_utc: float, old_commits: Sequence[CommitId], after: bytes, limit: int
 ) -> tuple[list[bytes], bytes]:
-    """Return up to `limit` purgeable task IDs from one slice, and the next cursor.
+    """Return up to `limit` purgeable task IDs from one page, and the next cursor.
 
-    These tasks finished before `before_utc`, and `old_commits` covers their last change. IDs embed their creation time,
-    so IDs later than `before_utc` are not examined. If a slice ends inside an array that must be kept, the cursor skips
-    the rest of its tasks.
+    These tasks finished before `before_utc`, and the version vector `old_commits` includes their last change. IDs embed
+    their creation time, so IDs later than `before_utc` are not examined. If a page ends inside an array that must be
+    kept, the cursor skips the rest of its tasks.
     """
     until = max_id_at(before_utc)
     end = _upper_end_of_slice(connection, after, until)
@@ -425,7 +428,10 @@ def purgeable_ids(
 
 
 def _can_purge(connection: apsw.Connection, age_parameters: dict[str, apsw.SQLiteValue], id: bytes) -> bool:
-    """Whether an old task can be purged. An array task can if its array is old too; an array, once it has no tasks."""
+    """Whether a task that is past its retention period can be purged.
+
+    An array task can only if its array has expired too. An array can only once all its tasks are purged.
+    """
     if is_array(id):
         return connection.execute(_FINISHED, id_range_of(id)).get is None
     if not is_array_task(id):
@@ -450,7 +456,7 @@ def _read_rows(cursor: apsw.Cursor, bytes_max: int) -> tuple[list[TaskRow], bool
 
 
 def _upper_end_of_slice(connection: apsw.Connection, after: bytes, until: bytes) -> bytes:
-    """Return the highest ID in the slice, or b"" for the last slice, which ends at `until`."""
+    """Return the highest ID in the page that follows `after`, or b"" for the last page, which ends at `until`."""
     sql = f"SELECT id FROM tasks {_BY_ID} AND id > ? AND id <= ? ORDER BY id LIMIT 1 OFFSET ?"
     end = connection.execute(sql, (after, until, SLICE_TASKS - 1)).get
     assert end is None or isinstance(end, bytes)

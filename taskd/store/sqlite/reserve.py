@@ -1,7 +1,7 @@
 """Reserves disk space next to the database, and releases it when the disk is full.
 
-Whoever fills a disk usually notices and frees space again. Until then, results and cancellations still have to be
-written, and a restarted scheduler has to open its database. The reserve provides the space for both.
+A user who fills a disk usually notices and frees space again. Until then, results and cancellations still have to be
+written, and a restarted scheduler has to open its database. The reserved space allows both.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ import time
 from pathlib import Path
 
 RESERVE_BYTES = 64 << 20
-DISK_FRACTION_DIVISOR = 16  # On a small disk, the reserve uses at most 1/16 of the disk.
+DISK_FRACTION_DIVISOR = 16  # On a small disk, the ballast file uses at most 1/16 of the disk.
 OPENING_BYTES = 1 << 20
 CHECK_INTERVAL_S = 1.0
 SHARED_MEMORY_BYTES = 256 << 10  # Enough for a write-ahead log of 256 MiB.
 
 
 class Reserve:
-    """A ballast file. It exists while the database is open, unless the disk is too full for it."""
+    """A file that reserves disk space. It exists while the database is open, unless the disk is too full for it."""
 
     def __init__(self, database: Path) -> None:
         self._path = f"{database}-reserve"
@@ -27,7 +27,9 @@ class Reserve:
         self._next_check_at = 0.0
 
     def fill(self) -> None:
-        """Create the reserve if it is missing and at least as much space would remain free. Cheap to call often."""
+        """Create the ballast file if it is missing and at least as much space would remain free. Cheap to call
+        often.
+        """
         now = time.monotonic()
         if self._is_filled or now < self._next_check_at:
             return
@@ -42,7 +44,7 @@ class Reserve:
             self.release()
 
     def free_space_for_open(self) -> None:
-        """Release the reserve before opening the database. Raises OSError if the disk is still too full."""
+        """Delete the ballast file before opening the database. Raises OSError if the disk is still too full."""
         self.release()
         try:
             _allocate(self._path, OPENING_BYTES)
@@ -50,7 +52,7 @@ class Reserve:
             self.release()
 
     def release(self) -> bool:
-        """Delete the reserve file, and return whether it existed (possibly left by an earlier process)."""
+        """Delete the ballast file, and return whether it existed (possibly left by an earlier process)."""
         self._is_filled = False
         try:
             os.unlink(self._path)

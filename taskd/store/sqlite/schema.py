@@ -62,8 +62,8 @@ def check_library(version: str, compile_options: tuple[str, ...]) -> None:
 def prepare(path: Path) -> StoreIdentity:
     """Create or upgrade the database and become its sole writer, locking out processes that opened it earlier.
 
-    Raises DatabaseFull if the disk is full even after releasing the reserve. Raises StoreError if the file is not a
-    taskd database, is newer than this version, is corrupt, or is not writable. In both cases nothing was changed.
+    Raises DatabaseFull if the disk is full even after releasing the reserved space. Raises StoreError if the file is
+    not a taskd database, is newer than this version, is corrupt, or is not writable. In both cases nothing was changed.
     """
     check_library(apsw.sqlite_lib_version(), apsw.compile_options)
     try:

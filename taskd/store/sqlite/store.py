@@ -50,7 +50,7 @@ SOCKET_BYTES = 1 << 20
 ROWS_ON_LOOP = 200
 BYTES_ON_LOOP = 256 << 10
 PURGEABLE_IDS_MAX = 5000
-PURGEABLE_SLICES_MAX = 10  # Slices read per `finished_before` call: about 50 ms.
+PURGEABLE_SLICES_MAX = 10  # Pages read per `finished_before` call: about 50 ms.
 
 _mutable_columns_of = attrgetter(*MUTABLE_COLUMNS)
 _encode_json = msgspec.json.Encoder().encode
@@ -104,7 +104,6 @@ class SQLiteStore:
         self._corruption_message = ""  # from the first error that reported corruption
 
     def problems(self) -> list[Problem]:
-        """Return this database's current problems."""
         return self._corruption_problems() + self._unresponsive_problems()
 
     def _unresponsive_problems(self) -> list[Problem]:
@@ -227,7 +226,7 @@ class SQLiteStore:
     async def missing_rows(
         self, version_vector: Sequence[CommitId], after: bytes
     ) -> tuple[list[TaskRow], bytes | None]:
-        """Return tasks above `after` whose last change `version_vector` does not cover, and the next cursor or None.
+        """Return tasks above `after` that a peer with `version_vector` is missing, and the next cursor or None.
 
         Returns at most 500 tasks or about 1 MiB, and often none, because each call examines at most 20,000. Takes about
         0.5 s per million tasks. Raises StoreError, Overloaded.
@@ -254,7 +253,7 @@ class SQLiteStore:
         return [rows[task_id] for task_id in distinct if task_id in rows]
 
     async def _fetch(self, ids: list[bytes], rows: dict[bytes, TaskRow]) -> list[bytes]:
-        """Add the rows for the sorted `ids` to `rows` until a slice is full, and return the remaining IDs."""
+        """Add the rows for the sorted `ids` to `rows` until a page is full, and return the remaining IDs."""
         for start in range(0, len(ids), queries.FETCH_IDS):
             found, after = await self._slice_of_rows(wire.Fetch(ids[start : start + queries.FETCH_IDS]))
             rows |= {row.id: row for row in found}

@@ -47,14 +47,14 @@ class Write(_Value, frozen=True):
 
 
 class Scan(_Value, frozen=True):
-    """Read one slice of the matching tasks, at most `limit`, regardless of the query's own limit."""
+    """Read one page of the matching tasks, at most `limit`, regardless of the query's own limit."""
 
     query: Query
     limit: int
 
 
 class ScanIds(_Value, frozen=True):
-    """Read one slice of the IDs with this suffix."""
+    """Read one page of the IDs with this suffix."""
 
     suffix: str
     before: bytes
@@ -62,20 +62,20 @@ class ScanIds(_Value, frozen=True):
 
 
 class Count(_Value, frozen=True):
-    """Count one slice of an array's tasks."""
+    """Count one page of an array's tasks."""
 
     before: bytes
     array: bytes = b""
 
 
 class Unfinished(_Value, frozen=True):
-    """Read one slice of the unfinished tasks, in ID order, as a Backlog."""
+    """Read one page of the unfinished tasks, in ID order, as a Backlog."""
 
     after: bytes
 
 
 class Lacking(_Value, frozen=True):
-    """Read one slice of the tasks not covered by `version_vector`, in ID order."""
+    """Read one page of the tasks not covered by `version_vector`, in ID order."""
 
     version_vector: list[CommitId]
     after: bytes
@@ -94,13 +94,13 @@ class ReadStates(_Value, frozen=True):
 
 
 class AllIds(_Value, frozen=True):
-    """Read one slice of all IDs, in ascending order."""
+    """Read one page of all IDs, in ascending order."""
 
     after: bytes
 
 
 class Ended(_Value, frozen=True):
-    """Read one slice of up to `limit` purgeable task IDs, in ascending order; see core.effects.ReadExpired."""
+    """Read one page of up to `limit` purgeable task IDs, in ascending order; see core.effects.ReadExpired."""
 
     before_utc: float
     old_commits: list[CommitId]
@@ -109,14 +109,14 @@ class Ended(_Value, frozen=True):
 
 
 class ScanNotable(_Value, frozen=True):
-    """Read one slice of the tasks with this retention mark, newest first."""
+    """Read one page of the tasks with this retention mark, newest first."""
 
     notability: int
     before: bytes
 
 
 class AddUpUsage(_Value, frozen=True):
-    """Sum the usage of one slice of all tasks, in ID order."""
+    """Sum the usage of one page of all tasks, in ID order."""
 
     query: UsageQuery
     after: bytes
@@ -133,35 +133,35 @@ class Written(_Value, frozen=True):
 
 
 class Rows(_Value, frozen=True):
-    """A slice of tasks, and the next cursor (empty at the end)."""
+    """A page of tasks, and the next cursor (empty at the end)."""
 
     rows: list[TaskRow]
     next: bytes
 
 
 class Waiting(_Value, frozen=True):
-    """A slice of the unfinished tasks, and the next cursor."""
+    """A page of the unfinished tasks, and the next cursor."""
 
     backlog: Backlog
     next: bytes
 
 
 class NotableRows(_Value, frozen=True):
-    """A slice of the retained tasks, and the next cursor."""
+    """A page of the retained tasks, and the next cursor."""
 
     rows: list[RetainedRow]
     next: bytes
 
 
 class Ids(_Value, frozen=True):
-    """A slice of IDs, and the next cursor."""
+    """A page of IDs, and the next cursor."""
 
     ids: list[bytes]
     next: bytes
 
 
 class Counts(_Value, frozen=True):
-    """A slice of counts by state, and the next cursor."""
+    """A page of counts by state, and the next cursor."""
 
     counts: dict[int, int]
     next: bytes
@@ -174,7 +174,7 @@ class States(_Value, frozen=True):
 
 
 class Sums(_Value, frozen=True):
-    """The usage of a slice of tasks."""
+    """The usage of a page of tasks."""
 
     usage: UsageSlice
 

@@ -48,7 +48,7 @@ def expand(text: str, budget: ExpansionBudget | None = None) -> list[str]:
     Raises ValueError above WORDS_MAX words, or above the budget.
     """
     budget = budget or ExpansionBudget()
-    # A word takes one choice from each part. Braces are literal until their list is closed.
+    # A word takes one alternative from each part. Braces are literal until their list is closed.
     parts: list[list[str]] = []
     open_lists: list[list[int]] = []  # for each open list, the positions in `parts` of its brace and commas
     for token in _TOKEN.finditer(text):
@@ -82,6 +82,6 @@ def _expand_range(endpoints: str, step: int, budget: ExpansionBudget) -> list[st
 
 
 def _combinations(parts: list[list[str]], budget: ExpansionBudget) -> list[str]:
-    """Return every word formed by joining one choice from each part."""
+    """Return every word formed by joining one alternative from each part."""
     budget.spend(math.prod(map(len, parts)), sum(max(1, *map(len, choices)) for choices in parts))
     return list(map("".join, product(*parts)))

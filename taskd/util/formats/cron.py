@@ -14,7 +14,7 @@ from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
 
-# Shortcuts that other cron programs accept, and the pattern to write in taskd instead.
+# Shortcuts that other cron programs accept, and the pattern to use in taskd instead.
 SHORTCUT_PATTERNS = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",

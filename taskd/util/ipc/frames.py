@@ -134,7 +134,6 @@ class FrameStream:
         return [self._descriptors.popleft() for _ in range(count)]
 
     def shutdown_write(self) -> None:
-        """Shut down the sending direction. The peer can still send."""
         self._socket.shutdown(socket.SHUT_WR)
 
     def close(self) -> None:
@@ -148,7 +147,6 @@ class FrameStream:
 
 
 def encode_frame(body: bytes) -> bytes:
-    """Prefix `body` with its length."""
     return len(body).to_bytes(HEADER_BYTES, "big") + body
 
 

@@ -80,7 +80,6 @@ class Loop:
         signal.signal(signal_number, lambda *_: self.call_soon(callback))
 
     def run(self) -> None:
-        """Run the loop until `stop` is called."""
         self._is_running = True
         while self._is_running:
             self._run_once()

@@ -7,5 +7,5 @@ RESERVE_BYTES_MAX = 4 << 30
 
 
 def bytes_for_tasks(total_bytes: int) -> int:
-    """Return the total memory minus a reserve of 320 MiB plus 5% (at most 4 GiB). Tasks get at least half."""
+    """Return the memory available to tasks: the total minus 320 MiB plus 5% for the system (at most 4 GiB or half)."""
     return total_bytes - min(RESERVE_BASE_BYTES + total_bytes // 20, RESERVE_BYTES_MAX, total_bytes // 2)

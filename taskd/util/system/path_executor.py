@@ -75,7 +75,6 @@ class PathExecutor:
         ]
 
     def _on_hanging_call_done(self, call: asyncio.Future[Any]) -> None:
-        """Clear the disk problem now that the hung call has returned."""
         call.exception()  # The caller is gone. Retrieve the exception so that asyncio does not log it.
         self._hanging_call = None
         self.on_recovered()

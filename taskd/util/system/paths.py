@@ -82,12 +82,10 @@ def is_per_host_state_directory(state: str) -> bool:
 
 
 def config_file() -> str:
-    """Return the default path of the configuration file."""
     return f"{base_directories().config}/{CONFIG_NAME}"
 
 
 def key_file() -> str:
-    """Return the default path of the cluster key."""
     return f"{base_directories().config}/{KEY_NAME}"
 
 

@@ -1,7 +1,7 @@
 """Makes a CLI's stdout and stderr safe to write to, regardless of what it inherited.
 
 This is also the single place that stops other users' control sequences from reaching a terminal. Text and colors pass
-through, and other control characters are escaped. Pipes are filtered too, because they often lead to a terminal. Bytes
+through, and other control characters are escaped. Pipes are filtered too, because they often end at a terminal. Bytes
 written directly to `buffer` are not filtered: use TerminalFilter for those.
 """
 
@@ -16,7 +16,7 @@ import select
 import sys
 from typing import Any, TextIO
 
-# Longer than any color sequence. Limits how much text is held back.
+# Longer than any color sequence. Limits how much text is buffered.
 _PARAMETERS_CHARS_MAX = 64
 _PARAMETERS = rf"[0-9;:]{{0,{_PARAMETERS_CHARS_MAX}}}"
 
@@ -59,7 +59,9 @@ class TerminalFilter:
         self._partial_sequence = ""  # an incomplete control sequence from the previous chunk
 
     def feed(self, data: bytes) -> bytes:
-        """Filter a chunk and return the printable bytes. An incomplete sequence or character is held back."""
+        """Filter a chunk and return the printable bytes. An incomplete sequence or character is buffered for the next
+        call.
+        """
         text = self._partial_sequence + self._decoder.decode(data)
         escape_start = text.rfind("\x1b")
         is_incomplete = escape_start >= 0 and _INCOMPLETE_SEQUENCE.fullmatch(text, escape_start) is not None
@@ -67,7 +69,7 @@ class TerminalFilter:
         return _escape_controls(text[:escape_start] if is_incomplete else text).encode()
 
     def finish(self) -> bytes:
-        """Return any held-back text at the end of the stream."""
+        """Return any buffered text at the end of the stream."""
         text = self._partial_sequence + self._decoder.decode(b"", final=True)
         self._partial_sequence = ""
         return _escape_controls(text).encode()

@@ -96,7 +96,11 @@ def environment(base: Mapping[str, str]) -> dict[str, str]:
 
 
 def take_loader_variables(environ: MutableMapping[str, str]) -> None:
-    """Remove the loader's variables from `environ` and save them for `environment`."""
+    """Move the variables set by the self-contained executable's loader out of `environ`, so that tasks do not inherit
+    them.
+
+    `environment` adds them back for taskd's internal processes.
+    """
     for name in [name for name in environ if name.startswith(_LOADER_PREFIX)]:
         _loader_variables[name] = environ.pop(name)
     if _LIBRARY_PATH_VARIABLE in environ:

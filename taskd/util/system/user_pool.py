@@ -42,7 +42,6 @@ class Leases:
             return None
 
     def all(self) -> dict[str, Lease]:
-        """Return all leases, keyed by user."""
         return {user: lease for user in NAMES if (lease := self.get(user)) is not None}
 
     def is_free(self, user: str) -> bool:

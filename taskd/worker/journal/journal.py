@@ -67,6 +67,9 @@ class _JournalState:
         self.ended: dict[AttemptKey, AttemptEnded] = {}
 
     def apply(self, change: _JournalChange | WriteJournal) -> None:
+        """Apply one journal record. An attempt is active once launched, then finished, and is dropped once the leader
+        acknowledges its outcome.
+        """
         term = change.term
         if term is not None and (self.term is None or term.rank() >= self.term.rank()):
             self.term = term
@@ -118,7 +121,7 @@ class Journal:
     """A worker's open journal. Use it from a single event loop. Fsyncs run in a background thread."""
 
     damage: JournalDamage | None
-    """The damage found when the journal was opened."""
+    """The corruption found when the journal was opened."""
     is_new = False
     """Whether the file was missing or had no valid bytes when it was opened."""
 
@@ -144,7 +147,7 @@ class Journal:
         """Open or create the journal. Raises StoreError.
 
         An incomplete final record is dropped. Corrupt data and everything after it is moved to `PATH.damaged` and
-        reported in `damage`.
+        reported in `corruption`.
         """
         path = Path(path).absolute()
         try:
@@ -363,7 +366,6 @@ def _open_private(path: str, flags: int) -> int:
 
 
 def _write_all(fd: int, data: bytes) -> None:
-    """Write all of `data`, usually in a single system call."""
     written = os.write(fd, data)
     while written < len(data):
         written += os.write(fd, data[written:])

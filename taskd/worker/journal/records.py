@@ -46,7 +46,7 @@ class RecordReader:
         self._file = file
 
     def __iter__(self) -> Iterator[bytes]:
-        """Yield the body of each record, and stop at the first that is incomplete or damaged. Raises OSError."""
+        """Yield the body of each record, and stop at the first that is incomplete or corrupt. Raises OSError."""
         magic = self._file.read(len(MAGIC))
         if magic != MAGIC:
             if magic:
@@ -68,11 +68,11 @@ class RecordReader:
             self.valid_bytes += len(header) + length
 
     def reject(self) -> None:
-        """Mark the last yielded record as damaged. The caller must then stop iterating."""
+        """Mark the last yielded record as corrupt. The caller must then stop iterating."""
         self.ending = Ending.DAMAGED
 
     def _set_ending(self, *, is_torn: bool) -> None:
-        """Classify the invalid bytes after the last good record as a torn write or as damage."""
+        """Classify the invalid bytes after the last good record as a torn write or as corruption."""
         # After a machine crash, a file can end with zeros that were never written.
         self.ending = Ending.TORN if is_torn or self._is_zero_from(self.valid_bytes) else Ending.DAMAGED
 

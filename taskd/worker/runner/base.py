@@ -148,7 +148,6 @@ def spawn_failed(key: AttemptKey, error: ErrorInfo) -> AttemptEnded:
 
 
 def log_runner_event(level: int, event: str, **fields: object) -> None:
-    """Log a structured event."""
     logging.getLogger("taskd").log(level, event, extra={"fields": fields})
 
 

@@ -129,7 +129,6 @@ class CommandRunner:
             self._supervisor.kill(name, effect.reason)
 
     def send_signal(self, effect: SendSignal) -> None:
-        """Send a signal to the attempt's processes."""
         if (name := effect.key.fence) in self._running:
             self._supervisor.pass_to_shim(SignalProcess(name, effect.number, effect.target))
 
@@ -270,7 +269,6 @@ class CommandRunner:
             self._on_progress([started], [])
 
     def on_exited(self, outcome_message: ProcessExited) -> None:
-        """Finish the attempt with the outcome reported by the supervisor."""
         self._finish(
             outcome_message.name,
             Outcome(outcome_message.outcome),
@@ -332,7 +330,10 @@ def _choose_directory(key: AttemptKey, spec: TaskSpec) -> str:
 
 
 def _may_drop_report(spec: TaskSpec) -> bool:
-    """Whether the task may have more attempts than its record keeps reports for, so even short output needs a file."""
+    """Whether the task may have more attempts than its record keeps reports for.
+
+    Short output is normally stored only in the attempt's report, so it must then also be kept in a file.
+    """
     return spec.retries >= REPORTS_KEPT or spec.resumes
 
 

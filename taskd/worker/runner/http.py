@@ -232,7 +232,6 @@ class HttpRunner:
 
 
 def unexpected_failure(error: BaseException) -> CallResult:
-    """Build the result of a call that raised an unexpected exception."""
     return CallResult(error=error_info(type(error).__name__, str(error)))
 
 

@@ -63,7 +63,6 @@ class CallsAsTaskUser:
         return await process.call(key, spec)
 
     async def close(self) -> None:
-        """Stop all processes."""
         for process in self._processes:
             process.stop()
         if self._processes:
@@ -72,7 +71,7 @@ class CallsAsTaskUser:
     def _process_for(self, owner: str, origin: str) -> HttpProcess:
         """Find or start the process for this owner and origin. Raises OSError.
 
-        Before starting one, all idle processes except the newest IDLE_PROCESSES_MAX are stopped, to save memory.
+        Before starting one, all idle processes except the most recent IDLE_PROCESSES_MAX are stopped, to save memory.
         """
         usable = [process for process in self._processes if process.is_usable]
         for process in usable:
@@ -148,10 +147,11 @@ class HttpProcess:
         self._process.kill()
 
     def _pending_read_marker(self) -> int | None:
-        """Return the response count while a request is unread, otherwise None. Feeds HangDetector.
+        """Return the response count while a request is unread, otherwise None.
 
-        A healthy process reads requests immediately, even during other calls. Before its first response it may still be
-        starting, so it is not monitored.
+        HangDetector reports a hang if this value stays the same for too long. A healthy process reads requests
+        immediately, even during other calls. Before its first response it may still be starting, so it is not
+        monitored.
         """
         return self._response_count if self._response_count > 0 and self._requests.has_unread_data else None
 

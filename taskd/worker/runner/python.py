@@ -309,10 +309,10 @@ class PythonProcess:
         self._timer = self._loop.call_later(delay_s, callback)
 
     def _progress_if_read_is_due(self) -> int | None:
-        """HangDetector callback: return the reply count while a sent task is unread, otherwise None.
+        """Return the reply count while a sent task is unread, otherwise None.
 
-        The process is not monitored before its first reply or after it has read its task, because both setup and calls
-        can take arbitrarily long.
+        HangDetector reports a hang if this value stays the same for too long. The process is not monitored before its
+        first reply or after it has read its task, because both setup and calls can take arbitrarily long.
         """
         is_due = self._reply_count > 0 and self.request is not None and self._requests.has_unread_data
         return self._reply_count if is_due else None
@@ -391,7 +391,6 @@ class PythonProcess:
         self._on_exit(Outcome.EXIT_NONZERO if outcome is Outcome.OK else outcome, report)
 
     def on_lost(self, name: str, error: ErrorInfo) -> None:
-        """Abandon the process and report its attempt as lost."""
         self._on_exit(Outcome.LOST, Report(error=error))
 
     def _on_exit(self, outcome: Outcome, report: Report) -> None:

@@ -131,7 +131,7 @@ class Process:
         self._is_started = True
 
     def _update_variables(self, payload: dict[str, Any], files: ReceivedFiles) -> None:
-        """Load the variables of this task's snapshot, unless that snapshot is already loaded."""
+        """Load the client's global variables into `__main__`, unless the same snapshot of them is already loaded."""
         if "variables" not in payload or payload["variables"] == self._loaded_snapshot:
             return
         self._loaded_snapshot = None  # If loading fails halfway, no snapshot is complete.
@@ -141,7 +141,7 @@ class Process:
         self._loaded_snapshot = payload["variables"]
 
     def _load_variables(self, snapshot: tuple[Any, ...], files: ReceivedFiles) -> dict[str, Any]:
-        """Load a snapshot into `__main__` and return its variables."""
+        """Unpickle a snapshot of the client's global variables into `__main__`, and return them by name."""
         data, buffers = files.resolve_pickle(snapshot)
         unpickler = SnapshotUnpickler(io.BytesIO(data) if isinstance(data, bytes) else data, buffers=buffers)
         unpickler.find_existing = self._find_existing
@@ -152,10 +152,10 @@ class Process:
         return loaded
 
     def _find_existing(self, reference: Any) -> Any:
-        """Resolve a snapshot's persistent reference to an object that already exists in this process.
+        """Resolve a persistent ID in the client's pickled globals to an existing object, preserving its identity.
 
-        A string refers to a variable loaded for the initializer. A tuple refers to a module attribute, which is updated
-        from the client's copy unless the initializer may have changed it.
+        A string names a variable that was loaded for the Executor's initializer. A tuple (module, name, client's copy)
+        names a module attribute, which is updated from the client's copy unless the initializer may have changed it.
         """
         if isinstance(reference, str):
             return self._initial_variables[reference]
@@ -355,7 +355,6 @@ class WarningRecorder:
             warnings.simplefilter("ignore", category)
 
     def start(self) -> None:
-        """Start recording for a new call."""
         self._recorded = {}
 
     def stop(self) -> list[tuple[Any, ...]]:

@@ -187,7 +187,6 @@ class SupervisorClient:
         self._start_tickets.clear()
 
     def set_data_limit(self, bytes_max: int) -> None:
-        """Set the size limit for unpacked data in the cache."""
         self._configure(msgspec.structs.replace(self._configure_message, data_bytes_max=bytes_max))
 
     def set_configured_gpus(self, names: tuple[str, ...] | None) -> None:
@@ -262,13 +261,16 @@ class SupervisorClient:
         self._send_start(message, files)
 
     def withdraw_starts(self, reason: str) -> None:
-        """Withdraw all start requests that the supervisor has not yet taken, and fail them with MACHINE_ERROR."""
+        """Cancel all start requests that the supervisor has not yet accepted, and fail them with MACHINE_ERROR."""
         for name in list(self._listeners):
             if self._withdraw(name):
                 self._fail_start(name, reason)
 
     def _send_start(self, message: msg.StartProcess, files: Sequence[int]) -> None:
-        """Send a start request with a new ticket. While disconnected, queue it; it gets a ticket when it is sent."""
+        """Send a start request with a new ticket, which allows withdrawing it until the supervisor accepts it.
+
+        While disconnected, the request is queued, and gets its ticket when it is sent.
+        """
         if self._has_protocol_mismatch:
             close_all(files)
             self._loop.call_soon(self._fail_start, message.name, OUTDATED_SUPERVISOR_REASON)
@@ -286,7 +288,7 @@ class SupervisorClient:
         self._send(message, [*files, supervisor_end])
 
     def _withdraw(self, name: str) -> bool:
-        """Cancel a start request. Return False if the supervisor has already taken it."""
+        """Cancel a start request. Return False if the supervisor has already accepted it."""
         if name in self._start_tickets:
             return take_ticket(self._start_tickets.pop(name))
         for index, (message, files) in enumerate(self._unsent_messages):
@@ -353,7 +355,6 @@ class SupervisorClient:
         self._to_forget += names
 
     def _flush_forgets(self) -> None:
-        """Send the names collected by `forget` in one message."""
         if self._to_forget:
             names = self._to_forget
             self._to_forget = []
@@ -570,9 +571,10 @@ class SupervisorClient:
         return None
 
     def check_machine(self, margin: int) -> asyncio.Future[list[Problem]]:
-        """Ask the supervisor for problems that prevent it from starting processes. Only one check may run at a time.
+        """Query the supervisor for problems that prevent it from starting processes. Only one check may run at a time.
 
-        The result is empty if the supervisor is unavailable. For `margin`, see worker/supervisor/machine_check.py.
+        The result is empty if the supervisor is unavailable. `margin` multiplies the required headroom: see
+        worker/supervisor/machine_check.py.
         """
         check = self._machine_check = self._loop.create_future()
         if self._channel is None:
@@ -604,7 +606,9 @@ class SupervisorClient:
                 self._probe()
 
     def _probe(self) -> None:
-        """Count one more silent interval, and send a liveness probe in the first one."""
+        """Count one more interval without a supervisor message, to detect a hang. Send a liveness probe in the
+        first.
+        """
         if not self._silent_probes:
             self._send(msg.Probe())
         self._silent_probes += 1
@@ -667,7 +671,7 @@ def _describe_error(error: Exception) -> str:
 
 
 def _raise_unless_temporary(greeting: msg.FromSupervisor | None) -> None:
-    """Raise ValueError for a greeting other than Welcome, unless it is a temporary Declined."""
+    """Raise ValueError for a handshake response other than Welcome, unless it is a temporary rejection."""
     if not isinstance(greeting, msg.Declined):
         raise ValueError("it sent an unexpected handshake response")
     if not greeting.is_temporary:

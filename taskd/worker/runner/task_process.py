@@ -79,7 +79,6 @@ class TaskProcess:
         return self._worker_ends.enter_context(worker_end)
 
     def add_close_callback(self, callback: Callable[[], object]) -> None:
-        """Register a callback that runs when the connections are closed."""
         self._worker_ends.callback(callback)
 
     def start(

@@ -16,9 +16,11 @@ from taskd.worker.supervisor.workdirs import remove_contents
 
 
 def choose_task_root(worker_directory: Path) -> Path:
-    """Return the task root for a new supervisor, or `worker_directory` on error or on a shared home.
+    """Return the directory in which a new supervisor stores its task directories.
 
-    Call this only while no supervisor is running, because it may move retained directories.
+    A path without the host name is preferred, so that a resumed program sees the same path on every worker. Falls back
+    to `worker_directory` on error or if the home directory is shared. Call this only while no supervisor is running,
+    because it may move retained directories.
     """
     state_directory = worker_directory.parent
     if not paths.is_per_host_state_directory(str(state_directory)):
@@ -33,9 +35,10 @@ def choose_task_root(worker_directory: Path) -> Path:
 
 
 def _try_claim(root: Path, link: Path) -> bool:
-    """Claim `root` by creating the symlink, unless the file system is shared or another host has claimed it.
+    """Reserve the task root `root` for this host by creating `link`, a symlink to it. Return whether that succeeded.
 
-    The link is created before the check, so if two hosts race, at least one sees the other.
+    Fails on a shared file system, or if another host's state directory has such a link. The link is created before that
+    check, so if two hosts race, at least one sees the other.
     """
     try:
         device = link.parent.stat().st_dev

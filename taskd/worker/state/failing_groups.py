@@ -1,4 +1,4 @@
-"""Holds back a task group that keeps failing on this worker until the leader acknowledges the failures.
+"""Pauses a task group that keeps failing on this worker until the leader acknowledges the failures.
 
 The leader's circuit breaker makes the actual decision, but it reacts a few milliseconds late. A broken service could
 fail hundreds of prefetched calls in that time.
@@ -25,7 +25,7 @@ class FailingGroups:
         self._held_by: dict[GroupKey, AttemptKey] = {}
 
     def record_outcome(self, finished: AttemptEnded, spec: TaskSpec) -> None:
-        """Count an outcome, and hold the group back after a 503 or on reaching FAILURE_THRESHOLD."""
+        """Count an outcome, and pause its task group after an HTTP 503 or FAILURE_THRESHOLD consecutive failures."""
         group = group_of(finished.key.task_id, spec)
         if finished.outcome == _OK:
             self._failures.pop(group, None)
@@ -39,7 +39,7 @@ class FailingGroups:
                 del self._failures[next(iter(self._failures))]
 
     def held_groups(self, unacknowledged: Container[AttemptKey], term: Term | None) -> Collection[GroupKey]:
-        """Return the groups that must not start now.
+        """Return the task groups that must not start because the leader has not yet acknowledged their failures.
 
         Failures from other terms do not count, because the leader of `term` may never see their tasks.
         """

@@ -142,7 +142,10 @@ class LaunchedAttempt(Struct, eq=False):
         return self._outcome_after_stall(finished, self.stalled_progress)
 
     def _outcome_after_stall(self, finished: AttemptEnded, stalled_progress: AttemptProgress) -> AttemptEnded:
-        """Return the outcome of an attempt killed for stalling: RETURNED if it was in setup, otherwise PREEMPTED."""
+        """Return the outcome of an attempt that was killed for making no progress.
+
+        If it was still in setup, the worker rejects it with an error (RETURNED). Otherwise it counts as PREEMPTED.
+        """
         # The task's code may have started just before our signal. Runners report that with the outcome at the latest.
         has_just_started = finished.started_utc > 0 and not self.started_utc
         if has_just_started or not self.is_in_setup:

@@ -123,7 +123,6 @@ class RunQueue:
         return [key for key, spec in self._specs.items() if group_of(key.task_id, spec) in groups]
 
     def discard(self, key: AttemptKey) -> None:
-        """Remove an attempt from the queue, if present."""
         self._specs.pop(key, None)
 
     # -- Running -------------------------------------------------------------------------------------------------------
@@ -156,14 +155,13 @@ class RunQueue:
             self._device_loads.add(holder.amounts, holder.devices, -1)
 
     def renumber_gpus(self, key: AttemptKey, names: tuple[str, ...]) -> None:
-        """Record the current names of an attempt's GPUs. Does nothing if the attempt has released them."""
+        """Update an attempt's GPU names after the GPUs were renumbered. No-op if the attempt has released them."""
         holder = self._device_holders.get(key)
         if holder is not None and holder.devices.get("gpus") != names:
             self._device_loads.add(holder.amounts, holder.devices, -1)
             self._hold_devices(key, holder.amounts, holder.devices | {"gpus": names})
 
     def held_devices(self) -> tuple[AttemptDevices, ...]:
-        """Return the devices held by each running attempt."""
         return tuple(AttemptDevices(key, holder.devices) for key, holder in self._device_holders.items())
 
     def _hold_devices(self, key: AttemptKey, amounts: dict[str, int], devices: DeviceNames) -> None:
@@ -206,6 +204,11 @@ class RunQueue:
         return startable
 
     def _take_from(self, waiting: deque[AttemptKey], running_count: int) -> list[Startable]:
+        """Dequeue the attempts in `waiting` that fit alongside `running_count` others, and reserve their resources.
+
+        The scan stops when no slot is free. Attempts that need unavailable resources keep their place in the queue, and
+        calls to a service at its concurrency limit move to that service's queue.
+        """
         startable: list[Startable] = []
         skipped: list[AttemptKey] = []
         specs = self._specs
@@ -302,9 +305,9 @@ class RunQueue:
         return whole_slots + short_slots + concurrent_slots <= self.offer.slots
 
     def _needs_no_slot(self, spec: TaskSpec) -> bool:
-        """Whether this is an exec task on a worker under disk pressure, which has no slots but still runs those.
+        """Whether this is a `taskd exec` task on a worker that is low on disk space.
 
-        The leader limits their number.
+        Such a worker offers no slots but still runs exec tasks. The leader limits their number.
         """
         return spec.exec_of is not None and self.offer.unavailable_code == "disk"
 

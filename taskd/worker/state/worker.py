@@ -213,7 +213,7 @@ class Worker:
         self._timers.set("inventory", now + INVENTORY_S)
 
     def on_peer_up(self, event: ev.PeerUp, now: float) -> None:
-        """Send a newly connected scheduler the term that we follow."""
+        """Send a newly connected scheduler the term that we follow, so that it knows whether a leader exists."""
         if "scheduler" in event.node.roles and "scheduler" not in self.node.roles:
             self._schedulers[event.node.node_id] = None
             self._effects.append(Send(event.node.node_id, self._leading_message))
@@ -263,7 +263,6 @@ class Worker:
         return self.offer
 
     def _is_from_leader(self, sender: int, term: msg.Term) -> bool:
-        """Whether a message comes from our current leader, in its current term."""
         return sender == self.leader and term == self.term
 
     # -- Leader requests -----------------------------------------------------------------------------------------------
@@ -280,7 +279,7 @@ class Worker:
             try:
                 spec = decode_spec(assignment.spec)
             except (msgspec.DecodeError, UnicodeDecodeError) as error:
-                # The spec is damaged or comes from a newer scheduler. Another worker may be able to read it.
+                # The spec is corrupt or comes from a newer scheduler. Another worker may be able to read it.
                 error_details = ErrorInfo(
                     "UnreadableTask", f"this worker cannot read the task's specification: {error}"
                 )
@@ -413,7 +412,7 @@ class Worker:
     def _record_progress(
         self, key: msg.AttemptKey, running: LaunchedAttempt, progress: msg.AttemptProgress, now: float
     ) -> None:
-        """Record an attempt's progress, and free its slot when its delivery begins.
+        """Record an attempt's progress, and free its slot when its result upload (delivery) starts.
 
         Three changes are reported to the leader in this tick. The start of a delivery and a change in whether the file
         store is full affect which tasks can start here, and a client may be following the start of an upload.
@@ -727,9 +726,9 @@ class Worker:
                 self._requeue(key, now)
 
     def _requeue_over_delivery_limit(self, now: float) -> None:
-        """Requeue waiting attempts with `fetch` whose owner already has too many deliveries on this worker.
+        """Requeue waiting attempts that produce result files if their owner has too many result uploads pending here.
 
-        The leader applies the same limit, but may have sent these attempts before it learned of the deliveries.
+        The leader applies the same limit, but may have sent these attempts before it learned of the uploads.
         """
         deliveries = ((it.spec.owner, it.progress) for it in self._deliveries.values())
         if owners := owners_at_delivery_limit(deliveries, self.offer.slots):

@@ -7,7 +7,8 @@ A data set is transferred as several archives, called parts. When two versions o
 stored only once. A version's part sizes are recorded in DIRECTORY.parts, outside the directory, where tasks cannot
 change them.
 
-A view is a directory of hard links to cached data, at a path that is the same for every attempt of a task.
+A stable data path (view) is a directory of hard links to cached data, at a path that is the same for every attempt of a
+task.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ class WorkerCache:
         self._workdirs = workdirs
         self._has_copied_uv = False
         self._in_use: dict[str, list[str]] = {}  # the paths of the directories that each process uses
-        self._views: dict[str, str] = {}  # the path of the view, by process
+        self._views: dict[str, str] = {}  # by process
 
     def acquire(self, process: str, requested: RequestedDirectories, shim: ShimKey) -> dict[msg.CacheKey, str]:
         """Reserve the requested directories for a process until `release`, and return their paths.
@@ -85,11 +86,11 @@ class WorkerCache:
         return paths
 
     def make_view(self, process: str, scratch_name: str, shim: ShimKey) -> str:
-        """Create an empty view for a `resume` task and return its path. Call `acquire` first.
+        """Create an empty directory for hard links to a `resume` task's cached data, and return its path.
 
         Programs store resolved paths in their checkpoints, so this path depends only on the name of the task's scratch
-        directory and leads to the current data in every attempt. `release` removes the view, or `trim` does after a
-        crash.
+        directory and holds the current data in every attempt. Call `acquire` first. `release` removes the directory, or
+        `trim` does after a crash.
         """
         path = f"{self._directory}/data-{scratch_name}"
         self._remove_view(path)
@@ -103,7 +104,7 @@ class WorkerCache:
             self._workdirs.discard(path, os.lstat(path).st_uid)
 
     def _write_part_sizes(self, path: str, sizes: dict[str, int]) -> None:
-        """Record the sizes of a directory's parts, by digest.
+        """Record the size of each data archive (part) unpacked in `path`, by digest, for the cache's size accounting.
 
         A size is 0 if the worker has only the part's unpacked files and not its archive. In that case, use the size
         that another directory recorded for the part.
@@ -116,7 +117,7 @@ class WorkerCache:
             )
 
     def unpacked_parts(self, parts: msg.DataParts) -> list[str]:
-        """Return the names of the `parts` that are already unpacked in a complete directory of the same owner."""
+        """Return which of these data archives are already unpacked in a complete cache directory of their owner."""
         complete = [directory for directory in self._scan_directories() if directory.is_data and directory.is_complete]
         digests = {digest for directory in complete for digest in directory.sizes}
         users = {(directory.uid, parts.owner, parts.origin) for directory in complete}
@@ -127,7 +128,8 @@ class WorkerCache:
         return list(filter(is_unpacked, parts.names))
 
     def find_parts(self, requested: RequestedDirectories, shim: ShimKey) -> dict[str, str]:
-        """Map each part that still needs unpacking to the owner's newest directory that already contains it.
+        """Map each data archive (part) that still needs unpacking to the owner's latest directory that already contains
+        it.
 
         The shim hard-links the files from there instead of unpacking them. That directory is not reserved, so that an
         old version of the data never prevents a new one from fitting.
@@ -140,7 +142,7 @@ class WorkerCache:
             return {}
         complete = [directory for directory in self._scan_directories() if directory.is_complete]
         paths = {}
-        for directory in sorted(complete):  # The newest comes last, and wins.
+        for directory in sorted(complete):  # The most recently used comes last, and wins.
             for digest in directory.sizes:
                 if digest in parts:
                     paths[parts[digest]] = directory.path

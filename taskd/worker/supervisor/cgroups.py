@@ -63,7 +63,6 @@ class Cgroup:
         return os.open(self.path / "memory.oom.group", os.O_WRONLY | os.O_CLOEXEC)
 
     def kill(self) -> None:
-        """Kill every process in the group."""
         # The write fails if the group is gone, or if the kernel is older than 5.14. Then signals must suffice.
         with contextlib.suppress(OSError):
             _write_control_file(self.path / "cgroup.kill", "1")
@@ -156,7 +155,7 @@ def set_up_delegated_tree(
 
     The process moves into a leaf so that controllers can be enabled for sibling cgroups. A cgroup is usable if it is
     writable, has no other processes, and is either marked as delegated (`Delegate=yes` in systemd) or the root of a
-    container's view of the tree.
+    container's cgroup namespace.
     """
     pid = os.getpid()
     try:

@@ -22,7 +22,7 @@ LISTED_DIRECTORIES_MAX = 3
 LISTED_BYTES_MIN = 1 << 20  # A smaller directory is not worth deleting.
 
 RESERVE_BYTES = 4 << 20
-DISK_SIZE_DIVISOR = 64  # On a small disk, the reserve is the disk's size divided by this number.
+DISK_SIZE_DIVISOR = 64  # On a small disk, the reserved space is the disk's size divided by this number.
 RELEASE_BYTES = 256 << 10  # Enough for the directories of a shim, and for a few screens of output.
 
 
@@ -64,7 +64,7 @@ class DiskReserve:
         self._path = f"{directory}/.reserve" if is_mount_point else f"{directory}.reserve"
 
     def fill(self) -> None:
-        """Grow the file to its full size, if the disk has space to spare."""
+        """Grow the ballast file to its full size, if the disk has space to spare."""
         with contextlib.suppress(OSError):
             disk = measure_disk(self._directory)
             size_bytes = min(RESERVE_BYTES, disk.total.size_bytes // DISK_SIZE_DIVISOR)
@@ -78,7 +78,9 @@ class DiskReserve:
                 os.close(descriptor)
 
     def release_if_full(self) -> None:
-        """Free RELEASE_BYTES, unless that much is free already."""
+        """Shrink the ballast file by RELEASE_BYTES if less than that is free, so that a shim can start on a
+        full disk.
+        """
         with contextlib.suppress(OSError):
             if measure_disk(self._directory).free.size_bytes < RELEASE_BYTES:
                 os.truncate(self._path, max(0, os.stat(self._path).st_size - RELEASE_BYTES))

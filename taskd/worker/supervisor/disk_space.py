@@ -1,8 +1,8 @@
 """Detects low space on the task disk and asks the worker to evict files.
 
-Space means both bytes and inodes. A disk is short if it has less free space than it should, and full if it has almost
-none (see DiskState). Results occupy the disk until they are uploaded. A task is starved if it fails because pending
-uploads or evictable files took the space it needed.
+Space means both bytes and inodes. A disk is low on space if it has less free than it should, critical below
+`pressure_bytes`, and full if it has almost none (see DiskState). Results occupy the disk until they are uploaded. A
+task is starved if it fails because pending uploads or evictable files took the space it needed.
 
 The worker decides what to delete (daemon/worker/evictor.py). See docs/decisions/0113-retention-and-eviction.md.
 """
@@ -27,7 +27,8 @@ from taskd.worker.supervisor.delivery import Delivery
 
 EVICTION_WAIT_S = 5.0  # How long a start, an exit or a check waits for the worker to free space.
 REQUEST_INTERVAL_S = 10.0  # while the shortage is unchanged
-LOW_S_MIN = 5.0  # Results are evicted only after the disk has been low this long, since scratch space frees up quickly.
+# Results are evicted only after space has been critical this long, since scratch space frees up quickly.
+LOW_S_MIN = 5.0
 FULL_DISK_S = 2.0  # A command that fails within this time after the disk was full may have failed for that reason.
 SIGNIFICANT_FRACTION = 0.1  # Files that take less than this fraction of a task's free space did not cause its failure.
 # How much space a starved task needs is unknown. For its next attempt, the worker frees GROWTH_FACTOR times the space
@@ -72,13 +73,13 @@ class DiskSpaceMonitor:
         self._full_at = -math.inf
         self._low_since: float | None = None  # when free space fell below `pressure_bytes`; None once recovered
         self._was_low_at_request = False
-        self.has_pressure = False  # The disk is low, and eviction cannot fix that.
+        self.has_pressure = False  # Space is critical, and eviction cannot fix that.
         self._recently_freed = deque[
             tuple[float, DiskUsage]
         ]()  # (time, amount) of space recently freed by evictions and deliveries
 
     def measure(self) -> DiskState:
-        """Measure the disk and record whether it is short, low or full. On error, reuse the last measurement."""
+        """Measure the disk and record whether it is low on space, critical or full. On error, reuse the last result."""
         with contextlib.suppress(OSError):
             self._disk = measure_disk(self._directory)
         if self._disk.is_low_on_space:
@@ -103,11 +104,11 @@ class DiskSpaceMonitor:
         return bool(self._pending_requests)
 
     def check(self, *, has_too_many_directories: bool = False) -> None:
-        """Ask the worker to free space if necessary, unless a request is already pending.
+        """Request eviction from the worker if necessary, unless a request is already pending.
 
-        A request is sent immediately if the disk has become short, or significantly shorter, since the last response.
-        It is repeated every REQUEST_INTERVAL_S while this disk or the cache's disk stays short, or while too many
-        directories are retained.
+        A request is sent immediately if the disk has become low on space, or significantly lower, since the last
+        response. It is repeated every REQUEST_INTERVAL_S while this disk or the cache's disk stays low on space, or
+        while too many directories are retained.
         """
         disk = self.measure()
         if self._pending_requests:
@@ -125,12 +126,17 @@ class DiskSpaceMonitor:
                 self.request_space()
 
     def _recovery_need(self) -> DiskUsage:
+        """Return the free space to request in order to recover from a critical shortage, or NO_USAGE if there is none.
+
+        A shortage counts only after CRITICAL_S_MIN, because recovery may evict results and scratch space frees up
+        quickly.
+        """
         if self._low_since is None or time.monotonic() < self._low_since + LOW_S_MIN:
             return NO_USAGE
         return DiskUsage(self._disk.recovery_bytes)
 
     def should_request_space(self, change: DiskUsage) -> bool:
-        """Whether the disk is short and `change` in its usage is large enough to justify another request."""
+        """Whether the disk is low on space and `change` in its usage is large enough to justify another request."""
         disk = self.measure()
         counted = change if disk.total.inodes else DiskUsage(change.size_bytes)
         return disk.is_low_on_space and counted.exceeds(disk.threshold.times(HEADROOM_FRACTION))
@@ -159,6 +165,7 @@ class DiskSpaceMonitor:
             self._record_freed(DiskUsage.total(item.usage for item in message.items))
 
     def on_response(self, response: msg.FreeSpaceResponse) -> None:
+        """Complete an eviction request, and flag disk pressure if further eviction cannot free enough space."""
         self._removable = response.removable
         disk = self.measure()
         if self._is_low and disk.free.plus(response.removable).size_bytes < disk.recovery_bytes:
@@ -193,11 +200,11 @@ class DiskSpaceMonitor:
             self._record_freed(delivery.usage)
 
     def blocking_deliveries(self, start: msg.StartProcess) -> list[Delivery]:
-        """Return the deliveries that must finish before this command starts, so that it does not run out of space.
+        """Return the result uploads that must finish before this command starts, so that it does not run out of space.
 
-        A command that returns files waits for its owner's deliveries if the disk cannot hold another set of results of
-        that size. Any command waits for the deliveries that starved its owner (see `delay_owner`) until the required
-        space is free.
+        A command that produces result files waits for its owner's uploads if the disk cannot hold another set of
+        results of that size. Any command waits for uploads that made an earlier task of its owner run out of space (see
+        `delay_owner`) until the required space is free.
         """
         owner_deliveries = [it for it in self.deliveries.values() if it.owner == start.owner]
         if owner_deliveries and start.returns_files:
@@ -221,7 +228,7 @@ class DiskSpaceMonitor:
     # -- Failed tasks --------------------------------------------------------------------------------------------------
 
     def was_short(self, since: float) -> bool:
-        """Whether the disk has been measured as short at any time after `since`."""
+        """Whether the disk was low on space in any measurement after the monotonic time `since`."""
         return self.measure().is_low_on_space or self._short_at >= since
 
     def was_full(self, since: float) -> bool:

@@ -45,15 +45,17 @@ class DirectoryHolders:
         return name in self._holders
 
     def directory_of(self, attempt: str) -> str:
-        """Return the name of the shared directory that `attempt` holds, or `attempt` itself if it holds none."""
+        """Return the name of the `resume` directory in which `attempt` was the last to run, or else `attempt`
+        itself.
+        """
         return self._names.get(attempt, attempt)
 
     def holder_of(self, name: str) -> str | None:
-        """Return the attempt name of the holder of the shared directory `name`, if any."""
+        """Return the name of the attempt that last ran in the `resume` directory `name`, if any."""
         return self._holders[name].attempt if name in self._holders else None
 
     def last_use(self, name: str) -> LastUse:
-        """Return when a directory's holder was last known to run, and whether the machine has rebooted since."""
+        """Return when an attempt last ran in a `resume` directory, and whether the machine has rebooted since."""
         holder = self._holders[name]
         until_utc = time.time()
         with contextlib.suppress(OSError):
@@ -61,7 +63,11 @@ class DirectoryHolders:
         return LastUse(until_utc, holder.boot_id != self._boot_id, holder.fence)
 
     def set_holder(self, name: str, attempt: str, fence: str) -> None:
-        """Make `attempt` the holder of the directory `name` once its command has started there."""
+        """Record that `attempt` is the latest attempt to run in the directory `name`, which a `resume` task reuses.
+
+        Only that attempt, the holder, can reach the directory with `fetch`, `exec` or `clean`. The record is stored as
+        a symlink's target, because file systems write a symlink atomically, so it survives a power loss without fsync.
+        """
         self.remove(name)
         holder = _Holder(attempt, self._boot_id, fence)
         self._add(name, holder)
@@ -70,7 +76,9 @@ class DirectoryHolders:
             os.symlink(msgspec.json.encode(holder), f"{self._path}/{name}")
 
     def renew(self, name: str) -> None:
-        """Record that the directory is still in use by updating its symlink's mtime."""
+        """Record that a `resume` directory is still in use, by touching its holder record. `last_use` reads
+        that mtime.
+        """
         with contextlib.suppress(OSError):
             os.utime(f"{self._path}/{name}", follow_symlinks=False)
 

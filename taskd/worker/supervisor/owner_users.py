@@ -36,7 +36,6 @@ class OwnerUsers:
 
     @property
     def has_users(self) -> bool:
-        """Whether any pool user exists on this machine."""
         return bool(self._identities)
 
     def user_for(self, lease: Lease) -> TaskIdentity | str:
@@ -52,7 +51,7 @@ class OwnerUsers:
     def _lease_free_user(self, lease: Lease) -> TaskIdentity | str:
         """Lease the first free pool user to an owner. Return that user, or the reason none is available.
 
-        Tasks submitted on workers may use only part of the pool, because a worker can make up owners.
+        Tasks submitted on workers may use only part of the pool, because a worker can claim any owner name.
         """
         worker_lease_count = sum(other.origin != "scheduler" for other in self.leases.all().values())
         if lease.origin != "scheduler" and worker_lease_count >= WORKER_ORIGIN_LEASES_MAX:

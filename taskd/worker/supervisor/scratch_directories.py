@@ -32,7 +32,7 @@ from taskd.worker.supervisor.messages import TaskNeeds
 from taskd.worker.supervisor.users import TaskIdentity
 from taskd.worker.supervisor.workdirs import Workdirs, become_owner
 
-SCRATCH_NAME_PATTERN = re.compile(r"[0-9a-f]{16}-[0-9a-f]{16}")  # see `name_of`
+SCRATCH_NAME_PATTERN = re.compile(r"[0-9a-f]{16}-[0-9a-f]{16}")  # see `scratch_name`
 MEASURE_S_MAX = 60.0
 MEASURE_BATCH_SIZE = 1000  # A helper's result must fit in a pipe buffer.
 # A worker is not notified when a task finishes elsewhere. After this long, its directory ranks like any other.
@@ -142,8 +142,8 @@ class ScratchDirectories:
     def create(self, name: str, user: TaskIdentity, *, protects_displaced: bool = False) -> None:
         """Create an empty directory that only `user` can enter. Raises OSError.
 
-        A retained directory of that name is displaced. An empty directory of the same owner that is awaiting removal is
-        reused.
+        A retained directory of that name is renamed (see `displace`). An empty directory of the same owner that is
+        awaiting removal is reused.
         """
         # `resume` attempts share a name, and a worker that lost its journal can receive the same attempt again.
         if name in self._retained and os.path.lexists(self._path_of(name)):
@@ -159,10 +159,11 @@ class ScratchDirectories:
         os.chown(self._path_of(name), user.uid, user.gid)
 
     def displace(self, name: str, *, protects: bool = False) -> None:
-        """Rename a retained directory after its last attempt, so that it can still be fetched. Raises OSError.
+        """Move a retained directory out of the way of a new attempt that needs its name. Raises OSError.
 
-        It counts as unsaved work if it already did, or if `protects` is set. Each task has at most one such directory,
-        so any earlier one becomes an ordinary result.
+        It is renamed after the last attempt that ran in it, so that it can still be fetched. It is protected from
+        eviction as unsaved work if it already was, or if `protects` is set. Each task has at most one such protected
+        directory, so any earlier one becomes evictable.
         """
         new_name = self.holders.holder_of(name) or f"{_owner_prefix(name)}-{os.urandom(8).hex()}"
         os.rename(self._path_of(name), self._path_of(new_name))

@@ -87,7 +87,7 @@ class ShimPool:
         return handle
 
     def destroy(self, handle: ShimHandle, on_done: Callable[[bool], None]) -> None:
-        """Kill a shim and its orphans, and remove its directory. `on_done` is told whether all processes exited."""
+        """Kill a shim and its orphans, and remove its directory. `on_done` receives whether all processes exited."""
         handle.listener = None
         handle.channel.close()
         if handle in self._idle:

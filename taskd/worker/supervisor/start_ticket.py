@@ -1,6 +1,6 @@
 """Start tickets: an eventfd shared by the worker and the supervisor that arbitrates one start request.
 
-Only one side can take it. The supervisor takes it before starting the process, and the worker takes it to withdraw the
+Only one side can acquire it. The supervisor acquires it before starting the process, and the worker to withdraw the
 request. A request stuck in the socket of a frozen supervisor can therefore be withdrawn reliably.
 """
 
@@ -10,7 +10,10 @@ import os
 
 
 def make_ticket() -> tuple[int, int]:
-    """Create a ticket and return two descriptors for it. Raises OSError."""
+    """Create a one-shot token for a start request, and return descriptors for the worker and the supervisor.
+
+    Raises OSError.
+    """
     ticket = os.eventfd(1, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
     try:
         return ticket, os.dup(ticket)
@@ -20,7 +23,10 @@ def make_ticket() -> tuple[int, int]:
 
 
 def take_ticket(descriptor: int) -> bool:
-    """Take the ticket, and return whether the caller was the first to do so. Closes the descriptor."""
+    """Try to acquire a start request's one-shot token, and return whether the caller was first. Closes the descriptor.
+
+    If the supervisor is first, it starts the process. If the worker is first, the request is withdrawn.
+    """
     try:
         os.eventfd_read(descriptor)
     except BlockingIOError:

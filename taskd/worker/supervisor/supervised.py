@@ -140,7 +140,6 @@ class SupervisedProcess:
 
     @property
     def _is_resumable(self) -> bool:
-        """Whether the directory belongs to a `resume` task."""
         return bool(self.start.chain) or self._directory_name in self._directories.holders
 
     def must_wait_for_directory(self) -> bool:
@@ -389,7 +388,7 @@ class SupervisedProcess:
             self._report_progress(BLOCKED)
 
     def _check_delivery(self, delivery: Delivery, now: float) -> None:
-        """If a report is due, report the delivery's progress, or abort it if it stalled or its files are dropped.
+        """Report a result upload's progress if a report is due, or abort the upload if it stalled or was cancelled.
 
         A command that succeeded but loses its files normally runs again. It fails instead if it filled the disk itself.
         """

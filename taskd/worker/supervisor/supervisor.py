@@ -243,7 +243,6 @@ class Supervisor:
             process.kill(drop_files_reason=message.drop_files_reason)
 
     def pass_to_shim(self, message: msg.CheckMemory | msg.SignalProcess | msg.EnterProcess) -> None:
-        """Forward a request to the shim of its process."""
         if (process := self._processes.get(message.name)) is not None:
             process.pass_to_shim(message)
 
@@ -265,6 +264,9 @@ class Supervisor:
         self._disk_space.after_response(check)
 
     def _pressure_problems(self) -> list[Problem]:
+        """Return a problem that lists the largest task directories if eviction cannot free enough space,
+        otherwise [].
+        """
         disk = self._disk_space.measure()
         if not self._disk_space.has_pressure:
             return []
@@ -285,8 +287,8 @@ class Supervisor:
     def check_directories(self, query: StateQuery) -> list[DirectoryState]:
         """Return the state of each queried directory.
 
-        With `query.removes`, also remove those that are retained and unused. With `query.protects`, protect them
-        instead.
+        With `query.should_remove`, also remove those that are retained and unused. With `query.should_protect`, protect
+        them instead.
         """
         states: list[DirectoryState] = []
         for name in map(self._scratch_directories.name_for, query.directories):

@@ -110,7 +110,7 @@ def _cancel(transport: Transport, found: Sequence[Job], job_filter: JobFilter) -
     # Cancel an array before its running tasks, or its pending tasks would take their place.
     requests = [[str(number)] for number in whole_arrays]
     by_owner: dict[str, list[str]] = {}  # A request is rejected as a whole if it includes another user's job.
-    for job in reversed(found):  # Newest first, because they would otherwise start in the freed slots.
+    for job in reversed(found):  # Latest first, because pending jobs would otherwise start in the freed slots.
         if job.array_number in whole_arrays:
             continue
         if job.is_unmaterialized:

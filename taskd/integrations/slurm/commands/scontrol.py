@@ -1,4 +1,4 @@
-"""scontrol: shows jobs, machines and host lists, and requeues jobs."""
+"""scontrol: shows jobs, nodes and host lists, and requeues jobs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""sinfo: lists partitions and machines. Each function that takes a MachineGroup formats one column."""
+"""sinfo: lists partitions and nodes. Each function that takes a NodeGroup formats one column."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ REASONS_FORMAT = "%40E %N"
 
 
 class MachineGroup(NamedTuple):
-    """Machines of a partition that share one row because they match in every column except AGGREGATE_COLUMNS."""
+    """Nodes of a partition that share one row because they match in every column except AGGREGATE_COLUMNS."""
 
     partition: Partition
     machines: list[Machine]
 
     @property
     def first(self) -> Machine:
-        """The machine that represents the group, or a placeholder if the group is empty."""
+        """The node that represents the group, or a placeholder if the group is empty."""
         return self.machines[0] if self.machines else NO_MACHINE
 
 
@@ -121,14 +121,14 @@ def node_count(group: MachineGroup) -> str:
 
 
 def node_counts(group: MachineGroup) -> str:
-    """Format the machine counts as allocated/idle/other/total."""
+    """Format the node counts as allocated/idle/other/total."""
     allocated = sum(machine.state in (MIXED, ALLOCATED) for machine in group.machines)
     idle = sum(machine.state is IDLE for machine in group.machines)
     return f"{allocated}/{idle}/{len(group.machines) - allocated - idle}/{len(group.machines)}"
 
 
 def allocated_and_idle(group: MachineGroup) -> str:
-    """Format the machine counts as allocated/idle, such as 3/5."""
+    """Format the node counts as allocated/idle, such as 3/5."""
     return node_counts(group).rsplit("/", 2)[0]
 
 
@@ -200,7 +200,7 @@ COMMAND = Command(
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Print one line per group of identical machines in each partition. Return the exit code."""
+    """Print one line per group of identical nodes in each partition. Return the exit code."""
     cli_options, positionals = COMMAND.parse(arguments)
     if positionals:
         raise InvalidRequest(f"{positionals[0]} is not an option: see sinfo --help")
@@ -241,13 +241,13 @@ def _default_format(options: OptionValues) -> str:
 
 
 def _matches_filters(machine: Machine, options: OptionValues) -> bool:
-    """Whether a machine passes the --list-reasons, --nodes and --states filters."""
+    """Whether a node passes the --list-reasons, --nodes and --states filters."""
     if options.get(LIST_REASONS) and not machine.reason:
         return False
     names = options.get(NODES)
     if names and machine.name not in names:
         return False
-    # A state is a (code, name) pair, and either may be specified. Without --states, every machine matches.
+    # A state is a (code, name) pair, and either may be specified. Without --states, every node matches.
     requested_states = options.get(STATES) or machine.state
     return any(state.lower() in machine.state for state in requested_states)
 
@@ -259,10 +259,10 @@ def _group_machines(
     *,
     is_by_node: bool,
 ) -> list[MachineGroup]:
-    """Group each partition's machines into table rows.
+    """Group each partition's nodes into table rows.
 
-    Unless `is_by_node`, machines share a row if they match in every column of the layout except AGGREGATE_COLUMNS. If
-    there are no machines, each partition gets one empty group.
+    Unless `is_by_node`, nodes share a row if they match in every column of the layout except AGGREGATE_COLUMNS. If
+    there are no nodes, each partition gets one empty group.
     """
     groups: dict[tuple[str, ...], MachineGroup] = {}
     for partition in shown_partitions:

@@ -215,7 +215,6 @@ class CallRunner:
         return outcome, self._finish_failure(Report(error=error_info(type, message)))
 
     def _fail_with_exception(self, error: BaseException, handler: Handler) -> tuple[Outcome, bytes]:
-        """Log a call's exception and clean up. Return the outcome and the encoded report."""
         outcome, report = describe_failure(error, handler)
         self._log.report_failure(report)
         if isinstance(error, Terminated):

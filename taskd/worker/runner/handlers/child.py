@@ -150,7 +150,6 @@ class Child:
 
     @property
     def next_number(self) -> int:
-        """The number that the next call will get."""
         return self._last_sent_number + 1
 
     @property
@@ -329,7 +328,6 @@ class Child:
         """No-op: the process is unusable until it sends Ready."""
 
     def on_exited(self, ended: ProcessExited) -> None:
-        """Handle the process's exit, as reported by the supervisor."""
         self._on_exit(Outcome(ended.outcome), decode_report(ended.report))
 
     def on_lost(self, name: str, error: ErrorInfo) -> None:
@@ -356,7 +354,11 @@ class Child:
 
 
 def _open_once(path: str, opened: dict[str, int]) -> bool:
-    """Open an inputs file unless it is already in `opened`. Return whether it was added."""
+    """Open the file of upstream results at `path` and add it to `opened`, so that its descriptor is sent with a call.
+
+    Returns False if it is already in `opened`, because calls in one frame share a descriptor, or if it cannot be
+    opened.
+    """
     if path in opened:
         return False
     try:

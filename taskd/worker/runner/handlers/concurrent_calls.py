@@ -195,6 +195,7 @@ class ConcurrentCalls:
             self._unreported_starts.append(request.key)
 
     def _report_started(self) -> None:
+        """Report the recently sent calls that are still running as started. Shorter calls report only their outcome."""
         started = [
             AttemptStarted(key, self._sent_calls[key].started_utc)
             for key in self._unreported_starts

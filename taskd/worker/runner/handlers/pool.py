@@ -404,7 +404,6 @@ class HandlerPool:
         self._start_waiting()
 
     def on_requeued(self, child: Child, requests: list[LaunchRequest]) -> None:
-        """Redistribute the calls that a process returned unstarted."""
         self._redistribute(requests)
         if child.is_retiring and not child.outstanding:
             child.request_exit()  # Start the exit timeout.

@@ -252,7 +252,6 @@ class HandlerProcess:
             self._send_notice(RecycleRequested(is_urgent=False))
 
     def _memory_bytes(self) -> int:
-        """Return this process's resident memory."""
         return int(os.pread(self._statm_fd, 200, 0).split()[1]) * self._page_bytes
 
     def _private_bytes(self) -> int:
@@ -341,7 +340,10 @@ class HandlerProcess:
         return True
 
     def _return_unstarted(self, last: int) -> CallsReturned:
-        """Drop all unstarted calls up to number `last`, including unread ones, and return a notice with their range."""
+        """Handle a recall: drop all unstarted calls up to call number `last`, so that the pool can run them elsewhere.
+
+        This includes calls that are still in transit. Returns the notice that tells the pool which range was dropped.
+        """
         with self._calls_lock:
             self._recalled_up_to = last
             first = self._last_read_number + 1

@@ -255,7 +255,7 @@ class ProcessManager:
             self._replace_others(child.setup, child)
 
     def _has_new_load_problem(self, ready: Ready) -> bool:
-        """Whether a loading step failed that succeeded in the current processes."""
+        """Whether a reload broke a loading step (such as a module import) that succeeded in the current processes."""
         newly_failed_steps = {problem.step for problem in ready.problems} - {problem.step for problem in self.problems}
         return bool(self.handlers) and ready.has_failed_steps and bool(newly_failed_steps)
 
@@ -344,7 +344,6 @@ class ProcessManager:
         self._respawn_timer = self._loop.call_later(delay_s, self._resume_starting)
 
     def _resume_starting(self) -> None:
-        """Clear the respawn timer and start the next missing process."""
         self._respawn_timer = None
         self._start_missing()
 

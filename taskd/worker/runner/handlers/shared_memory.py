@@ -52,7 +52,6 @@ class SharedPage:
         return descriptor
 
     def close(self) -> None:
-        """Unmap the memory."""
         self._words.release()
         self._times.release()
         self._view.release()
@@ -61,13 +60,15 @@ class SharedPage:
     # -- Written by the process ----------------------------------------------------------------------------------------
 
     def set_loading_step(self, step: str) -> None:
-        """Record the current loading step. An empty string means that loading is complete."""
+        """Record the current loading step, so that the pool can identify a step that crashes or hangs. "" means
+        done.
+        """
         text = step.encode(errors="replace")[:1024]
         self._memory[_ITEMS_OFFSET : _ITEMS_OFFSET + len(text)] = text
         self._words[_STEP] = len(text)
 
     def set_current_call(self, number: int, started_utc: float, stdout_from: int, stderr_from: int) -> None:
-        """Record the call that is starting, and the offsets at which its output starts."""
+        """Record the call that is starting and its output offsets, so that the pool can attribute a crash to it."""
         words = self._words
         self._times[_STARTED_UTC] = started_utc
         words[_STDOUT] = stdout_from
@@ -87,7 +88,6 @@ class SharedPage:
 
     @property
     def has_results(self) -> bool:
-        """Whether the page holds unsent results."""
         return self._words[_RESULTS] != 0
 
     def frame(self) -> memoryview:
@@ -118,7 +118,6 @@ class SharedPage:
 
     @property
     def started_utc(self) -> float:
-        """When the last call started (UTC)."""
         return self._times[_STARTED_UTC]
 
     @property

@@ -92,7 +92,6 @@ class LoggedOutput:
         self._read()
 
     def _poll(self) -> None:
-        """Log new output and schedule the next poll, backing off while the process prints nothing."""
         self._interval_s = POLL_INTERVAL_S_MIN if self._read() else min(2 * self._interval_s, POLL_INTERVAL_S_MAX)
         self._timer = self._loop.call_later(self._interval_s, self._poll)
 

@@ -52,7 +52,7 @@ class Capture:
         return WrittenOutput(self.sizes["stdout"], self.sizes["stderr"], stdout_tail, stderr_tail)
 
     def _read_tail(self, stream: Stream) -> bytes:
-        """Record a file's size and return its tail."""
+        """Store the size of a stream's file in `sizes` and return its tail. A read error goes into `errors`."""
         self.sizes[stream] = 0
         try:
             size = self.sizes[stream] = os.stat(self.paths[stream]).st_size
@@ -72,7 +72,6 @@ class Capture:
         return self.sizes[stream] <= (0 if self.should_keep_short_output else OUTPUT_TAIL_BYTES)
 
     def remove(self, stream: Stream) -> None:
-        """Remove a file, if it exists."""
         with contextlib.suppress(OSError):
             os.unlink(self.paths[stream])
 

@@ -56,7 +56,7 @@ class MemoryCapture:
         self._stdout_fd, self._stderr_fd = descriptors or (os.dup(STDOUT), os.dup(STDERR))
 
     def take(self, stderr_bytes_max: int = OUTPUT_TAIL_BYTES) -> WrittenOutput:
-        """Return the output written since the previous `take`."""
+        """Return the output written since the previous call to this method, and advance the offsets past it."""
         stdout_fd = self._stdout_fd
         stderr_fd = self._stderr_fd
         try:

@@ -69,7 +69,7 @@ class OutputRetention:
     def add(
         self, path: str, task_id: bytes, number: int, stream: Stream, author: OutputAuthor = UNKNOWN_AUTHOR
     ) -> None:
-        """Move an output file into the archive. Raises OSError."""
+        """Move an output file into the archive, recording its owner and runtime for eviction. Raises OSError."""
         os.makedirs(self.directory, 0o700, exist_ok=True)
         os.utime(path)
         size_bytes = os.stat(path).st_blocks * 512

@@ -89,6 +89,7 @@ class GpuChecker:
             self._groups = set(filter(device_files.is_gpu_group, required))
 
     def _send_unchecked(self, error: str) -> None:
+        """Report to the worker that the GPUs were not checked. An empty `error` means that a check is still running."""
         self._send(replace(_base_report(self._hardware), is_checked=False, error=error))
 
     def _start_helper(self, environment: dict[str, str], time_max_s: float) -> None:

@@ -116,7 +116,6 @@ def _gpu_numbers(count: int) -> tuple[str, ...]:
 
 
 def _glob(root: Path, *patterns: str) -> tuple[Path, ...]:
-    """Return the paths under `root` that match the glob patterns."""
     paths: list[Path] = []
     for pattern in patterns:
         with contextlib.suppress(OSError):  # A driver can be unloaded at any time.

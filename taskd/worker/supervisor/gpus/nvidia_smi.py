@@ -29,7 +29,7 @@ QUOTED_CHARS_MAX = 200
 UUID_CHARS_MAX = 96  # as in NVML
 PROGRAM_CHARS_MAX = 40
 
-_SUCCESS_STATUSES = (0, 14)  # 14 only warns of a damaged infoROM.
+_SUCCESS_STATUSES = (0, 14)  # 14 only warns of a corrupt infoROM.
 _UNSUPPORTED_STATUSES = (2, 3, 13, 126, 127)  # The last two come from the loader, or from a wrapper script.
 _NO_DRIVER_STATUSES = (9, 12)
 

@@ -5,7 +5,7 @@ attempt's processes. It may block: if a file system hangs, only this attempt wai
 
 A shim imports nothing after the fork, because its user may not be allowed to read taskd's files.
 
-Known files are those that the user already has, because they were sent or returned; all others are leftover files. An
+Known files are those that the user already has, namely input files and result files; all others are leftover files. An
 exec session runs in an earlier attempt's directory. The snapshotter uploads snapshots of a `resume` task's directory,
 from which a later attempt can continue.
 """
@@ -156,7 +156,11 @@ class ShimAttempt:
         )
 
     def _wait_for_command(self) -> None:
-        """Wait for the command to exit. Unless it exits almost immediately, save the list of known files meanwhile."""
+        """Wait for the command to exit.
+
+        Unless it exits almost immediately, save the list of its input files meanwhile, so that the files it creates can
+        be identified even after a crash.
+        """
         self._loop.wait_while(lambda: self.processes.status is None, time.monotonic() + RECORD_AFTER_S)
         if self.processes.status is None:
             self._retention.record_known_files()

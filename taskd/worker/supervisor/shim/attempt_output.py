@@ -50,6 +50,7 @@ class AttemptOutput:
         return [pipes.get(position, file) for position, file in enumerate(self._descriptors.passed)]
 
     def copy(self, readable: Sequence[OutputCopier]) -> None:
+        """Copy the available data from these pipes to the worker's files. A write error fails the attempt."""
         for output in readable:
             # The other pipes carry a handler's replies. A call's output must reach the worker before its reply does.
             if output in self.streams[len(STANDARD_STREAMS) :]:
@@ -117,6 +118,6 @@ class AttemptWarnings:
         self.texts: list[str] = []
 
     def add(self, text: str) -> None:
-        # When full, replace the last warning with the newest, because the final warnings are summaries.
+        # When full, replace the last warning with the latest, because the final warnings are summaries.
         self.texts[WARNINGS_MAX - 1 :] = []
         self.texts.append(escape_surrogates(text[:WARNING_CHARS_MAX]))

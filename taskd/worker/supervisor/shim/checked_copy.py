@@ -50,7 +50,7 @@ class TreeFingerprint(Struct, frozen=True):
 
 
 class _Record(Struct, frozen=True):
-    directory: str  # the name of the newest copy
+    directory: str  # the name of the latest copy
     description: TreeFingerprint
 
 
@@ -87,9 +87,9 @@ def fingerprint_tree(path: str) -> TreeFingerprint:
 
 
 def open_if_recent(cached_path: str) -> LockedCopy | None:
-    """Lock and return the newest copy if it was verified within VERIFY_INTERVAL_S and is intact, otherwise None.
+    """Lock and return the latest unpacked copy of a cached data set, if it is intact and was verified recently.
 
-    This is the fast path, and needs no lock on `cached_path`.
+    Otherwise return None. This is the fast path, and needs no lock on the cache directory `cached_path`.
     """
     try:
         age_s = time.time() - os.stat(f"{cached_path}/{RECORD}").st_mtime
@@ -128,15 +128,15 @@ def open_or_create(cached_path: str, populate: Callable[[str], TreeFingerprint])
 
 
 def newest_copy(cached_path: str) -> str:
-    """Return the path of the newest copy in a complete cache directory, unverified and unlocked, or "" if none."""
+    """Return the path of the latest unpacked copy of a cached data set, unverified and unlocked, or "" if none."""
     record = _read_record(cached_path)
     return "" if record is None else f"{cached_path}/{record.directory}"
 
 
 def _open_newest(cached_path: str, *, always_verify: bool) -> LockedCopy | None:
-    """Lock and return the newest copy, or None if there is none or it differs from its record.
+    """Lock and return the latest unpacked copy of a cached data set, or None if it is missing or was modified.
 
-    A large copy is verified only if `always_verify` is set or the copy has been emptied.
+    To save time, a large copy is checked for modifications only if `always_verify` is set or the copy has been emptied.
     """
     record = _read_record(cached_path)
     if record is None:
@@ -177,6 +177,7 @@ def _lock(directory: str, lock_mode: int) -> int:
 
 
 def _remove_unused_copies(cached_path: str) -> None:
+    """Delete the unpacked copies of a cached data set on which no running task holds a lock."""
     for path in glob.glob(f"{glob.escape(cached_path)}/{_COPY_PREFIX}*"):
         with contextlib.suppress(OSError):  # A task still uses this copy.
             lock = _lock(path, fcntl.LOCK_EX)

@@ -86,7 +86,7 @@ def start_process(
         message = programs.exec_error_message(
             error, program, display_name=name if command_line.has_secret_path else program
         )
-        # A task cannot choose the disk that its sent files are placed on.
+        # A task cannot choose the disk that its input files are placed on.
         is_disk_at_fault = all(map(programs.is_on_noexec_disk, (program, environment.get("TASKD_TASK_DIR", ""))))
         kind = MACHINE_ERROR if is_disk_at_fault else error_type(error)
         raise NotStarted(kind, message, programs.exit_code_for_exec_error(error)) from None

@@ -128,6 +128,5 @@ class CondaPrefix:
 
 
 def _parse_env_output(output: bytes) -> dict[str, str]:
-    """Parse the output of `env -0`."""
     pairs = (os.fsdecode(line).partition("=") for line in output.split(b"\0") if line)
     return {name: value for name, _, value in pairs}

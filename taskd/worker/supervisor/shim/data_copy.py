@@ -58,9 +58,10 @@ class DataCopyBuilder:
         raise FilesDamaged("data in the cache was changed while it was being unpacked")
 
     def _fill(self, destination: str, other_versions: Mapping[str, str]) -> TreeFingerprint | None:
-        """Hard-link the parts found in `other_versions` into `destination`, and unpack the rest.
+        """Fill `destination` with a data set's archives (parts), reusing files from other cached versions.
 
-        Returns the fingerprint of the copy, or None if its files do not match the parts' checksums.
+        Parts found in `other_versions` are hard-linked, and the rest are unpacked. Returns the fingerprint of the
+        result, or None if its files do not match the parts' checksums.
         """
         self._staging.require_space([archive for part, archive in self._parts.items() if part not in other_versions])
         files_checksum = 0
@@ -100,7 +101,10 @@ class DataCopyBuilder:
 
 
 def _link_part(tree: NewTree, part: str, other_cached_path: str) -> _Listing:
-    """Add one part to the tree by hard-linking another version's files, and return the part's listing."""
+    """Add one data archive (part) to `tree` without unpacking it, by hard-linking another cached version's files.
+
+    Returns the part's file listing.
+    """
     with open(_listing_path(other_cached_path, part), "rb") as file:
         listing = msgspec.msgpack.decode(file.read(), type=_Listing)
     tree.unpack(io.BytesIO(listing.others))

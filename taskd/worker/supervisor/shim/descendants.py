@@ -63,7 +63,6 @@ class Descendants:
         process_tree.signal_groups(process_tree.descendants(), signal.SIGKILL)
 
     def send_signal(self, signal_number: int) -> None:
-        """Send a signal to all processes."""
         process_tree.signal_groups(process_tree.descendants(), signal_number)
 
     def names(self) -> list[str]:

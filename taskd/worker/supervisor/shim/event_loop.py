@@ -20,7 +20,7 @@ from taskd.worker.supervisor.shim.sessions import Sessions
 from taskd.worker.supervisor.shim.terminator import AttemptTerminator
 
 RETRY_S = 1.0  # Retry interval while files cannot be transferred, or output cannot be written.
-QUIET_POLL_S = 0.01  # Polling interval while SIGTERM waits for the program to be quiet.
+QUIET_POLL_S = 0.01  # Polling interval while SIGTERM waits for the program to stop writing.
 USER_SIGNALS_MAX = 100
 
 

@@ -127,9 +127,10 @@ def damaged_packages(environment: str) -> list[str]:
 
 
 def unrelated_packages(environment: str, modules: Mapping[str, Collection[str]]) -> list[str]:
-    """Return the installed packages that share only their name with the user's package. Raises OSError.
+    """Return the installed packages that have the same name as one of the user's, but entirely different files.
 
-    `modules` maps package names to digests of the user's files. A package is unrelated if its RECORD has none of them.
+    This detects an index that supplied the wrong package. `modules` maps package names to digests of the files in the
+    user's own environment. Raises OSError.
     """
     unrelated = []
     for dist_info in _uv_dist_infos(environment):

@@ -225,7 +225,7 @@ class Installer:
             self._prune_cache(step)
 
     def purge_packages(self, step: SetupStep, packages: Sequence[str]) -> None:
-        """Remove damaged packages from uv's cache, even while another uv uses it."""
+        """Remove corrupt packages from uv's cache, even while another uv uses it."""
         self._run(_Invocation(step, ["cache", "clean", "--force", *packages], self._paths.attempt.sandbox_root, {}))
         self._unlink_shared_files()
 

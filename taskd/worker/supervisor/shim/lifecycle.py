@@ -2,7 +2,7 @@
 
     RUNNING -> STOPPING -> TERMINATED -> KILLED
 
-A cancel, a stop or the timeout leads to STOPPING, which lasts only while the program appears to be saving. Any stage
+A cancel, a stop or the timeout moves it to STOPPING, which lasts only while the program appears to be saving. Any stage
 can go straight to KILLED. The stage no longer changes once the command has exited. All times are monotonic.
 """
 
@@ -77,7 +77,9 @@ class AttemptLifecycle:
         self._timeout_at = now + self._timeout_s
 
     def stop(self, now: float) -> None:
-        """Start a graceful stop. SIGTERM is due once the program is quiet, or after `term_delay_s` at the latest."""
+        """Start a graceful stop. SIGTERM is due once the program stops saving, or after `term_delay_s` at the
+        latest.
+        """
         if self.stage is LifecycleStage.RUNNING and not self._has_exited:
             self.stage = LifecycleStage.STOPPING
             self._term_at = now + self._term_delay_s
@@ -137,9 +139,7 @@ class AttemptLifecycle:
         return self.last_signal
 
     def _start_timeout_grace(self, now: float) -> None:
-        """Mark the attempt as timed out unless it already has an outcome, and schedule SIGKILL after the grace
-        period.
-        """
+        """Mark the attempt as timed out unless it has an outcome, and schedule SIGKILL after the grace period."""
         self._outcome = self._outcome or Outcome.TIMEOUT
         self._kill_at = now + self._grace_s
 

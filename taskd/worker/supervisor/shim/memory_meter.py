@@ -168,7 +168,6 @@ class MemoryMeter:
 
 
 def _parse_counters(text: bytes) -> Counter[bytes]:
-    """Parse lines of the form `name number`."""
     fields = text.split()
     return Counter(dict(zip(fields[::2], map(int, fields[1::2]), strict=True)))
 

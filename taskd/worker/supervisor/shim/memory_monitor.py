@@ -57,7 +57,11 @@ class MemoryMonitor:
         return self._meter.due_at if self._processes.are_alive else math.inf
 
     def sample(self) -> None:
-        """Measure the memory, prepare for an OOM kill, and report the recent peak if it has changed noticeably."""
+        """Measure memory usage, and report the recent peak to the supervisor if it has changed noticeably.
+
+        This also prepares for an OOM kill: the shim leaves the cgroup of a large task so that it is not killed with it,
+        and the OOM scores of a task without a memory reservation are updated.
+        """
         self._meter.sample()
         is_large = self._meter.recent_peak_bytes >= LIKELY_VICTIM_BYTES
         if self._oom.group is not None and is_large and not self._config.assignment.has_cgroup:
@@ -82,7 +86,9 @@ class MemoryMonitor:
             self._terminator.fail(out_of_memory(limit_bytes), Outcome.OOM)
 
     def check_reserved_call(self, limit_bytes: int) -> None:
-        """Enforce the limit of a handler call that has a memory reservation."""
+        """Enforce the memory limit of a handler call, and give it the OOM score of a task with a reservation for a
+        while.
+        """
         self._reserved_call_until = time.monotonic() + RESERVED_CALL_S
         self.enforce_limit(limit_bytes)
 

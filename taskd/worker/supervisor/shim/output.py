@@ -101,12 +101,11 @@ class OutputCopier:
         return bytes(self._tail), self._size - len(self._tail)
 
     def close(self) -> None:
-        """Close the pipe."""
         os.close(self._read_end)
         os.close(self.write_end)
 
     def _drop_old(self, bytes_max: int) -> None:
-        """If the file holds more than `bytes_max`, free all but the newest `bytes_max / 2` by punching a hole."""
+        """If the file holds more than `bytes_max`, free all but the last `bytes_max / 2` by punching a hole."""
         size = os.lseek(self._file, 0, os.SEEK_END)
         if size < self._dropped:  # The worker truncated the file between calls.
             self._dropped = 0

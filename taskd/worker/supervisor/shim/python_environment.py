@@ -120,7 +120,6 @@ class PythonEnvironment:
         return msgspec.json.encode(parts)
 
     def _matches_fingerprint(self, fingerprint: bytes) -> bool:
-        """Whether the installed files still match `fingerprint`."""
         with contextlib.suppress(OSError):
             return bool(fingerprint) and fingerprint == self._fingerprint()
         return False

@@ -69,7 +69,7 @@ def read_directory(
 
 
 def _list_leftover_files(sandbox_root: str, query: FileQuery) -> FoundFiles:
-    """Count the leftover files, and list the largest and the newest."""
+    """Count the files that a command created or changed but did not upload, and list the largest and the latest."""
     directory_survey = survey(sandbox_root, KnownFiles.load(sandbox_root), query.data_links)
     names = heapq.nsmallest(
         LISTED_MAX, directory_survey.leftover, key=lambda name: (-directory_survey.leftover[name], name)
@@ -134,7 +134,7 @@ def _readable_members(search: ResultSearch, warnings: list[str]) -> list[Member]
 
 
 def _warnings_for_files_above(sandbox_root: str, known: KnownFiles, query: FileQuery) -> list[str]:
-    """Return a warning if the pattern `.` misses leftover files above the command's starting directory."""
+    """Return a warning if `taskd fetch .` would miss leftover files in parents of the command's starting directory."""
     names = (_as_pattern(name, query) for name in survey(sandbox_root, known, query.data_links).leftover)
     above = (name for name in names if name.startswith("../"))
     missed = (split_parents(name) for name in above if not matches(name, query.patterns))
@@ -143,7 +143,7 @@ def _warnings_for_files_above(sandbox_root: str, known: KnownFiles, query: FileQ
 
 
 def _sent_tree(known: KnownFiles, start: str, query: FileQuery) -> SentTree:
-    """Describe the files that were sent with the task, so that the search skips those that have not changed.
+    """Describe the task's input files, so that the search skips those that have not changed.
 
     Otherwise `*` would overwrite the user's source files with stale copies. A file that a pattern specifies exactly is
     not skipped.

@@ -1,7 +1,7 @@
-"""Prepares a `resume` attempt's directory: the state from earlier attempts, overlaid with the sent files.
+"""Prepares a `resume` attempt's directory: the state from earlier attempts, overlaid with the input files.
 
-The sandbox root is the parent of the scratch directory. Its history records which files were sent, and which paths the
-root had in earlier attempts.
+The sandbox root is the parent of the scratch directory. Its history records the input files, and which paths the root
+had in earlier attempts.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _SYNCED_TYPES = (stat.S_IFREG, stat.S_IFDIR)  # Opening a pipe would block.
 
 
 class ResumedDirectory:
-    """The directory of one `resume` attempt. Methods raise OSError, TaskdError, and anything `on_bytes` raises."""
+    """The directory of one `resume` attempt. Methods raise OSError, TaskdError, and anything `on_progress` raises."""
 
     def __init__(
         self, directory: AttemptDirectory, transfer: FileTransfer, stored: StoredFiles, fence: str, on_bytes: OnBytes
@@ -71,13 +71,13 @@ class ResumedDirectory:
         self.former_paths = FormerPaths(directory.sandbox_root, self.index.history.sandbox_roots[-FORMER_ROOTS_MAX:])
 
     def fill(self, staging: Staging) -> None:
-        """Restore the state from earlier attempts if necessary, merge the sent files into it, and save the history.
+        """Restore the state from earlier attempts if necessary, merge the input files into it, and save the history.
 
         The plan's kind says where that state is: in a snapshot to restore ("copy"), already in the directory, or
         nowhere ("beginning").
 
-        The sent files are first unpacked elsewhere, because the task may have modified its versions of them. Afterward,
-        `staging` knows which files are unchanged since they were sent.
+        The input files are first unpacked elsewhere, because the task may have modified its versions of them.
+        Afterward, `staging` knows which input files are unmodified.
         """
         sandbox_root = self._directory.sandbox_root
         history = self.index.history
@@ -88,7 +88,7 @@ class ResumedDirectory:
         sent = SentFiles(sandbox_root, unpacked, history, self._on_bytes)
         if self._plan.kind == "copy":
             self._restore_snapshot(staging, sent)
-        if self.is_replaced:  # The scratch directory is a symlink, which may lead to another attempt's files.
+        if self.is_replaced:  # The scratch directory is a symlink, which may point to another attempt's files.
             raise ProtocolError("its directory is a link")
         if self._plan.kind == "beginning":
             sent.move_all()
@@ -121,7 +121,11 @@ class ResumedDirectory:
             self._remarks.append(f"Your changes apply to {self._format_names(sent.updated)}")
 
     def data_version(self, link: str, parts: list[str], unpacked: str) -> DataVersion:
-        """Return the timestamps for one `--data` path, whose cache location is `unpacked`. Call this after `fill`."""
+        """Return the file timestamps to use for the `--data` path `link`, so that they are stable across attempts.
+
+        If its archives (`parts`) differ from the previous attempt's, a new version is computed from the cached files in
+        `unpacked` and saved in the history. Call this after `fill`.
+        """
         versions = self.index.history.data
         if link not in versions or versions[link].parts != parts:
             newest_output_ns = cache(self._newest_output_ns)
@@ -164,7 +168,7 @@ class ResumedDirectory:
     def installed_states(self, known: Mapping[str, State]) -> dict[bytes, State]:
         """Return the state of each data symlink and installer-created file, by name relative to the sandbox root.
 
-        `known` is `KnownFiles.sent`, which includes installed files as well as those that the user sent.
+        `known` is `KnownFiles.sent`, which includes installed files as well as input files.
         """
         states = {}
         for name in (*known, *self._transfer.data):
@@ -206,7 +210,10 @@ class ResumedDirectory:
 
     @property
     def is_replaced(self) -> bool:
-        """Whether a later attempt on another worker of this machine has taken the path: see FormerPaths."""
+        """Whether a later attempt on another worker of this machine replaced the scratch directory with a symlink.
+
+        See FormerPaths.
+        """
         return os.path.islink(self._directory.work)
 
     def _restore_snapshot(self, staging: Staging, sent: SentFiles) -> None:

@@ -48,7 +48,7 @@ class DirectoryRetention:
         self._results_bytes = size_bytes
 
     def record_known_files(self) -> None:
-        """Persist the known files, so that readers can identify the new ones even after a power loss."""
+        """Persist the list of input and result files, so that leftover files can be identified after a power loss."""
         if self.can_retain and (self.known_files.sent or self.known_files.returned):
             with contextlib.suppress(OSError):  # On failure, all files count as new.
                 self.known_files.save(self._config.directory.sandbox_root)

@@ -57,11 +57,11 @@ class AttemptSnapshots:
 
     @property
     def is_directory_replaced(self) -> bool:
-        """Whether a later attempt has taken the path of the directory."""
+        """Whether a later attempt on this machine replaced the scratch directory with a symlink."""
         return self.resumed is not None and self.resumed.is_replaced
 
     def restore(self, staging: Staging, on_unpacked: Callable[[int], None]) -> None:
-        """Fill the directory with the state of the earlier attempt, if any, and with the sent files."""
+        """Fill the directory with the state of the earlier attempt, if any, and with the input files."""
         self.resumed = ResumedDirectory(
             self._config.directory,
             self._config.transfer,
@@ -73,7 +73,11 @@ class AttemptSnapshots:
         self._descriptors.close_unpacked_archives(self._descriptors.stored.snapshot)
 
     def start(self, known_files: KnownFiles) -> None:
-        """Link the former paths and start the snapshotter, once the files are staged. Raises OSError or NotStarted."""
+        """Start the snapshotter, once the files are staged. Raises OSError or NotStarted.
+
+        The directory's paths in earlier attempts are first symlinked to it, so that paths stored in checkpoints still
+        work.
+        """
         if self.resumed is None:
             return
         if path := self.resumed.former_paths.find_in_use():
@@ -111,7 +115,7 @@ class AttemptSnapshots:
             self._supervisor.send(shim_msg.SnapshotStatusChanged(status))
 
     def fail_if_paths_conflict(self) -> None:
-        """Fail a `resume` attempt if its current path or a former one leads to another directory.
+        """Fail a `resume` attempt if its current path or a former one resolves to another directory.
 
         The program would write its files there, where snapshots would miss them.
         """
@@ -124,6 +128,7 @@ class AttemptSnapshots:
             self._terminator.fail(error)
 
     def _stray_path_error(self) -> ErrorInfo | None:
+        """Return an error if a path that the directory had in an earlier attempt now resolves to something else."""
         assert self.resumed is not None
         if not (path := self.resumed.former_paths.find_unsafe_path()):
             return None

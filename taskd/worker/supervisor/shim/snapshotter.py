@@ -4,7 +4,7 @@ This is the shim's only background thread. The main thread must keep reading the
 block during each upload. All times are monotonic.
 
 The thread regularly samples the directory's activity: how many files are open for writing or were just modified. The
-program is quiet when its activity is lower than usual, so it is probably not in the middle of a save. Snapshots and
+program is quiet when its activity is below its baseline, so it is probably not in the middle of a save. Snapshots and
 SIGTERM both wait for that.
 """
 
@@ -128,9 +128,11 @@ class Snapshotter:
         return f"its directory could not be snapshotted for over {duration}{self._largest_part_text}: {reason}"
 
     def is_quiet_for_stop(self, wait_s: float) -> bool:
-        """Stop taking snapshots, and return whether the program is quiet enough for SIGTERM. Call this repeatedly.
+        """Stop taking snapshots, and return whether SIGTERM can be sent without interrupting a save. Call this
+        repeatedly.
 
-        The first call tells the thread to wait at most `wait_s` for the program to be quiet, and then exit.
+        The first call makes the snapshot thread wait at most `wait_s` for the program's write activity to drop, and
+        then exit.
         """
         if self._quiet_wait_window is None:
             self._quiet_wait_window = time.monotonic(), time.monotonic() + wait_s
@@ -143,7 +145,6 @@ class Snapshotter:
         self._stop_snapshots()
 
     def join(self) -> None:
-        """Close, and wait for the thread to exit."""
         while self._thread.is_alive():
             self.close()
             self._thread.join(SAMPLE_INTERVAL_S)
@@ -227,7 +228,7 @@ class Snapshotter:
         return True
 
     def _take_snapshot(self, store: SnapshotUpload) -> None:
-        """Wait for the program to be quiet, capture the directory while it is paused, and upload the snapshot.
+        """Wait until the program is not saving, capture the directory while it is paused, and upload the snapshot.
 
         Changed files are read before the pause to keep it short.
         """
@@ -257,7 +258,7 @@ class Snapshotter:
         self._upload_snapshot(store, taken_at, is_final=False)
 
     def _upload_snapshot(self, store: SnapshotStore, taken_at: float, *, is_final: bool) -> None:
-        """Upload the captured files and the output tail, and record them as the newest snapshot."""
+        """Upload the captured files and the output tail, and record them as the latest snapshot."""
         output = self._read_output()
         stored = self._capture.store(store)
         output_name = store.put(len(output), lambda file: file.write(output))
@@ -300,7 +301,10 @@ class Snapshotter:
         return False
 
     def _wait_for_quiet_stop(self, started_at: float, until: float) -> None:
-        """Wait for the program to be quiet before SIGTERM. More activity is tolerated as `until` approaches."""
+        """Delay SIGTERM until the program's write activity drops, so that it does not interrupt a save.
+
+        More activity is tolerated as the deadline `until` approaches.
+        """
         while not self._is_closed.is_set() and (now := time.monotonic()) < until:
             if self._activity_history.is_quiet(self._sample_activity(), (now - started_at) / (until - started_at)):
                 return

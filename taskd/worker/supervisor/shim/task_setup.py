@@ -118,9 +118,10 @@ class TaskSetup:
         return {name: value for name, value in activation.items() if name not in self._task_variable_names}
 
     def _link_data(self, stored: StoredFiles, resumed: ResumedDirectory | None) -> None:
-        """Unpack each data set into the cache if necessary, and link it into the task's directory.
+        """Unpack each `--data` data set into the cache if necessary, and symlink it into the task's directory.
 
-        With `resume`, the links lead through a view, whose path is the same in each attempt.
+        Programs store resolved paths in their checkpoints, but cache paths can change. For a `resume` task, the
+        symlinks therefore point into a directory of hard links (`data_view`) whose path is the same in every attempt.
         """
         plan = self._transfer.resume
         may_have_old_links = self._assignment.start.reuses_directory or (plan is not None and plan.kind == "copy")
@@ -143,9 +144,10 @@ class TaskSetup:
             os.chmod(f"{view}/{parent}", 0o500)  # Anything that a program wrote there would be lost.
 
     def _add_to_view(self, view: str, link: str, unpacked: str, version: DataVersion | None) -> str:
-        """Hard-link unpacked data into `view`, and return its path there.
+        """Hard-link a cached data set to `stable_root`/`link`, and return that path.
 
-        Unlike a path in the cache, this one is the same in each attempt with `resume`: see `WorkerCache.make_view`.
+        Unlike the cache path `unpacked`, this path is the same in every attempt of a `resume` task, so checkpoints can
+        refer to it. `version`, if given, supplies the files' timestamps.
         """
         self._host.report_step(SetupStep("unpacking", f"links the files of {link}"))
         path = f"{view}/{link}"
@@ -190,7 +192,7 @@ class TaskSetup:
             return checked_copy.open_or_create(cached_path, populate)
 
     def _provide_environment(self, project: ProjectSpec, archive: int) -> dict[str, str]:
-        """Provide the environment, and return the variables that activate it."""
+        """Build or reuse the project's environment, and return the variables that activate it."""
         unpacked = self._ensure_unpacked("its list of packages", {project.environment: archive})
         package_list = f"{unpacked}/{environment_archive.ROOT_DIRECTORY}"
         if not os.path.exists(f"{package_list}/{environment_archive.PACKAGES}"):

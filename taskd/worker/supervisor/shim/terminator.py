@@ -40,7 +40,7 @@ class AttemptTerminator:
         return self._termination.due_at if self._termination is not None else math.inf
 
     def attach_snapshotter(self, snapshotter: Snapshotter) -> None:
-        """Make SIGTERM wait until the program is quiet, and close `snapshotter` when the command exits."""
+        """Make SIGTERM wait until the program is not saving, and close `snapshotter` when the command exits."""
         self._snapshotter = snapshotter
 
     def fail(self, error: ErrorInfo, outcome: Outcome | None = None) -> None:
