@@ -75,7 +75,7 @@ def origin_forbidden_reason(row: TaskRow, request: ApiRequest) -> str:
     submitted on such a machine.
     """
     if request.origin == "worker" and decode_spec(row.spec).origin != "worker":
-        return "the task was submitted on a machine with a scheduler: use it from such a machine"
+        return "the task was submitted on a machine with a scheduler, and cannot be accessed from a worker-only machine"
     return ""
 
 

@@ -61,7 +61,7 @@ def humanize_message(message: str) -> str:
     if found := NAMED_FIELD.fullmatch(message):
         is_unknown = found["problem"] == "contains unknown"
         name = found["name"]
-        return f"there is no field {name}" if is_unknown else f"the field {name} is missing"
+        return f"unknown field {name}" if is_unknown else f"the field {name} is missing"
     return message
 
 

@@ -347,7 +347,7 @@ def find_route(method: str, path: str) -> tuple[Route, str]:
     """Return the route for a request and the value of its path variable. Raises NotFound, MethodNotAllowed."""
     methods, argument = _find_methods(path)
     if not methods:
-        raise NotFound(f"there is nothing at {path}; GET /openapi.json lists all paths")
+        raise NotFound(f"path {path} not found; GET /openapi.json lists all paths")
     route = methods.get(method)
     if route is None:
         raise MethodNotAllowed(f"{path} takes {' and '.join(methods)}, not {method}")

@@ -80,7 +80,7 @@ async def find_row(request: ApiRequest, service: Service, text: str = "", field:
         raise InvalidRequest(f"{text} selects several tasks; one is expected here", field=field)
     rows = await rows_with_unmaterialized(ids, service)
     if not rows:
-        raise NotFound(f"there is no task {text}", field=field)
+        raise NotFound(f"task {text} not found", field=field)
     return rows[0]
 
 
@@ -152,7 +152,7 @@ def _indexes_in_ranges(text: str, sweep: Sweep, field: str) -> Iterator[int]:
     start = 0  # Ranges may overlap, and each index counts once.
     for (first, last), item in sorted((parse_range(item, field), item) for item in text.split(",")):
         if next(sweep.indexes(first, last), None) is None:
-            raise NotFound(f"there is no task {item} in this sweep", field=field)
+            raise NotFound(f"task {item} not found in this sweep", field=field)
         if last >= start:
             ranges.append(sweep.indexes(max(first, start), last))
             start = last + 1
@@ -276,7 +276,7 @@ async def _find_job(number: int, service: Service, field: str) -> bytes:
     """Find the Slurm job with this number. ID suffixes are not searched, because any user can choose them."""
     found = await service.tasks.jobs(number, MATCHES_SHOWN)
     if not found:
-        raise NotFound(f"there is no job {number}", field=field)
+        raise NotFound(f"job {number} not found", field=field)
     if len(found) > 1:
         ids = " and ".join(map(id_text, found))
         advice = f"Use the ID instead, for example: taskd show {id_text(found[0])}"
@@ -444,7 +444,7 @@ def _check_found_and_owned(ids: list[bytes], rows: list[TaskRow], request: ApiRe
     if len(rows) < len(ids):
         found = {row.id for row in rows}
         missing = next(task_id for task_id in ids if task_id not in found)
-        raise NotFound(f"there is no task {id_text(missing)}", field="ids")
+        raise NotFound(f"task {id_text(missing)} not found", field="ids")
     for row in rows:
         check_owner(row, request)
 

@@ -67,7 +67,7 @@ class Sweeps:
             rows.update((row.id, row) for row in found)
             pending_ids = [linked for row in found for linked in linked_arrays(row) if linked not in rows]
         if array_id not in rows:
-            raise NotFound(f"there is no task {id_text(array_id)}")
+            raise NotFound(f"task {id_text(array_id)} not found")
         return rows
 
     async def of_row(self, row: TaskRow) -> Sweep:

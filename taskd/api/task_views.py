@@ -530,7 +530,7 @@ def _previous_snapshot_hint(row: TaskRow, spec: TaskSpec, record: Record) -> tup
     if row.state != TaskState.FAILED or resume_state(row.id, spec, record).fallback is None:
         return ()
     task = f"{short_id(spec.array_task.array)}.NUMBER" if spec.array_task is not None else short_id(row.id)
-    return (f"it failed soon after resuming. If its state is damaged: taskd retry {task} --previous-snapshot",)
+    return (f"it failed soon after resuming. If its state is corrupt: taskd retry {task} --previous-snapshot",)
 
 
 def _snapshot_files_view(row: TaskRow, spec: TaskSpec, record: Record, caller: Caller) -> SnapshotFilesView | None:

@@ -36,7 +36,7 @@ def grid_array(task: TaskDraft, each: Sequence[str], directory: str = "", *, is_
         if is_scheduled and grid.pattern:
             raise ValueError(
                 f"a schedule would expand {grid.pattern} only once, and never see a new file. {NEW_FILES_ADVICE}. "
-                f"If the value is plain text, write \"NAME='{grid.pattern}'\""
+                f"If the value is plain text, use \"NAME='{grid.pattern}'\""
             )
         _warn_once(check_parameter_use(grid.names, task) or grid.note)
         return {"names": grid.names, "packed": pack_items(grid.rows(), encode_json)}
@@ -68,7 +68,7 @@ def array_from_options(
     if index_range and each_line:
         raise click.UsageError("--array and --each-line cannot be combined: {#} is the line number")
     if index_range and "%" in index_range:
-        raise click.UsageError(f"--array {index_range}: write --array {index_range.replace('%', ' --max-concurrent ')}")
+        raise click.UsageError(f"--array {index_range}: use --array {index_range.replace('%', ' --max-concurrent ')}")
     _warn_once(_likely_mistake_warning(task, index_range))
     if each_line is None:
         return ArrayField(numbers=index_range or "") | limits
@@ -109,7 +109,7 @@ def _likely_mistake_warning(task: TaskDraft, index_range: str | None) -> str:
     if not (is_used or index_range):
         return "each task gets the same arguments. To pass the line, use {}, or read $TASKD_ITEM in the program"
     if any(re.search(r'":\s*\{\}|-exec.* \{\}', argument) for argument in (*command, task.shell or "")):
-        return "taskd replaces each {}, even in JSON and for find. For literal braces, write {{}}"
+        return "taskd replaces each {}, even in JSON and for find. For literal braces, use {{}}"
     if index_range and index_range.isdecimal() and index_range not in ("0", "1"):
         return f"this is one task, number {index_range}; for {index_range} tasks: --array 1-{index_range}"
     return ""

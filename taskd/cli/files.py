@@ -330,11 +330,11 @@ def _diagnose_missing_file(path: str, template: str, local_path: str, inputs: Ta
     """
     if IS_WINDOWS and path.find("\\") > 0:  # An argument that starts with a backslash is more likely a regex.
         suggestion = os.path.basename(path) if os.path.isabs(path) else path.replace("\\", "/")
-        return MissingFile(path, f"is a Windows path, but workers run Linux: send the file, and write {suggestion}")
+        return MissingFile(path, f"is a Windows path, but workers run Linux: send the file, and use {suggestion}")
     if inputs is not None and inputs.will_exist(path):
         return None
     if inputs is not None and (name := inputs.path_on_worker(local_path)):
-        return MissingFile(path, f"arrives as {name}: write that name in the command")
+        return MissingFile(path, f"arrives as {name}: use that name in the command")
     if os.path.isabs(path):
         return None
     ignored = tuple(f"{top_directory}/" for top_directory in inputs.ignored) if inputs is not None else ()

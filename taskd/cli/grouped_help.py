@@ -51,7 +51,7 @@ for _pair in (
     "-j --max-concurrent",
     "-d --after",
 ):
-    FOREIGN_OPTION_ADVICE[_pair.split()[0]] = f"write {_pair.split()[1]}"
+    FOREIGN_OPTION_ADVICE[_pair.split()[0]] = f"use {_pair.split()[1]}"
 
 SHOW_ALL = "taskd.help_all"
 
@@ -175,4 +175,4 @@ def _check_stray_arguments(ctx: click.Context, option_args: list[str], command: 
         advice = "separate the values of --each with commas"
     elif param is not None and param.multiple:
         advice += ", so repeat it for each" + (", or put a pattern in quotes" if option == "--fetch" else "")
-    raise click.UsageError(f"{argument!r} follows an option: {advice}. If it is the program, write -- before it", ctx)
+    raise click.UsageError(f"{argument!r} follows an option: {advice}. If it is the program, put -- before it", ctx)

@@ -218,7 +218,7 @@ def _check_command_name(ctx: click.Context, path: str, args: list[str], commands
         return
     name = args[0]
     if name not in commands and not name.startswith("-"):
-        raise click.UsageError(f"there is no command {name!r}; {_unknown_command_hint(path, name, commands)}", ctx)
+        raise click.UsageError(f"unknown command {name!r}; {_unknown_command_hint(path, name, commands)}", ctx)
 
 
 def _check_repeated_options(ctx: click.Context, args: list[str]) -> None:

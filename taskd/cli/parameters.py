@@ -81,7 +81,7 @@ def _parse_variable(text: str) -> tuple[str, str]:
     if "=" in text:
         return _parse_pair(text)
     if text not in os.environ:
-        raise ValueError(f"there is no variable {text} to copy; write {text}=VALUE")
+        raise ValueError(f"environment variable {text} is not set; use {text}=VALUE")
     return text, os.environ[text]
 
 
@@ -111,7 +111,7 @@ def _parse_document(text: str) -> JsonDocument:
     try:
         return JsonDocument(json.loads(text), is_from_stdin)
     except ValueError as error:
-        raise ValueError(f"it is not JSON: {error}") from None
+        raise ValueError(f"the value is not JSON: {error}") from None
 
 
 def _parse_backoff(text: str) -> dict[str, float]:

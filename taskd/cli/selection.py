@@ -39,7 +39,7 @@ Function = Callable[..., Any]
 
 def _recent_ids(session: Session) -> Iterator[tuple[str, str]]:
     """Yield shell completion candidates for a task ID, each with its description."""
-    yield "last", "the newest"
+    yield "last", "the latest"
     for task in islice(session.tasks({}, RECENT_TASKS), RECENT_TASKS):
         yield short(task.id), f"{task.state}: {task.name or task.command}"
 
@@ -58,7 +58,7 @@ def _require_non_empty(text: str) -> str:
     tasks.
     """
     if not text.strip(","):
-        raise click.BadParameter("it is empty: pass a value, or omit the option")
+        raise click.BadParameter("the value is empty: pass a value, or omit the option")
     return text
 
 
@@ -181,13 +181,13 @@ def _one_reference(ctx: click.Context, _: click.Parameter, arguments: tuple[str,
     """Callback for `id_argument`: join the arguments into exactly one reference, or fail."""
     parsed = parse_references(arguments)
     if len(parsed) > 1:
-        ctx.fail(f"specify one task or sweep: {parsed[1]} is another one")
+        ctx.fail(f"specify one task or sweep: unexpected argument {parsed[1]}")
     return require_id(ctx, _, parsed[0] if parsed else "")
 
 
 def require_id(ctx: click.Context, _: click.Parameter, text: str | None) -> str:
     """Callback for a required ID argument: return the ID in API form, or fail with a hint about `last`."""
-    return _normalize_task_id(text) if text else ctx.fail(f"specify a task. For your newest: {ctx.command_path} last")
+    return _normalize_task_id(text) if text else ctx.fail(f"specify a task. For your latest: {ctx.command_path} last")
 
 
 def for_each_selected_task(function: Function) -> Function:

@@ -285,7 +285,7 @@ def _warn_about_ineffective_options(task: TaskDraft, *, is_command: bool) -> Non
     if task.backoff is not None and is_command and not task.retries:
         warn("--backoff has no effect without --retries")
     if task.name == "last":
-        warn("other commands interpret `last` as your newest task, so they will find this task only by its ID")
+        warn("other commands interpret `last` as your latest task, so they will find this task only by its ID")
     if task.at and float(task.at) < time.time() - PAST_S_MIN:
         warn("the time of --at has passed, so the task may start immediately")
 
@@ -327,7 +327,7 @@ def with_resolved_dependencies(session: Session, draft: TaskDraft) -> TaskDraft:
             kind = text.removesuffix(task)
             if kind not in ("", "any:", "failed:"):
                 forms = f"--after {task}, --after any:{task} or --after failed:{task}"
-                raise click.UsageError(f"--after {text}: write {forms}")
+                raise click.UsageError(f"--after {text}: use {forms}")
             conditions += [kind + task_id for task_id in session.resolve_ids(parse_references([task]))]
     return draft._replace(after=conditions) if conditions else draft
 

@@ -159,7 +159,7 @@ def _check_names(names: Iterable[str], known: Collection[str], location: str) ->
         if name not in known:
             matches = ["argv"] if name == "command" else get_close_matches(name, known, 1, 0.5)
             hint = f"did you mean {matches[0]}?" if matches else f"known: {', '.join(sorted(known))}"
-            raise click.UsageError(f"{location}: there is no {name!r} here; {hint}")
+            raise click.UsageError(f"{location}: unknown name {name!r}; {hint}")
 
 
 def _merge_tables(*tables: Json) -> Json:

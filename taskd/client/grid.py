@@ -87,7 +87,7 @@ def check_parameter_use(names: Sequence[str], task: TaskDraft) -> str:
         return (
             f"the line has no ${shell_variable_name(unused)}, so only a program that reads this variable gets the value"
         )
-    return f"the command does not get the value of {unused}. To pass it, write {{{unused}}}"
+    return f"the command does not get the value of {unused}. To pass it, use {{{unused}}}"
 
 
 def _shell_code_in(argv: Sequence[str]) -> str:
@@ -122,7 +122,7 @@ def _read_axis(text: str, directory: str) -> Axis:
     if text.lower().endswith(".csv") and (not equals or os.path.isfile(path)):
         return _read_csv(path)
     if not equals:
-        raise ValueError(f"{text!r} has no name: write NAME=VALUES, such as lr=0.1,0.01 or seed=1-5, or a CSV file")
+        raise ValueError(f"{text!r} has no name: use NAME=VALUES, such as lr=0.1,0.01 or seed=1-5, or a CSV file")
     _check_name(name)
     parts = parse_values(value_list)
     expanded = [(part, _expand_value(part, directory)) for part in parts]
@@ -205,7 +205,7 @@ def _overlap_note(name: str, parts: Sequence[ListItem], values: Sequence[str]) -
     if ranges and len(set(values)) < len(values):
         as_text = f"{name}={','.join(quote_list_value(part.text) for part in parts)}"
         quoted = shlex.quote(as_text) if re.search(r'["$`\\!]', as_text) else f'"{as_text}"'
-        return f"the ranges of {name} overlap, and give {len(values):,} values. If they are text, write {quoted}"
+        return f"the ranges of {name} overlap, and give {len(values):,} values. If they are text, use {quoted}"
     return ""
 
 

@@ -96,7 +96,7 @@ class Remote:
 def _read_access_file(path: Path) -> Mapping[str, str]:
     text = read_private(path)
     if text is None:
-        raise ConfigError(f"there is no access file {path}; `taskd token create` writes one")
+        raise ConfigError(f"access file {path} not found; `taskd token create` writes one")
     try:
         fields: dict[str, Any] = tomllib.loads(text.removeprefix("\ufeff"))
     except tomllib.TOMLDecodeError as error:

@@ -80,7 +80,7 @@ def _set_link(link: Path, target: str | None) -> None:
     """
     if link.exists() and not link.is_symlink():
         if not link.is_socket():
-            raise FileExistsError(f"another file has taken its place ({link.name})")
+            raise FileExistsError(f"{link.name} exists, but is not a socket or a symlink")
         if paths.is_listening(str(link)):
             return  # A daemon with both roles, or with this path in its settings, listens there.
     if target is None:

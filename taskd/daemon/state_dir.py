@@ -172,7 +172,7 @@ def read_identity(state: StateDirectory, now_utc: float) -> Identity | None:
         parse_time_utc(identity.first_start, now_utc)  # Raises ValueError for an invalid timestamp.
     except (msgspec.DecodeError, ValueError) as error:
         raise ConfigError(
-            f"{path} is damaged ({error}): restore it, or remove it and start once with --node-id and this node's ID"
+            f"{path} is corrupt ({error}): restore it, or remove it and start once with --node-id and this node's ID"
         ) from None
     return identity
 
@@ -192,7 +192,7 @@ def _new_identity(state: StateDirectory, requested_id: int, now_utc: float) -> I
     node_id = requested_id or int((now_utc - YEAR_2025_S) * 1_000_000)
     if node_id <= 0:
         raise ConfigError(
-            f"the clock says {format_instant(max(now_utc, 0.0))}: set it, "
+            f"the system clock reads {format_instant(max(now_utc, 0.0))}: set it, "
             "because a new node's ID is derived from the time, or choose the ID with --node-id",
             field="node.id",
         )
@@ -252,7 +252,7 @@ def _try_reserve(path: str) -> SocketReservation | None:
         if os.path.lexists(path):
             is_role_link = os.path.islink(path) and os.readlink(path) in paths.ROLE_SOCKET_NAMES.values()
             if not is_role_link and not stat.S_ISSOCK(os.lstat(path).st_mode):
-                raise ConfigError(f"{path} is in the way of the socket: it is another kind of file")
+                raise ConfigError(f"{path} exists, but is not a socket")
             os.unlink(path)
         stack.pop_all()
     return SocketReservation(path, lock)

@@ -171,7 +171,7 @@ class Gateway:
             raise MethodNotAllowed()
         file = self._static_files.get("/index.html" if request.path == "/" else request.path)
         if file is None:
-            raise NotFound("there is no such page")
+            raise NotFound("page not found")
         return web.FileResponse(file, headers=_HEADERS)
 
     async def _start_session(self, request: web.BaseRequest) -> web.StreamResponse:

@@ -208,7 +208,7 @@ def decompress(data: bytes) -> bytes:
     try:
         return zlib.decompressobj(GZIP_WBITS).decompress(data, INLINE_BYTES_MAX)
     except zlib.error as error:
-        raise ProtocolError(f"the files of the task are damaged: {error}") from None
+        raise ProtocolError(f"the files of the task are corrupt: {error}") from None
 
 
 def read_members(file: BinaryIO) -> Iterator[tuple[Header, Iterator[bytes]]]:
@@ -249,7 +249,7 @@ def _checked_headers(file: BinaryIO) -> Iterator[Header]:
     for count, header in enumerate(tar.headers(file), 1):
         parts = header.name.split("/")
         if header.name.startswith("/") or ".." in parts:
-            raise ProtocolError(f"the archive has a file for another directory: {header.name!r}")
+            raise ProtocolError(f"the archive has a path outside its directory: {header.name!r}")
         if "" in parts or "." in parts:
             parts = [part for part in parts if part not in ("", ".")]
             header.name = "/".join(parts)

@@ -104,7 +104,7 @@ def read_manifest(file: BinaryIO, end: int | None = None) -> ResultManifest:
         if magic != _MAGIC:
             return NO_MANIFEST
         if size > min(BYTES_MAX, footer_start - start):
-            raise ProtocolError("the archive is damaged: its manifest has an impossible size")
+            raise ProtocolError("the archive is corrupt: its manifest has an impossible size")
         file.seek(footer_start - size)
         return _decode(file.read(size))
     finally:
@@ -115,10 +115,10 @@ def _decode(data: bytes) -> ResultManifest:
     try:
         manifest = msgspec.msgpack.decode(data, type=ResultManifest)
     except (ValueError, RecursionError) as error:
-        raise ProtocolError(f"the archive is damaged: its manifest cannot be read: {error}") from None
+        raise ProtocolError(f"the archive is corrupt: its manifest cannot be read: {error}") from None
     for file in (*manifest.deleted, *manifest.unchanged_files()):
         if not _is_result_name(file.result_name):
-            raise ProtocolError(f"the manifest has a file for another directory: {file.name!r}")
+            raise ProtocolError(f"the manifest has a path outside its directory: {file.name!r}")
     return manifest
 
 

@@ -88,7 +88,7 @@ class NewTree:
     def _record_link(self, header: Header) -> None:
         """Validate a symlink and defer it until `finish`. Raises if it escapes the tree or its name is taken."""
         if link_may_escape(header.name, header.target):
-            raise InvalidRequest(f"{header.name!r} is a link that leads out of the directory")
+            raise InvalidRequest(f"{header.name!r} is a link that points outside the directory")
         if self.links.setdefault(header.name, header) is not header:
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
 

@@ -284,7 +284,7 @@ class Staging:
             os.unlink(path)
         os.makedirs(os.path.dirname(path), exist_ok=True)
         if os.path.lexists(path):
-            raise InvalidRequest(f"{name!r} is in --data and in --send: give it only once")
+            raise InvalidRequest(f"{name!r} is in --data and in --send: specify it only once")
         os.symlink(target, path)
         _set_mtime(path, modified_ns)
 
@@ -355,7 +355,10 @@ class Staging:
         disk = os.statvfs(self._directory)
         if (free_bytes := disk.f_bavail * disk.f_frsize) < needed_bytes:
             self.free_bytes_needed = needed_bytes
-            text = f"the disk of this worker has {free_bytes >> 20} MiB free, and they need {needed_bytes >> 20} MiB"
+            text = (
+                f"the disk of this worker has {free_bytes >> 20} MiB free, but the task's files need "
+                f"{needed_bytes >> 20} MiB"
+            )
             raise OSError(errno.ENOSPC, text)
 
     def open_stored(self, descriptor: int) -> contextlib.AbstractContextManager[BinaryIO]:

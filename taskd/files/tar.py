@@ -136,7 +136,7 @@ def headers(file: BinaryIO) -> Iterator[Header]:
         flag, name, mode, size, seconds, target = _parse_block(block)
         if flag == _PAX or flag in _GNU_KEYS:
             if not 0 <= size <= EXTENSION_BYTES_MAX or len(extended) > PAX_KEYS_MAX:
-                raise ProtocolError("the archive is damaged: a size in it is impossible")
+                raise ProtocolError("the archive is corrupt: a header has an invalid size")
             data = read_exactly(file, size + -size % BLOCK_BYTES)[:size]
             extended |= _parse_pax_records(data) if flag == _PAX else {_GNU_KEYS[flag]: _until_nul(data)}
             continue
@@ -150,9 +150,9 @@ def headers(file: BinaryIO) -> Iterator[Header]:
         extended = {}
 
         if not 0 <= size <= FILE_BYTES_MAX or len(name) > PATH_BYTES_MAX or len(target) > PATH_BYTES_MAX:
-            raise ProtocolError("the archive is damaged: a size in it is impossible")
+            raise ProtocolError("the archive is corrupt: a header has an invalid size")
         if b"\0" in name + target:
-            raise ProtocolError("the archive is damaged: a name in it contains a NUL character")
+            raise ProtocolError("the archive is corrupt: a name in it contains a NUL character")
         is_v7_directory = flag == b"\0" and name.endswith(b"/")  # The oldest format has no flag for directories.
         kind = stat.S_IFDIR if is_v7_directory else _TYPES.get(flag, 0)
         modified_ns = max(0, min(modified_ns, (_NUMBER_MAX + 1) * NS_PER_S - 1))
@@ -196,13 +196,13 @@ def _parse_decimal_nanos(text: bytes) -> int:
     """Parse a decimal pax value and scale it by 10**9. Raises ProtocolError."""
     match = _PAX_NUMBER.fullmatch(text)
     if match is None:
-        raise ProtocolError("the archive is damaged: a size or a time in it is not a number")
+        raise ProtocolError("the archive is corrupt: a size or a time in it is not a number")
     return int(match[1] + (match[2] or b"").ljust(9, b"0")[:9])
 
 
 def _parse_pax_records(data: bytes) -> dict[bytes, bytes]:
     """Parse the `LENGTH KEY=VALUE` records of a pax header. Raises ProtocolError."""
-    error_message = "the archive is damaged: a pax header in it cannot be read"
+    error_message = "the archive is corrupt: a pax header in it cannot be read"
     records = {}
     while data:
         start = _PAX_RECORD.match(data)

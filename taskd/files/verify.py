@@ -53,7 +53,7 @@ class VerifyingReader(io.FileIO):
         while self.read_unhashed():
             pass
         if self._hasher.name != self._name:
-            raise FilesDamaged(f"a copy of the files {self._name} is damaged")
+            raise FilesDamaged(f"a copy of the files {self._name} is corrupt")
 
 
 def read_stored(descriptor: int, name: str, start: int, size: int = READ_CHUNK_BYTES) -> bytes:

@@ -134,7 +134,7 @@ async def _send_range(
     while start < end:
         chunk = await asyncio.to_thread(read_stored, descriptor, name, start, min(READ_CHUNK_BYTES, end - start))
         if not chunk:
-            raise FilesDamaged(f"a copy of the files {name} is damaged")
+            raise FilesDamaged(f"a copy of the files {name} is corrupt")
         await response.prepare(request)
         await response.write(chunk)
         start += len(chunk)

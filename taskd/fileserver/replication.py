@@ -206,7 +206,7 @@ class ArchiveReplicator:
             except Unavailable as error:
                 best_error = error
             except Conflict:
-                best_error = port.error(f"the files {name} arrived damaged from {port.name}")
+                best_error = port.error(f"the files {name} were corrupted in transit from {port.name}")
             except TooSlow:
                 best_error = port.error(f"{port.name} stopped sending the files {name}")
         raise best_error
@@ -384,7 +384,7 @@ class ArchiveReplicator:
                         raise ValueError(name)
                     listing[name] = float(used_utc)
             except ValueError:
-                raise Unavailable(f"the list of files on {port.name} is damaged, or too long for files_max") from None
+                raise Unavailable(f"the list of files on {port.name} is malformed, or too long for files_max") from None
         return listing
 
 

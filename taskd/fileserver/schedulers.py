@@ -105,7 +105,7 @@ class OtherSchedulers:
         """Send a request to another scheduler. Raises Unavailable, including if the transfer is interrupted."""
         prefix = f"no files can be sent to or from {port.name} ({port.host}, port {port.port})"
         if port not in self.cluster.schedulers:
-            raise port.error(f"{prefix}: it is gone")
+            raise port.error(f"{prefix}: that scheduler has disconnected")
         if port.node_id not in self._sessions:
             self._sessions[port.node_id] = aiohttp.ClientSession(
                 connector=aiohttp.TCPConnector(limit=SCHEDULER_CONNECTIONS_MAX),
@@ -121,7 +121,7 @@ class OtherSchedulers:
                 method, url, ssl=credentials.client, server_hostname=server_name(credentials), **options
             ) as response:
                 if session.closed:
-                    raise port.error(f"{prefix}: it is gone")
+                    raise port.error(f"{prefix}: that scheduler has disconnected")
                 self._open_responses[response] = session
                 try:
                     yield response
@@ -132,7 +132,7 @@ class OtherSchedulers:
         except (AssertionError, RuntimeError) as error:  # aiohttp raises these if its session was closed.
             if not session.closed:
                 raise
-            raise port.error(f"{prefix}: it is gone") from error
+            raise port.error(f"{prefix}: that scheduler has disconnected") from error
 
 
 def _describe_connection_error(error: BaseException) -> str:

@@ -133,7 +133,7 @@ class StreamRelay:
             return await self._wait_for_peer(name, side, transport)
         other_side, other_transport, joined = self._unpaired_ends[name]
         if other_side == side or joined.done() or other_transport.is_closing():
-            raise Conflict("this end of the stream is taken")
+            raise Conflict("this end of the stream is already connected")
         end = SplicedEnd(transport)
         peer = SplicedEnd(other_transport)
         end.join(peer)

@@ -68,7 +68,7 @@ class Readiness:
             return problem
         if not self.request.is_now:
             return ReadinessProblem(
-                "this command has not started or restarted it", self._install_command(self.request.roles)
+                "this command has not started or restarted the service", self._install_command(self.request.roles)
             )
         started_at = time.monotonic()
         is_announced = False
@@ -131,7 +131,7 @@ class Readiness:
             move = f"{'sudo ' if self.daemons.is_system else ''}{shlex.join(['mv', socket, f'{socket}.away'])}"
             next_step = move if os.path.lexists(socket) else f"{self.taskd} status"
             return ReadinessProblem(
-                f"{socket} does not lead to a daemon", next_step, is_transient=os.path.islink(socket)
+                f"{socket} does not connect to a daemon", next_step, is_transient=os.path.islink(socket)
             )
         return None
 
@@ -154,7 +154,9 @@ class Readiness:
             nodes = _query(daemon, endpoints.nodes(), Nodes).nodes
             may_return = any("worker" in node.roles and node.state == "lost" for node in nodes)
             next_step = f"{self._install_command(['worker'])}, here or on another machine"
-            return ReadinessProblem("no worker takes tasks", next_step, may_return or "worker" in self.enabled_roles)
+            return ReadinessProblem(
+                "no worker is accepting tasks", next_step, may_return or "worker" in self.enabled_roles
+            )
         return None
 
     def _advice_without_leader(self, daemon_advice: str) -> str:
@@ -176,7 +178,9 @@ class Readiness:
             command = "resume" if worker.unavailable_code == "pause" else "status"
             is_transient = worker.unavailable_code in ("fault", "disk", "restart")
             return ReadinessProblem(
-                f"the worker takes no tasks ({worker.unavailable_reason})", f"{self.taskd} {command}", is_transient
+                f"the worker is not accepting tasks ({worker.unavailable_reason})",
+                f"{self.taskd} {command}",
+                is_transient,
             )
         return None
 

@@ -131,7 +131,7 @@ def run_program(*command: str) -> subprocess.CompletedProcess[str]:
     try:
         return subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False)
     except FileNotFoundError:
-        raise StepFailed(f"there is no {command[0]} on this machine: taskd's service needs systemd") from None
+        raise StepFailed(f"{command[0]} not found on this machine: taskd's service needs systemd") from None
     except subprocess.TimeoutExpired:
         raise StepFailed(f"`{' '.join(command)}` did not finish within {COMMAND_TIMEOUT_S:.0f} s") from None
 

@@ -82,7 +82,7 @@ class PeerRateLimiter:
         count = self._counts.get(kind, 0) + 1
         self._counts[kind] = count
         if count > msg.MESSAGES_PER_S_MAX[kind]:
-            raise ProtocolError(f"more than {msg.MESSAGES_PER_S_MAX[kind]} {kind.__name__} in a second")
+            raise ProtocolError(f"the peer sent more than {msg.MESSAGES_PER_S_MAX[kind]} {kind.__name__} in a second")
 
 
 class _TimedPing(Struct, frozen=True):

@@ -61,7 +61,7 @@ class Deposed(StoreError):
     """Nothing was written, because another scheduler is the leader."""
 
     def __init__(self, term: Term) -> None:
-        super().__init__(f"another scheduler leads: {term}")
+        super().__init__(f"another scheduler is the leader: {term}")
         self.term = term
 
 

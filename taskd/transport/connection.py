@@ -81,7 +81,7 @@ class Connection(asyncio.Protocol):
         self.fingerprint = ""  # identifies the cluster key that both sides use
         self.key_role: Role = "worker"  # the role whose key the peer proved it has
         self.files_port = 0  # if the peer is a scheduler and reported one
-        self.newest_fingerprint = ""  # of the peer's newest key, if reported
+        self.latest_fingerprint = ""  # of the peer's newest key, if reported
         self.problems: tuple[Problem, ...] = ()  # as reported by the peer
         self.last_received_at = 0.0
         self.hello_received: asyncio.Future[None] = asyncio.get_running_loop().create_future()

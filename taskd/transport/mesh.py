@@ -65,7 +65,7 @@ class PeerView(Struct, frozen=True):
     clock_offset_s: float | None
     files_port: int  # 0: none
     problems: tuple[Problem, ...] = ()  # as reported by the peer
-    newest_fingerprint: str = ""  # identifies the newest cluster key that the peer has
+    latest_fingerprint: str = ""  # identifies the newest cluster key that the peer has
 
     @property
     def node_name(self) -> str:

@@ -182,7 +182,7 @@ async def test_batch_tasks_can_depend_on_earlier_tasks(service: FakeService) -> 
         (["@nobody"], 400, "no earlier task of this list has the name"),
         (["@later"], 400, "no earlier task"),
         (["@self"], 400, "no earlier task"),
-        ([UNKNOWN_ID], 404, "there is no task"),
+        ([UNKNOWN_ID], 404, "not found"),
         (["any:any:last"], 404, "no task with the name"),
         (["any:"], 404, "no task with the name"),
         ([""], 404, "no task with the name"),
@@ -241,7 +241,7 @@ async def test_unmaterialized_array_task_is_visible(service: FakeService) -> Non
     assert (await service.call("GET", "/v1/tasks/last.2"))[1]["id"] == payload["id"], "of the newest array"
     assert (await service.call("GET", f"/v1/tasks?in={plain}"))[1]["error"]["message"] == f"{plain} is not a sweep"
     missing = (await service.call("POST", "/v1/tasks/cancel", {"ids": ["last.3"]}))[1]
-    assert missing["error"]["message"] == "there is no task 3 in this sweep"
+    assert missing["error"]["message"] == "task 3 not found in this sweep"
     service.finish(array, state=TaskState.CANCELLED)
     assert (await service.call("GET", f"/v1/tasks/{array}.2"))[1]["state"] == "cancelled"
 

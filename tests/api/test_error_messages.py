@@ -36,7 +36,7 @@ CASES: list[tuple[object, object, str]] = [
     (Annotated[str, Meta(pattern="^https?://")], "ftp://a", "must begin with http:// or https://"),
     (Annotated[str, Meta(pattern="^x$")], "y", "must match ^x$"),
     (Literal["GET", "POST"], "HEAD'", "\"HEAD'\" is not one of the allowed values"),
-    (Inner, {"name": "a", "b`c": 1}, "there is no field b`c"),
+    (Inner, {"name": "a", "b`c": 1}, "unknown field b`c"),
     (Inner, {}, "the field name is missing"),
 ]  # fmt: skip
 

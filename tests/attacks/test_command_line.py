@@ -29,7 +29,7 @@ CASES: dict[str, tuple[list[str], int, str]] = {
     "command and shell": (["submit", "--shell", "true", "--", "true"], USAGE_ERROR, ""),
     "an option that there is not": (["submit", "--owner", "root", "--", "true"], USAGE_ERROR, "No such option"),
     "an option of another command": (["list", "--shell", "true"], USAGE_ERROR, "No such option"),
-    "a command that there is not": (["rm", "-rf", "/"], USAGE_ERROR, "there is no command"),
+    "a command that there is not": (["rm", "-rf", "/"], USAGE_ERROR, "unknown command"),
     "a control character in a name": (["submit", "--name", f"a{ESCAPE}", "--", "true"], USAGE_ERROR, "printable"),
     "a line break in a queue": (["submit", "--queue", "a\nb", "--", "true"], USAGE_ERROR, "printable"),
     "a priority that is a word": (["submit", "--priority", "high", "--", "true"], USAGE_ERROR, "high"),

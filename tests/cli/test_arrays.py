@@ -79,7 +79,7 @@ def test_lines_are_packed_in_blocks(taskd: Taskd, daemon: FakeDaemon, tmp_path: 
 @pytest.mark.parametrize(
     ("args", "text", "answer"),
     [
-        (("--array=1-300%50", "--", "x", "{}"), b"", "write --array 1-300 --max-concurrent 50"),
+        (("--array=1-300%50", "--", "x", "{}"), b"", "use --array 1-300 --max-concurrent 50"),
         (("--array", "1-3", "--each-line", "-", "--", "x", "{}"), b"a", "cannot be combined"),
         (("--max-concurrent", "3", "--", "x"), b"", "require --each, --array or --each-line"),
         (("--each-line", "-", "--", "x", "{}"), b"", "there are no items"),
@@ -95,7 +95,7 @@ def test_lines_are_packed_in_blocks(taskd: Taskd, daemon: FakeDaemon, tmp_path: 
         (("nightly.toml",), b"", "taskd submit --from-toml nightly.toml"),
         (("--each-line", "-", "--type", "echo"), b"7\n", "line 1 is not an object such as"),
         (("--each-line", "-", "--type", "echo"), b"\n\n7\n", "line 3 is not an object such as"),
-        (("--after", "afterok:7", "--", "x"), b"", "write --after 7, --after any:7 or"),
+        (("--after", "afterok:7", "--", "x"), b"", "use --after 7, --after any:7 or"),
     ],
 )
 def test_invalid_array_options_get_hint(
@@ -284,11 +284,11 @@ def test_task_file_paths_are_relative_to_the_file(taskd: Taskd, daemon: FakeDaem
     [
         ("[task.a\n", "is not TOML"),
         ("name = 'x'", "begin each task with a line such as [task.fetch]"),
-        ("[tasks.a]\nargv = ['x']", "there is no 'tasks' here; did you mean task?"),
-        ("[task.a]\nargs = ['x']", "[task.a]: there is no 'args' here; did you mean argv?"),
+        ("[tasks.a]\nargv = ['x']", "unknown name 'tasks'; did you mean task?"),
+        ("[task.a]\nargs = ['x']", "[task.a]: unknown name 'args'; did you mean argv?"),
         ("[task.a]\nmax_concurrent = 8", "did you mean array.max_concurrent?"),
         ("[task.a]\narray = { numbrs = '1-5' }", "did you mean array.numbers?"),
-        ("[task.a]\nafter = ['fetsh']\n[task.fetch]", "[task.a] after: there is no 'fetsh' here; did you mean fetch?"),
+        ("[task.a]\nafter = ['fetsh']\n[task.fetch]", "[task.a] after: unknown name 'fetsh'; did you mean fetch?"),
         ("[task.a]\nafter = ['b']\n[task.b]\nafter = ['any:a']", "these tasks wait for each other: "),
         ("[task.a]\nargv = ['x']\nmemory = 'lots'", "[task.a] memory: 'lots' is not a size"),
     ],

@@ -151,7 +151,7 @@ def test_node_list_and_show(taskd: Taskd, daemon: FakeDaemon) -> None:
         assert text in page
     assert json.loads(taskd("node", "show", "2", "--json").out)["name"] == "arm"
     result = taskd("node", "show", "nobody")
-    assert (result.code, result.err) == (1, "taskd: there is no node nobody\n")
+    assert (result.code, result.err) == (1, "taskd: node nobody not found\n")
 
 
 def test_node_drain_and_resume(taskd: Taskd, daemon: FakeDaemon) -> None:
@@ -273,7 +273,7 @@ def test_cluster_status_without_a_leader(taskd: Taskd, daemon: FakeDaemon) -> No
         "  repair it",
         "leader   nobody",
         "nodes    0 schedulers",
-        "asked    arm (id 2, worker), which needs a leader to know more",
+        "asked    arm (id 2, worker), which has no further details without a leader",
         f"version  {VERSION}",
     ]
     result = taskd("cluster", "status", "--json")
@@ -556,7 +556,7 @@ def test_doctor_checks_secret_permissions(
 ) -> None:
     secrets = tmp_path / "secrets"
     monkeypatch.setenv("TASKD_WORKER_SECRETS_DIR", str(secrets))
-    assert run_doctor(taskd)[1]["secrets"] == ("ok", f"there is no directory {secrets}")
+    assert run_doctor(taskd)[1]["secrets"] == ("ok", f"directory {secrets} not found")
     secrets.mkdir(mode=0o750)
     (secrets / "token").touch(mode=0o640)
     assert run_doctor(taskd)[1]["secrets"] == ("fail", f"{secrets} can be read by other users")

@@ -113,10 +113,10 @@ def test_submit_handler_shell_and_http_tasks(taskd: Taskd, daemon: FakeDaemon, t
         (("--http-method", "GET", "--", "x"), "require --http"),
         (("--http", "http://x", "--http-method", "SHOUT"), "Error: --http-method: 'SHOUT' is not"),
         (("--http", "http://x", "--http-header", "a b=c"), "Error: --http-header: "),
-        (("--type", "x", "--params", "{"), "it is not JSON"),
+        (("--type", "x", "--params", "{"), "the value is not JSON"),
         (("--type", "x", "--params", "@/nowhere"), "cannot be read"),
         (("--memory", "lots", "--", "x"), "'--memory': 'lots' is not a size"),
-        (("echo hi | wc -c",), "For a shell line, write: --shell 'echo hi | wc -c'"),
+        (("echo hi | wc -c",), "For a shell line, use: --shell 'echo hi | wc -c'"),
         (("--timeout", "soon", "--", "x"), "is not a duration"),
         (("--at", "whenever", "--", "x"), "is not a point in time"),
         (("--resource", "x", "--", "x"), "not of the form key=value"),
@@ -124,7 +124,7 @@ def test_submit_handler_shell_and_http_tasks(taskd: Taskd, daemon: FakeDaemon, t
         (("--resource", "x=inf", "--", "x"), "'inf' is not a number of 0 or more"),
         (("--cpus", "nan", "--", "x"), "'nan' is not a number of 0 or more"),
         (("--gpus", "-1", "--", "x"), "'-1' is not a number of 0 or more"),
-        (("--env", "NOT_THERE_AT_ALL", "--", "x"), "there is no variable NOT_THERE_AT_ALL"),
+        (("--env", "NOT_THERE_AT_ALL", "--", "x"), "variable NOT_THERE_AT_ALL is not set"),
         (("--backoff", "start=1", "--", "x"), "not one of initial, factor, max and jitter"),
         (("--retries", "-1", "--", "x"), "'-1' is not an integer"),
         (("--nonsense", "--", "x"), "No such option"),
@@ -606,7 +606,7 @@ def test_cancel_by_id_and_by_filter(taskd: Taskd, daemon: FakeDaemon) -> None:
 @pytest.mark.parametrize("option", ["--in", "--owner", "--name", "--type", "--queue", "--state"])
 def test_cancel_rejects_empty_filter_value(taskd: Taskd, daemon: FakeDaemon, option: str) -> None:
     result = taskd("cancel", "--label", "a=b", option, "")
-    assert (result.code, "it is empty" in result.err, daemon.bodies) == (2, True, [])
+    assert (result.code, "the value is empty" in result.err, daemon.bodies) == (2, True, [])
 
 
 def test_setting_both_socket_and_access_variables_is_rejected(
@@ -634,7 +634,7 @@ def test_retry_creates_new_tasks(taskd: Taskd, daemon: FakeDaemon) -> None:
     assert daemon.bodies[-1]["states"] == ["failed", "timed_out", "expired"]
     taskd("submit", "--", "hold")
     first, *_, last = daemon.tasks
-    message = "taskd: it has not finished; to wait for completion: taskd wait last\n"
+    message = "taskd: the task has not finished; to wait for completion: taskd wait last\n"
     assert taskd("retry", "last") == (1, "", message)
     assert taskd("retry", "--json", "last") == (1, '{"ids": [], "not_retried": []}\n', message)
     result = taskd("retry", first, last)

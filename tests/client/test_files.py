@@ -286,7 +286,7 @@ def test_unc_path_in_manifest_is_ignored_on_windows(monkeypatch: pytest.MonkeyPa
     manifest = ResultManifest(unchanged={"sent": files}, unchanged_count=len(files))
     with FetchedFiles(FakeArchives(), Destination(["out"])) as fetched:
         fetched.write(Result("one", "succeeded"), io.BytesIO(archive.getvalue() + manifest.encode()))
-    assert fetched.messages() == ["not fetched, because the task did not change these sent files: out/old"]
+    assert fetched.messages() == ["not fetched, because the task did not change these input files: out/old"]
 
 
 @pytest.mark.parametrize("state", ["failed", "cancelled", "timed_out", "retrying"])

@@ -106,7 +106,7 @@ def test_csv_rows_form_product_with_other_axes(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("each", "message"),
     [
-        (["0.1,0.2"], "has no name: write NAME=VALUES"),
+        (["0.1,0.2"], "has no name: use NAME=VALUES"),
         (["learning-rate=1"], "cannot be a name"),
         (["a=1", "a=2"], "the name a appears twice"),
         (["a=1-1001", "b=1-1000"], "1,001 x 1,000 = 1,001,000 tasks"),

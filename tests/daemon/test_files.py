@@ -97,7 +97,7 @@ async def test_worker_starts_file_server_eagerly(tmp_path: Path) -> None:
     node = NodeInfo(1, "lab", ("worker",), b"s" * 16, 1, "1")
     process = Files(tmp_path / "files", f"{tmp_path}/taskd.sock", Config(), node, None).process
     shell = SimpleNamespace(leader=None, subscriptions=Subscriptions())
-    mesh = SimpleNamespace(peers=list, ring=SimpleNamespace(keys=Keys(KEY)))
+    mesh = SimpleNamespace(peers=list, keyring=SimpleNamespace(keys=Keys(KEY)))
     running = asyncio.create_task(process.run(cast("Shell", shell), cast("Mesh", mesh), lambda: None))
     try:
         await until(lambda: process.is_running)
@@ -112,7 +112,7 @@ async def test_files_are_compared_again_after_standby_restart(standby: Node, fil
     node = NodeInfo(2, "standby", ("scheduler",), b"s" * 16, 1, "1")
     peers = [PeerView(node, "127.0.0.1:7710", KEY.fingerprint, None, None, standby.port)]
     shell = SimpleNamespace(leader=1, subscriptions=Subscriptions())
-    mesh = SimpleNamespace(peers=lambda: peers, ring=SimpleNamespace(keys=Keys(KEY)))
+    mesh = SimpleNamespace(peers=lambda: peers, keyring=SimpleNamespace(keys=Keys(KEY)))
     running = asyncio.create_task(files.process.run(cast("Shell", shell), cast("Mesh", mesh), lambda: None))
     try:
         await until(lambda: files.process._comparison is not None and files.process._comparison.cluster.schedulers)

@@ -12,7 +12,7 @@ from tests.scheduler.lab import Lab
 
 def finished_by_outcome(lab: Lab) -> dict[str, float]:
     shell = SimpleNamespace(
-        node=lab.hosts[1].node, leads=False, term=None, loop_lag=Histogram(), commit_seconds=Histogram(), store=None
+        node=lab.hosts[1].node, is_leader=False, term=None, loop_lag=Histogram(), commit_seconds=Histogram(), store=None
     )
     families = NodeCollector(shell, lambda: 0, list, list, hides_types=False).collect()
     (family,) = (family for family in families if family.name == "taskd_tasks_finished")

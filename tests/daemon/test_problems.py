@@ -18,7 +18,7 @@ from taskd.util.formats.problem import PROBLEM_CHARS_MAX, Problem
 
 def make_problem_list(reported: dict[int, list[Problem]], found_by_leader: Iterable[NodeProblem] = ()) -> ProblemList:
     """Build the problem list of a leader with node ID 1."""
-    shell: Any = SimpleNamespace(leads=True, utc=lambda: 5.0, node=SimpleNamespace(info=SimpleNamespace(node_id=1)))
+    shell: Any = SimpleNamespace(is_leader=True, utc=lambda: 5.0, node=SimpleNamespace(info=SimpleNamespace(node_id=1)))
     cluster_problems: Any = SimpleNamespace(find=lambda: found_by_leader)
     peers: Any = [
         SimpleNamespace(node=SimpleNamespace(node_id=node_id), problems=problems)

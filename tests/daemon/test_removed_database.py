@@ -25,7 +25,7 @@ async def test_standby_waits_until_leader_has_merged_its_commits(monkeypatch: py
 
     checks_at_exit = asyncio.Queue[int]()
     store: Any = SimpleNamespace(path="taskd.db", is_removed=is_removed)
-    shell: Any = SimpleNamespace(node=SimpleNamespace(scheduler=scheduler), leads=False, leader=7)
+    shell: Any = SimpleNamespace(node=SimpleNamespace(scheduler=scheduler), is_leader=False, leader=7)
     shell.store_lost = lambda reason: checks_at_exit.put_nowait(checks)
     checking = asyncio.create_task(DatabaseRemovalCheck(store, shell).run())
     try:

@@ -150,7 +150,7 @@ def flip_bit(content: bytes) -> bytes:
 @pytest.mark.parametrize(
     ("spoil", "says"),
     [
-        (truncate, "is incomplete|is damaged"),
+        (truncate, "is incomplete|is corrupt"),
         (flip_bit, "checksum"),
         (lambda content: content[:700], "not a taskd backup|is incomplete"),
         (lambda content: b"", "not a taskd backup"),
@@ -207,6 +207,6 @@ async def test_backup_of_corrupt_database_replaces_nothing(backup, tmp_path):
             "UPDATE sqlite_schema SET sql = 'CREATE TABLE damaged (value NOT NULL)' WHERE name = 'damaged'"
         )
     damaged = backup_of(database, tmp_path / "damaged.tar")
-    with pytest.raises(StoreError, match="the database in it is damaged"):
+    with pytest.raises(StoreError, match="the database in the backup is corrupt"):
         restore(damaged, tmp_path / "new", is_forced=True, is_new_node=False)
     assert files_of(directory) == before

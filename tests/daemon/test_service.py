@@ -138,13 +138,13 @@ class ServiceHarness:
             node=SimpleNamespace(info=info(LOCAL, *roles), scheduler=self.scheduler if is_scheduler else None),
             subscriptions=Subscriptions(), store=self.store if is_scheduler else None,
             leader=None, term=None, is_stopping=False,
-            leaderless_since=monotonic(), newest_id=bytes(16), exited=asyncio.get_running_loop().create_future(),
+            leaderless_since=monotonic(), latest_id=bytes(16), exited=asyncio.get_running_loop().create_future(),
             utc=lambda: self.now_utc, call=self.call, post_event=self.events.append, is_waiting_for_space=False,
             is_store_unreachable=False,
             is_store_removed=False,
             mesh=SimpleNamespace(dial_errors=DialErrors(), peers=lambda: self.peers, fingerprint="",
             conflicting_port=0),
-            leads=False,
+            is_leader=False,
         )  # fmt: skip
         shell: Any = self.shell
         calls: Any = None
@@ -181,7 +181,7 @@ class ServiceHarness:
 
     def follow(self, leader: int | None) -> None:
         self.shell.leader = leader
-        self.shell.leads = leader == LOCAL
+        self.shell.is_leader = leader == LOCAL
         self.shell.term = Term(3, leader, 1) if leader is not None else None
         self.shell.subscriptions.leader_changed()
 
@@ -192,7 +192,7 @@ class ServiceHarness:
                 problems=(),
                 node=info(node_id, *roles),
                 address="10.0.0.1:1",
-                newest_fingerprint="f00d",
+                latest_fingerprint="f00d",
                 round_trip_s=0.001,
                 clock_offset_s=clock_offset_s,
             )
@@ -424,7 +424,7 @@ async def test_known_tasks_are_not_resubmitted_but_await_replication(harness: Se
     harness.store.tasks = {row(1).id: row(1)}
     receipt = await harness.service.api.tasks.submit(new_tasks(5, 6))
     assert (receipt.known, receipt.durability) == (set(), "replicated")
-    harness.shell.newest_id = (1).to_bytes(16)
+    harness.shell.latest_id = (1).to_bytes(16)
     harness.reply = NodeCallResult([(7).to_bytes(16)], "local")
     receipt = await harness.service.api.tasks.submit(new_tasks(1, 7))
     assert (receipt.known, receipt.durability) == ({(1).to_bytes(16), (7).to_bytes(16)}, "local")
@@ -452,7 +452,7 @@ async def test_submission_fails_if_term_changes_during_duplicate_lookup(
         return set()
 
     harness.lead()
-    harness.shell.newest_id = (4).to_bytes(16)
+    harness.shell.latest_id = (4).to_bytes(16)
     monkeypatch.setattr(harness.store, "existing", existing)
     with pytest.raises(NoLeader):
         await harness.service.api.tasks.submit(new_tasks(1))
@@ -461,7 +461,7 @@ async def test_submission_fails_if_term_changes_during_duplicate_lookup(
 
 async def test_ids_above_newest_id_skip_duplicate_lookup(harness: ServiceHarness) -> None:
     harness.lead()
-    harness.shell.newest_id = (4).to_bytes(16)
+    harness.shell.latest_id = (4).to_bytes(16)
     await harness.service.api.tasks.submit(new_tasks(5, 6))
     assert harness.store.lookups == []
     await harness.service.api.tasks.submit(new_tasks(6, 7))
@@ -474,7 +474,7 @@ async def test_large_submission_is_batched_with_capacity_reserved_up_front(
     monkeypatch.setattr(task_service, "ATOMIC_TASKS_MAX", 100)
     monkeypatch.setattr(task_service, "BATCH_TASKS", 60)
     harness.lead()
-    harness.shell.newest_id = (30).to_bytes(16)
+    harness.shell.latest_id = (30).to_bytes(16)
     harness.store.tasks = {row(number).id: row(number) for number in range(1, 11)}
     reservations: list[tuple[int, int | None]] = []
 
@@ -522,7 +522,7 @@ async def test_full_disk_rejects_new_tasks_but_recognizes_known_ones(harness: Se
     harness.store.free = 0
     harness.service.check_free_space()
     harness.store.tasks = {row(1).id: row(1)}
-    harness.shell.newest_id = (1).to_bytes(16)
+    harness.shell.latest_id = (1).to_bytes(16)
     assert (await harness.service.api.tasks.submit(new_tasks(1))).known == {row(1).id}
     full = "the disk of /state on node-5 is nearly full: 0B free, 1MiB needed"
     with pytest.raises(DiskFull, match=full):
@@ -544,7 +544,7 @@ async def test_full_disk_rejects_large_submission_starting_with_known_tasks(
     monkeypatch.setattr(task_service, "BATCH_TASKS", 60)
     harness.lead()
     harness.store.tasks = {row(number).id: row(number) for number in range(1, 61)}
-    harness.shell.newest_id = (60).to_bytes(16)
+    harness.shell.latest_id = (60).to_bytes(16)
     harness.store.free = 0
     harness.service.check_free_space()
     with pytest.raises(DiskFull):

@@ -187,7 +187,7 @@ def test_requested_id_is_persisted_and_conflicting_id_rejected(tmp_path):
 
 
 def test_unset_clock_cannot_generate_node_id(tmp_path):
-    with pytest.raises(ConfigError, match="the clock says 1970-01-01T00:00:05Z: set it"):
+    with pytest.raises(ConfigError, match="the system clock reads 1970-01-01T00:00:05Z: set it"):
         new_identity(tmp_path, now_utc=5.0)
     assert new_identity(tmp_path, now_utc=5.0, requested_id=3).node_id == 3
 
@@ -209,7 +209,7 @@ def test_corrupt_identity_is_never_replaced(tmp_path, content):
     path = tmp_path / "scheduler" / "node.json"
     path.parent.mkdir(mode=0o700)
     path.write_bytes(content)
-    with pytest.raises(ConfigError, match=r"node\.json is damaged \(.*start once with --node-id"):
+    with pytest.raises(ConfigError, match=r"node\.json is corrupt \(.*start once with --node-id"):
         new_identity(tmp_path)
     assert path.read_bytes() == content
 
@@ -301,7 +301,7 @@ def test_socket_of_foreign_listener_is_not_removed(tmp_path, listener):
 def test_regular_file_at_socket_path_is_not_removed(tmp_path):
     path = tmp_path / "notes.txt"
     path.write_text("important")
-    with pytest.raises(ConfigError, match="in the way of the socket"):
+    with pytest.raises(ConfigError, match="exists, but is not a socket"):
         reserve_socket(NodeSection(socket=str(path)), ("worker",))
     assert path.read_text() == "important"
 

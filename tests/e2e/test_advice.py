@@ -19,7 +19,7 @@ TWO_MODELS = "taskd submit --each n=1,2 --fetch m --wait --shell 'echo $n >m'"
 IGNORED = "mkdir -p data; echo 7 >data/x; echo data >.taskdignore; "
 CASES = {
     "a quoted command line": Case(
-        "taskd run 'echo a | wc -l'", "shell line, write: (.*)", "test $(taskd run ADVICE) = 1"
+        "taskd run 'echo a | wc -l'", "shell line, use: (.*)", "test $(taskd run ADVICE) = 1"
     ),
     "no command": Case("taskd run", r"Example: (.*?)\. Other", "ADVICE"),
     "a script that is not sent": Case(
@@ -47,7 +47,7 @@ CASES = {
         r"still on \S+: (.*)",
         "ADVICE && test -e model",
     ),
-    "an option of Slurm": Case("taskd run --mem 100M true", r"write (--\w+)", "taskd run ADVICE 100M true"),
+    "an option of Slurm": Case("taskd run --mem 100M true", r"use (--\w+)", "taskd run ADVICE 100M true"),
     "a size without a unit": Case("taskd run --memory 100 true", r"write (100M\w*)", "taskd run --memory ADVICE true"),
     "a machine by its name": Case(
         "taskd run --on worker1 true", r"(--constraint node=)NAME", "taskd run ADVICEworker1 true"
@@ -58,7 +58,7 @@ CASES = {
         "taskd submit ADVICE --wait -- bash <job.sh | grep ran",
     ),
     "an array in the form of Slurm": Case(
-        "taskd submit --array 1-4%2 -- echo {}", "write (--array .*)", "taskd submit ADVICE --wait -- echo {}"
+        "taskd submit --array 1-4%2 -- echo {}", "use (--array .*)", "taskd submit ADVICE --wait -- echo {}"
     ),
     "one number": Case(
         "taskd submit --array 3 --wait -- echo {}",
@@ -69,7 +69,7 @@ CASES = {
         "taskd submit --each n=1,2 -- true", "write (.*)", "taskd submit --each n=1,2 --wait -- test ADVICE -gt 0"
     ),
     "a condition of another system": Case(
-        "taskd run true; taskd submit --after ok:last true", r"write (--after last),", "taskd submit ADVICE --wait true"
+        "taskd run true; taskd submit --after ok:last true", r"use (--after last),", "taskd submit ADVICE --wait true"
     ),
     "a file of tasks as a command": Case(
         "printf '[task.a]\\nargv = [\"true\"]' >t.toml; taskd submit t.toml", "Write: (.*)", "ADVICE --wait"
@@ -201,7 +201,7 @@ CASES = {
         "add (--all)",
         "taskd list -n 1 --json ADVICE | grep elder",
     ),
-    "no task is named": Case("taskd run echo 7; taskd logs", "your newest: (.*)", "test $(ADVICE) = 7"),
+    "no task is named": Case("taskd run echo 7; taskd logs", "your latest: (.*)", "test $(ADVICE) = 7"),
     "a misspelt command": Case("taskd lst", "did you mean `(.*)`", "ADVICE"),
     "a command of another system": Case("taskd crontab", "did you mean `(.*)`", "ADVICE list"),
     "an unknown command": Case("taskd xyzzy", "`(.*)` lists all", "ADVICE | grep backup"),
@@ -242,7 +242,7 @@ CASES = {
     ),
     "braces in the code of a shell": Case(
         "echo a >l; taskd submit --each-line l --shell 'echo {}'",
-        "literal braces, write (.*)",
+        "literal braces, use (.*)",
         "taskd submit --each-line l --wait --shell 'echo ADVICE' && taskd logs last.1 | grep -x {}",
     ),
     "a line that is not used": Case(
@@ -268,7 +268,7 @@ CASES = {
     ),
     "texts that look like ranges": Case(
         "taskd submit --each n=1-3,2-4 --dry-run echo {n}",
-        "are text, write (.*)",
+        "are text, use (.*)",
         "taskd submit --each ADVICE --dry-run echo {n} | grep 'echo 2-4'",
     ),
     "a directory for no files": Case(
@@ -301,7 +301,7 @@ CASES = {
         "ADVICE --wait | grep 7",
     ),
     "a variable that is not set": Case(
-        "taskd run -e NOT_SET true", "write (.*)", "taskd run -e ADVICE printenv NOT_SET"
+        "taskd run -e NOT_SET true", "; use (.*)", "taskd run -e ADVICE printenv NOT_SET"
     ),
     "a duration in words": Case("taskd run --timeout long true", r"such as (\w+)", "taskd run --timeout ADVICE true"),
     "a size in words": Case("taskd run --memory much true", r"such as \w+, (\w+)", "taskd run --memory ADVICE true"),

@@ -88,7 +88,7 @@ def test_partially_fetched_directory_reports_missing_files(taskd: Taskd) -> None
     for name in ("old", ".gitkeep"):
         Path("table", name).touch()
     command = "run -n --send . --fetch table --shell 'touch table/new'"
-    assert "did not change these sent files: elsewhere/table/old\n" in taskd(f"{command} --to elsewhere")[1]
+    assert "did not change these input files: elsewhere/table/old\n" in taskd(f"{command} --to elsewhere")[1]
     assert "not fetched" not in taskd(command)[1]
 
 

@@ -151,7 +151,7 @@ def test_key_commands_reject_destructive_or_invalid_use(fresh: Cluster, tmp_path
         (("rotate", "--key-file", str(path)), "", "on a scheduler's machine"),
         (("import", "--key-file", str(fresh.key)), foreign_key, "contains a scheduler key"),
         (("import", "--key-file", str(path)), "nonsense", "not a cluster key"),
-        (("show", "--key-file", str(tmp_path / "none")), "", "there is no key"),
+        (("show", "--key-file", str(tmp_path / "none")), "", "no key found"),
     ):
         done = subprocess.run(
             [sys.executable, "-m", "taskd", "key", *arguments], input=text, capture_output=True, text=True, check=False

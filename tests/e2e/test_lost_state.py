@@ -113,4 +113,4 @@ def test_first_read_of_corrupt_page_reports_problem(fresh: Cluster, path: str) -
         file.write(bytes(page_bytes))
     head.start()
     assert head.request("GET", path)[0] >= 500
-    assert_shown(head, "database", "is damaged")
+    assert_shown(head, "database", "is corrupt")

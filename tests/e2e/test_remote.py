@@ -135,7 +135,7 @@ def test_revoked_token_is_rejected_immediately(taskd: Taskd, access: Path, home:
     assert rejected.stderr == "taskd: this token is unknown or was revoked\n"
     again = taskd("token", "revoke", access.stem, *config)
     assert again.returncode == 1
-    assert "there is no token" in again.stderr
+    assert "not found; existing tokens" in again.stderr
 
 
 def test_tokens_are_listed_and_need_unique_valid_names(taskd: Taskd, access: Path, home: Path) -> None:

@@ -79,9 +79,9 @@ def test_files_curves_and_output_survive_worker_loss(fresh: Cluster, capfd: pyte
         crash(worker_of(fresh, task))
         assert taskd(["wait", "last"]) == 0
         assert re.search(
-            r"attempt 2 continues from the snapshot of .* the old path leads there", capfd.readouterr().err
+            r"attempt 2 continues from the snapshot of .* the old path points to it", capfd.readouterr().err
         )
-        assert "the real path of its directory has changed" in result_of(task).warnings[0]
+        assert "the real path of the task's directory has changed" in result_of(task).warnings[0]
         assert (task.fetch(), len(task.curves()[0].curves["loss"].x)) == (["./result"], 4)
         assert (taskd(["logs", "last", "--attempt", "1"]), capfd.readouterr().out.count("epoch")) == (0, 3)
 
@@ -132,7 +132,7 @@ def test_manual_retry_falls_back_only_on_request(fresh: Cluster) -> None:
         for _ in range(2):
             result = result_of(task.retry())
             assert not result.is_success
-        suggested = result.warnings[-1].partition("damaged: taskd ")[2].split()
+        suggested = result.warnings[-1].partition("corrupt: taskd ")[2].split()
         assert taskd([*suggested, "--wait"]) == 0
         assert displaced_files(result_of(client.find("last")).origins[0]) == {"ckpt": "torn\n"}
         with pytest.raises(ApiError, match="there is no previous snapshot"):
@@ -190,7 +190,7 @@ def test_retry_waits_for_only_worker_with_its_state(fresh: Cluster) -> None:
     head = fresh.start(2).head
     with Client(resume=True) as client:
         task = client.submit_command(f"{SAVE} save large; exit 1")
-        assert "only its worker has the newest state" in result_of(task).warnings[0]
+        assert "only the task's worker has the latest state" in result_of(task).warnings[0]
         name = worker_of(fresh, task).home.name
         assert taskd(["node", "drain", name]) == 0
         retry = task.retry()

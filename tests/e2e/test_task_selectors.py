@@ -78,7 +78,7 @@ def test_every_command_reports_missing_task_consistently(taskd: Taskd, choice: s
     commands = "cancel", "clean", "exec", "explain", "fetch", "logs", "results", "retry", "show", "wait"
     lines = [f"{command} two{choice}" for command in commands]
     for line in (*lines, f"events --task 'two{choice}'", f"run --after 'two{choice}' true"):
-        assert re.search("there is no task 7 in this sweep|no task of this sweep has k=7", taskd(line)), line
+        assert re.search("task 7 not found in this sweep|no task of this sweep has k=7", taskd(line)), line
 
 
 def test_sweep_is_queued_until_first_task_starts(taskd: Taskd) -> None:

@@ -295,7 +295,7 @@ def link(name: str, target: str) -> tarfile.TarInfo:
 
 @pytest.mark.parametrize("name", ["../evil", "/tmp/evil", "good/../../evil", "good/.."])
 def test_path_traversal_is_rejected(work_dir, work_dir_fd, name):
-    with pytest.raises(ProtocolError, match="another directory"):
+    with pytest.raises(ProtocolError, match="outside its directory"):
         unpack(malicious_archive("good", name, size=1), work_dir_fd)
     assert names(work_dir.parent) == ["here", "here/good"]
 
@@ -312,7 +312,7 @@ def test_path_traversal_is_rejected(work_dir, work_dir_fd, name):
     ],
 )
 def test_writes_through_symlinks_and_duplicate_members_are_rejected(work_dir, work_dir_fd, members):
-    with pytest.raises(InvalidRequest, match=r"leads out|two of the files"):
+    with pytest.raises(InvalidRequest, match=r"points outside|two of the files"):
         unpack(malicious_archive(*members, size=1), work_dir_fd)
     assert all(path.resolve().is_relative_to(work_dir) for path in work_dir.rglob("*"))
     assert not (work_dir / "b/x").exists()
@@ -359,5 +359,5 @@ def test_implied_directories_are_limited(monkeypatch):
 
 def test_decompressed_size_of_inline_archive_is_limited():
     assert len(archive.decompress(gzip.compress(bytes(1 << 22)))) == archive.INLINE_BYTES_MAX
-    with pytest.raises(ProtocolError, match="damaged"):
+    with pytest.raises(ProtocolError, match="corrupt"):
         archive.decompress(b"not gzip")

@@ -87,7 +87,7 @@ def test_incompatible_machine_gets_a_bundle_or_is_rejected() -> None:
     assert program.bundle_for(replace(local_facts, glibc="2.28"), sys.executable) == local_facts.architecture
     assert program.bundle_for(replace(local_facts, architecture=other), sys.executable) == other
     for facts, reason in [
-        (replace(local_facts, architecture="aarch64/32"), "its architecture is aarch64/32"),
+        (replace(local_facts, architecture="aarch64/32"), "the machine's architecture is aarch64/32"),
         (replace(local_facts, glibc="2.9"), "not glibc 2.28 or newer"),
         (replace(local_facts, glibc=""), "not glibc 2.28 or newer"),
     ]:

@@ -103,7 +103,7 @@ def test_invalid_task_does_not_block_others(database: Server, taskd: Cluster, fo
     reasons = wait_for_rejections(database, 3)
     assert {*reasons} == {ids[7], ids[8], ids[30]}
     assert reasons[ids[8]].startswith("priority: ")
-    assert "there is no task" in reasons[ids[30]]
+    assert "not found" in reasons[ids[30]]
     assert len(taskd.head.wait([task for task in ids if task not in reasons])) == 37
 
 

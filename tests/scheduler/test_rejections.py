@@ -439,7 +439,7 @@ def test_wait_for_disconnected_worker_with_prerequisite_times_out(has_new_leader
         lab.run(20.0)
     (task,) = lab.submit()
     lab.run(OFFLINE_WAIT_S - 60)
-    assert "Only node11 (away) may have what it needs" in lab.wait_reason(task).text
+    assert "Only node11 (offline) may have what it needs" in lab.wait_reason(task).text
     assert lab.stalls() == [("node12", "returned")]
     lab.run(60 + PAUSE_S_MAX + 2)
     (later,) = lab.submit()

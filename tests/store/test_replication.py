@@ -470,7 +470,7 @@ async def test_purge_scan_continues_past_retained_rows(store: Store):
 
 
 async def test_purge_scan_finds_old_tasks_after_many_unfinished_ones(store: Store, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("taskd.store.sqlite.store.PURGEABLE_SLICES_MAX", 1)
+    monkeypatch.setattr("taskd.store.sqlite.store.PURGEABLE_PAGES_MAX", 1)
     running = [task_at(number, TODAY_S - 1000 + number / 1000, 0.0) for number in range(45_000)]
     late = task_at(50_000, TODAY_S - 900, TODAY_S - 800)
     await store.commit(commit([*running, late]))

@@ -198,8 +198,8 @@ Slice = tuple[list[TaskRow] | list[bytes], bytes]
 def test_scans_skip_large_array_without_visiting_its_tasks(
     path: Path, monkeypatch: pytest.MonkeyPatch, read: Callable[[apsw.Connection, bytes], Slice]
 ):
-    monkeypatch.setattr(queries, "SLICE_TASKS", 1000)
-    monkeypatch.setattr(queries, "SLICE_IDS", 1000)
+    monkeypatch.setattr(queries, "PAGE_TASKS", 1000)
+    monkeypatch.setattr(queries, "PAGE_IDS", 1000)
     array = array_id(task_id(2), bytes(16))
     failed = [array_task_id(array, number) for number in range(1, 25_001)]
     queued = [array_task_id(array, number) for number in range(25_001, 50_001)]
@@ -235,15 +235,15 @@ def damaged(path: Path) -> Path:
 
 async def test_corrupt_pages_are_reported(damaged: Path):
     with opened(damaged) as store:
-        with pytest.raises(StoreError, match="damaged"):
+        with pytest.raises(StoreError, match="corrupt"):
             await store.backlog(b"")
-        with pytest.raises(StoreError, match="damaged"):
+        with pytest.raises(StoreError, match="corrupt"):
             await store.rows([task_id(number) for number in range(1000)])
-        with pytest.raises(StoreError, match="damaged"):
+        with pytest.raises(StoreError, match="corrupt"):
             await store.list(Query(limit=1000))
-        with pytest.raises(StoreError, match="damaged"):
+        with pytest.raises(StoreError, match="corrupt"):
             await store.commit(commit([task_row(2000)], [task_row(number) for number in range(1000)]))
-        with pytest.raises(StoreError, match="damaged"):  # Further writes are rejected.
+        with pytest.raises(StoreError, match="corrupt"):  # Further writes are rejected.
             await store.commit(commit([task_row(3000)]))
 
 
@@ -253,9 +253,9 @@ async def test_corrupt_spec_or_term_is_reported(path: Path):
     connection.execute("INSERT INTO meta VALUES ('term', x'00')")
     connection.close()
     with opened(path) as store:
-        with pytest.raises(StoreError, match="damaged"):
+        with pytest.raises(StoreError, match="corrupt"):
             await store.load()
-        with pytest.raises(StoreError, match="damaged"):
+        with pytest.raises(StoreError, match="corrupt"):
             await store.list(Query(labels=(("a", "b"),)))
 
 

@@ -112,7 +112,7 @@ def _find_nodes(text: str, service: Service, *preferences: Callable[[NodeView], 
     if not found:
         found = [view for view in views if view.name == text]
     if not found:
-        raise NotFound(f"there is no node {text}", field="id")
+        raise NotFound(f"node {text} not found", field="id")
     for is_preferred in preferences or (_is_connected,):
         found = [view for view in found if is_preferred(view)] or found
     return found
@@ -246,8 +246,8 @@ async def end_pause(request: ApiRequest, service: Service) -> ApiResponse:
 def _check_may_pause(request: ApiRequest) -> None:
     if not (request.caller.is_admin or request.caller.may_pause):
         raise Forbidden(
-            "only administrators may pause or resume this worker, and local users in the group named by [worker] "
-            "pause_group"
+            "only administrators and local users in the group named by [worker] pause_group may pause or resume this "
+            "worker"
         )
 
 

@@ -28,7 +28,7 @@ NUMBERS = ListParameter(
 )
 WITH_ARRAY = Flag("with_array", "Start with a line for the array itself")
 WITHOUT_METRICS = Flag("without_metrics", "Omit the metrics parsed from the output, and the workers of running tasks")
-PREFER = ListParameter("prefer", "For each index, prefer the newest task in these states, such as `succeeded`")
+PREFER = ListParameter("prefer", "For each index, prefer the latest task in these states, such as `succeeded`")
 
 
 class SelectedArrayTasks(NamedTuple):

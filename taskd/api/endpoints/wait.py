@@ -278,7 +278,7 @@ async def _already_finished(watch: Watch, ids: list[bytes], service: Service) ->
             await asyncio.sleep(0)
         for index, task_id in enumerate(ids):
             if task_id not in known:
-                raise NotFound(f"there is no task {id_text(task_id)}", field=f"ids[{index}]")
+                raise NotFound(f"task {id_text(task_id)} not found", field=f"ids[{index}]")
     return finished
 
 

@@ -144,7 +144,7 @@ class RetryBuilder:
         if newest.state not in FINAL:
             newest_spec = decode_spec(newest.spec)
             if with_retry_options(newest_spec, self._options) != newest_spec or self._options.previous_snapshot:
-                return f"it is being retried as {short_id(newest.id)}: to change its options, cancel that first"
+                return f"the task is being retried as {short_id(newest.id)}: to change its options, cancel that first"
             self.ongoing.add(newest.id)
             return ""
         # A retry from a worker machine permanently lowered the origin; only the selected run still has the original.
@@ -387,7 +387,7 @@ class RetryBuilder:
         for task_id, state in usable.items():
             if state.required_worker and self._is_less_trusted_than(origins[task_id]):
                 raise Forbidden(
-                    "the task's newest state is only in its directory, which a retry from here may not enter: "
+                    "the task's latest state is only in its directory, which a retry from here may not enter: "
                     "retry it on a machine with a scheduler"
                 )
         return usable

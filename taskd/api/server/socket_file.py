@@ -63,9 +63,9 @@ class SocketFile:
     def _restore(self) -> socket.socket | None:
         """Listen again if the file is gone, and return the new socket; else None. Raises OSError, ConfigError."""
         if not os.path.isdir(self.path.parent):  # A recreated directory would have a different owner or mode.
-            raise ConfigError("its directory is gone")
+            raise ConfigError("the socket's directory is gone")
         if not os.path.lexists(self.path):
             return self.listen()
         if self.path.lstat().st_ino != self._inode:  # The file may belong to another daemon.
-            raise ConfigError("another file has taken its place")
+            raise ConfigError("the socket file was replaced by another file")
         return None

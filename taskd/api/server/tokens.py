@@ -88,7 +88,7 @@ class TokenFile:
             remaining = [token for token in tokens if token.name != name]
             if len(remaining) == len(tokens):
                 known = ", ".join(token.name for token in tokens) or "none"
-                raise NotFound(f"there is no token {name!r}; there are: {known}")
+                raise NotFound(f"token {name!r} not found; existing tokens: {known}")
             self._save(remaining)
 
     def _save(self, tokens: list[Token]) -> None:

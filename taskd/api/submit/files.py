@@ -187,7 +187,11 @@ def _check_after_files(task: Submission) -> None:
         problem = "the files arrive in the task's own directory, and this command would start in another one"
         raise InvalidRequest(f"{problem}: omit `cwd`", field="after_files")
     if f"{_start_directory(task)}/{after_files.DIRECTORY}".lstrip("/") in task.data:
-        raise InvalidRequest(f"the files of earlier tasks arrive in {after_files.DIRECTORY}/: rename it", field="data")
+        raise InvalidRequest(
+            f"the files of earlier tasks arrive in {after_files.DIRECTORY}/, which is also the name of a data path: "
+            "rename it",
+            field="data",
+        )
 
 
 def _start_directory(task: Submission) -> str:

@@ -483,7 +483,7 @@ def _resources(task: Submission) -> dict[str, int]:
         size = task.memory if isinstance(task.memory, int) else parse_field(parse_size_bytes, task.memory, "memory")
         if 0 < size < MEMORY_BYTES_MIN:
             raise InvalidRequest(
-                f"{size} bytes is too little for any program; for megabytes write {size}M", field="memory"
+                f"{size} bytes is too little for any program; for megabytes use {size}M", field="memory"
             )
         if size:
             resources["memory"] = size * MILLI_PER_UNIT

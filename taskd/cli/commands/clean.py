@@ -27,10 +27,10 @@ Examples:
 
 \b
 A sweep selects its finished tasks, including retries. The tasks stay in the
-list, with their results, their output, and returned files of a few KiB.
+list, with their results, their output, and result files of a few KiB.
 To delete shared inputs, clean all their tasks together. A retry then
 needs your originals. Files in your own directories are never deleted.
-Workers keep their caches of sent files until those expire or space runs out.
+Workers keep their caches of input files until those expire or space runs out.
 The exit code is 1 if a worker does not respond.""",
 )
 @ids_argument
@@ -57,9 +57,9 @@ def _summary_lines(cleaned: Cleaned) -> list[str]:
     in_use = f"; kept {cleaned.in_use:,} {noun} that other tasks still use" if cleaned.in_use else ""
     lines = [f"deleted {directories}{stored}{in_use}"]
     if cleaned.shared_inputs:
-        lines.append("kept sent files that other tasks share: to delete them, clean those tasks together")
+        lines.append("kept input files that other tasks share: to delete them, clean those tasks together")
     if cleaned.inline_files:
-        lines.append(f"kept {plural(cleaned.inline_files, 'small returned file')}, stored with the task")
+        lines.append(f"kept {plural(cleaned.inline_files, 'small result file')}, stored with the task")
     if cleaned.cached_on:
-        lines.append(f"sent files may still be in the caches of {short_list(cleaned.cached_on, WORKERS_LISTED_MAX)}")
+        lines.append(f"input files may still be in the caches of {short_list(cleaned.cached_on, WORKERS_LISTED_MAX)}")
     return lines

@@ -51,7 +51,7 @@ def status(session: Session, as_json: bool) -> int:
 @cluster.command(
     "files",
     epilog="""\b
-LIMIT is how much an owner may use after sending more files.
+LIMIT is how much an owner may use after uploading more files.
 OLD is results and states older than finished_age_max. They count toward no
 limit, and are deleted when space is needed. To free more, use taskd clean.
 
@@ -107,7 +107,7 @@ def _print_summary(view: ClusterView) -> None:
         slots = f"{view.slots:,}, {view.running:,} busy"
         slots += f", {drained_slots:,} drained" if drained_slots else ""
     else:
-        caveat = ", which needs a leader to know more"
+        caveat = ", which has no further details without a leader"
     print_fields(
         [
             ("leader", leader + (f", term {view.term}" if view.term is not None else "")),

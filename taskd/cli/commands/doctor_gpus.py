@@ -83,7 +83,7 @@ class _CudaCheck:
         try:
             cuda = msgspec.convert(result.result, _CudaResult)
         except msgspec.ValidationError as error:
-            return TaskVerdict(FAIL, f"its result cannot be read: {error}")
+            return TaskVerdict(FAIL, f"the task's result cannot be read: {error}")
         is_listed_by_nvidia = worker.usage is not None and bool(worker.usage.gpus)
         if not cuda.is_nvidia and not is_listed_by_nvidia:
             return TaskVerdict(NOTE, "the test needs NVIDIA's CUDA driver, which the worker does not have")

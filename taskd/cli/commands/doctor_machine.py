@@ -136,7 +136,7 @@ def _check_key(settings: Config, *, has_daemon: bool, are_settings_loaded: bool)
         return Finding(NOTE, "key", "not checked until the settings are valid, because they may specify the key file")
     if keys is None:
         advice = "a scheduler creates the key on first start; a worker needs: taskd key import"
-        return Finding(WARN, "key", f"there is no key in {path}", advice)
+        return Finding(WARN, "key", f"no key found in {path}", advice)
     return Finding(OK, "key", f"{keys.role} key of cluster {keys.current.fingerprint} in {path}")
 
 
@@ -228,7 +228,7 @@ def _check_secrets(settings: Config) -> Finding:
                 advice = shlex.join(["sudo", "chown", f"--reference={directory}", str(path)])
                 return Finding(FAIL, "secrets", f"{path} does not belong to the owner of its directory", advice)
     except FileNotFoundError:
-        return Finding(OK, "secrets", f"there is no directory {directory}")
+        return Finding(OK, "secrets", f"directory {directory} not found")
     except OSError as error:
         return Finding(WARN, "secrets", f"{directory}: {error.strerror}", SUDO_ADVICE)
     return Finding(OK, "secrets", f"{directory} is private")

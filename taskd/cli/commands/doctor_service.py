@@ -69,7 +69,7 @@ def _check_shell_command(program: list[str], roles: list[str], *, is_system: boo
     if command is None:
         if is_system:
             return Finding(FAIL, "command", "other users cannot run the command `taskd`", repair)
-        return Finding(NOTE, "command", f"there is no ~/.local/bin/taskd. The service runs {shlex.join(program)}")
+        return Finding(NOTE, "command", f"~/.local/bin/taskd not found. The service runs {shlex.join(program)}")
     problem = diagnose_command(command, program)
     if not problem:
         return Finding(OK, "command", command)

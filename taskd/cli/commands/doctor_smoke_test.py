@@ -110,7 +110,7 @@ class _SmokeTestRun:
             done.result(TIME_S_MAX)
         except TimeoutError:
             if not self._submitted:
-                raise TimeoutError(f"their file was not stored within {TIME_S_MAX:g} s") from None
+                raise TimeoutError(f"the input file was not stored within {TIME_S_MAX:g} s") from None
         finally:
             self._is_finished = True
         for task_id in list(self._pending):
@@ -171,7 +171,7 @@ class _SmokeTestRun:
             self._record_verdict(result.id, FAIL, outcome_text(json.loads(line)))
             return
         # `evaluate` may hang in a download, in which case `run` reports this reason.
-        self._pending_reasons[result.id] = "its file was not downloaded"
+        self._pending_reasons[result.id] = "the result file was not downloaded"
         self._record_verdict(result.id, *self._check.evaluate(result, worker))
 
     def _resolve_blocked_tasks(self) -> None:

@@ -55,9 +55,9 @@ class _FileCheck:
             FetchedFiles(self._files, Destination([RETURNED_FILE], str(directory)), is_single=True).fetch_result(result)
             content = (directory / RETURNED_FILE).read_bytes()
         except (TaskdError, OSError) as error:
-            return TaskVerdict(FAIL, f"its file cannot be fetched: {error}")
+            return TaskVerdict(FAIL, f"the result file cannot be fetched: {error}")
         if content != self._content:
-            return TaskVerdict(FAIL, "its file was corrupted in transit")
+            return TaskVerdict(FAIL, "the test file was corrupted in transit")
         return TaskVerdict(OK, "")
 
     def success_text(self, names: list[str], reason: str) -> str:

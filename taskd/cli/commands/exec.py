@@ -117,9 +117,9 @@ def _exec_in_finished_task(session: Session, finished_task: Json, command: tuple
         if port is not None:
             forward_port(session, response["ids"][0], port, has_terminal=_uses_terminal(command))
         if response["omits_inputs"]:
-            warn("the worker's disk is nearly full, so the task's data, packages and sent files are not restored")
+            warn("the worker's disk is nearly full, so the task's data, packages and input files are not restored")
         elif response["has_new_directory"]:
-            warn("the task's directory was not kept, so this is a new one with the files that were sent")
+            warn("the task's directory was not kept, so this is a new one with its input files")
         if not command:
             note(
                 sanitize(

@@ -30,7 +30,7 @@ Examples:
   taskd fetch 5b3f2a1c model.pt 'plots/*.{png,pdf}'
 
 \b
-By default, this downloads the --fetch files of the newest retry. Add patterns
+By default, this downloads the --fetch files of the latest retry. Add patterns
 to download any files in the task's directory, even while the task runs.
 `taskd show` lists the files, and `.` selects all new files.
 
@@ -52,7 +52,7 @@ same name. All files of a failed task go there, unless it has --resume.""",
     "--to", default=".", metavar="DIR", help="Write to this directory; {#} is each task's index, {NAME} its value."
 )
 @click.option("--force", is_flag=True, help="Replace your files instead of using task-ID.")
-@click.option("--attempt", type=click.IntRange(min=1), metavar="N", help="Files of this attempt, not the newest.")
+@click.option("--attempt", type=click.IntRange(min=1), metavar="N", help="Files of this attempt, not the latest.")
 @click.option("--json", "as_json", is_flag=True, help="Print the names of the files as JSON.")
 @pass_session
 def fetch(
@@ -86,7 +86,7 @@ def fetch(
         report_leftover_files(session, fetched.with_leftover_files)
     if not (fetched.written or fetched.warnings or fetched.messages()):
         raise NotFound(
-            f"no file of {task_id} matches {shlex.join(patterns)}" if patterns else f"there is no task {task_id}"
+            f"no file of {task_id} matches {shlex.join(patterns)}" if patterns else f"task {task_id} not found"
         )
     return 0 if (fetched.written or fetched.removed) and not fetched.problem else 1
 

@@ -191,7 +191,7 @@ def _validate_program(steps: InstallSteps, programs: Path, program_path: str) ->
         raise ConfigError(f"--program {program_path}: specify an absolute path", field="program")
     if not steps.is_image:
         if not steps.is_dry_run and shutil.which(program_path) is None:
-            raise ConfigError(f"--program {program_path}: there is no such program", field="program")
+            raise ConfigError(f"--program {program_path}: program not found", field="program")
         program_path = canonical_program_path(program_path, programs)
     if _is_for_system(steps):
         _check_safe_for_system([program_path])

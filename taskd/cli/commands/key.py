@@ -235,5 +235,5 @@ def _require_keys(path: Path) -> Keys:
 
     keys = load_keys(path)
     if keys is None:
-        raise ConfigError(f"there is no key in {path} yet: the first `taskd start --role scheduler` creates one")
+        raise ConfigError(f"no key found in {path}: the first `taskd start --role scheduler` creates one")
     return keys

@@ -52,7 +52,7 @@ The exit code is 125 if the worker did not keep all of the output.""",
 )
 @click.option("--stdout", is_flag=True, help="Print only standard output.")
 @click.option("--stderr", is_flag=True, help="Print only standard error.")
-@click.option("--attempt", type=click.IntRange(min=1), metavar="N", help="Output of this attempt, not the newest.")
+@click.option("--attempt", type=click.IntRange(min=1), metavar="N", help="Output of this attempt, not the latest.")
 @click.option("--to", metavar="DIR", help="Save the output here, in one file per task and stream. Replaces files.")
 @raw_option
 @pass_session

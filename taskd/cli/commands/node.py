@@ -224,7 +224,7 @@ def _clock_text(view: NodeView) -> str:
 
 
 def _print_node(view: NodeView) -> None:
-    leader_suffix = ", leads" if view.is_leader else ""
+    leader_suffix = ", leader" if view.is_leader else ""
     click.echo(f"{click.style(view.name, bold=True)}  {state_text(view.state)}{leader_suffix}")
     round_trip_s = view.round_trip_s
     print_fields(

@@ -76,10 +76,10 @@ Examples:
 \b
 A task returns a result as JSON in the file $TASKD_RESULT_FILE. With --each,
 it can print a JSON object as its last line instead. After a retry, each row
-shows the newest result.
+shows the latest result.
 
 \b
-A task without a result shows the newest value of each number that it has
+A task without a result shows the latest value of each number that it has
 printed repeatedly or near its end, such as loss=0.31, marked with *. In CSV
 and JSON, that column is output.loss. In a terminal, values that are equal in
 all rows are printed once, above the table.
@@ -270,7 +270,7 @@ def _render_table(task_results: Sequence[Result], rows: list[Row], sort: str | N
     if omitted:
         notes.append(f"not enough space for {plural(len(omitted), 'column')}: to see all, add | less -S")
     if with_metrics:
-        notes.append(f"{METRIC_MARK} marks the newest numbers in the output. For curves: taskd dashboard")
+        notes.append(f"{METRIC_MARK} marks the latest numbers in the output. For curves: taskd dashboard")
     if sort is not None and sort_column is None:
         notes.append(_unknown_column_message(columns, sort))
     counts = Counter(row["state"].replace("_", " ") for row in rows)

@@ -54,7 +54,7 @@ Use --owner or --state to select others.""",
 @click.option(
     "--previous-snapshot",
     is_flag=True,
-    help="For --resume: continue from the last snapshot of the running program, if its final state is damaged.",
+    help="For --resume: continue from the last snapshot of the running program, if its final state is corrupt.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print the new IDs as JSON; with --wait, the results.")
 @click.option("-q", "--quiet", is_flag=True, help="Print only the new IDs.")
@@ -100,7 +100,9 @@ def retry(
             click.echo(task_id)
     unfinished_count = len(requested_ids) - _count_retried(session, retried.selected_ids, requested_ids)
     if unfinished_count > 0:
-        subject = "it" if len(requested_ids) == 1 else f"{plural(unfinished_count, 'task')} of {len(requested_ids):,}"
+        subject = (
+            "the task" if len(requested_ids) == 1 else f"{plural(unfinished_count, 'task')} of {len(requested_ids):,}"
+        )
         advice = "" if new_ids else f"; to wait for completion: taskd wait {shlex.join(ids)}"
         warn(f"{subject} has not finished{advice}")
     elif not new_ids and not (as_json or quiet):

@@ -75,7 +75,7 @@ Standard input is passed on if it is a file or a pipe.
 
 \b
 Exit code: that of the command; 128 + N for signal N; 124 after --timeout;
-125 if output or returned files are lost; 126 or 127 if it cannot be started.
+125 if output or result files are lost; 126 or 127 if it cannot be started.
 Ctrl-C cancels the task.""",
 )
 @click.argument("command", nargs=-1, metavar="[--] [CMD]...")

@@ -123,7 +123,7 @@ def add(
     zone: str | None,
     missed: str | None,
     overlap: str | None,
-    work: SubmissionOptions,
+    submission: SubmissionOptions,
     options: TaskDraft,
 ) -> None:
     """Add a schedule, or replace it."""
@@ -134,7 +134,7 @@ def add(
     existing = session.find(endpoints.schedule("GET", called, owner), ScheduleView)
     options = options._replace(parent=None)  # The leader starts the runs, not the task that adds the schedule.
     inherited = TaskDraft(submit_dir=options.submit_dir, umask=options.umask)
-    has_submission = any(work) or options != inherited
+    has_submission = any(submission) or options != inherited
     prepared = PreparedSubmission(())
     has_files = False
     if existing is not None and not has_submission:
@@ -143,7 +143,7 @@ def add(
         timing_arguments = ["--cron", cron] if cron is not None else ["--every", f"{every:.15g}s"]
         timing_arguments += ["--zone", zone] if zone else []
         verb = shlex.join(["schedule", "add", called, *timing_arguments])
-        prepared = read_submission(session, work, options, verb=verb, is_scheduled=True)
+        prepared = read_submission(session, submission, options, verb=verb, is_scheduled=True)
         warn_about_missing_files(prepared.missing)
         tasks = list(prepared.documents())
         zone = zone or default_zone(has_cron=cron is not None)
@@ -161,9 +161,9 @@ def add(
         raise to_usage_error(error, names=prepared.names) from None
 
     _print_added(called, owner, view, existing)
-    if has_files or work.each_line:
+    if has_files or submission.each_line:
         warn(f"every run uses your {'files' if has_files else 'lines'} as they are now. {NEW_FILES_ADVICE}")
-    elif pattern := _guess_expanded_glob(work.command):
+    elif pattern := _guess_expanded_glob(submission.command):
         warn(
             sanitize(f"every run uses only these file names. If you typed {pattern}, put the command in --shell '...'")
         )

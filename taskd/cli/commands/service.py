@@ -86,7 +86,7 @@ def deregister(session: Session, name: str, url: str | None, as_json: bool) -> N
     """
     require_local_daemon(session, "deregistration")
     if url == "":
-        raise click.BadParameter("it is empty: pass a value, or omit the option", param_hint="--url")
+        raise click.BadParameter("the URL is empty: pass a value, or omit the option", param_hint="--url")
     session.retry_for()
     try:
         result = session.read(endpoints.deregister_service(name, url, 0.0), DeregisteredService)

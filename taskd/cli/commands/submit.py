@@ -93,7 +93,7 @@ def submission_options(function: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(function)
     def command(*args: Any, **kwargs: Any) -> Any:
         submission = SubmissionOptions._make(kwargs.pop(name) for name in SubmissionOptions._fields)
-        return function(*args, work=submission, **kwargs)
+        return function(*args, submission=submission, **kwargs)
 
     wrapped: Callable[..., Any] = command
     for option in reversed(_SUBMISSION_OPTIONS):
@@ -209,16 +209,16 @@ def submit(
     dry_run: bool,
     as_json: bool,
     quiet: bool,
-    work: SubmissionOptions,
+    submission: SubmissionOptions,
     options: TaskDraft,
 ) -> int:
     """Submit tasks to run in the background, and print their IDs."""
     if to and not wait:
         raise click.UsageError(f"--to needs --wait. Or get the files later: taskd fetch ID --to {shlex.quote(to)}")
-    prepared = read_submission(session, work, options, to=to)
+    prepared = read_submission(session, submission, options, to=to)
     if dry_run or not (wait or quiet):
         warn_about_missing_files(prepared.missing)
-    _warn_if_input_unread(work, options)
+    _warn_if_input_unread(submission, options)
     session.transport.retry_timeout_s = RETRY_TIMEOUT_S
     if dry_run:
         return _show_plan(session, prepared, as_json=as_json)
@@ -238,7 +238,7 @@ def submit(
     else:
         _print_ids(accepted["ids"], quiet, prepared.run)
         if key is not None and accepted["existing"]:
-            note("it was submitted before, with the same key")
+            note("the task was already submitted with the same key")
     return 0
 
 
@@ -298,12 +298,12 @@ def _check_argv(command: Sequence[str], verb: str) -> None:
     if len(command) == 1 and _is_shell_line(command[0]):
         raise click.UsageError(
             f"{command[0]!r} would be treated as a program name. "
-            f"For a shell line, write: --shell {shlex.quote(command[0])}"
+            f"For a shell line, use: --shell {shlex.quote(command[0])}"
         )
     if len(command) == 1 and command[0].endswith(".toml"):
         toml_verb = "submit" if verb == "run" else verb
         raise click.UsageError(
-            f"{command[0]} is not a program. Write: taskd {toml_verb} --from-toml {shlex.quote(command[0])}"
+            f"{command[0]} is not a program. Use: taskd {toml_verb} --from-toml {shlex.quote(command[0])}"
         )
     if misplaced := [argument for argument in command if argument in ("--cwd", "--wait", "--send", "--fetch")]:
         note(f"{misplaced[0]} was passed to {command[0]}: put taskd's options before the command")

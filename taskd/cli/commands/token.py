@@ -90,7 +90,7 @@ def create(
     for description, text in (("a token's name", name), ("a user's name", user)):
         if not _NAME_PATTERN.fullmatch(text):
             raise click.UsageError(
-                f"{description} is up to 63 letters, digits, dots, hyphens, underscores and @: {text!r}"
+                f"{description} must be up to 63 letters, digits, dots, hyphens, underscores and @: {text!r}"
             )
     url = (url or _default_url(settings)).rstrip("/")
     if not re.fullmatch(r"https://[^\s/\"\\]+", url):

@@ -161,7 +161,7 @@ class FetchedFiles:
             names = short_list(stale, STALE_LISTED_MAX)
             messages.append(f"{directory}/ also has files that the task did not return, which may be stale: {names}")
         if missing := self._writer.missing:
-            messages.append(f"not fetched, because the task did not change these sent files: {_format_paths(missing)}")
+            messages.append(f"not fetched, because the task did not change these input files: {_format_paths(missing)}")
         return messages
 
     def _describe_backups(self) -> list[str]:

@@ -258,7 +258,7 @@ class Handler:
         """Raises HandlerError."""
         if unknown := options.keys() - HandlerOptions.__annotations__.keys():
             known = ", ".join(HandlerOptions.__annotations__)
-            raise HandlerError(f"{type}: there is no option {min(unknown)!r}. The options are {known}")
+            raise HandlerError(f"{type}: unknown option {min(unknown)!r}. The options are {known}")
         self.type = type
         self.function = function
         self.is_async = inspect.iscoroutinefunction(function)

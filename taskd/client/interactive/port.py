@@ -102,7 +102,7 @@ class PortForwarder:
                     self._warn_if_new(f"waiting until a program of the task's user listens on port {self._port}")
                 elif pause_s == PAUSE_S_MAX:
                     self._warn_if_new(
-                        "the task is not listening on its port yet: write {port} where its command takes one"
+                        "the task is not listening on its port yet: use {port} where its command takes one"
                     )
             except TaskdError as error:
                 if not (isinstance(error, ApiError) and error.status == 409):  # The task just finished.

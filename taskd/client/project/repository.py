@@ -59,7 +59,7 @@ def with_repository(
 def _check_repository(repository_root: Path, root: Path, explicit_paths: Collection[Path]) -> None:
     """Raise InvalidRequest or OSError if the repository should not be sent with the project at `root`."""
     if repository_root == Path.home():
-        raise InvalidRequest("that is your home directory")
+        raise InvalidRequest("the repository is your home directory")
     rules = IgnoreRules.for_source(str(repository_root), is_explicit=False, lists_untracked=False)
     if not _is_included(root, repository_root, rules):
         raise InvalidRequest("the repository ignores this directory")
@@ -70,9 +70,9 @@ def _check_repository(repository_root: Path, root: Path, explicit_paths: Collect
     ):
         total_bytes += size_bytes
         if total_bytes > EXTRA_BYTES_MAX:
-            raise InvalidRequest(f"the rest has more than {EXTRA_BYTES_MAX // 10**6} MB. {advice}")
+            raise InvalidRequest(f"the rest of the repository has more than {EXTRA_BYTES_MAX // 10**6} MB. {advice}")
         if count > EXTRA_NAMES_MAX:
-            raise InvalidRequest(f"the rest has more than {EXTRA_NAMES_MAX:,} files. {advice}")
+            raise InvalidRequest(f"the rest of the repository has more than {EXTRA_NAMES_MAX:,} files. {advice}")
 
 
 def _is_included(root: Path, directory: Path, rules: IgnoreRules) -> bool:
@@ -91,7 +91,7 @@ def _walk_sizes(directory: Path, repository_root: Path, rules: IgnoreRules, skip
     Raises InvalidRequest or OSError for a file that could not be sent.
     """
     if len(directory.parts) - len(repository_root.parts) + 2 >= DEPTH_MAX:
-        raise InvalidRequest(f"it has more than {DEPTH_MAX} levels of directories")
+        raise InvalidRequest(f"the repository has more than {DEPTH_MAX} levels of directories")
     for path in sorted(directory.iterdir()):
         try:
             status = path.lstat()

@@ -264,5 +264,5 @@ def unpack_items(block: bytes) -> list[msgspec.Raw]:
     except (zlib.error, UnicodeDecodeError, RecursionError, msgspec.DecodeError) as error:
         raise ValueError(f"a block of items cannot be read: {error}") from None
     if not reader.eof or reader.unused_data:
-        raise ValueError(f"a block of items takes more than {BLOCK_BYTES_MAX} bytes")
+        raise ValueError(f"a block of items is truncated or exceeds {BLOCK_BYTES_MAX} bytes")
     return items

@@ -35,7 +35,7 @@ _LABEL_KEY = re.compile(_KEY)
 _ANY_KEY = re.compile(rf"{_KEY}(?:\|{_KEY})+")
 _VERSION = re.compile(r"[0-9]{1,18}(?:\.[0-9]{1,18})*")
 _AT_LEAST = re.compile(rf"({_KEY})\s*>=\s*(.+)")
-_SYNTAX_HINT = "write key=value, key!=value, key>=1.2, key>=40GiB, key in a,b, key not in a,b, key, or !key"
+_SYNTAX_HINT = "use key=value, key!=value, key>=1.2, key>=40GiB, key in a,b, key not in a,b, key, or !key"
 
 
 class Constraint(Struct, frozen=True):

@@ -38,9 +38,9 @@ def handle_output_request(request: ApiRequest, read_output: ReadOutput | None, f
         attempt_number = int(attempt)
         offset = int(request.query.get("offset", "0"))
     except ValueError:
-        raise InvalidRequest("not a request for output") from None
+        raise InvalidRequest("invalid task output request") from None
     if len(task_id) != 16 or stream not in ("stdout", "stderr") or attempt_number < 1:
-        raise InvalidRequest("not a request for output")
+        raise InvalidRequest("invalid task output request")
     chunks = read_output(task_id, attempt_number, stream, offset, request.query.get("follow") == "1")
     return ApiResponse(content_type="application/octet-stream", stream=_encode(chunks, failures))
 

@@ -23,7 +23,7 @@ async def query_node(calls: PeerCalls, node_id: int, path: str, query: msgspec.S
             async for part in response.stream:
                 body += part
                 if len(body) > RESPONSE_BYTES_MAX:
-                    raise Unavailable("its response is too long")
+                    raise Unavailable("the node's response is too long")
         finally:
             await close_stream(response.stream)
     if response.status != 200:

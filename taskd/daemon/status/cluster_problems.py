@@ -304,7 +304,7 @@ def _states_on_drained_workers(leader: Leader) -> Iterator[NodeProblem]:
         if task is not None and worker is not None and worker.drain_reason is not None:
             owner = task.spec.owner
             text = (
-                f"a task of {owner} waits for this drained worker, the only one with the newest state of its directory"
+                f"a task of {owner} waits for this drained worker, the only one with the latest state of its directory"
             )
             advice = (
                 f"taskd node resume {worker.name}. If the worker stays offline, the task starts from its last snapshot"

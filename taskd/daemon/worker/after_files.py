@@ -121,7 +121,7 @@ def _check_total_size(joined: BinaryIO, extra_bytes: int, bytes_max: int) -> Non
     The store's own limit is not enough, because it deduplicates identical files across array tasks.
     """
     if joined.tell() + extra_bytes > bytes_max:
-        raise TooLarge(f"together they exceed [node] files_max, which is {bytes_max >> 20} MiB on this worker")
+        raise TooLarge(f"their total size exceeds [node] files_max, which is {bytes_max >> 20} MiB on this worker")
 
 
 def _append_inline(lines: list[bytes], joined: BinaryIO) -> list[tuple[str, ReturnedFiles | SnapshotFilesView]]:

@@ -274,7 +274,7 @@ async def _write_body(response: ApiResponse, file: BinaryIO) -> None:
         while part is not None:
             await asyncio.to_thread(file.write, part)
             if file.tell() > BYTES_MAX:
-                raise TooLarge(f"they take more than {BYTES_MAX} bytes")
+                raise TooLarge(f"the results exceed the limit of {BYTES_MAX} bytes")
             part = await anext(response.stream, None) if response.stream is not None else None
     finally:
         if response.stream is not None:

@@ -131,7 +131,9 @@ class DirectoryCapture:
     def require_unchanged(self) -> None:
         """Raise TaskdError if the directory has changed since the last `capture`."""
         if sum(hash((name, file_state(status))) for name, status in self._walk()) != self._checksum:
-            raise TaskdError("a process that cannot be paused writes to it, such as one in a Docker container")
+            raise TaskdError(
+                "a process that cannot be paused writes to the directory, such as one in a Docker container"
+            )
 
     def store(self, store: SnapshotStore) -> StoredSnapshot:
         """Complete the snapshot by uploading the new chunks and the index from the last `capture`."""
@@ -143,7 +145,7 @@ class DirectoryCapture:
         self._index.packs = chunks.packs
         data = msgspec.msgpack.encode(self._index)
         if len(data) > INDEX_BYTES_MAX:
-            raise TaskdError("its file list is too large")
+            raise TaskdError("the directory's file list is too large")
         name = store.put(len(data), lambda file: file.write(data))
         chunks.on_snapshot_complete()
         return StoredSnapshot(name, tuple(chunks.packs), len(data) + sum(pack.size for pack in chunks.packs.values()))
@@ -158,7 +160,7 @@ class DirectoryCapture:
         hole_bytes = 0
         for count, (name, status) in enumerate(walk(self._sandbox_root)):
             if count >= NODES_MAX:
-                raise TaskdError(f"it has more than {NODES_MAX:,} files")
+                raise TaskdError(f"the directory has more than {NODES_MAX:,} files")
             hole_bytes += max(0, status.st_size - status.st_blocks * 512)
             if hole_bytes > HOLE_BYTES_MAX:
                 name_text = os.fsdecode(os.path.basename(name))

@@ -25,7 +25,7 @@ CHUNK_BYTES = 2 << 20
 DIGEST_BYTES = 20
 HOLE = bytes(DIGEST_BYTES)  # Placeholder digest for an all-zero chunk, which is not stored in any pack.
 INDEX_BYTES_MAX = 512 << 20
-CHUNK_MISSING_MESSAGE = "the snapshot is damaged: a chunk of a file is missing"
+CHUNK_MISSING_MESSAGE = "the snapshot is corrupt: a chunk of a file is missing"
 
 Size = Annotated[int, Meta(ge=0, le=1 << 53)]
 
@@ -139,11 +139,11 @@ def decode_index(data: bytes) -> SnapshotIndex:
     try:
         index = msgspec.msgpack.decode(data, type=SnapshotIndex)
     except (ValueError, RecursionError) as error:
-        raise ProtocolError(f"the snapshot is damaged: {error}") from None
+        raise ProtocolError(f"the snapshot is corrupt: {error}") from None
     directories = {b""}
     for name, node in index.nodes.items():
         if not is_normalized_name(name) or name.rpartition(b"/")[0] not in directories:
-            raise ProtocolError(f"the snapshot has a file for another directory: {name_text(name)!r}")
+            raise ProtocolError(f"the snapshot has a path outside its directory: {name_text(name)!r}")
         if stat.S_ISDIR(node.mode):
             directories.add(name)
     return index

@@ -88,7 +88,7 @@ class SnapshotResults:
         start = archive.tell()
         for offset, pack, chunk in self._index.chunks_of(node):
             if chunk.size > node.size - offset or not re.fullmatch(ARCHIVE_NAME_PATTERN, pack):
-                raise ProtocolError("the snapshot is damaged: a chunk of a file is invalid")
+                raise ProtocolError("the snapshot is corrupt: a chunk of a file is invalid")
             self._chunks_by_pack[pack].append((start + offset, chunk))
         archive.seek(start + node.size + len(tar.padding(node.size)))
 
@@ -167,7 +167,7 @@ class _SnapshotTree:
                 continue
             link_count += 1
             if link_count > LINKS_MAX:
-                raise OSError(errno.ELOOP, "it has too many levels of links")
+                raise OSError(errno.ELOOP, "too many levels of symbolic links")
             target = node.content
             if target.startswith(b"/"):
                 resolved = ""
@@ -180,15 +180,15 @@ class _SnapshotTree:
         for sandbox_root in self._history.sandbox_roots:
             if target.startswith(sandbox_root + b"/"):
                 return target.removeprefix(sandbox_root)
-        raise OSError(errno.ENOENT, "it points outside the snapshot")
+        raise OSError(errno.ENOENT, "the link points outside the snapshot")
 
     def _look_up(self, path: str) -> TreeNode:
         """Return the node at a path. Lookups are limited, because a few symlinks can produce billions of paths."""
         self._lookups_remaining -= 1
         if self._lookups_remaining < 0:
-            raise ProtocolError("the links in the snapshot lead to too many files: use a narrower pattern")
+            raise ProtocolError("the links in the snapshot resolve to too many files: use a narrower pattern")
         if path not in self.nodes:
-            raise OSError(errno.ENOENT, "its target is not in the snapshot")
+            raise OSError(errno.ENOENT, "the link's target is not in the snapshot")
         return self.nodes[path]
 
 

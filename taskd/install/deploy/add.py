@@ -125,11 +125,13 @@ class AddOperation:
         """
         if names[machine.node_name] > 1:
             raise MachineFailed(
-                f"its name {machine.node_name} is already used by this machine, or by another one that you added. "
+                f"the node name {machine.node_name} is already used by this machine, or by another one that you added. "
                 "Always refer to a machine by the same name, or rename one with `sudo hostnamectl set-hostname NAME`"
             )
         if "scheduler" in machine.roles and self._key_role(machine) != "scheduler":
-            raise MachineFailed("it has a scheduler. If it may hold the scheduler key, add --role scheduler,worker")
+            raise MachineFailed(
+                "the machine already has a scheduler. If it may hold the scheduler key, add --role scheduler,worker"
+            )
         for role in set(machine.roles) - set(self._roles):
             advice = f"To remove it, run there: taskd uninstall --role {role}"
             self._console.warn(f"{machine.label} keeps its {role}. {advice}")
@@ -236,8 +238,10 @@ class AddOperation:
         if not all(nodes.values()):
             addresses = " or ".join(self._join_addresses or self._addresses_for(machine))
             raise MachineFailed(
-                f"it has not joined through {addresses}. Open that port in the firewall, or specify another address "
-                f"with --join\n{machine.last_log_lines()}".strip()
+                (
+                    f"the machine has not joined through {addresses}. Open that port in the firewall, "
+                    f"or specify another address with --join\n{machine.last_log_lines()}"
+                ).strip()
             )
         parts = []
         if (worker := nodes.get("worker")) is not None:

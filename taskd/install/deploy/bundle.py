@@ -97,12 +97,12 @@ def _run_uv(arguments: Sequence[str], description: str, setting: str) -> None:
             timeout=STEP_TIMEOUT_S,
             check=False,
         )
-        cause = (process.stderr or f"its exit code is {process.returncode}") if process.returncode else ""
+        cause = (process.stderr or f"uv exited with code {process.returncode}") if process.returncode else ""
     except (OSError, subprocess.TimeoutExpired) as error:
         cause = str(error)
     if cause:
         text = (
-            f"it needs {description}, which uv cannot download on this machine. "
+            f"the bundle needs {description}, which uv cannot download on this machine. "
             f"Connect it to the internet, or configure a mirror with `{setting}` in /etc/uv/uv.toml"
         )
         raise MachineFailed("\n".join([text, *cause.strip().splitlines()[:_ERROR_LINES_MAX]]))

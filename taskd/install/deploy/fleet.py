@@ -171,7 +171,7 @@ def run_in_parallel(items: list[Item], step: Callable[[Item], object]) -> dict[I
 def _validate_destination(destination: str) -> str:
     is_one_word = destination != "" and destination.isprintable() and " " not in destination
     if not is_one_word or destination.startswith("-"):  # ssh would read that as an option.
-        raise ConfigError(f"{destination!r} is not the name of a machine: write HOST or USER@HOST, as for ssh")
+        raise ConfigError(f"{destination!r} is not the name of a machine: use HOST or USER@HOST, as for ssh")
     return destination
 
 

@@ -40,7 +40,7 @@ def read_inventory() -> dict[str, AddedMachine]:
     try:
         return msgspec.json.decode(read_private(inventory_path()) or "{}", type=dict[str, AddedMachine])
     except msgspec.DecodeError as error:
-        raise ConfigError(f"{inventory_path()} is damaged ({error}): delete it, and add the machines again") from None
+        raise ConfigError(f"{inventory_path()} is corrupt ({error}): delete it, and add the machines again") from None
 
 
 def update_inventory(added: Mapping[str, AddedMachine], removed: Collection[str] = ()) -> None:

@@ -53,7 +53,8 @@ class ManagedMachine:
             self.scope = facts.scope
         if added_scope not in (None, self.scope):
             raise MachineFailed(
-                f"it is listed with the {added_scope} service, but reports the {self.scope} service. A task there may "
+                f"the machine is listed with the {added_scope} service, but reports the {self.scope} service. "
+                "A task there may "
                 f'have forged that. If you know that it is true, give it "scope": "{self.scope}" in {inventory_path()}'
             )
         if avoids_sudo and shell.destination and self.scope == "system":
@@ -61,7 +62,7 @@ class ManagedMachine:
         try:
             self.program = shlex.split(facts.program) or ([] if shell.destination else taskd_command())
         except ValueError as error:
-            raise MachineFailed(f"the command in its unit cannot be read: {error}") from None
+            raise MachineFailed(f"the command in the machine's systemd unit cannot be read: {error}") from None
 
     @property
     def label(self) -> str:
@@ -111,14 +112,15 @@ class ManagedMachine:
         """Raise MachineFailed if the program cannot be installed as this machine's service."""
         facts = self.facts
         if facts.system != "Linux":
-            raise MachineFailed(f"it runs {facts.system}, and taskd's daemon needs Linux")
+            raise MachineFailed(f"the machine runs {facts.system}, and taskd's daemon needs Linux")
         if facts.systemd < SYSTEMD_MIN:
-            raise MachineFailed(f"it does not run systemd {SYSTEMD_MIN} or newer: start taskd there manually")
+            raise MachineFailed(f"the machine does not run systemd {SYSTEMD_MIN} or newer: start taskd there manually")
         if self.has_preexisting_installation:
             version = self.shell.run(f"{shlex.join(self.program)} --version").split()[-1]
             if version != VERSION:
                 raise MachineFailed(
-                    f"it has taskd {version} from a package or from pip: install {VERSION} there in the same way"
+                    f"the machine has taskd {version} from a package or from pip: "
+                    f"install {VERSION} there in the same way"
                 )
         else:
             self.check_disk_space(program)
@@ -140,7 +142,9 @@ class ManagedMachine:
             return
         needed = program.size_bytes(program.bundle_for(self.facts, self.python)) + FREE_BYTES_MIN
         if self.free_bytes < needed:
-            raise MachineFailed(f"its disk is full: {self.programs_directory} needs {format_size(needed >> 20 << 20)}")
+            raise MachineFailed(
+                f"the machine's disk is full: {self.programs_directory} needs {format_size(needed >> 20 << 20)}"
+            )
 
     # -- Steps ---------------------------------------------------------------------------------------------------------
 

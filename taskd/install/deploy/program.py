@@ -100,11 +100,14 @@ class Program:
         if machine.architecture not in bundle.ARCHITECTURES:
             architectures = " and ".join(bundle.ARCHITECTURES)
             raise MachineFailed(
-                f"its architecture is {machine.architecture}, and there are bundles only for {architectures}: "
+                f"the machine's architecture is {machine.architecture}, and there are bundles only for "
+                f"{architectures}: "
                 f"{_MANUAL_INSTALL_ADVICE}"
             )
         if _version_numbers(machine.glibc) < _version_numbers(bundle.GLIBC_MIN):
-            raise MachineFailed(f"its C library is not glibc {bundle.GLIBC_MIN} or newer: {_MANUAL_INSTALL_ADVICE}")
+            raise MachineFailed(
+                f"the machine's C library is not glibc {bundle.GLIBC_MIN} or newer: {_MANUAL_INSTALL_ADVICE}"
+            )
         if is_self_contained():
             raise MachineFailed(
                 f"this executable needs the architecture {platform.machine()} and glibc {glibc}: "

@@ -24,7 +24,9 @@ def rotate_everywhere(fleet: Fleet, grace_s: float | None) -> None:
     fleet.connect(inventory)
     known = {local_machine.node_name, *(added.name for added in inventory.values())}
     for name in sorted({node["name"] for node in list_nodes(local_machine) if is_connected(node)} - known):
-        fleet.failures[name] = MachineFailed("it was not added from here: install the key with `taskd key import`")
+        fleet.failures[name] = MachineFailed(
+            "the machine was not added from here: install the key with `taskd key import`"
+        )
     if grace_s == 0:
         local_machine.taskd("key", "end-grace")
     # Two valid keys mean that an earlier rotation is incomplete, so complete it first. A new rotation must still

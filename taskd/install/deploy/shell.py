@@ -125,7 +125,7 @@ def _run_bounded(
                     else:
                         selector.unregister(key.fileobj)
                 if bytes_max is not None and len(output) + len(errors) > bytes_max:
-                    raise MachineFailed(f"it responded with more than {format_size(bytes_max)}: check that machine")
+                    raise MachineFailed(f"the command's output exceeds {format_size(bytes_max)}: check that machine")
             return subprocess.CompletedProcess(argv, process.wait(remaining_s()), bytes(output), bytes(errors))
         except BaseException:
             process.kill()
@@ -144,11 +144,13 @@ def _login_error(destination: str, errors: str) -> Unreachable:
     """Translate the stderr of a failed ssh login into an error with advice."""
     if "IDENTIFICATION HAS CHANGED" in errors:
         return Unreachable(
-            "its ssh host key differs from the known one. If the machine was reinstalled, "
+            "the machine's ssh host key differs from the known one. If the machine was reinstalled, "
             f"`ssh {destination}` prints how to forget the old key"
         )
     if "Host key verification failed" in errors:
-        return Unreachable(f"its ssh host key is not known yet: log in once with `ssh {destination}`", needs_user=True)
+        return Unreachable(
+            f"the machine's ssh host key is not known yet: log in once with `ssh {destination}`", needs_user=True
+        )
     if "Permission denied" in errors:
         return Unreachable(f"ssh cannot log in without a password: run `ssh-copy-id {destination}`", needs_user=True)
     return Unreachable(_last_lines(errors) or "the connection was closed")

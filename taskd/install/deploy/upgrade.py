@@ -145,7 +145,7 @@ def _wait_until_rejoined(fleet: Fleet, machines: list[ManagedMachine]) -> None:
 
     def report(machine: ManagedMachine) -> None:
         if not _has_joined(machine, nodes):
-            raise MachineFailed(f"it was restarted, but has not rejoined\n{machine.last_log_lines()}".strip())
+            raise MachineFailed(f"taskd was restarted, but has not rejoined\n{machine.last_log_lines()}".strip())
         fleet.console.info(f"{machine.label} runs taskd {VERSION}")
 
     fleet.run_on_each(report, restarted)

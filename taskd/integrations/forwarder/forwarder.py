@@ -154,7 +154,7 @@ class Forwarder:
             return "notify is not forwarded: submit a task that sends the message, with `after`"
         created_ms = row["id"].int >> 80  # The first 48 bits of a UUIDv7 are its timestamp.
         if created_ms / 1000 < time.time() - self._max_age_s:
-            return "older than --max-age, so taskd may already have run and purged it"
+            return "the task is older than --max-age, so taskd may already have run and purged it"
         return ""
 
     def _is_allowed_type(self, task_type: str) -> bool:

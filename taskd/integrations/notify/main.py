@@ -106,4 +106,4 @@ def _failure_cause(records: list[logging.LogRecord]) -> str:
             return cause
     if status := _STATUS.search(text):
         return f"the server responded with status {status[1]}"
-    return "the server did not accept it. To see why, try the address with: apprise -vv -b test ADDRESS"
+    return "the server did not accept the message. To see why, try the address with: apprise -vv -b test ADDRESS"

@@ -41,7 +41,7 @@ def read_header(script: str) -> ScriptHeader:
     if positionals[:1] in (["hetjob"], ["packjob"]):
         raise InvalidRequest("heterogeneous jobs are not supported: submit each part as a separate job")
     if positionals:
-        advice = "write each option as --name=value, and start comments with #"
+        advice = "specify each option as --name=value, and start comments with #"
         raise InvalidRequest(f"{positionals[0]!r} in an #SBATCH line is not an option: {advice}")
     return ScriptHeader(options, foreign_directive)
 

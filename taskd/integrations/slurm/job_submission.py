@@ -238,7 +238,7 @@ def _explain_plan(transport: Transport, task: Json) -> Json:
         if error.status == 404 and task.get("after"):
             index = int(re.sub(r"\D", "", error.field or "") or 0)  # The field is, for example, "after[2]".
             _, _, unknown = task["after"][index].rpartition(":")
-            raise InvalidRequest(f"Job dependency problem: there is no job {unknown}. sacct lists all jobs") from None
+            raise InvalidRequest(f"Job dependency problem: job {unknown} not found. sacct lists all jobs") from None
         raise
     return explanation
 

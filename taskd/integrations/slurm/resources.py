@@ -67,7 +67,10 @@ def _gpus_for_job(options: OptionValues) -> int:
     per_node = max(gpu_count(options, opt.GPUS_PER_NODE), gpu_count(options, opt.GRES))
     total = gpu_count(options, opt.GPUS)
     if per_node and total > per_node:
-        raise InvalidRequest("--gpus exceeds the GPUs per node, but a job runs on one machine: pass only --gpus")
+        raise InvalidRequest(
+            "--gpus exceeds the GPUs per node (--gpus-per-node or --gres), but a job runs on a single node: "
+            "pass only --gpus"
+        )
     return per_node or total
 
 

@@ -92,7 +92,7 @@ class StepTasks:
             except OSError as error:
                 is_missing_shebang = error.errno == errno.ENOEXEC and is_shell_script(self._program)
                 _report_error(
-                    f"start {self._program} with the line #!/bin/bash"
+                    f"{self._program} has no shebang: start it with the line #!/bin/bash"
                     if is_missing_shebang
                     else exec_error_message(error, self._program)
                 )

@@ -159,4 +159,4 @@ class SubmitCommand:
         yield from dict.fromkeys(_SLURM_COMMAND.findall(self._code))
         cwd = os.getcwd()
         if any(cwd in text for text in (self._code, *self._script_argv[1:])):
-            yield f"the path {cwd} (write it as a relative path)"
+            yield f"the path {cwd} (use a relative path)"

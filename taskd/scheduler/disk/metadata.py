@@ -107,7 +107,7 @@ class MetadataTable:
         if added_bytes > 0 and owner_bytes + added_bytes > quota_bytes:
             subject = f"the schedules of {row.owner}" if row.kind == "schedule" else "queue settings"
             raise DiskFull(
-                f"{subject} are currently limited to {quota_bytes >> 10:,} KiB, and take {owner_bytes >> 10:,} KiB: "
+                f"{subject} are currently limited to {quota_bytes >> 10:,} KiB, and use {owner_bytes >> 10:,} KiB: "
                 "remove some",
                 details={"owner": row.owner},
             )

@@ -206,7 +206,7 @@ class RejectionTracker:
         is_any_available = any(worker.is_connected and worker.drain_reason is None for worker in workers)
         if is_any_available or not workers:
             return ""
-        names = [f"{worker.name} ({'drained' if worker.is_connected else 'away'})" for worker in workers]
+        names = [f"{worker.name} ({'drained' if worker.is_connected else 'offline'})" for worker in workers]
         return f"Only {short_list(names, LISTED_NAMES_MAX)} may have what it needs"
 
     def _is_likely_typo(self, task: Task, search: _PrerequisiteSearch, is_missing_everywhere: bool) -> bool:

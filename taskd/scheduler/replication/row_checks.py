@@ -57,7 +57,7 @@ def _validate_task_row(row: TaskRow) -> str:
     if columns != (spec.queue, spec.type, spec.owner, spec.priority, spec.job_number):
         return "its columns do not match its specification"
     if abs(spec.priority) > PRIORITY_MAX:
-        return f"its priority is {spec.priority}"
+        return f"its priority {spec.priority} is out of range"
     if not all(map(isfinite, _times(row, spec, record))):
         return "one of its times is not a number"
     if (record.open_attempt is not None) != (row.state in _WITH_ATTEMPT):

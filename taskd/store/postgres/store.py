@@ -431,7 +431,7 @@ class PostgresStore:
         try:
             return sum_usage(rows, query)
         except DecodeError as error:
-            raise StoreError(f"a task in the database is damaged ({error}): restore a backup") from error
+            raise StoreError(f"a task in the database is corrupt ({error}): restore a backup") from error
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
         """Run one step of a search, newest first. Returns the matches, and the next `before` or None at the end.

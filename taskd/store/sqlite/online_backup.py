@@ -113,10 +113,10 @@ def prepare_restored(path: Path) -> None:
             version = connection.pragma("user_version")
             if connection.pragma("application_id") != APPLICATION_ID:
                 raise StoreError(f"{path} is a database of another program")
-            migrations = MIGRATIONS.steps_after(version, "the database in it")
+            migrations = MIGRATIONS.steps_after(version, "the database in the backup")
             problem = connection.execute("PRAGMA integrity_check(1)").get
             if problem != "ok":
-                raise StoreError(f"the database in it is damaged: {problem}")
+                raise StoreError(f"the database in the backup is corrupt: {problem}")
             connection.pragma("journal_mode", "delete")  # Without a write-ahead log, the whole database is in one file.
             connection.pragma("synchronous", "full")
             with connection:

@@ -177,7 +177,7 @@ def serve_reads(stream: socket.socket, path: Path) -> None:
             failure = translate_error(error, path)
             return wire.Failed(failure.message, is_damaged=isinstance(failure, DatabaseDamaged))
         except msgspec.DecodeError as error:
-            return wire.Failed(f"{path} is damaged ({error}): restore a backup", is_damaged=True)
+            return wire.Failed(f"{path} is corrupt ({error}): restore a backup", is_damaged=True)
         except (TypeError, ValueError, OverflowError) as error:  # A value that SQLite cannot hold.
             return wire.Failed(f"{path}: {error}")
 

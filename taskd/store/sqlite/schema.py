@@ -111,7 +111,7 @@ def translate_error(error: apsw.Error, path: Path) -> StoreError:
         detail += f", {code}"
     match error:
         case apsw.CorruptError() | apsw.NotADBError():
-            return DatabaseDamaged(f"{path} is damaged or not a database ({detail}): {_DAMAGE_ADVICE}")
+            return DatabaseDamaged(f"{path} is corrupt or not a database ({detail}): {_DAMAGE_ADVICE}")
         case apsw.FullError():
             return DatabaseFull(f"the disk containing {path} is full ({detail}): free some space")
         case apsw.ReadOnlyError() | apsw.PermissionsError():
@@ -165,5 +165,5 @@ def _upgrade_and_claim(connection: apsw.Connection, path: Path) -> StoreIdentity
         connection.execute("INSERT OR REPLACE INTO meta VALUES ('writer', ?)", (writer,))
         store_id = connection.execute("SELECT value FROM meta WHERE key = 'store_id'").get
     if not isinstance(store_id, bytes) or len(store_id) != 16:
-        raise StoreError(f"{path} is damaged (it has no store ID): {_DAMAGE_ADVICE}")
+        raise StoreError(f"{path} is corrupt (it has no store ID): {_DAMAGE_ADVICE}")
     return StoreIdentity(store_id, writer)

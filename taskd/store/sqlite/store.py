@@ -121,7 +121,7 @@ class SQLiteStore:
             "stop this scheduler. If another scheduler is in sync, move the file away and start it again. "
             "Otherwise restore a backup: taskd restore FILE --force"
         )
-        return [Problem("database", f"the database {self.path} is damaged", advice, detail=message)]
+        return [Problem("database", f"the database {self.path} is corrupt", advice, detail=message)]
 
     def record_if_corrupt(self, error: StoreError) -> StoreError:
         """Record `error` for `problems` if it reports corruption, and return it."""
@@ -207,7 +207,7 @@ class SQLiteStore:
             raise self.record_if_corrupt(translate_error(error, self.path)) from error
         except msgspec.DecodeError as error:
             raise self.record_if_corrupt(
-                DatabaseDamaged(f"{self.path} is damaged ({error}): restore a backup")
+                DatabaseDamaged(f"{self.path} is corrupt ({error}): restore a backup")
             ) from error
         except (TypeError, ValueError, OverflowError) as error:  # A value that SQLite or Python cannot represent.
             raise StoreError(f"{self.path}: {error}") from error

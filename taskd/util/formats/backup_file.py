@@ -104,13 +104,13 @@ class BackupFile:
         except KeyError:
             pass  # The database is missing, which the size check reports.
         except (tarfile.TarError, EOFError) as error:
-            raise StoreError(f"{self.path} is damaged: {error}") from None
+            raise StoreError(f"{self.path} is corrupt: {error}") from None
         if size != self.manifest.bytes:
             raise StoreError(
                 f"{self.path} is incomplete: {size} of {self.manifest.bytes} bytes of the database are present"
             )
         if digest.hexdigest() != self.manifest.sha256:
-            raise StoreError(f"{self.path} is damaged: its checksum does not match")
+            raise StoreError(f"{self.path} is corrupt: its checksum does not match")
 
     def _open_tar(self) -> tarfile.TarFile:
         if not self._file.seekable():
@@ -129,7 +129,7 @@ class BackupFile:
             content = self._tar.extractfile(member)
             manifest = msgspec.json.decode(content.read() if content is not None else b"", type=Manifest)
         except (tarfile.TarError, EOFError, msgspec.DecodeError) as error:
-            raise StoreError(f"{self.path} is not a taskd backup, or is damaged: {error}") from None
+            raise StoreError(f"{self.path} is not a taskd backup, or is corrupt: {error}") from None
         if manifest.format != FORMAT:
             raise StoreError(
                 f"{self.path} has format {manifest.format}, and this taskd ({FORMAT}) cannot read that: it was made by "

@@ -39,7 +39,7 @@ class ExpansionBudget:
         if words > 1:
             self._characters += words * (length + 1)
         if words > WORDS_MAX or self._characters > CHARACTERS_MAX:
-            raise ValueError(f"braces make more than {WORDS_MAX:,} words or {CHARACTERS_MAX:,} characters")
+            raise ValueError(f"braces expand to more than {WORDS_MAX:,} words or {CHARACTERS_MAX:,} characters")
 
 
 def expand(text: str, budget: ExpansionBudget | None = None) -> list[str]:

@@ -46,7 +46,7 @@ def find_next(pattern: str, zone: str, after_utc: float) -> float:
     start = datetime.fromtimestamp(after_utc, find_zone(zone))
     fields = pattern.split()
     if pattern in SHORTCUT_PATTERNS:
-        raise ValueError(f"write '{SHORTCUT_PATTERNS[pattern]}' instead of {pattern}")
+        raise ValueError(f"use '{SHORTCUT_PATTERNS[pattern]}' instead of {pattern}")
     if len(fields) != 5:
         reasons = {1: " (put the whole pattern in quotes)", 6: " (there is no field for seconds)"}
         reason = "" if pattern.startswith("@") else reasons.get(len(fields), "")

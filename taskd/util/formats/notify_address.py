@@ -42,7 +42,7 @@ def check_form(address: str) -> None:
     if not separator or scheme not in _ALL_SCHEMES:
         raise ValueError(f"the address must begin with one of {', '.join(f'{name}://' for name in _ALL_SCHEMES)}")
     if re.split("[/?]", rest)[0].count("@") > 1:
-        raise ValueError("the address has a second @ before its host: in a user name or password, write %40 for @")
+        raise ValueError("the address has a second @ before its host: in a user name or password, use %40 for @")
     if option := _FILE_OPTION.search(unquote(address)):
         raise ValueError(f"the option `{option[1].lower()}` is not allowed in the address, because it reads files")
 
@@ -62,9 +62,7 @@ def load_notify_service(address: str) -> NotifyBase:
             _reject_dropped_parameters(address, service)
         return service
     if scheme == "https":
-        raise ValueError(
-            "https:// is only for webhooks of Slack, Discord and Teams Workflows; for others write jsons://"
-        )
+        raise ValueError("https:// is only for webhooks of Slack, Discord and Teams Workflows; for others use jsons://")
     raise ValueError(f"Apprise cannot use this {scheme}:// address: a part is missing or invalid")
 
 
@@ -75,4 +73,4 @@ def _reject_dropped_parameters(address: str, service: NotifyBase) -> None:
     """
     names = re.findall(r"[?&](\w[^=&]*)", "".join(address.partition("?")[1:]))
     if {name.lower() for name in names} - {*service.template_args, *_COMMON_URL_OPTIONS}:
-        raise ValueError("your webhook would not get its query: write a minus before each name, as in ?-token=SECRET")
+        raise ValueError("your webhook would not get its query: put a minus before each name, as in ?-token=SECRET")

@@ -164,7 +164,7 @@ def take_frames(received: bytearray, bytes_max: int = FRAME_BYTES_MAX) -> list[b
     while len(received) - start >= HEADER_BYTES:
         stop = start + HEADER_BYTES + int.from_bytes(received[start : start + HEADER_BYTES], "big")
         if stop - start > bytes_max:
-            raise EOFError(f"a frame of {stop - start} bytes")
+            raise EOFError(f"a frame of {stop - start} bytes exceeds the size limit")
         if len(received) < stop:
             break
         frames.append(bytes(received[start + HEADER_BYTES : stop]))

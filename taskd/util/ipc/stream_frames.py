@@ -140,7 +140,7 @@ class StreamEnd:
             try:
                 self.rejection = error_message_from_response(json.loads(body))
             except (ValueError, LookupError, TypeError):
-                self.rejection = "the response is malformed"
+                self.rejection = "the file server's response is malformed"
             self.close()
 
     def _take_frames(self) -> list[tuple[int, bytes]]:

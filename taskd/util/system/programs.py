@@ -45,7 +45,7 @@ def is_shell_script(program: str) -> bool:
 
 def not_found_message(name: str, display_path: str) -> str:
     """Return the error message for a program that `find_program` did not find."""
-    hint = f": for the file in the working directory, write ./{name}" if os.path.isfile(name) else ""
+    hint = f": for the file in the working directory, use ./{name}" if os.path.isfile(name) else ""
     if " " in name:
         hint = ": for a shell command line, use --shell"
     return f"there is no program {name!r} on this worker (PATH is {display_path}){hint}"

@@ -58,7 +58,9 @@ from taskd.worker.supervisor.shim.task_files import INPUTS_VARIABLE
 CLOSE_TIMEOUT_S = 15.0
 # Python buffers output to a pipe. Without this variable, a killed task would lose its last output.
 DEFAULT_VARIABLES = {"PYTHONUNBUFFERED": "1"}
-RESULT_LOST = ErrorInfo("OutputLost", "its result is the last line of its output, which the worker could not read")
+RESULT_LOST = ErrorInfo(
+    "OutputLost", "the task's result is the last line of its output, which the worker could not read"
+)
 # The second form comes from `python -m`.
 _MISSING_MODULE_PATTERN = re.compile(rb"ModuleNotFoundError: |: No module named ")
 _PERMISSION_DENIED_PATTERN = re.compile(rb"[Pp]ermission denied")
@@ -149,7 +151,7 @@ class CommandRunner:
                 self._all_finished = self._loop.create_future()
                 await asyncio.wait([self._all_finished], timeout=CLOSE_TIMEOUT_S)
             for name in tuple(self._running):
-                self.on_lost(name, error_info("Unkillable", "it was killed but has not exited"))
+                self.on_lost(name, error_info("Unkillable", "the command was killed but has not exited"))
         self._outcome_buffer.close()
 
     def on_journaled(self, attempts: list[AttemptEnded]) -> None:

@@ -407,7 +407,7 @@ def _decompress(body: bytes, response: aiohttp.ClientResponse) -> bytes:
     stream = zlib.decompressobj(zlib.MAX_WBITS | 32)  # accept a gzip or zlib header
     decompressed = stream.decompress(body, RESULT_BYTES_MAX + 1)
     if len(decompressed) <= RESULT_BYTES_MAX and (not stream.eof or stream.unused_data):
-        raise zlib.error("not a single complete stream")
+        raise zlib.error("the compressed response body is truncated or has trailing data")
     return decompressed
 
 

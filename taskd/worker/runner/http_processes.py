@@ -58,7 +58,8 @@ class CallsAsTaskUser:
             process = self._process_for(spec.owner, origin)
         except OSError as error:
             return CallResult(
-                error=error_info(error_type(error), f"the worker cannot start it: {error}"), is_sent=False
+                error=error_info(error_type(error), f"cannot start the process that makes HTTP calls: {error}"),
+                is_sent=False,
             )
         return await process.call(key, spec)
 

@@ -189,7 +189,9 @@ class PythonRunner:
         if self.processes:
             await asyncio.wait([process.exited for process in self.processes], timeout=CLOSE_S_MAX)
         for process in tuple(self.processes):
-            process.on_lost("", error_info("Unkillable", "its process was killed but has not exited"))
+            process.on_lost(
+                "", error_info("Unkillable", "the process running the function was killed but has not exited")
+            )
         self.finished_buffer.close()
 
     def _kind_of(self, spec: TaskSpec) -> ProcessKind:

@@ -332,7 +332,7 @@ def _add_advice(error: BaseException, modules_directory: str) -> None:
     elif isinstance(error, NameError) and str(error).endswith("is not defined"):
         error.args = (f"{error}. Only global variables that the function's code references are sent to the worker",)
     elif isinstance(error, AttributeError) and "<module '__main__'" in str(error):
-        error.args = (f"{error}. It cannot be copied from the main program: move it to a module",)
+        error.args = (f"{error}. This object cannot be copied from the main program: move it to a module",)
 
 
 def _escape_surrogates(text: str) -> str:

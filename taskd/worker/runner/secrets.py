@@ -73,7 +73,7 @@ class Secrets:
         try:
             directory_fd = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         except FileNotFoundError:
-            raise SecretRefused(f"this worker has no secrets: there is no directory {self._directory}") from None
+            raise SecretRefused(f"this worker has no secrets: directory {self._directory} not found") from None
         except OSError as error:
             raise SecretRefused(f"the secrets of this worker cannot be read: {error.strerror}") from None
         try:

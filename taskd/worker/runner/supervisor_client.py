@@ -282,7 +282,9 @@ class SupervisorClient:
             worker_end, supervisor_end = make_ticket()
         except OSError as error:
             close_all(files)
-            self._loop.call_soon(self._fail_start, message.name, f"the worker cannot start it: {error.strerror}")
+            self._loop.call_soon(
+                self._fail_start, message.name, f"the worker cannot start the process: {error.strerror}"
+            )
             return
         self._start_tickets[message.name] = worker_end
         self._send(message, [*files, supervisor_end])
@@ -565,7 +567,8 @@ class SupervisorClient:
             return Problem("supervisor", "the task supervisor is not responding", advice)
         if self._has_protocol_mismatch:
             advice = (
-                f"wait, or kill them and lose their progress since they started or were last snapshotted: {restart}"
+                "wait, or kill its tasks and lose their progress since they started or were last snapshotted: "
+                f"{restart}"
             )
             return Problem("supervisor", OUTDATED_SUPERVISOR_REASON, advice)
         return None

@@ -64,7 +64,7 @@ INTERRUPT_GRACE_S = 2.0  # Delay from SIGTERM to SIGKILL for a call that outlast
 # How long a restart waits for interrupted calls after the grace period. They die with the worker regardless.
 RESTART_TIMEOUT_S = INTERRUPT_GRACE_S + 1.0
 DELIVERY_BACKLOG_ERROR = ErrorInfo(
-    "DeliveriesWait", "its owner's earlier results have not been uploaded from this worker yet"
+    "DeliveriesWait", "the task owner's earlier results have not been uploaded from this worker yet"
 )
 
 

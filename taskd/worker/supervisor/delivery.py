@@ -128,7 +128,7 @@ class Delivery:
         if progress is None:
             subject = "the result files are"
         elif not progress.files:
-            subject = "the latest state of its directory is"
+            subject = "the latest state of the task's directory is"
         elif progress.files == 1:
             subject = f"{progress.first_name[:NAME_CHARS_MAX]} ({format_size(progress.size_bytes)}) is"
         else:

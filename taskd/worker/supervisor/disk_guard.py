@@ -78,7 +78,7 @@ class DiskGuard:
         if sizes[name] < nearly_full_bytes or grown_bytes <= baseline.free_bytes / 2:
             return []
         reason = (
-            "it was stopped to protect the scheduler on the same disk: "
+            "the task was stopped to protect the scheduler on the same disk: "
             f"{format_size(free_bytes)} free, and its directories had grown to {format_size(sizes[name])}"
         )
         return [(name, error_info("DiskFull", reason))]

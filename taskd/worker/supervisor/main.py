@@ -220,7 +220,9 @@ class SupervisorServer:
         if self._worker not in ("", message.worker) and not self._supervisor.is_idle:
             self._supervisor.forget_all()
             channel.send(
-                msg.encode(msg.Declined("it is still stopping the tasks of another worker", is_temporary=True))
+                msg.encode(
+                    msg.Declined("the supervisor is still stopping the tasks of another worker", is_temporary=True)
+                )
             )
             return
         if self._channel is not None:
@@ -252,7 +254,10 @@ class SupervisorServer:
                 "run `systemctl edit taskd-tasks`, and add Environment=TASKD_SUBMITTERS=GROUP below [Service]"
             )
         if message.user not in ("", SUBMITTER, self._identity.name):
-            return f"it starts tasks as {self._identity.name!r}, but the worker's task_user is {message.user!r}"
+            return (
+                f"the supervisor starts tasks as {self._identity.name!r}, but the worker's task_user is "
+                f"{message.user!r}"
+            )
         return ""
 
     def _on_disconnected(self, channel: FrameChannel, reason: str) -> None:

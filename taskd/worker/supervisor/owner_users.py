@@ -45,7 +45,7 @@ class OwnerUsers:
             if name is None or self.leases.get(name) != lease:  # An administrator may have freed the user.
                 return self._lease_free_user(lease)
         except OSError as error:
-            return f"cannot assign a system user to its owner: {error}"
+            return f"cannot assign a system user to the task's owner: {error}"
         return replace(self._identities[name], lease=(self.leases, lease))
 
     def _lease_free_user(self, lease: Lease) -> TaskIdentity | str:

@@ -48,9 +48,15 @@ WAITING_FOR_SPACE = AttemptProgress(None, "waits for disk space until earlier re
 _DISK_ERRORS = ("DiskFull", "OutputLost")
 READER_SILENT_S = 120.0  # A shim that only reads a directory is killed after this time without progress.
 DIRECTORY_GONE_ERROR = error_info(DIRECTORY_GONE, "the directory of the earlier task was removed")
-RESUME_DIRECTORY_LOST_ERROR = error_info(MACHINE_ERROR, "the directory in which it was to resume can no longer be used")
-OTHER_USER_ERROR = error_info("OtherUser", "it belongs to the system user from an earlier [worker] task_user setting")
-DISK_STARVATION_ERROR = error_info(MACHINE_ERROR, "it failed while the files of other tasks were filling the disk")
+RESUME_DIRECTORY_LOST_ERROR = error_info(
+    MACHINE_ERROR, "the directory in which the task was to resume can no longer be used"
+)
+OTHER_USER_ERROR = error_info(
+    "OtherUser", "the directory belongs to the system user from an earlier [worker] task_user setting"
+)
+DISK_STARVATION_ERROR = error_info(
+    MACHINE_ERROR, "the task failed while the files of other tasks were filling the disk"
+)
 
 
 class _CachePaths(NamedTuple):
@@ -215,7 +221,7 @@ class SupervisedProcess:
                     self._create_cgroup(key, cgroups)
                 self.shim = self._shims.acquire(key, self)
             except OSError as error:
-                self.reject(error_info(MACHINE_ERROR, f"the worker cannot start it: {error}"))
+                self.reject(error_info(MACHINE_ERROR, f"the worker cannot start the process: {error}"))
                 return
             self._assign_to(self.shim, cache_paths, cgroups)
 
@@ -376,7 +382,7 @@ class SupervisedProcess:
             self._check_delivery(self._delivery, now)
         elif now >= min(self._timeout_overdue_at, self._kill_overdue_at):
             outcome = Outcome.TIMEOUT if now >= self._timeout_overdue_at else Outcome.SIGNAL
-            message = "it did not exit in time, and its results are lost"
+            message = "the task did not exit in time, and its results are lost"
             self._abort(outcome, Report(signal=9, error=error_info("Overdue", message)))
         elif self._setup is not None:
             if self._setup.is_report_due(now):
@@ -480,7 +486,7 @@ class SupervisedProcess:
 
     def on_shim_lost(self, cause: str) -> None:
         """Finish the attempt as lost because its shim died. It gets no new shim, since its command may have run."""
-        self._abort(Outcome.LOST, Report(error=error_info("ShimLost", f"the process that monitored it {cause}")))
+        self._abort(Outcome.LOST, Report(error=error_info("ShimLost", f"the process that monitored the task {cause}")))
 
     # -- Finishing -----------------------------------------------------------------------------------------------------
 
@@ -504,7 +510,7 @@ class SupervisedProcess:
 
         def on_killed(are_gone: bool) -> None:
             if not are_gone:
-                self._kill_reason = error_info("Unkillable", "its processes were killed but have not exited")
+                self._kill_reason = error_info("Unkillable", "the task's processes were killed but have not exited")
             self._finish(outcome, report, ended_utc or time.time())
 
         if self._cgroup is not None:

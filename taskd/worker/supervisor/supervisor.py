@@ -151,7 +151,7 @@ class Supervisor:
     def forget_all(self) -> None:
         """Kill all attempts and discard their outcomes, because they belong to a previous worker."""
         self._finished_processes.clear()
-        self._kill_all("its worker was replaced")
+        self._kill_all("the task's worker was replaced")
 
     def stop(self) -> None:
         """Stop all attempts with SIGTERM, then SIGKILL after STOP_GRACE_S. They are reported as preempted."""
@@ -205,7 +205,7 @@ class Supervisor:
         def launch_as(user: TaskIdentity | str | OSError) -> None:
             """Launch the process as `user`, now or after a wait. A string or an error is why no user is available."""
             if isinstance(user, OSError):
-                process.reject(error_info(MACHINE_ERROR, f"its user cannot be looked up: {user.strerror}"))
+                process.reject(error_info(MACHINE_ERROR, f"the task's user cannot be looked up: {user.strerror}"))
                 return
             if isinstance(user, str):
                 reason = f"tasks of {message.user!r} cannot run as this user here: {user}" if message.user else user

@@ -77,7 +77,7 @@ class TaskIdentity(Struct, frozen=True):
         linux.drop_capabilities()
         # `free_user` revokes the lease and then kills the user's processes. It would miss one that is still root.
         if self.lease is not None and self.lease[0].get(self.name) != self.lease[1]:
-            raise PermissionError(errno.EPERM, f"{self.name} has just been freed")
+            raise PermissionError(errno.EPERM, f"the pool user {self.name} has just been freed")
 
 
 def reset_inherited_state() -> None:
@@ -100,13 +100,13 @@ def check_submitter(name: str, group: str) -> TaskIdentity:
     """
     identity = _look_up(name)
     if identity.uid < SUBMITTER_UID_MIN:
-        raise ValueError(f"the user id {identity.uid} is below {SUBMITTER_UID_MIN}, in the range for system accounts")
+        raise ValueError(f"the user ID {identity.uid} is below {SUBMITTER_UID_MIN}, in the range for system accounts")
     if (other := pwd.getpwuid(identity.uid).pw_name) != name:
-        raise ValueError(f"the user id {identity.uid} also belongs to {other!r}")
+        raise ValueError(f"the user ID {identity.uid} also belongs to {other!r}")
     try:
         group_id = grp.getgrnam(group).gr_gid
     except KeyError:
-        raise ValueError(f"there is no group {group!r} on this machine") from None
+        raise ValueError(f"group {group!r} not found on this machine") from None
     if group_id not in identity.groups:
         raise ValueError(f"this user is not in the group {group!r} on this machine")
     return identity
@@ -119,12 +119,12 @@ def _look_up(name: str) -> TaskIdentity:
     except (KeyError, ValueError):  # ValueError: the name contains a NUL.
         account = None
     if account is None or account.pw_name != name:  # Some directory services match "ALICE" to "alice".
-        raise ValueError("there is no such user on this machine")
+        raise ValueError("user not found on this machine")
     groups = tuple(os.getgrouplist(name, account.pw_gid))
     if account.pw_uid == 0:
-        raise ValueError("it is root")
+        raise ValueError("the user is root, which is not allowed")
     if 0 in groups:
-        raise ValueError("it is in root's group")
+        raise ValueError("the user is in root's group, which is not allowed")
     return _identity(account, groups)
 
 

@@ -235,7 +235,7 @@ SWEEPS = {
     ),
     "braces beside a parameter": Case(
         "taskd submit --each n=1 --shell 'echo $n {n}'",
-        "literal braces, write (.*)",
+        "literal braces, use (.*)",
         "taskd submit --each n=1 --wait --shell 'echo $n ADVICE' && taskd logs last.1 | grep -x '1 {n}'",
     ),
     "many numbers with a step": Case(
@@ -250,7 +250,7 @@ SWEEPS = {
     ),
     "braces in JSON": Case(
         """taskd submit --array 1-2 echo '"a": {}'""",
-        "literal braces, write (.*)",
+        "literal braces, use (.*)",
         """taskd submit --array 1-2 --wait echo '"a": ADVICE' && taskd logs last.1 | grep ': {}'""",
     ),
     "lines from a terminal": Case(

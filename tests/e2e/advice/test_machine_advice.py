@@ -236,7 +236,7 @@ STATE = {
     ),
     "a damaged identity": Case(
         "scheduler --node-id 5; stop; echo x >state/scheduler/node.json; scheduler",
-        r"(\S+) is damaged .* start once with --node-id",
+        r"(\S+) is corrupt .* start once with --node-id",
         "rm ADVICE; scheduler --node-id 5",
     ),
 }

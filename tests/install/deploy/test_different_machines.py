@@ -117,7 +117,7 @@ def test_readme_commands_upgrade_user_service_to_shared_cluster(lab: Lab) -> Non
 def test_offline_node_add_succeeds_only_for_matching_machine(lab: Lab) -> None:
     output = lab.anna_fails("UV_HTTP_RETRIES=0 taskd node add lab2 lab3")
     assert "lab2 ready" in output
-    assert "lab3 failed: it needs Python 3.11 for x86_64, which uv cannot download on this machine" in output
+    assert "lab3 failed: the bundle needs Python 3.11 for x86_64, which uv cannot download on this machine" in output
     lab[3].fails("test -e /usr/local/lib/taskd")
 
 

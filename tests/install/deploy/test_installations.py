@@ -131,7 +131,7 @@ def test_switching_from_package_to_executable_and_back_restores_files(
 
 def test_advice_leads_from_keyless_worker_to_second_scheduler(lab: Lab) -> None:
     install = "sudo /mnt/folder/taskd install"
-    assert "but no worker takes tasks" in lab.anna(f"{install} --role scheduler --now", number=2)
+    assert "but no worker is accepting tasks" in lab.anna(f"{install} --role scheduler --now", number=2)
 
     output = lab.anna(f"{install} --role worker --now")
     (show,) = re.findall("`(.*?)`", output)
@@ -144,7 +144,7 @@ def test_advice_leads_from_keyless_worker_to_second_scheduler(lab: Lab) -> None:
     assert "the role worker stays enabled. To remove it: sudo taskd uninstall --role worker\nready: " in output
 
     assert " restart " not in lab.anna(f"ssh lab2 {show} | {install} --role {BOTH} --key-from-stdin --now --verbose")
-    assert "no such program" in lab.anna_fails(f"{install} --role worker --program /usr/local/bin/tskd")
+    assert "program not found" in lab.anna_fails(f"{install} --role worker --program /usr/local/bin/tskd")
 
     for command, reason in (("node drain lab1", "drained"), ("pause", "paused")):
         lab.anna(f"sudo taskd {command}")
@@ -173,7 +173,7 @@ def test_install_applies_pending_settings_and_reports_startup_failure(lab: Lab) 
     assert "cluster other" in lab.anna("taskd status")
 
     lab[1].run("systemctl stop taskd@worker && echo '{' > /var/lib/taskd/worker/node.json")
-    assert re.search("the worker does not start: .*node.json is damaged", lab.anna_fails(f"{install} --now"))
+    assert re.search("the worker does not start: .*node.json is corrupt", lab.anna_fails(f"{install} --now"))
 
 
 @pytest.mark.parametrize("is_system", [True, False])

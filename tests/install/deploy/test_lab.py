@@ -85,13 +85,17 @@ def test_failed_node_add_reports_cause_and_leaves_machines_unchanged(lab: Lab) -
     lab.anna("taskd key create --key-file other.key && ssh lab4 'mkdir -p .config/taskd'")
     lab.anna("scp -pq other.key lab4:.config/taskd/cluster.key")
     output = lab.anna_fails("taskd node add lab2 lab3 lab4 nowhere")
-    for text in ("lab2 failed: its ssh host key", "lab3 failed: its disk is full", "nowhere failed: ssh: Could not"):
+    for text in (
+        "lab2 failed: the machine's ssh host key",
+        "lab3 failed: the machine's disk is full",
+        "nowhere failed: ssh: Could not",
+    ):
         assert text in output
     assert "lab4 failed: this machine belongs to another cluster" in output
     lab[3].run("umount /usr/local/lib")
     lab.anna(f"echo '{known}' > .ssh/known_hosts && ssh lab4 rm -r .config/taskd")
     output = lab.anna_fails("taskd node add lab4 --join 10.99.7.7")
-    assert "lab4 failed: it has not joined through 10.99.7.7" in output
+    assert "lab4 failed: the machine has not joined through 10.99.7.7" in output
     assert [lab[number].run(LIST_LEFTOVERS, check=False) for number in (2, 3, 4)] == [""] * 3
     assert lab.anna("cat .config/taskd/machines.json") == "{}"
 

@@ -158,7 +158,7 @@ def test_retry_is_not_suggested_if_it_would_rerun_other_tasks() -> None:
 
 
 def test_webhook_query_is_forwarded_or_rejected() -> None:
-    with pytest.raises(ValueError, match="write a minus"):
+    with pytest.raises(ValueError, match="put a minus"):
         load_notify_service("json://example.org/hook?token=abc")
     assert load_notify_service("json://example.org/hook?-token=abc&method=put&+X-A=1").params == {"token": "abc"}
 

@@ -64,7 +64,7 @@ def test_patterns_fire_correctly_across_dst_transitions(zone: str, day: str) -> 
 @pytest.mark.parametrize(
     ("pattern", "zone", "advice"),
     [
-        ("0 0 30 2 *", "UTC", "Example"), ("61 2 * * *", "UTC", "Example"), ("@daily", "UTC", "write '0 0 . . .'"),
+        ("0 0 30 2 *", "UTC", "Example"), ("61 2 * * *", "UTC", "Example"), ("@daily", "UTC", "use '0 0 . . .'"),
         ("30", "UTC", "in quotes"), ("0 30 2 * * *", "UTC", "seconds"), ("0 0 * * *", "../zones", "Example"),
         ("0 0 * * *", "berlin", "Europe/Berlin?"), ("0 0 * * *", "america/new york", "America/New_York?"),
     ],

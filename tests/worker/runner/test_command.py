@@ -196,7 +196,7 @@ async def test_spawn_failure_reports_reason_and_shell_exit_code(stage: CommandHa
     os.mkfifo(shared_dir / "pipe", 0o755)
     cases: list[tuple[dict[str, Any], int, str]] = [
         ({"argv": ("no-such-program",)}, 127, "no program 'no-such-program' on this worker (PATH is /root/bin:"),
-        ({"argv": ("broken",)}, 127, "write ./broken"),
+        ({"argv": ("broken",)}, 127, "use ./broken"),
         ({"argv": ("ls -l",)}, 127, "use --shell"),
         ({"argv": ("/no/such/program",)}, 127, "no program '/no/such/program'"),
         ({"argv": ("./missing",)}, 127, "send it with --send"),

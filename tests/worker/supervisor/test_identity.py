@@ -54,13 +54,13 @@ def look_up(loop: Loop, members: UserLookup, name: str, times: int = 1) -> list[
 @pytest.mark.parametrize(
     ("name", "group", "reason"),
     [
-        ("root", "root", "it is root"),
+        ("root", "root", "the user is root"),
         ("daemon", "daemon", "below 1000"),
         ("nobody", "daemon", "not in the group 'daemon'"),
-        ("nobody", "no-such-group", "no group"),
-        ("no-such-user", GROUP, "no such user"),
-        ("nobody\0", GROUP, "no such user"),
-        ("", GROUP, "no such user"),
+        ("nobody", "no-such-group", "group 'no-such-group' not found"),
+        ("no-such-user", GROUP, "user not found"),
+        ("nobody\0", GROUP, "user not found"),
+        ("", GROUP, "user not found"),
     ],
 )
 def test_invalid_submitter_is_rejected_with_reason(name: str, group: str, reason: str) -> None:
@@ -89,7 +89,7 @@ def test_lookups_of_one_user_share_one_process(
     assert look_up(loop, members, "nobody", 3) == [TaskIdentity.from_name("nobody")] * 3
     assert look_up(loop, members, "nobody") == [TaskIdentity.from_name("nobody")]
     assert len(forks) == 1
-    assert look_up(loop, members, "daemon") == ["the user id 1 is below 1000, in the range for system accounts"]
+    assert look_up(loop, members, "daemon") == ["the user ID 1 is below 1000, in the range for system accounts"]
 
 
 def test_hung_user_lookup_times_out_and_is_reaped(

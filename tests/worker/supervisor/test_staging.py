@@ -256,7 +256,9 @@ async def test_aborted_delivery_warns_about_files_left_on_worker(harness, files)
 async def test_huge_result_is_rejected_before_it_is_read(harness, files):
     files.error_statuses = [413]
     finished = await harness.run(shell="truncate -s 1T result", files=FilesSpec(fetch=("result",)))
-    assert finished.error.message.startswith("its results cannot be returned: because of 413. They stay on the worker")
+    assert finished.error.message.startswith(
+        "the task's results cannot be returned: because of 413. They stay on the worker"
+    )
 
 
 async def test_unpack_failure_fails_start_with_cause(harness, files, sim):
@@ -271,7 +273,7 @@ async def test_unpack_failure_fails_start_with_cause(harness, files, sim):
 
 async def test_rejected_results_fail_successful_command(harness, files):
     files.error_statuses = [413, 413]
-    message = r"its results cannot be returned: because of 413\. .*: taskd fetch \S+ result --attempt 1"
+    message = r"the task's results cannot be returned: because of 413\. .*: taskd fetch \S+ result --attempt 1"
     finished = await harness.run(shell=LARGE, files=FilesSpec(fetch=("result",)))
     assert (finished.outcome, finished.report.files) == (Outcome.EXCEPTION, None)
     assert re.fullmatch(message, finished.error.message)

@@ -95,7 +95,7 @@ def run(arguments: Sequence[str]) -> int:
         else:
             errors = list(_send_signal(transport, found, signal_number, _signal_target(options, positionals)))
         for unknown in _unknown_job_numbers(transport, job_filter, found):  # As in Slurm, this is not a failure.
-            print(f"scancel: warning: there is no job {unknown}", file=sys.stderr)
+            print(f"scancel: warning: job {unknown} not found", file=sys.stderr)
     for error in errors:
         print(f"scancel: error: {error}", file=sys.stderr)
     return 1 if errors else 0

@@ -190,7 +190,7 @@ def _find_jobs_by_id(transport: Transport, positionals: Sequence[str]) -> list[J
     known = {number for job in found for number in (job.number, job.array_number)}
     for job_id in ids:
         if job_id.number not in known:
-            raise InvalidRequest(f"Invalid job id specified: there is no job {job_id.number}")
+            raise InvalidRequest(f"Invalid job id specified: job {job_id.number} not found")
     return found
 
 
@@ -226,7 +226,7 @@ def _requeue(positionals: Sequence[str]) -> None:
             if not any(job.worker_name for job in current):
                 return
             if time.monotonic() > started_at + REQUEUE_S_MAX:
-                raise InvalidRequest("the job is still running: see taskd explain NUMBER")
+                raise InvalidRequest("the job is still running after the requeue request: see taskd explain NUMBER")
 
 
 def _is_own_job_terminating(attempts: Mapping[str, int]) -> bool:

@@ -152,7 +152,7 @@ def _find_matching_jobs(job_filter: JobFilter) -> list[Job]:
     with connect() as transport:
         found = jobs.find_jobs(transport, job_filter, MIN_JOB_AGE_S if includes_finished else 0)
         if not found and len(ids) == 1 and not jobs.find_jobs(transport, JobFilter(ids)):
-            raise InvalidRequest(f"Invalid job id specified: there is no job {ids[0].number}")
+            raise InvalidRequest(f"Invalid job id specified: job {ids[0].number} not found")
     return found
 
 

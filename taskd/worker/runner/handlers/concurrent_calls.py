@@ -273,5 +273,5 @@ def _outcome_after_process_exit(key: AttemptKey, sent: SentCall) -> AttemptEnded
         return attempt_ended(key, Outcome.PREEMPTED, Report())  # The call never started.
     # The message omits the process's stderr, which may contain output from another user's call.
     reason = "was killed because a call did not stop" if child.killed_for else f"died: {describe_status(child.status)}"
-    error = error_info(SHARED_PROCESS_FAILED, f"the process that it shared with other calls {reason}")
+    error = error_info(SHARED_PROCESS_FAILED, f"the process that this call shared with other calls {reason}")
     return attempt_ended(key, Outcome.LOST, Report(error=error), sent.started_utc)

@@ -193,7 +193,7 @@ class ConcurrentProcess:
             self._detect_blocked_loop()
             if running.is_terminated and running.was_blocked:
                 # Another call may have used up this call's time. Only an attempt in a dedicated process can tell.
-                message = "the process that it shared with other calls was blocked"
+                message = "the process that this call shared with other calls was blocked"
                 outcome, report = Outcome.LOST, Report(error=error_info(SHARED_PROCESS_FAILED, message))
             self._log.report_failure(report)
         self._send_outcome(call, outcome, report, started_utc)

@@ -467,7 +467,7 @@ class HandlerPool:
         is_for_limit = outcome is Outcome.OOM and (error is None or error.type != MEMORY_FULL)
         is_for_other_limit = is_for_limit and error != out_of_memory(memory_limit(request.spec))
         if is_for_other_call or is_for_other_limit:
-            lost = error_info("ProcessKilled", "its process was killed while taskd was stopping another call")
+            lost = error_info("ProcessKilled", "the handler's process was killed while taskd was stopping another call")
             return attempt_ended(request.key, Outcome.LOST, Report(error=lost, **output), started_utc)
         if outcome is Outcome.OK:
             outcome = Outcome.EXIT_NONZERO  # The exit code is 0, but the handler did not return.

@@ -131,7 +131,9 @@ class HandlerProcess:
                 f"handler processes use {memory_bytes} bytes after loading their modules, and the "
                 f"limit is {setup.memory_bytes_max}"
             )
-            problems.append(LoadFailure(text, "they are replaced when they use twice as much as at the start"))
+            problems.append(
+                LoadFailure(text, "handler processes will be replaced when their initial memory use doubles")
+            )
         self._page.set_loading_step("")
         ready = Ready(describe_handlers(loaded), tuple(problems), os.getpid(), has_failed_steps)
         self._pool.send_results(encode_frame(encode(ready)))

@@ -181,7 +181,9 @@ class ShimAttempt:
         self._terminator.kill_all(self.processes)
         if self.processes.are_alive:
             self._terminator.fail(
-                error_info("Unkillable", f"it left processes that do not exit: {', '.join(self.processes.names())}")
+                error_info(
+                    "Unkillable", f"the task left processes that do not exit: {', '.join(self.processes.names())}"
+                )
             )
         self._output.copy_rest()
 

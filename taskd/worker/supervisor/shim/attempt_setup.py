@@ -89,8 +89,8 @@ class AttemptSetup:
     def disk_full_reason(self) -> str:
         """Return a message if the disk of the command's directory or output is full, otherwise ""."""
         for path_or_fd, name in (
-            (self._config.directory.work, "its scratch directory"),
-            (self._descriptors.passed[0], "its output"),
+            (self._config.directory.work, "the scratch directory"),
+            (self._descriptors.passed[0], "the task's output"),
         ):
             with contextlib.suppress(OSError):  # The command may have removed its directory.
                 if problem := check_space(path_or_fd, name):
@@ -107,7 +107,7 @@ class AttemptSetup:
             for path in self._config.assignment.cached.values():
                 os.stat(path)
         except OSError as error:
-            message = f"its user cannot use the worker's directories: {describe(error)}"
+            message = f"the task's user cannot use the worker's directories: {describe(error)}"
             raise command.NotStarted(MACHINE_ERROR, message, command.SETUP_FAILED_STATUS) from None
 
     def _require_space(self) -> None:
@@ -122,7 +122,9 @@ class AttemptSetup:
         """Return the descriptor for the command's standard input: a new file with the task's input, or /dev/null."""
         if not self._config.command_line.input and self._descriptors.stored.input is None:
             if not stat.S_ISCHR(os.fstat(0).st_mode):  # Our own standard input is /dev/null.
-                message = "/dev/null is not a device on this machine, so its standard input would not be empty"
+                message = (
+                    "/dev/null is not a device on this machine, so the command's standard input would not be empty"
+                )
                 raise command.NotStarted(MACHINE_ERROR, message, command.SETUP_FAILED_STATUS)
             return 0
         with open(self._config.directory.input, "xb") as file:
@@ -157,6 +159,6 @@ class AttemptSetup:
 
 
 def _setup_failure(error: OSError | TaskdError) -> command.NotStarted:
-    message = f"its files cannot be put in place: {describe(error)}"
+    message = f"cannot set up the task's files: {describe(error)}"
     is_out_of_space = isinstance(error, OSError) and error.errno == errno.ENOSPC
     return command.NotStarted(error_type(error), message, command.SETUP_FAILED_STATUS, is_out_of_space=is_out_of_space)

@@ -35,7 +35,8 @@ def require_software(command_line: CommandLine) -> None:
     """Raise NotStarted if the task's environment is gone, since PATH would silently fall back to system programs."""
     if command_line.software and not os.access(f"{command_line.software}/bin", os.X_OK):
         message = (
-            f"its software is not available: {command_line.software}/bin does not exist, or its user cannot enter it"
+            f"the task's software is not available: {command_line.software}/bin does not exist, "
+            "or its user cannot enter it"
         )
         raise NotStarted(MACHINE_ERROR, message, SETUP_FAILED_STATUS)
 

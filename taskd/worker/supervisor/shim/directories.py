@@ -45,7 +45,7 @@ def require_mounts(argv: Sequence[str]) -> None:
     for path in paths:
         # Check the path first, because that triggers automounts.
         if not os.path.exists(path) and _missing_mount(path):
-            raise _not_mounted_error(f"{path} in its command is not available", path)
+            raise _not_mounted_error(f"{path} in the command is not available", path)
 
 
 def enter_submit_dir(submit_dir: SubmitDir) -> bool:

@@ -477,7 +477,7 @@ def environment_error(message: str) -> NotStarted:
 def _machine_error(cause: str, *, is_out_of_space: bool = False) -> NotStarted:
     return NotStarted(
         MACHINE_ERROR,
-        f"its packages cannot be installed: {cause}",
+        f"the task's packages cannot be installed: {cause}",
         SETUP_FAILED_STATUS,
         is_out_of_space=is_out_of_space,
     )

@@ -149,7 +149,7 @@ class CommandLauncher:
         if self._lifecycle.last_signal:
             raise Interrupted
         if self._sessions.task_terminal is None:
-            message = f"no client attached to its terminal within {ATTACH_S_MAX:g} s: use `taskd run -t`"
+            message = f"no client attached to the task's terminal within {ATTACH_S_MAX:g} s: use `taskd run -t`"
             raise command.NotStarted("NoTerminal", message, command.SETUP_FAILED_STATUS)
         return self._sessions.task_terminal
 

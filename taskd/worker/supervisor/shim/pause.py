@@ -122,11 +122,11 @@ class PauseController:
         try:
             while not self._advance_freezer():
                 if time.monotonic() > paused_at + STOPPING_S_MAX:
-                    raise TaskdError(f"its processes could not be paused within {STOPPING_S_MAX:g} s")
+                    raise TaskdError(f"the task's processes could not be paused within {STOPPING_S_MAX:g} s")
                 time.sleep(POLL_S)
             yield
             if not self._advance_freezer():
-                raise TaskdError("one of its processes kept running during the pause")
+                raise TaskdError("one of the task's processes kept running during the pause")
         finally:
             self.unpause("")
             self.cpu_s += time.thread_time() - cpu_before_s
@@ -140,7 +140,7 @@ class PauseController:
 
     def unpause_if_overdue(self) -> None:
         if time.monotonic() > self._paused_at + PAUSE_S_MAX:
-            self.unpause("its open or recently changed files cannot be read within a one-minute pause")
+            self.unpause("the task's open or recently changed files cannot be read within a one-minute pause")
 
     def unpause(self, reason: str) -> None:
         """Resume the processes if they are paused. A non-empty `reason` makes the `paused` block fail."""

@@ -79,7 +79,7 @@ class ResultDelivery:
                 self.returned_files = upload.run(self._warnings.add)
                 self._retention.on_results_returned(sum(member.size for member in members))
         except (OSError, TaskdError, Interrupted) as error:
-            message = f"its results cannot be returned: {describe(error)}"
+            message = f"the task's results cannot be returned: {describe(error)}"
             if self._retention.can_retain:
                 message += f". They stay on the worker. To download them: {self._fetch_command()}"
             if is_success:

@@ -89,7 +89,7 @@ class ResumedDirectory:
         if self._plan.kind == "copy":
             self._restore_snapshot(staging, sent)
         if self.is_replaced:  # The scratch directory is a symlink, which may point to another attempt's files.
-            raise ProtocolError("its directory is a link")
+            raise ProtocolError("the task's scratch directory is a symlink")
         if self._plan.kind == "beginning":
             sent.move_all()
         else:
@@ -187,7 +187,7 @@ class ResumedDirectory:
         remarks = list(self._remarks)
         if self._previous_root != self._directory.sandbox_root:
             old_path_status = (
-                "leads there" if self.former_paths.resolves_here(f"{self._previous_root}/{WORK}") else "cannot be used"
+                "points to it" if self.former_paths.resolves_here(f"{self._previous_root}/{WORK}") else "cannot be used"
             )
             remarks.append(f"Its real path has changed to {self._directory.work}, and the old path {old_path_status}")
         remarks += (
@@ -202,7 +202,7 @@ class ResumedDirectory:
         if self._previous_root == self._directory.sandbox_root:
             return ""
         return (
-            f"the real path of its directory has changed from {os.path.dirname(self._previous_root)} to "
+            f"the real path of the task's directory has changed from {os.path.dirname(self._previous_root)} to "
             f"{os.path.dirname(self._directory.sandbox_root)}. A program that compares paths may have reset some "
             "state, as "
             "Lightning does with its best score. Use --constraint to keep such a task on workers with the same path"
@@ -248,7 +248,7 @@ class ResumedDirectory:
 def _read_whole(descriptor: int) -> bytes:
     size_bytes = os.fstat(descriptor).st_size
     if size_bytes > INDEX_BYTES_MAX:
-        raise ProtocolError("the file list of its snapshot is too large")
+        raise ProtocolError("the file list of the snapshot is too large")
     return os.pread(descriptor, size_bytes, 0)
 
 

@@ -244,7 +244,7 @@ class Sessions:
             connection.connect((LOOPBACK, port))
             # Another user may have started listening since the check above.
             if not _uids_on_port(port, connection.getsockname()[1]) <= {0, os.geteuid()}:
-                raise ValueError("another user has taken the task's port")
+                raise ValueError("another user is listening on the task's port")
         except (OSError, ValueError):
             connection.close()
             raise

@@ -122,7 +122,7 @@ class AttemptSnapshots:
         assert self.resumed is not None
         if self.resumed.is_replaced:
             self._terminator.fail(
-                error_info(MACHINE_ERROR, "a later attempt has taken the path of its directory"), Outcome.LOST
+                error_info(MACHINE_ERROR, "a later attempt has replaced the task's directory"), Outcome.LOST
             )
         elif error := self._stray_path_error():
             self._terminator.fail(error)
@@ -132,7 +132,7 @@ class AttemptSnapshots:
         assert self.resumed is not None
         if not (path := self.resumed.former_paths.find_unsafe_path()):
             return None
-        text = f"its former directory {path} exists here, so stored paths could lead to the wrong files"
+        text = f"the task's former directory {path} exists here, so stored paths could resolve to the wrong files"
         return error_info("StrayDirectory", f"{text}: remove it, or retry with a --constraint for another machine")
 
     def upload_final(self, outcome: Outcome, on_progress: Callable[[DeliveryProgress], object], wait: Wait) -> None:
@@ -151,7 +151,9 @@ class AttemptSnapshots:
         try:
             self._snapshotter.take_final_snapshot(on_progress, wait)
         except (OSError, TaskdError, Interrupted) as error:
-            self._warnings.add(f"only its worker has the newest state, because the snapshot failed: {describe(error)}")
+            self._warnings.add(
+                f"only the task's worker has the latest state, because the snapshot failed: {describe(error)}"
+            )
         else:
             self._snapshot_status = SnapshotStatus(self._snapshot_status.origin, self._snapshotter.newest)
             self._supervisor.send(shim_msg.SnapshotStatusChanged(self._snapshot_status))

@@ -125,7 +125,7 @@ class Snapshotter:
             return ""
         reason = self._delay_reason or ("the upload is slow" if self._is_sending else "reading its files is slow")
         duration = format_duration(OVERDUE_S)
-        return f"its directory could not be snapshotted for over {duration}{self._largest_part_text}: {reason}"
+        return f"the task's directory could not be snapshotted for over {duration}{self._largest_part_text}: {reason}"
 
     def is_quiet_for_stop(self, wait_s: float) -> bool:
         """Stop taking snapshots, and return whether SIGTERM can be sent without interrupting a save. Call this
@@ -199,7 +199,7 @@ class Snapshotter:
                 self._last_snapshot_at + SNAPSHOT_INTERVAL_S if has_succeeded else time.monotonic() + RETRY_S,
             )
             if has_succeeded and due_at > self._last_snapshot_at + OVERDUE_S - QUIET_WAIT_S:
-                self._record_delay("more frequent snapshots would cost more than 5% of its time")
+                self._record_delay("more frequent snapshots would cost more than 5% of the task's time")
         if self._quiet_wait_window is not None:
             self._wait_for_quiet_stop(*self._quiet_wait_window)
 

@@ -103,7 +103,7 @@ def _read_result_file(path: str) -> tuple[bytes, ErrorInfo | None]:
     try:
         text = _read_untrusted(path, RESULT_BYTES_MAX + 2)  # +1 for a final newline, +1 to detect a larger result
     except OSError as error:
-        reason = "it is a link" if error.errno == errno.ELOOP else error.strerror
+        reason = "it is a symlink" if error.errno == errno.ELOOP else error.strerror
         kind = MACHINE_ERROR if error_type(error) == MACHINE_ERROR else "UnreadableResult"
         return b"", ErrorInfo(kind, f"$TASKD_RESULT_FILE cannot be read: {reason}")
     too_large = ErrorInfo("ResultTooLarge", f"the command wrote more than {RESULT_BYTES_MAX} bytes as its result")

@@ -197,7 +197,7 @@ class TaskSetup:
         package_list = f"{unpacked}/{environment_archive.ROOT_DIRECTORY}"
         if not os.path.exists(f"{package_list}/{environment_archive.PACKAGES}"):
             raise environment_error(
-                "the archive of its environment is missing "
+                "the archive of the task's environment is missing "
                 f"{environment_archive.ROOT_DIRECTORY}/{environment_archive.PACKAGES}"
             )
         cached = self._assignment.cached
