@@ -27,7 +27,7 @@ from taskd.core.tasks.spec import (
     Outcome,
     Record,
     Report,
-    ReturnedFiles,
+    ResultFiles,
     TaskSpec,
     TaskState,
     encode,
@@ -54,7 +54,7 @@ def finished_rows(count: int, first_s: float, last_s: float, commit_id: CommitId
     """Yield rows of finished commands with result files, spread evenly over the interval. One in seven failed."""
     for number in range(count):
         time_s = first_s + (last_s - first_s) * number / count
-        files = ReturnedFiles(sha256(number.to_bytes(4)).hexdigest(), 1 << 20, 1)
+        files = ResultFiles(sha256(number.to_bytes(4)).hexdigest(), 1 << 20, 1)
         attempt = Attempt(1, commit_id.term, 1, 11, time_s, time_s, time_s, Outcome.OK, encode(Report(files=files)))
         spec = TaskSpec("command", owner=f"user{number % OWNERS}", argv=("train",), files=FilesSpec(fetch=("out",)))
         state = TaskState.SUCCEEDED if number % 7 else TaskState.FAILED

@@ -123,7 +123,7 @@ class Worker:
             if self._timer is None:
                 self._timer = self._loop.call_at(due, self._on_report_timer)
         elif due is not None:
-            _, finished = self._outcomes.take(now)
+            _, finished = self._outcomes.pop_all(now)
             self._send(msg.Finished(tuple(finished)))
 
     def _on_report_timer(self) -> None:

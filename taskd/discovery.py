@@ -365,8 +365,8 @@ class Discovery:
             return
         self._has_logged_other_cluster = True
         is_local = address in lan_addresses(self._interfaces)
-        where = "on this machine" if is_local else "on this network"
-        self._log("info", f"another cluster runs {where}", address=address)
+        location = "on this machine" if is_local else "on this network"
+        self._log("info", f"another cluster runs {location}", address=address)
 
     def _log_ignored(self, address: str, *, has_other_address: bool) -> None:
         """Log once per address that an announced address is not safe to dial. Warn if the node has no other address."""

@@ -240,11 +240,11 @@ class DatabaseFull(StoreError):
     """The database disk is full. Nothing was written, so the operation can be retried."""
 
 
-class DatabaseDamaged(StoreError):
+class DatabaseCorrupt(StoreError):
     """Part of the database is corrupt and cannot be read."""
 
 
-class FilesDamaged(TaskdError):
+class FilesCorrupt(TaskdError):
     """The stored files of a task do not match the data that was uploaded."""
 
 

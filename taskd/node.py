@@ -58,8 +58,8 @@ class Node:
         self.worker: Worker | None = None
         self._components: list[tuple[Any, HandlerTable, HandlerTable]] = []  # (component, ON_EVENT, ON_MESSAGE)
         if scheduler_settings is not None:
-            common = SchedulerContext(info, scheduler_settings, random, self.utc, self.awake, next_after)
-            self.scheduler = Scheduler(common, is_founder=is_founder, files_port=files_port)
+            context = SchedulerContext(info, scheduler_settings, random, self.utc, self.awake, next_after)
+            self.scheduler = Scheduler(context, is_founder=is_founder, files_port=files_port)
             self._components = [
                 (self.scheduler.leadership, leadership.ON_EVENT, leadership.ON_MESSAGE),
                 (self.scheduler, scheduler.ON_EVENT, scheduler.ON_MESSAGE),
@@ -80,9 +80,9 @@ class Node:
         return now - self._suspended_s
 
     @property
-    def leads_or_claims(self) -> bool:
+    def is_leader_or_candidate(self) -> bool:
         """Whether to report this node as the leader to a node with a different protocol version."""
-        return self.scheduler is not None and self.scheduler.leadership.leads_or_claims
+        return self.scheduler is not None and self.scheduler.leadership.is_leader_or_candidate
 
     @property
     def may_lead(self) -> bool:

@@ -11,8 +11,10 @@ import pytest
 
 PACKAGE = Path(__file__).parent.parent / "taskd"
 # Identifiers that hold human-readable text.
-TEXT = r"(message|problem|advice|reason|why|closed|refusal|warning|trouble|detail|\w+_because|\w+_reason)"
-MESSAGE_EXPRESSION = re.compile(rf"(.*\.)?{TEXT}|.*\[.{TEXT}.\]|.*\.get\(.{TEXT}.*\)|(problem|why)\.text|str\(error\)")
+TEXT = r"(message|problem|advice|reason|rejection|warning|detail|\w+_reason)"
+MESSAGE_EXPRESSION = re.compile(
+    rf"(.*\.)?{TEXT}|.*\[.{TEXT}.\]|.*\.get\(.{TEXT}.*\)|(problem|reason)\.text|str\(error\)"
+)
 STRING_METHODS = {"partition", "rpartition", "split", "rsplit", "startswith", "endswith", "find", "index"}
 STRING_METHODS |= {"removeprefix", "removesuffix"}
 REGEX_METHODS = {"search", "match", "fullmatch", "findall", "finditer", "sub"}

@@ -9,12 +9,12 @@ from taskd.util.system.subprograms import (
     PROGRAMS,
     attach_to_loader,
     environment,
-    take_loader_variables,
+    stash_loader_variables,
 )
 
 
 def main() -> None:
-    take_loader_variables(os.environ)
+    stash_loader_variables(os.environ)
     is_internal = sys.argv[1:2] == [INTERNAL_OPTION]
     if not is_internal and os.path.dirname(sys.executable) != os.path.dirname(_bundle_directory()):
         attach_to_loader(os.environ)

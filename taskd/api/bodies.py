@@ -102,14 +102,14 @@ def has_at_most(count: int, body: bytes) -> bool:
     return _ObjectCounter.remaining >= 0
 
 
-def is_list(body: bytes) -> bool:
+def is_batch(body: bytes) -> bool:
     """Whether a body contains a list of tasks rather than a single task."""
     return body[:1024].lstrip(b" \t\r\n").startswith(b"[")
 
 
 def split_list(body: bytes) -> list[msgspec.Raw]:
     """Split a body into its tasks, each still encoded as JSON. Raises InvalidRequest, TooLarge."""
-    if not is_list(body):
+    if not is_batch(body):
         return [msgspec.Raw(body)]
     # Counting commas is fast, and a list with fewer commas cannot be too long.
     if body.count(b",") >= TASKS_MAX and not has_at_most(TASKS_MAX, body):

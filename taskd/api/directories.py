@@ -93,7 +93,9 @@ def without_private_output(row: TaskRow, request: ApiRequest) -> TaskRow:
     if not output_forbidden_reason(row, request):
         return row
     record = decode_record(row.record)
-    return replace(row, record=encode(replace(record, attempts=[replace(it, report=b"") for it in record.attempts])))
+    return replace(
+        row, record=encode(replace(record, attempts=[replace(attempt, report=b"") for attempt in record.attempts]))
+    )
 
 
 async def find_callers_command(request: ApiRequest, service: Service) -> TaskRow:

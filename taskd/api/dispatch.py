@@ -53,7 +53,7 @@ async def _handle_or_relay(route: Route, request: ApiRequest, service: Service, 
         _check_request(route, request, is_relayed=is_relayed)
         if route.needs_leader and not is_relayed:
             return await _handle_leader_route(route, request, service)
-        if route.needs_leader and not service.node.leads:
+        if route.needs_leader and not service.node.is_leader:
             raise NoLeader("the leader just changed", advice="try again")
         return await _handle_locally(route, request, service)
     except Stopping as error:
@@ -86,12 +86,12 @@ async def _handle_leader_route(route: Route, request: ApiRequest, service: Servi
         # This node may be the leader now, but the stream must survive a failover.
         return await service.node.relay(request)
     try:
-        if service.node.leads or await _can_handle_locally(route, request, service):
+        if service.node.is_leader or await _can_handle_locally(route, request, service):
             return await _handle_locally(route, request, service)
     except (NoLeader, Stopping):
         pass  # This node just lost leadership, or is about to.
     except NotFound:  # The leader may have a task that this node does not.
-        if service.node.leads:
+        if service.node.is_leader:
             raise
     size = len(request.path) + len(urlencode(request.query)) + 1
     if size > TARGET_CHARS_MAX:

@@ -62,19 +62,19 @@ class JobViews:
         if array.state == OPEN:
             count = self._service.tasks.progress(array.id)
             # The lowest indexes materialize first.
-            indexes = _highest_indexes(indexes, count["to_come"] if count is not None else 0)
+            indexes = _highest_indexes(indexes, count["unmaterialized"] if count is not None else 0)
         if not indexes or array.state in (SUCCEEDED, FAILED):
             return []
         state = int(QUEUED) if array.state == OPEN else array.state
         view = self._view(replace(array, state=state), spec, decode_record(array.record))
         view = replace(view, array_number=view.number, indexes=indexes, max_concurrent=spec.array.max_concurrent)
         is_throttled_by_array = state == QUEUED and view.max_concurrent and view.wait_reason != "NoMatchingNode"
-        return [replace(view, wait_reason="Entries") if is_throttled_by_array else view]
+        return [replace(view, wait_reason="ArrayTasks") if is_throttled_by_array else view]
 
     def _view(self, row: TaskRow, spec: TaskSpec, record: Record) -> JobView:
         state = TaskState(row.state)
         # A job that is waiting to run again shows nothing from its previous attempt.
-        is_between_attempts = not state.is_final and record.open_attempt is None
+        is_between_attempts = not state.is_final and record.active_attempt is None
         last = None if is_between_attempts else deciding_attempt(record)
         reason, report = reason_and_report(row.state, record, last)
         array_task = spec.array_task

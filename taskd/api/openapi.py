@@ -61,10 +61,10 @@ def generate_openapi(routes: Iterable[Route]) -> bytes:
     types = [kind for route in routes for kind in _route_types(route)] + [ErrorResponse]
     schemas, components = msgspec.json.schema_components(types, ref_template=_REFERENCE)
     _drop_invalid_defaults(components)
-    schema_of = {id(kind): schema for kind, schema in zip(types, schemas, strict=True)}
+    schemas_by_type_id = {id(kind): schema for kind, schema in zip(types, schemas, strict=True)}
     paths: dict[str, dict[str, Any]] = {}
     for route in routes:
-        paths.setdefault(route.path, {})[route.method.lower()] = _operation(route, schema_of)
+        paths.setdefault(route.path, {})[route.method.lower()] = _operation(route, schemas_by_type_id)
     statuses = sorted({status for route in routes for status in _error_statuses(route)})
     document = {
         "openapi": "3.1.0",
@@ -93,15 +93,15 @@ def _route_types(route: Route) -> list[Any]:
     return kinds if route.body is None else [*kinds, route.body]
 
 
-def _schema(kinds: tuple[object, ...], schema_of: dict[int, dict[str, Any]]) -> dict[str, Any]:
+def _schema(kinds: tuple[object, ...], schemas_by_type_id: dict[int, dict[str, Any]]) -> dict[str, Any]:
     """Return the schema of a response with any of these types. A response without types is raw bytes."""
     if not kinds:
         return {"type": "string"}
-    schemas = [schema_of[id(kind)] for kind in kinds]
+    schemas = [schemas_by_type_id[id(kind)] for kind in kinds]
     return schemas[0] if len(schemas) == 1 else {"anyOf": schemas}
 
 
-def _operation(route: Route, schema_of: dict[int, dict[str, Any]]) -> dict[str, Any]:
+def _operation(route: Route, schemas_by_type_id: dict[int, dict[str, Any]]) -> dict[str, Any]:
     """Build a route's OpenAPI operation object."""
     group = route.path.split("/")[2] if route.path.startswith("/v1/") else "node"
     operation: dict[str, Any] = {
@@ -112,7 +112,7 @@ def _operation(route: Route, schema_of: dict[int, dict[str, Any]]) -> dict[str, 
             "200": {
                 "description": "Success",
                 "content": {
-                    content_type: {"schema": _schema(kinds, schema_of)}
+                    content_type: {"schema": _schema(kinds, schemas_by_type_id)}
                     for content_type, kinds in route.responses.items()
                 },
             },
@@ -120,7 +120,7 @@ def _operation(route: Route, schema_of: dict[int, dict[str, Any]]) -> dict[str, 
             **{
                 str(status): {
                     "description": HTTPStatus(status).phrase,
-                    "content": {"application/json": {"schema": schema_of[id(kind)]}},
+                    "content": {"application/json": {"schema": schemas_by_type_id[id(kind)]}},
                 }
                 for status, kind in route.other_responses.items()
             },
@@ -132,7 +132,7 @@ def _operation(route: Route, schema_of: dict[int, dict[str, Any]]) -> dict[str, 
     if route.body is not None:
         operation["requestBody"] = {
             "required": not route.body_may_be_empty,
-            "content": {"application/json": {"schema": schema_of[id(route.body)]}},
+            "content": {"application/json": {"schema": schemas_by_type_id[id(route.body)]}},
         }
     if route.takes_archive:
         operation["requestBody"] = _ARCHIVE_BODY

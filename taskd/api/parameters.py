@@ -107,7 +107,7 @@ class ListParameter(Parameter, frozen=True):
         return tuple(item for item in text.split(",") if item)
 
 
-class Choice(Parameter, frozen=True):
+class ChoiceParameter(Parameter, frozen=True):
     """A parameter whose value is one of a fixed set."""
 
     choices: tuple[str, ...]

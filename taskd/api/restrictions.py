@@ -223,10 +223,10 @@ class _RestrictedTasks:
         self.count = tasks.count
         self.reported_progress = tasks.reported_progress
         self.uploading_archive = tasks.uploading_archive
-        self.held_up = tasks.delayed_tasks
+        self.delayed_tasks = tasks.delayed_tasks
         self.is_provisional = tasks.is_provisional
         # These resolve a reference, whose row is read next.
-        self.ending_in = tasks.ids_with_suffix
+        self.ids_with_suffix = tasks.ids_with_suffix
         self.jobs = tasks.jobs
         self.newest = tasks.newest
         self.states = tasks.states

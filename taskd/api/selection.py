@@ -34,7 +34,7 @@ from taskd.util.formats.value_lists import INDEX_SELECTOR, NEXT_SELECTOR, ListIt
 from taskd.util.formats.values import parse_duration_s
 
 SHORT_IDS_MAX = 100  # Short IDs (suffixes) per request. Low, because each needs a search.
-CHOICES_CHARS_MAX = 1000  # for a selector such as `lr=0.1,0.2 seed=3`, which is matched against every array task
+SELECTOR_CHARS_MAX = 1000  # for a selector such as `lr=0.1,0.2 seed=3`, which is matched against every array task
 EXAMPLE_CHARS_MAX = 100
 ROW_BATCH_SIZE = 200  # Rows in memory at a time. One row can hold several MiB of params and output.
 MATCHES_SHOWN = 10  # Tasks listed in an error when several share a job number or an ID suffix.
@@ -103,7 +103,7 @@ async def _resolve_reference(text: str, request: ApiRequest, service: Service, f
     if chosen is None:
         return [await _find_task(text, request, service, field, only_arrays=False)]
     sweep, indexes = chosen
-    ids = await service.time_slicer.each(sweep.current_task_id, list(islice(indexes, IDS_MAX + 1)))
+    ids = await service.time_slicer.map(sweep.current_task_id, list(islice(indexes, IDS_MAX + 1)))
     if len(ids) > IDS_MAX:
         raise TooLarge(f"at most {IDS_MAX:,} tasks of a sweep can be selected in one request", field=field)
     return ids
@@ -123,8 +123,8 @@ async def find_array_tasks(
     # An empty name becomes a space, which is reported as not found; `find_array` would accept an empty string.
     sweep = await Sweeps(service).of_array(await find_array(name or " ", request, service, field))
     selector = text[len(name) + 1 :]
-    if len(selector) > CHOICES_CHARS_MAX:
-        raise TooLarge(f"a selection of a sweep's tasks is limited to {CHOICES_CHARS_MAX} characters", field=field)
+    if len(selector) > SELECTOR_CHARS_MAX:
+        raise TooLarge(f"a selection of a sweep's tasks is limited to {SELECTOR_CHARS_MAX} characters", field=field)
     if text[len(name)] == ".":
         return sweep, _indexes_in_ranges(selector, sweep, field)
     return sweep, iter(await _indexes_matching(parse_selectors(selector), sweep, service, field))
@@ -160,37 +160,37 @@ def _indexes_in_ranges(text: str, sweep: Sweep, field: str) -> Iterator[int]:
 
 
 async def _indexes_matching(
-    choices: Mapping[str, list[ListItem]], sweep: Sweep, service: Service, field: str
+    selectors: Mapping[str, list[ListItem]], sweep: Sweep, service: Service, field: str
 ) -> list[int]:
     """Return the indexes of the array tasks whose parameters match all `selectors`, such as lr=0.1,0.2 and seed=3.
 
     Raises NotFound if nothing matches, or if a listed value occurs in no task. The error shows values that do occur.
     """
-    parameters_of = parameters_by_index(sweep)
-    unmatched = {(name, value): None for name, values in choices.items() for value in values}
-    examples: dict[str, dict[str, None]] = {name: {} for name in choices}
+    parameters_for_index = parameters_by_index(sweep)
+    unmatched = {(name, value): None for name, values in selectors.items() for value in values}
+    examples: dict[str, dict[str, None]] = {name: {} for name in selectors}
     found = []
 
     def matches(name: str, text: str) -> bool:
         """Whether `text` is a chosen value of this parameter. Also updates `examples` and `unmatched`."""
         if len(examples[name]) < MATCHES_SHOWN:
             examples[name][text[:EXAMPLE_CHARS_MAX]] = None
-        matching = [value for value in choices[name] if value.matches(text)]
+        matching = [value for value in selectors[name] if value.matches(text)]
         for value in matching:
             unmatched.pop((name, value), None)
         return bool(matching)
 
-    def compare(index: int) -> None:
+    def collect_if_matching(index: int) -> None:
         """Add this index to `found` if every selected parameter matches."""
-        results = [matches(name, text) for name, text in parameters_of(index).items() if name in choices]
-        if len(results) == len(choices) and all(results):
+        results = [matches(name, text) for name, text in parameters_for_index(index).items() if name in selectors]
+        if len(results) == len(selectors) and all(results):
             found.append(index)
 
-    await service.time_slicer.each(compare, list(sweep.indexes()))
+    await service.time_slicer.map(collect_if_matching, list(sweep.indexes()))
     if unmatched:
         name, value = next(iter(unmatched))
         if not examples[name]:
-            names = short_list(list(parameters_of(next(sweep.indexes()))), MATCHES_SHOWN) or "none"
+            names = short_list(list(parameters_for_index(next(sweep.indexes()))), MATCHES_SHOWN) or "none"
             raise NotFound(f"this sweep has no parameter {name}: it has {names}", field=field)
         values = ", ".join(map(quote_list_value, examples[name])) + (
             ", …" if len(examples[name]) == MATCHES_SHOWN else ""
@@ -207,10 +207,10 @@ async def _find_task(text: str, request: ApiRequest, service: Service, field: st
     With `only_arrays`, a name and `last` refer to the latest array.
     """
     if text == "last":
-        newest = await service.tasks.newest(request.caller.user, only_arrays=only_arrays)
-        if newest is None:
+        latest = await service.tasks.newest(request.caller.user, only_arrays=only_arrays)
+        if latest is None:
             raise NotFound(f"you have no {'sweeps' if only_arrays else 'tasks'} yet", field=field)
-        return newest
+        return latest
     task_id = parse_id(text.lower())
     if task_id is not None:
         return task_id
@@ -291,7 +291,7 @@ async def find_ids(texts: Sequence[str], request: ApiRequest, service: Service) 
     """Resolve references to IDs, in order and without duplicates. Raises TooLarge and the errors of find_row."""
     if len(texts) > IDS_MAX:
         raise TooLarge(f"a request may contain at most {IDS_MAX} IDs", field="ids")
-    ids = await service.time_slicer.each(lambda text: parse_id(text.lower()), texts)
+    ids = await service.time_slicer.map(lambda text: parse_id(text.lower()), texts)
     short_positions = []  # positions of the references that are not full IDs
     if None in ids:
         short_positions = [position for position, task_id in enumerate(ids) if task_id is None]

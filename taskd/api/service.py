@@ -46,7 +46,7 @@ from taskd.schema.cluster import (
 from taskd.schema.services import DeregisteredService, RegisteredService, ServiceList
 from taskd.schema.tasks import Explanation, ProgressView
 from taskd.store.base import Query
-from taskd.store.usage import UsageQuery, UsageSlice, WorkerSize
+from taskd.store.usage import UsagePage, UsageQuery, WorkerSize
 
 
 class Caller(Struct, frozen=True):
@@ -179,7 +179,7 @@ class NodeService(Protocol):
     """Operations on this node, available whether or not it is the leader."""
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Whether this node is the leader."""
 
     @property
@@ -262,7 +262,7 @@ class NodeService(Protocol):
     async def read_stream(self, caller: Caller, name: str, /) -> ApiResponse:
         """Return the archive that a shim sends to a stream. Raises NotFound, WorkerUnreachable, Unavailable."""
 
-    async def clean_archives(self, order: CleanRequest, /) -> CleanedArchives:
+    async def clean_archives(self, request: CleanRequest, /) -> CleanedArchives:
         """Delete archives, unless another task or a schedule references them or they were just stored again.
 
         Raises Unavailable, StoreError, Overloaded.
@@ -462,7 +462,7 @@ class TaskService(Protocol):
     async def end_executor(self, executor_id: str) -> None:
         """Stop the processes that workers keep for an Executor, each as soon as it is idle."""
 
-    async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
+    async def usage(self, query: UsageQuery, after: bytes) -> UsagePage:
         """Sum the resource usage of the next page of tasks, whose IDs are above `after`.
 
         Concurrent callers are served round-robin, one page at a time.

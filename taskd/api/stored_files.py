@@ -13,11 +13,11 @@ from taskd.api.selection import scan_rows
 from taskd.api.service import Receipt, Service
 from taskd.api.sweeps import Sweeps
 from taskd.core.events import NewTask
-from taskd.core.tasks.archives import AbsentArchives, Deletion, archives_of_task, inherited_states
+from taskd.core.tasks.archives import AbsentArchives, Deletion, inherited_states, referenced_archives
 from taskd.core.tasks.arrays import array_size, is_array
-from taskd.core.tasks.checkpoints import newest_files, state_for_retry
+from taskd.core.tasks.checkpoints import latest_result_files, state_for_retry
 from taskd.core.tasks.schedule import ScheduledRun
-from taskd.core.tasks.spec import FINAL, SUCCEEDED, Condition, TaskSpec, decode_record, decode_spec, sent_archives
+from taskd.core.tasks.spec import FINAL, SUCCEEDED, Condition, TaskSpec, decode_record, decode_spec, input_archives
 from taskd.errors import FilesDeleted
 from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.tasks import StoredFiles
@@ -41,12 +41,12 @@ async def stored_files(row: TaskRow, service: Service) -> list[StoredFiles]:
     if spec.type != "command" or spec.files is None:
         return []
     groups: list[tuple[FilesKind, set[str]]] = []
-    if sent := set(sent_archives(spec)):
-        groups.append(("sent", sent))
+    if inputs := set(input_archives(spec)):
+        groups.append(("sent", inputs))
     if spec.array is None or array_size((await Sweeps(service).of_array(row.id)).first.array) <= SHOWN_ARRAY_TASKS_MAX:
         async for task in _finished_tasks(row, service):
-            if (returned := _returned_archives(task)) is not None:
-                groups.append(("returned", returned))
+            if (results := _result_archives(task)) is not None:
+                groups.append(("returned", results))
             if not task.retried_as and (state := _state_archives(task)):
                 groups.append(("state", state))
     absent = await service.node.absent_archives({name for _, names in groups for name in names})
@@ -85,13 +85,13 @@ async def _finished_tasks(row: TaskRow, service: Service) -> AsyncIterator[TaskR
         yield row
 
 
-def _returned_archives(row: TaskRow) -> set[str] | None:
+def _result_archives(row: TaskRow) -> set[str] | None:
     """Return the name of the archive with a task's result files, as a set, or None if it has no result files.
 
     The set is empty if the files are small enough to be stored in the task's row.
     """
     attempts = decode_record(row.record).attempts
-    files = newest_files(attempts if decode_spec(row.spec).resumes else attempts[-1:])
+    files = latest_result_files(attempts if decode_spec(row.spec).resumes else attempts[-1:])
     if files is None:
         return None
     return {files.name} if files.data is None else set()
@@ -161,8 +161,8 @@ async def _required_archives(specs: list[TaskSpec], service: Service) -> dict[st
                 continue
             async for task in _finished_tasks(row, service):
                 if task.state == SUCCEEDED or condition.allows_failure:
-                    returned = _returned_archives(task)
-                    required |= dict.fromkeys(_state_archives(task) if returned is None else returned, task.id)
+                    results = _result_archives(task)
+                    required |= dict.fromkeys(_state_archives(task) if results is None else results, task.id)
     return required
 
 
@@ -180,7 +180,7 @@ async def _archives_kept_by_retries(specs: list[TaskSpec], service: Service) -> 
     for row in await service.tasks.rows(retried):
         if 0 < row.finished_s < expired_before_utc:
             async for array_task in _finished_tasks(row, service):
-                names |= (_returned_archives(array_task) or set()) | archives_of_task(
+                names |= (_result_archives(array_task) or set()) | referenced_archives(
                     array_task
-                ).newest_snapshot_archives
+                ).latest_snapshot_archives
     return names

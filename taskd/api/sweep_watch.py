@@ -6,7 +6,7 @@ import asyncio
 
 from taskd.api.service import Service, Watch
 from taskd.api.sweeps import Sweeps
-from taskd.api.task_views import change_of
+from taskd.api.task_views import change_from_row
 from taskd.api.unmaterialized_tasks import watch_with_unmaterialized
 from taskd.core.effects import Change
 from taskd.core.tasks.arrays import is_array
@@ -65,7 +65,7 @@ class _SweepWatch:
                 postponed[array_id] = sweep.unfinished[0].id
             else:
                 finished += [
-                    change_of(await sweeps.with_sweep_state(sweep_array.row))
+                    change_from_row(await sweeps.with_sweep_state(sweep_array.row))
                     for sweep_array in sweep.arrays
                     if sweep_array.id == array_id
                 ]

@@ -16,7 +16,7 @@ from itertools import islice
 from msgspec.structs import replace
 
 from taskd.api.service import Service
-from taskd.core.tasks.arrays import array_index_of, array_size, array_task_id, is_array, is_array_task
+from taskd.core.tasks.arrays import array_size, array_task_id, array_task_index, is_array, is_array_task
 from taskd.core.tasks.spec import CANCELLED, OPEN, QUEUED, SUCCEEDED, TaskState, decode_record, encode
 from taskd.core.tasks.sweeps import Sweep, SweepArray, linked_arrays
 from taskd.errors import NotFound
@@ -28,7 +28,7 @@ LARGE_ARRAY_TASKS = 10_000  # Counting this many takes about 50 ms.
 MANY_RANGES = 2000  # Indexing this many takes about 5 ms.
 LARGE_COUNT_CACHE_S = 600.0  # How long the count of a large array's finished tasks is cached.
 FINISHED_STATES = ("succeeded", "failed", "cancelled")
-COUNTED_STATES = ("to_come", "queued", "running", *FINISHED_STATES)
+COUNTED_STATES = ("unmaterialized", "queued", "running", *FINISHED_STATES)
 
 
 class Sweeps:
@@ -47,7 +47,7 @@ class Sweeps:
             if await self._is_being_purged(sweep):
                 raise _incomplete_sweep_error(sweep.id)
             self._cache[array_id] = sweep
-            self._cache |= {sweep_array.id: sweep for sweep_array in sweep.own_arrays}
+            self._cache |= {sweep_array.id: sweep for sweep_array in sweep.arrays_since_root}
             if len(sweep.arrays) > 1 and sweep.range_count > MANY_RANGES:
                 # Fill this cached property in a thread, so that it does not block the event loop later.
                 await asyncio.to_thread(lambda: sweep.current)
@@ -77,10 +77,10 @@ class Sweeps:
     async def current_id(self, row: TaskRow) -> bytes:
         """Return the ID of a task's latest retry, or its own ID if it was never retried."""
         if is_array(row.id):
-            return (await self.of_array(row.id)).newest.id
+            return (await self.of_array(row.id)).latest.id
         if is_array_task(row.id):
             with suppress(NotFound):  # After an interrupted merge, array tasks can exist without their array.
-                return (await self.of_row(row)).current_task_id(array_index_of(row.id))
+                return (await self.of_row(row)).current_task_id(array_task_index(row.id))
         while row.retried_as and (later := await self._service.tasks.rows([row.retried_as])):
             (row,) = later
         return row.id
@@ -115,7 +115,7 @@ class Sweeps:
         if len(sweep.arrays) == 1:
             return replace(deciding.row, state=state)
         record = decode_record(deciding.row.record)
-        keeps_own_reason = record.reason_code == "administrator" or (record.reason_code and deciding is sweep.newest)
+        keeps_own_reason = record.reason_code == "administrator" or (record.reason_code and deciding is sweep.latest)
         if deciding.is_finished and not keeps_own_reason:
             count = await self.count(sweep)
             record.reason = ", ".join(
@@ -232,7 +232,7 @@ class Sweeps:
         counts = await self._service.tasks.count(sweep_array.row)
         count = Counter({state_name: counts[state_name] for state_name in COUNTED_STATES})
         if sweep_array.is_finished:
-            count["cancelled"] += count.pop("to_come")
+            count["cancelled"] += count.pop("unmaterialized")
         return count
 
     async def _count_finished(self, task_ids: Iterator[bytes]) -> Counter[str]:

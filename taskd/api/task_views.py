@@ -15,8 +15,8 @@ from taskd.api.conditions import format_condition
 from taskd.api.service import Caller, Service
 from taskd.core.effects import Change
 from taskd.core.events import NewTask
-from taskd.core.tasks.arrays import ArrayTaskBuilder, array_index_of, is_array_task, short_id
-from taskd.core.tasks.checkpoints import earlier_run_s, newest_files, origin_line, resume_state
+from taskd.core.tasks.arrays import ArrayTaskBuilder, array_task_index, is_array_task, short_id
+from taskd.core.tasks.checkpoints import earlier_run_s, latest_result_files, origin_line, resume_state
 from taskd.core.tasks.spec import (
     MILLI_PER_UNIT,
     NO_ATTEMPT,
@@ -36,7 +36,7 @@ from taskd.core.tasks.spec import (
     ProjectSpec,
     Record,
     Report,
-    ReturnedFiles,
+    ResultFiles,
     TaskSpec,
     TaskState,
     deciding_attempt,
@@ -86,14 +86,14 @@ _decode_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 def task_view(row: TaskRow, service: Service) -> TaskView:
     spec = decode_spec(row.spec)
     record = decode_record(row.record)
-    return TaskView(**_common_fields(row, spec, record, service))
+    return TaskView(**_task_view_fields(row, spec, record, service))
 
 
-def _common_fields(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> dict[str, Any]:
+def _task_view_fields(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> dict[str, Any]:
     """Return the fields shared by TaskView and TaskDetail, as keyword arguments."""
     last = deciding_attempt(record)
     reason, report = reason_and_report(row.state, record, last)
-    newest_snapshot = resume_state(row.id, spec, record).newest if spec.resumes else None
+    latest_snapshot = resume_state(row.id, spec, record).newest if spec.resumes else None
     return {
         "id": id_text(row.id),
         "type": row.type,
@@ -123,7 +123,7 @@ def _common_fields(row: TaskRow, spec: TaskSpec, record: Record, service: Servic
         "job_number": spec.job_number or None,
         "array_job_number": (spec.array_task.array_job_number or None) if spec.array_task is not None else None,
         "cancelled_by": record.cancelled_by or None,
-        "snapshotted": newest_snapshot.snapshot.taken_utc if newest_snapshot is not None else None,
+        "snapshotted": latest_snapshot.snapshot.taken_utc if latest_snapshot is not None else None,
         "earlier_seconds": earlier_run_s(spec, record.attempts),
         "attempts_begun": sum(attempt.has_launched for attempt in record.attempts),
     }
@@ -210,7 +210,7 @@ def task_detail(row: TaskRow, service: Service, caller: Caller) -> TaskDetail:
     report = decode_report(deciding.report) if deciding is not None else NO_REPORT
     is_waiting = row.state in _DELAYED_STATES
     return TaskDetail(
-        **_common_fields(row, spec, record, service),
+        **_task_view_fields(row, spec, record, service),
         **_spec_fields(spec),
         due=record.due_utc if is_waiting and record.due_utc else None,
         signal=report.signal,
@@ -269,9 +269,9 @@ def dry_run_detail(task: NewTask, service: Service) -> TaskDetail:
         spec=b"",
         record=b"",
     )
-    common = _common_fields(row, spec, Record([], due_utc=spec.not_before_utc), service)
-    common["id"] = ""
-    return TaskDetail(**common, **_spec_fields(spec), due=spec.not_before_utc or None)
+    view_fields = _task_view_fields(row, spec, Record([], due_utc=spec.not_before_utc), service)
+    view_fields["id"] = ""
+    return TaskDetail(**view_fields, **_spec_fields(spec), due=spec.not_before_utc or None)
 
 
 def _project_view(project: ProjectSpec) -> ProjectRequest:
@@ -370,7 +370,7 @@ def _attempt_view(task_id: bytes, attempt: Attempt, service: Service) -> Attempt
 # -- Results -----------------------------------------------------------------------------------------------------------
 
 
-def change_of(row: TaskRow) -> Change:
+def change_from_row(row: TaskRow) -> Change:
     """Return a row's current state as the Change that a watch would report."""
     record = decode_record(row.record)
     last = deciding_attempt(record) or NO_ATTEMPT
@@ -392,14 +392,14 @@ def change_of(row: TaskRow) -> Change:
     )
 
 
-def result_of_row(row: TaskRow, service: Service, caller: Caller) -> TaskResult:
+def result_from_row(row: TaskRow, service: Service, caller: Caller) -> TaskResult:
     """Build a task's result (or current state, if unfinished) from its row."""
-    return _result(change_of(row), row, service.tasks.is_provisional, caller)
+    return _result(change_from_row(row), row, service.tasks.is_provisional, caller)
 
 
 def result_with_worker(row: TaskRow, service: Service, caller: Caller) -> TaskResult:
-    """Like `result_of_row`, but include the name of the last attempt's worker."""
-    change = change_of(row)
+    """Like `result_from_row`, but include the name of the last attempt's worker."""
+    change = change_from_row(row)
     worker_name = service.cluster.node_name(change.worker) if change.attempt else None
     return _result(change, row, service.tasks.is_provisional, caller, worker_name)
 
@@ -410,13 +410,13 @@ def result_with_metrics(row: TaskRow, service: Service, caller: Caller) -> TaskR
     If the task returned no value, its latest printed metrics are added. A running task also gets its elapsed time, its
     worker, and a note on what is delaying it.
     """
-    result = result_of_row(row, service, caller)
+    result = result_from_row(row, service, caller)
     if result.result is not None or (row.finished_s and _METRICS_FIELD not in row.record):
         return result
     record = decode_record(row.record)
     spec = decode_spec(row.spec)
     result = replace(result, metrics=_metrics(row, spec, record, service))
-    attempt = record.open_attempt
+    attempt = record.active_attempt
     if attempt is None or not attempt.started_utc:
         return result
     seconds = round(max(0.0, service.node.now_utc() - attempt.started_utc) + earlier_run_s(spec, record.attempts))
@@ -427,23 +427,23 @@ def result_with_metrics(row: TaskRow, service: Service, caller: Caller) -> TaskR
     return replace(result, seconds=seconds, worker_name=service.cluster.node_name(attempt.worker), note=note)
 
 
-async def results_of(changes: list[Change], service: Service, caller: Caller) -> list[TaskResult]:
+async def build_results(changes: list[Change], service: Service, caller: Caller) -> list[TaskResult]:
     """Build the results of up to 1,000 tasks that just finished. Raises NotFound."""
     row_ids = _ids_that_need_rows(changes)
     rows = {row.id: row for row in await service.tasks.rows(row_ids)} if row_ids else {}
     is_provisional = cache(service.tasks.is_provisional)  # Hundreds of tasks can finish in one commit.
     node_name = cache(service.cluster.node_name)
 
-    def result_of(change: Change) -> TaskResult:
+    def build_result(change: Change) -> TaskResult:
         """Build the result for one change, reading the report from the row if it was too large for the change."""
         row = rows.get(change.id)
         if change.omitted_bytes:
             if row is None:
                 raise NotFound(f"task {id_text(change.id)} no longer exists")
-            change = change_of(row)
+            change = change_from_row(row)
         return _result(change, row, is_provisional, caller, node_name(change.worker) if change.attempt else None)
 
-    return await service.time_slicer.each(result_of, changes)
+    return await service.time_slicer.map(build_result, changes)
 
 
 def _ids_that_need_rows(changes: list[Change]) -> list[bytes]:
@@ -471,7 +471,7 @@ def _result(
     """Build a task's result, redacted for `caller`. Array tasks and tasks with files require `row`."""
     report = decode_report(change.report)
     reason = change.reason
-    array_task = ArrayTask(b"", array_index_of(change.id)) if is_array_task(change.id) else None
+    array_task = ArrayTask(b"", array_task_index(change.id)) if is_array_task(change.id) else None
     files = report.files
     parameters: dict[str, str] = {}
     seconds = None if change.run_s is None else round(max(0.0, change.run_s), 3)
@@ -482,10 +482,10 @@ def _result(
         spec = decode_spec(row.spec)
         record = decode_record(row.record)
         array_task = spec.array_task
-        parameters = parameters_of(spec)
+        parameters = task_parameters(spec)
         seconds = _run_time_s(spec, record)
         if files is None and change.state != SUCCEEDED and spec.resumes:
-            files = newest_files(record.attempts)  # An attempt that never started must not hide earlier files.
+            files = latest_result_files(record.attempts)  # An attempt that never started must not hide earlier files.
         if spec.resumes:
             origins = tuple(filter(None, map(origin_line, record.attempts)))
             snapshot = _snapshot_files_view(row, spec, record, caller)
@@ -539,19 +539,19 @@ def _snapshot_files_view(row: TaskRow, spec: TaskSpec, record: Record, caller: C
     Returns None if the task succeeded or has no snapshot. Other users see at most when the snapshot was taken.
     """
     assert spec.files is not None
-    if row.state == SUCCEEDED or (newest := resume_state(row.id, spec, record).newest) is None:
+    if row.state == SUCCEEDED or (latest := resume_state(row.id, spec, record).newest) is None:
         return None
     if not caller.is_admin and row.owner != caller.user:
-        return SnapshotFilesView(newest.snapshot.taken_utc) if spec.returns_files else None
+        return SnapshotFilesView(latest.snapshot.taken_utc) if spec.returns_files else None
     directory = spec.files.project.directory if spec.files.project is not None else ""
-    return SnapshotFilesView(newest.snapshot.taken_utc, newest.snapshot.index, spec.files.fetch, directory)
+    return SnapshotFilesView(latest.snapshot.taken_utc, latest.snapshot.index, spec.files.fetch, directory)
 
 
-def files_view(files: ReturnedFiles | None) -> FilesView | None:
+def files_view(files: ResultFiles | None) -> FilesView | None:
     return None if files is None else FilesView(files.name, files.bytes, files.count, files.data)
 
 
-def parameters_of(spec: TaskSpec) -> dict[str, str]:
+def task_parameters(spec: TaskSpec) -> dict[str, str]:
     """Return the values that distinguish an array task from its siblings; empty for any other task.
 
     For a command, these are its input line or named parameters. For a handler, they are its params, if small.
@@ -582,7 +582,7 @@ def parameters_by_index(sweep: Sweep) -> Callable[[int], dict[str, str]]:
         try:
             if array.names:
                 return array_tasks.parameters(index)
-            return parameters_of(array_tasks.spec(index)) if array.items or sweep.first.spec.params else {}
+            return task_parameters(array_tasks.spec(index)) if array.items or sweep.first.spec.params else {}
         except (ValueError, IndexError, msgspec.DecodeError):  # The leader cancels the array at such an item.
             return {}
 
@@ -603,7 +603,7 @@ def _run_time_s(spec: TaskSpec, record: Record) -> float | None:
     return round(max(0.0, attempt.ended_utc - attempt.started_utc) + earlier_run_s(spec, record.attempts), 3)
 
 
-def cause_of(result: TaskResult) -> str:
+def describe_outcome(result: TaskResult) -> str:
     """Return a short explanation of a task's outcome; empty if there is nothing to add to its state."""
     if result.exit_code and result.reason:
         return f"exit code {result.exit_code}: {result.reason}"

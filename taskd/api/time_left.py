@@ -27,14 +27,14 @@ async def time_left_s(sweep: Sweep, sweeps: Sweeps, service: Service) -> float |
 
     async def sample(state: int) -> list[tuple[float, float]]:
         """Sample (start, end) times of tasks in `state`. A resumed task counts as one continuous run."""
-        query = Query(states=(state,), array=sweep.newest.id, limit=SAMPLE_MAX)
+        query = Query(states=(state,), array=sweep.latest.id, limit=SAMPLE_MAX)
         runs: list[tuple[float, float]] = []
         async for rows in scan_pages(query, sweeps):
             for row in rows:
                 record = decode_record(row.record)
                 last = deciding_attempt(record)
                 if last is not None and last.started_utc:
-                    runs.append((last.started_utc - earlier_run_s(sweep.newest.spec, record.attempts), last.ended_utc))
+                    runs.append((last.started_utc - earlier_run_s(sweep.latest.spec, record.attempts), last.ended_utc))
             if len(runs) >= SAMPLE_MAX:
                 break
         return runs
@@ -62,7 +62,7 @@ def estimate_s(
     if longest_running_s > OVERDUE_FACTOR * max(1.0, *durations):
         return None
     mean_s = fmean(durations)
-    waiting = count["queued"] + count["to_come"]
+    waiting = count["queued"] + count["unmaterialized"]
     if mean_s < SHORT_TASK_S:
         span_s = max(end_utc for _, end_utc in successes) - min(start_utc for start_utc, _ in successes)
         return round((waiting + count["running"]) * span_s / len(successes)) or None

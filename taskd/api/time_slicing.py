@@ -35,7 +35,7 @@ class TimeSlicer:
         self._shared: dict[object, tuple[float, asyncio.Task[object]]] = {}  # key -> (expiry time, computation)
         self._waiter_counts: Counter[asyncio.Task[object]] = Counter()  # requests waiting for each shared result
 
-    async def each(self, function: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
+    async def map(self, function: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
         """Apply `function` to each item and return the results, yielding to the event loop between short steps.
 
         If `function` raises, the remaining items are skipped.

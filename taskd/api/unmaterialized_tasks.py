@@ -16,7 +16,7 @@ from taskd.core.effects import Change
 from taskd.core.tasks.arrays import (
     ArrayTaskBuilder,
     array_id_prefix,
-    array_index_of,
+    array_task_index,
     has_index,
     is_array_task,
     short_id,
@@ -46,13 +46,13 @@ async def rows_with_unmaterialized(ids: list[bytes], service: Service) -> list[T
         known = {row.id for row in rows}
         missing = [task_id for task_id in ids if task_id not in known]
         sweeps = Sweeps(service)
-        for array, spec, absent in await _arrays_of(missing, service):
+        for array, spec, absent in await _group_by_array(missing, service):
             with suppress(NotFound):  # These array tasks were purged.
                 await sweeps.of_array(array.id)  # only to raise NotFound for a sweep that is being purged
                 array_tasks = ArrayTaskBuilder(array.id, spec)
                 sweep_array = SweepArray(array)
                 rows += [
-                    _placeholder_row(task_id, sweep_array, array_tasks.spec(array_index_of(task_id)))
+                    _placeholder_row(task_id, sweep_array, array_tasks.spec(array_task_index(task_id)))
                     for task_id in absent
                 ]
     return rows
@@ -71,7 +71,7 @@ def _placeholder_row(array_task_id: bytes, sweep_array: SweepArray, spec: TaskSp
     )
 
 
-async def _arrays_of(ids: list[bytes], service: Service) -> list[tuple[TaskRow, TaskSpec, list[bytes]]]:
+async def _group_by_array(ids: list[bytes], service: Service) -> list[tuple[TaskRow, TaskSpec, list[bytes]]]:
     """Group array task IDs by array, returning (array row, array spec, task IDs) for each."""
     by_prefix: dict[bytes, list[bytes]] = defaultdict(list)
     for task_id in filter(is_array_task, ids):
@@ -89,7 +89,7 @@ async def _arrays_of(ids: list[bytes], service: Service) -> list[tuple[TaskRow, 
                         [
                             array_task_id
                             for array_task_id in task_ids
-                            if has_index(array, array_index_of(array_task_id))
+                            if has_index(array, array_task_index(array_task_id))
                         ],
                     )
                 )
@@ -101,7 +101,7 @@ async def check_cancellable(rows: list[TaskRow], service: Service) -> None:
     waiting = [
         row.id for row in rows if is_array_task(row.id) and row.state in (TaskState.SCHEDULED, TaskState.WAITING)
     ]
-    for array, _, _ in await _arrays_of(waiting, service):
+    for array, _, _ in await _group_by_array(waiting, service):
         if array.state in (TaskState.SCHEDULED, TaskState.WAITING):
             raise Conflict(
                 "individual tasks of a sweep can be cancelled only after it has started. Cancel the whole sweep, and "
@@ -111,10 +111,10 @@ async def check_cancellable(rows: list[TaskRow], service: Service) -> None:
 
 async def explain_unmaterialized(array_task_id: bytes, service: Service) -> Explanation | None:
     """Explain why an unmaterialized array task is waiting, or return None if it is not."""
-    for array, spec, _ in await _arrays_of([array_task_id], service):
+    for array, spec, _ in await _group_by_array([array_task_id], service):
         explanation = await service.tasks.explain(array.id)
         count = service.tasks.progress(array.id)
-        index = array_index_of(array_task_id)
+        index = array_task_index(array_task_id)
         if explanation is None or count is None or spec.array is None:
             return explanation
         lower_index_count = sum(
@@ -124,7 +124,7 @@ async def explain_unmaterialized(array_task_id: bytes, service: Service) -> Expl
         text = f"{ahead:,} tasks of its sweep are ahead of it"
         if spec.array.max_concurrent:
             text += f"; at most {spec.array.max_concurrent:,} run at the same time"
-        return Explanation(id_text(array_task_id), "queued", "Entries", text, position=ahead, until=None, nodes=[])
+        return Explanation(id_text(array_task_id), "queued", "ArrayTasks", text, position=ahead, until=None, nodes=[])
     return None
 
 
@@ -139,7 +139,7 @@ async def watch_with_unmaterialized(ids: list[bytes], service: Service) -> Watch
     awaited = set(ids) - without_row
     # An array task without a row exists only if an array contains its index.
     unmaterialized_by_array: dict[bytes, list[bytes]] = {}
-    for array, _spec, unmaterialized in await _arrays_of(list(without_row), service):
+    for array, _spec, unmaterialized in await _group_by_array(list(without_row), service):
         unmaterialized_by_array[array.id] = unmaterialized
         awaited.update(unmaterialized)
     watch = await service.tasks.watch(list(awaited | unmaterialized_by_array.keys()))

@@ -24,7 +24,7 @@ from taskd.protocol.messages import TaskRow
 from taskd.schema.cluster import EventFilter, EventView, NodeTask
 from taskd.schema.tasks import Explanation, ProgressView
 from taskd.store.base import Query
-from taskd.store.usage import UsageQuery, UsageSlice
+from taskd.store.usage import UsagePage, UsageQuery
 
 
 def redact_row(row: TaskRow, user: str) -> TaskRow:
@@ -222,7 +222,7 @@ class _RedactingTaskService:
             async for events in batches:
                 yield [_redact_event(event, self._user) for event in events]
 
-    async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
+    async def usage(self, query: UsageQuery, after: bytes) -> UsagePage:
         return await self._service.usage(replace(query, owner=self._user), after)
 
     def _restrict_query(self, query: Query) -> Query | None:

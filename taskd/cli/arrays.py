@@ -21,7 +21,9 @@ NEW_FILES_ADVICE = (
 _WARNED_KEY = "taskd.noted_sweep"  # A key in click's `Context.meta`.
 
 
-def grid_array(task: TaskDraft, each: Sequence[str], directory: str = "", *, is_scheduled: bool = False) -> ArrayField:
+def build_grid_array(
+    task: TaskDraft, each_options: Sequence[str], directory: str = "", *, is_scheduled: bool = False
+) -> ArrayField:
     """Build the `array` field of a grid sweep, with one task per combination of the `--each NAME=VALUES` options.
 
     `task` must have all other options set, so that parameter use can be checked. Glob patterns are rejected if
@@ -32,7 +34,7 @@ def grid_array(task: TaskDraft, each: Sequence[str], directory: str = "", *, is_
     if not (task.argv or task.shell):
         raise click.UsageError("--each requires a command. For a handler, pass its params with --each-line")
     try:
-        grid = Grid(each, directory)
+        grid = Grid(each_options, directory)
         if is_scheduled and grid.pattern:
             raise ValueError(
                 f"a schedule would expand {grid.pattern} only once, and never see a new file. {NEW_FILES_ADVICE}. "
@@ -56,7 +58,7 @@ def array_from_options(
             "--each cannot be combined with --array or --each-line: for numbers, add --each seed=1-5"
         )
     if submission.each:
-        return grid_array(task, submission.each, is_scheduled=is_scheduled) | limits
+        return build_grid_array(task, submission.each, is_scheduled=is_scheduled) | limits
     if submission.null and (each_line is None or task.type):
         raise click.UsageError("--null requires --each-line and a command")
     if index_range is None and each_line is None:
@@ -154,6 +156,6 @@ def _read_items(source: str, is_null_separated: bool) -> Iterator[str]:
 
 def _split_lines(file: Iterable[bytes]) -> Iterator[bytes]:
     """Yield the lines of a file, stripped of LF, CRLF and a byte order mark. Any other CR is kept."""
-    for number, line in enumerate(file):
+    for line_index, line in enumerate(file):
         text = line.removesuffix(b"\r\n" if line.endswith(b"\r\n") else b"\n")
-        yield text if number else text.removeprefix(codecs.BOM_UTF8)
+        yield text if line_index else text.removeprefix(codecs.BOM_UTF8)

@@ -20,7 +20,7 @@ SIGNALS = (
 )
 
 
-def exit_code_of(result: Json) -> int:
+def exit_code_for_result(result: Json) -> int:
     """Return the exit code for a result: the task's own if it has one, or 128 + N for signal N."""
     if result["state"] == "succeeded":
         return 0

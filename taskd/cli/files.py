@@ -197,7 +197,7 @@ def check_command(
     if inputs is not None:
         missing += [_unsent_file(path, path, is_ignored=True)._replace(is_argument=False) for path in inputs.ignored]
     elif missing and not task.after_files:
-        missing = _missing_without_sent_files(session, missing)
+        missing = _filter_missing_without_inputs(session, missing)
     if any(file.is_script for file in missing):
         needed = [file for file in missing if file.is_script or not file.may_be_output]
         raise click.UsageError(_hint_text(needed))
@@ -230,7 +230,7 @@ def warn_once(text: str) -> None:
         warn(text)
 
 
-def _missing_without_sent_files(session: Session, missing: list[MissingFile]) -> list[MissingFile]:
+def _filter_missing_without_inputs(session: Session, missing: list[MissingFile]) -> list[MissingFile]:
     """For a task without input files, return the files in `missing` that its worker really will not have.
 
     Such a task starts in the submitter's current directory if its worker can enter it, and then finds the files there.
@@ -290,7 +290,7 @@ def _missing_arguments(
             template = argument.partition("=")[2] or path
             is_executed = False
         local_path = os.path.join(directory, path)
-        if _needs_no_sending(task, path, is_program=position == 0) or not os.path.exists(local_path):
+        if _needs_no_upload(task, path, is_program=position == 0) or not os.path.exists(local_path):
             continue
         # Workers may have an absolute path.
         is_script = is_executed and os.path.isfile(local_path) and not path.startswith("/")
@@ -300,7 +300,7 @@ def _missing_arguments(
             yield file._replace(is_script=is_script, may_be_output=file.may_be_output or os.path.isdir(local_path))
 
 
-def _needs_no_sending(task: TaskDraft, path: str, *, is_program: bool) -> bool:
+def _needs_no_upload(task: TaskDraft, path: str, *, is_program: bool) -> bool:
     """Whether a path is only dots and slashes, a program in the worker's PATH, or a prerequisite's output."""
     if not path.strip("./\\"):
         return True

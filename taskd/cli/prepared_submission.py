@@ -27,7 +27,7 @@ class PreparedSubmission(NamedTuple):
     destination: Destination | None = None  # for the --fetch files
     missing: Sequence[MissingFile] = ()
     notes: Sequence[ProjectNotes] = ()
-    is_list: bool = False  # The tasks come from a file.
+    is_batch: bool = False  # The tasks come from a file.
     json_tasks: Iterator[Json] | None = None  # from --from-json; `task` holds their defaults
     names: Sequence[str] = ()  # the task names in a TOML file
     run: str = ""  # the `run` label shared by a TOML file's tasks

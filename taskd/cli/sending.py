@@ -18,7 +18,7 @@ from taskd.cli.session import Session
 from taskd.client.draft import TaskDraft
 from taskd.client.files.destination import Destination
 from taskd.client.files.fetch_directory import check_template, check_values
-from taskd.client.files.file_sets import FileSet, size_of
+from taskd.client.files.file_sets import FileSet, total_size
 from taskd.client.files.per_task_files import indexed_items
 from taskd.client.files.task_files import TaskFiles
 from taskd.client.files.task_inputs import TaskInputs
@@ -39,7 +39,7 @@ def pack_files(
     if to:
         _check_to_option(to, tasks)
     files = TaskFiles(session.transport, show_transfer_progress)
-    common_input = files.packer.input_fields(stdin, is_array=any(task.array is not None for task in tasks))
+    shared_input = files.packer.input_fields(stdin, is_array=any(task.array is not None for task in tasks))
     base_directory = directory or "."
     base_destination = Destination((), to or base_directory, base_directory, submitted_ns=time.time_ns())
 
@@ -48,7 +48,7 @@ def pack_files(
     missing = []
     notes = []
     for task in tasks:
-        input_field = common_input
+        input_field = shared_input
         if stdin is None and task.input is not None:
             task_input = open_input(str(task.input), directory)
             input_field = files.packer.input_fields(task_input, is_array=task.array is not None)
@@ -57,7 +57,7 @@ def pack_files(
             missing += check_command(session, task)
             continue
         argv = task.command_args
-        inputs = files.packer.gather(task, directory, argv)
+        inputs = files.packer.collect_inputs(task, directory, argv)
         files.packer.add_pending(task, inputs, argv, directory, to)
         packed.append(task._replace(archives=inputs.fields | input_field))
         _check_project_command(inputs, argv)
@@ -97,7 +97,7 @@ def _print_summary(inputs: TaskInputs, task: TaskDraft) -> None:
     """Print a summary of the files that are sent with a task, and the warnings about them."""
     if inputs.sent.has_directory or inputs.data or inputs.per_task.requested.paths:
         warn_once(summary_text(inputs))
-    for note in inputs.notes.take_due():
+    for note in inputs.notes.select_and_mark_shown():
         warn_once(sanitize(note))
     if inputs.warning:
         warn_once(sanitize(inputs.warning))
@@ -105,29 +105,29 @@ def _print_summary(inputs: TaskInputs, task: TaskDraft) -> None:
         warn_once(
             "with an absolute --cwd, the files of --send are not in the working directory, but in $TASKD_TASK_DIR"
         )
-    if size_of(inputs.sent.files) > COPIED_BYTES_MAX:
+    if total_size(inputs.sent.files) > COPIED_BYTES_MAX:
         path = shlex.quote(os.path.relpath(_largest_top_level_path(inputs.sent)))
         warn_once(f"each task gets its own copy of these files. If tasks only read {path}, pass it as --data {path}")
 
 
-def _largest_top_level_path(sent: FileSet) -> str:
+def _largest_top_level_path(input_files: FileSet) -> str:
     """Return the path of the largest top-level file or directory that is sent to the task."""
     sizes = Counter[str]()
-    for member in sent.files:
+    for member in input_files.files:
         sizes[member.name.partition("/")[0]] += member.size
     largest = sizes.most_common(1)[0][0]
-    return sent.members[largest].path if largest in sent.members else largest
+    return input_files.members[largest].path if largest in input_files.members else largest
 
 
 def summary_text(inputs: TaskInputs) -> str:
     """Return a line such as "sending 14 files (120 KiB); packages: 41 from uv.lock; left out 2: .env, runs/"."""
     parts = []
     if "send" in inputs.fields and (inputs.sent.has_directory or inputs.sent.files):
-        parts.append(_files_text(len(inputs.sent.files), size_of(inputs.sent.files)))
+        parts.append(_files_text(len(inputs.sent.files), total_size(inputs.sent.files)))
     if shared := [file for files in inputs.data.values() for file in files.files]:
-        parts.append(f"{_files_text(len(shared), size_of(shared))} of data")
+        parts.append(f"{_files_text(len(shared), total_size(shared))} of data")
     if per_task := inputs.per_task.files:
-        parts.append(f"{_files_text(len(per_task), size_of(per_task))}, each only to its own task")
+        parts.append(f"{_files_text(len(per_task), total_size(per_task))}, each only to its own task")
     text = f"sending {' and '.join(parts) or '0 files'}"
     if inputs.environment is not None:
         text += f"; {plural(inputs.environment.packages, 'package')} from {inputs.environment.listed_in}"

@@ -123,8 +123,8 @@ def _resource_lines(live: Live, width: int) -> list[str]:
         _, capacity = reserved[name]
         if capacity and name != "pids":
             names.append(name)
-    needed = len("reserved") + sum(len(f"  {name}  100%") + BAR_CHARS for name in names)
-    bar_chars = BAR_CHARS if needed <= width else SHORT_BAR_CHARS
+    required_chars = len("reserved") + sum(len(f"  {name}  100%") + BAR_CHARS for name in names)
+    bar_chars = BAR_CHARS if required_chars <= width else SHORT_BAR_CHARS
     lines = []
     for title, amounts in (("reserved", reserved), ("used", live.used)):
         if amounts.keys() & names:

@@ -385,16 +385,16 @@ def read_json_objects(source: str, example: str) -> Iterator[Json]:
     location = "the list"
     try:
         with click.open_file(source, encoding="utf-8-sig") as file:
-            lines = ((number, line) for number, line in enumerate(file, 1) if line.strip())
-            first_number, first = next(lines, (1, ""))
+            lines = ((position, line) for position, line in enumerate(file, 1) if line.strip())
+            first_line_number, first = next(lines, (1, ""))
             is_list = first.lstrip().startswith("[")
             items = json.loads(first + file.read()) if is_list else chain([first], file)
-            for number, item in enumerate(items, 1 if is_list else first_number):
+            for position, item in enumerate(items, 1 if is_list else first_line_number):
                 if is_list:
-                    location = f"task {number}"
+                    location = f"task {position}"
                     document = item
                 elif item.strip():
-                    location = f"line {number}"
+                    location = f"line {position}"
                     document = json.loads(item)
                 else:
                     continue

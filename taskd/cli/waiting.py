@@ -17,7 +17,7 @@ from taskd.cli.commands.cancel import RETRIED_STATES
 from taskd.cli.exit_codes import (
     OUTPUT_MISSING,
     TIMED_OUT,
-    exit_code_of,
+    exit_code_for_result,
     outcome_text,
     print_warnings,
     task_outcome_text,
@@ -147,7 +147,7 @@ class TaskWaiter:
             return TIMED_OUT
         code = int(bool(self._failures))
         if len(self._ids) == 1:
-            code = exit_code_of(to_builtins(self.results[self._ids[0]]))
+            code = exit_code_for_result(to_builtins(self.results[self._ids[0]]))
         if code == 0 and self._fetched_files is not None and self._fetched_files.problem:
             return OUTPUT_MISSING
         return code
@@ -291,10 +291,10 @@ class TaskWaiter:
         ]
         for array_task in array_tasks:
             if array_task.error is not None and array_task.error.type == BUILD_ERROR:
-                lines += self._take_unprinted_lines(sanitize(array_task.error.message, "\n").partition("\n")[2])
+                lines += self._unprinted_detail_lines(sanitize(array_task.error.message, "\n").partition("\n")[2])
         return lines
 
-    def _take_unprinted_lines(self, details: str) -> list[str]:
+    def _unprinted_detail_lines(self, details: str) -> list[str]:
         """Return the lines of an error's details the first time they are seen, and nothing after that.
 
         If a project's packages cannot be installed, all its tasks have the same long message.
@@ -314,9 +314,9 @@ class TaskWaiter:
         """
         failures = [result for result in self.results.values() if result.state != "succeeded"]
         only_skipped_steps = self._run_label and all(result.reason_code == "dependency" for result in failures)
-        return [] if only_skipped_steps and all(map(self._was_not_needed, failures)) else failures
+        return [] if only_skipped_steps and all(map(self._is_skipped_failure_handler, failures)) else failures
 
-    def _was_not_needed(self, result: Result) -> bool:
+    def _is_skipped_failure_handler(self, result: Result) -> bool:
         """Whether a skipped pipeline task was meant to run only after a failure, so that skipping it is not an error.
 
         That is the case if all its dependencies are among the awaited tasks, because the caller has checked that none
@@ -358,7 +358,7 @@ class TaskWaiter:
             command = f"taskd retry --label run={self._run_label}{retry_state_options(self._failures)}"
             click.echo(f"retry the tasks that did not succeed: {command}", err=True)
         if effects:
-            names = short_list([sanitize(it.name) or short(it.id) for it in effects], CANCELLED_LISTED_MAX)
+            names = short_list([sanitize(result.name) or short(result.id) for result in effects], CANCELLED_LISTED_MAX)
             click.echo(f"{'cancelled because of an earlier task' if causes else 'not needed'}: {names}", err=True)
         for line in self._failure_lines(causes):
             click.echo(line, err=True)
@@ -382,7 +382,7 @@ class TaskWaiter:
             first_line, _, details = task_outcome_text(to_builtins(result)).partition("\n")
             if len(self._ids) > 1 or result.reason_code in ("dependency", "administrator"):
                 yield first_line if self._run_label else f"taskd: {first_line}"
-            yield from self._take_unprinted_lines(details)
+            yield from self._unprinted_detail_lines(details)
             yield from self._cause_lines_by_sweep.get(result.id, ())
             if len(self._ids) == 1 and result.reason_code == "broken_workers":
                 yield f"taskd: {sanitize(result.reason)}"

@@ -386,8 +386,9 @@ class AsyncClient(BaseClient[AsyncTransport]):
     async def _submit(
         self, head: bytes, params: Mapping[str, Any] | None = None, *, has_files: bool = False
     ) -> AsyncHandle:
-        """Submit one task, or add it to the open batch. `head` is its encoded JSON without ID and params, from
-        `submission.encode_head`.
+        """Submit one task, or add it to the open batch.
+
+        `head` is its encoded JSON without ID and params, from `submission.encode_head`.
         """
         task_id, body = submission.encode_task(head, params)
         handle = AsyncHandle(self, task_id)

@@ -693,8 +693,9 @@ class Client(BaseClient[Transport]):
         return _map_values(multiplexer, return_exceptions)
 
     def _submit(self, head: bytes, params: Mapping[str, Any] | None = None) -> Handle:
-        """Submit one task, or add it to the open batch. `head` is its encoded JSON without ID and params, from
-        `submission.encode_head`.
+        """Submit one task, or add it to the open batch.
+
+        `head` is its encoded JSON without ID and params, from `submission.encode_head`.
         """
         task_id, body = submission.encode_task(head, params)
         handle = Handle(self, task_id)

@@ -19,4 +19,4 @@ def is_still_scanning(previous: Sequence[TaskCurves], current: Sequence[TaskCurv
     """
     previous_unread = {task.id: task.unread_bytes for task in previous}
     unread = (task for task in current if task.unread_bytes)
-    return any(it.state not in UNFINISHED or it.unread_bytes < previous_unread.get(it.id, inf) for it in unread)
+    return any(task.state not in UNFINISHED or task.unread_bytes < previous_unread.get(task.id, inf) for task in unread)

@@ -68,7 +68,7 @@ def leftover_files_line(api: Transport, results: Sequence[Result]) -> str:
     locations = _locate_with_timeout(api, ids)
     by_state = defaultdict[str, list[str]](list)
     for task_id in ids:
-        by_state["lost" if leftover[task_id].lost else _state_of(locations.get(task_id))].append(task_id)
+        by_state["lost" if leftover[task_id].lost else _phrase_key(locations.get(task_id))].append(task_id)
 
     parts = []
     for state, (singular, plural, phrase) in _PHRASES.items():
@@ -95,7 +95,7 @@ def _locate_with_timeout(api: Transport, ids: list[str]) -> dict[str, DirectoryV
     return locations
 
 
-def _state_of(location: DirectoryView | None) -> str:
+def _phrase_key(location: DirectoryView | None) -> str:
     """Return the _PHRASES key for a task's directory. `location` is None if the daemon did not report on it."""
     if location is None:
         return "unknown"

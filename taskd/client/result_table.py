@@ -10,7 +10,7 @@ from typing import Any
 
 from taskd.client.responses import Result
 from taskd.schema.tasks import UNFINISHED
-from taskd.util.formats.causes import causes_of, placeholder_values
+from taskd.util.formats.causes import derive_causes, placeholder_values
 from taskd.util.formats.placeholders import format_parameters
 from taskd.util.formats.sizes import format_size
 
@@ -81,7 +81,7 @@ def parse_number(value: object) -> float | None:
     return None if math.isnan(number) else number
 
 
-def columns_of(rows: Iterable[Row]) -> list[str]:
+def collect_columns(rows: Iterable[Row]) -> list[str]:
     """Return all columns of these rows in order of first occurrence, with `worker_name` and `reason` last."""
     columns: Row = {}
     for row in rows:
@@ -103,7 +103,7 @@ def varies(rows: Sequence[Row], column: str) -> bool:
     return any(row.get(column) != rows[0].get(column) for row in rows)
 
 
-def sorted_by(rows: Sequence[Row], column: str, *, is_descending: bool = False) -> list[Row]:
+def sort_rows(rows: Sequence[Row], column: str, *, is_descending: bool = False) -> list[Row]:
     """Sort rows by a column: numbers, then other values as text, then rows without a value or with NaN."""
     numbers: list[tuple[float, Row]] = []
     texts: list[tuple[str, Row]] = []
@@ -147,7 +147,7 @@ def failure_lines(results: Sequence[Result], reasons_max: int) -> list[str]:
     failures = [result for result in results if result.state not in (*UNFINISHED, "succeeded", "cancelled")]
     causes = [failure_reason(result) or result.state for result in failures]
     if len(set(causes)) > 1:
-        causes = causes_of(
+        causes = derive_causes(
             [(text, _values_in_message(result, text)) for text, result in zip(causes, failures, strict=True)]
         )
     for result, cause in zip(failures, causes, strict=True):

@@ -200,20 +200,21 @@ def encode_head(type: str, options: Mapping[str, Any], **payload: Any) -> bytes:
 
 
 def command_head(command: Sequence[str] | str, options: Mapping[str, Any]) -> bytes:
-    """Encode a command task as JSON, without its ID and closing brace. A list is an argv; a string is a shell
-    command.
+    """Encode a command task as JSON, without its ID and closing brace.
+
+    A list is an argv; a string is a shell command.
     """
     payload = {"shell": command} if isinstance(command, str) else {"argv": [str(part) for part in command]}
     return encode_head("command", options, **payload, submit_dir=current_directory(), umask=current_umask())
 
 
-def array_fields(task: object, common: Mapping[str, Any], options: ArrayOptions) -> dict[str, Any]:
+def array_fields(task: object, client_options: Mapping[str, Any], options: ArrayOptions) -> dict[str, Any]:
     """Return an array's API fields, with its packed items."""
     array: dict[str, Any] = {**options}
     each = array.pop("each", None)
     params = array.pop("params", None)
     after = array.pop("after", None)
-    fields = {**common, **validate_options({"after": after}), "array": array}
+    fields = {**client_options, **validate_options({"after": after}), "array": array}
     if each is not None:
         items = _command_items(each, task, array, fields) if isinstance(task, list | tuple) else each
         array["packed"] = pack_items(items, _block_json)
@@ -257,7 +258,7 @@ def _block_json(items: list[Any]) -> bytes:
         raise
 
 
-def http_head(url: str, params: Any, common: Mapping[str, Any], options: HttpOptions) -> bytes:
+def http_head(url: str, params: Any, client_options: Mapping[str, Any], options: HttpOptions) -> bytes:
     """Encode an HTTP task as JSON, without its ID and closing brace. `client_options` must be in API format."""
     remaining_options: dict[str, Any] = {**options}
     target = {
@@ -267,7 +268,7 @@ def http_head(url: str, params: Any, common: Mapping[str, Any], options: HttpOpt
     }
     target["expect_status"] = list(remaining_options.pop("expect_status", ()))
     payload = {"http": target} if params is None else {"http": target, "params": params}
-    return encode_head("http", {**common, **validate_options(remaining_options)}, **payload)
+    return encode_head("http", {**client_options, **validate_options(remaining_options)}, **payload)
 
 
 def encode_task(head: bytes, params: Mapping[str, Any] | list[Mapping[str, Any]] | None = None) -> tuple[str, bytes]:
@@ -281,8 +282,9 @@ def encode_task(head: bytes, params: Mapping[str, Any] | list[Mapping[str, Any]]
 
 
 def map_head(task: object, options: Mapping[str, Any], calls: int) -> bytes:
-    """Encode the JSON prefix shared by the tasks of a `map`, each of which makes `calls` handler calls. Raises
-    ValueError.
+    """Encode the JSON prefix shared by the tasks of a `map`, each of which makes `calls` handler calls.
+
+    Raises ValueError.
     """
     if calls < 1:
         raise ValueError(f"a chunk needs at least one call, not {calls}")

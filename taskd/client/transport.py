@@ -148,7 +148,7 @@ class BaseTransport:
     """The base class of Transport and AsyncTransport: where the daemon is, and whether it has responded."""
 
     def __init__(self, socket_path: str | None, access: str | None, retry_timeout_s: float) -> None:
-        self._given_path = socket_path
+        self._explicit_path = socket_path
         self._access = access
         self._path: str | None = None
         self._remote: Remote | None = None
@@ -160,8 +160,8 @@ class BaseTransport:
     def path(self) -> str:
         """The socket or the URL in use. Raises NoDaemon, ConfigError."""
         if self._path is None:
-            if (access_file := find_access(self._access, self._given_path)) is None:
-                self._path = find_socket(self._given_path)
+            if (access_file := find_access(self._access, self._explicit_path)) is None:
+                self._path = find_socket(self._explicit_path)
             else:
                 from taskd.client.remote import Remote  # noqa: PLC0415 # importing TLS would slow down CLI startup
 
@@ -214,7 +214,7 @@ class Transport(BaseTransport):
     @property
     def is_remote(self) -> bool:
         """Whether an access file points to a daemon on another machine."""
-        return find_access(self._access, self._given_path) is not None
+        return find_access(self._access, self._explicit_path) is not None
 
     def request(self, request: HttpRequest, deadline: Deadline = NO_DEADLINE) -> bytes:
         """Send a request and return the whole response body.
@@ -290,7 +290,7 @@ class Transport(BaseTransport):
             raise ValueError(CLOSED_MESSAGE)
         if request.is_repeatable:
             # An idle connection may have been closed by the peer. If so, try the next one.
-            while (idle_connection := self._take_idle()) is not None:
+            while (idle_connection := self._pop_idle_connection()) is not None:
                 try:
                     return self._exchange(idle_connection, request)
                 except ConnectionLost:
@@ -356,7 +356,7 @@ class Transport(BaseTransport):
             raise self._connect_error(error) from None
         return connection
 
-    def _take_idle(self) -> socket.socket | None:
+    def _pop_idle_connection(self) -> socket.socket | None:
         with self._lock:
             self._drop_inherited_connections()
             return self._idle_connections.pop() if self._idle_connections else None

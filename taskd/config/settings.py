@@ -263,11 +263,11 @@ def tokens_path(config: Config) -> Path:
 
 def changed_keys(old: Config, new: Config) -> tuple[list[str], list[str]]:
     """Return the keys that differ, as (reloadable, requiring a restart)."""
-    changed = [key for key in SETTINGS if value_of(old, key) != value_of(new, key)]
+    changed = [key for key in SETTINGS if get_setting(old, key) != get_setting(new, key)]
     return [key for key in changed if key in RELOADABLE], [key for key in changed if key not in RELOADABLE]
 
 
-def value_of(config: Config, key: str) -> Any:
+def get_setting(config: Config, key: str) -> Any:
     """Return the value of the setting `key`, given as `section.key`."""
     section, _, name = key.partition(".")
     return getattr(getattr(config, section), name)

@@ -9,13 +9,13 @@ Item = TypeVar("Item")
 
 
 def batches(
-    items: Iterable[Item], size_of: Callable[[Item], int], bytes_max: int, count_max: int
+    items: Iterable[Item], get_size: Callable[[Item], int], bytes_max: int, count_max: int
 ) -> Iterator[tuple[Item, ...]]:
     """Yield the items in order, in batches within `bytes_max` and `count_max`. An oversized item gets its own batch."""
     batch: list[Item] = []
     batch_bytes = 0
     for item in items:
-        size_bytes = size_of(item)
+        size_bytes = get_size(item)
         if batch and (batch_bytes + size_bytes > bytes_max or len(batch) == count_max):
             yield tuple(batch)
             batch = []

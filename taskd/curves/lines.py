@@ -182,7 +182,7 @@ class _Label(NamedTuple):
     name: str = ""  # empty if the number has none
     axis: Axis | None = None
     split: str = ""  # a word such as "val", which applies to the rest of the line
-    takes_split: bool = False  # whether to prefix this name with the line's split
+    needs_split_prefix: bool = False  # whether to prefix this name with the line's split
     needs_fraction: bool = False  # "rmse:0.31" is a metric, but "main.c:12" and "localhost:80" are not.
 
 
@@ -246,14 +246,14 @@ def _numbers_in_text(line: str) -> Iterator[tuple[str, Axis | None, str]]:
             data_split = label.split
         if not label.name or not _is_value(label, number, after):
             continue
-        name = f"{data_split} {label.name}" if data_split and label.takes_split else label.name
+        name = f"{data_split} {label.name}" if data_split and label.needs_split_prefix else label.name
         name = name[-METRIC_NAME_CHARS_MAX:]
         if label.axis is not None:
             yield name, label.axis, number
         elif _AMBIGUOUS.match(line, end):
-            yield name, None, _percentage(number, line[end:])
+            yield name, None, _parse_percentage(number, line[end:])
         else:
-            yield name, None, _in_base_unit(name, number, line[end:])
+            yield name, None, _to_base_unit(name, number, line[end:])
 
 
 def _is_value(label: _Label, number: str, after: str) -> bool:
@@ -266,7 +266,7 @@ def _is_value(label: _Label, number: str, after: str) -> bool:
     return not is_duration
 
 
-def _in_base_unit(name: str, number: str, rest: str) -> str:
+def _to_base_unit(name: str, number: str, rest: str) -> str:
     """Convert a number to seconds or bytes if the `rest` of its line starts with a unit.
 
     The number is unchanged if the name already states that unit, as in "time_ms".
@@ -280,7 +280,7 @@ def _in_base_unit(name: str, number: str, rest: str) -> str:
     return f"{value:.15g}"  # without the rounding error of the product
 
 
-def _percentage(count: str, rest: str) -> str:
+def _parse_percentage(count: str, rest: str) -> str:
     """Return "98.12" for "9812/10000 (98%)", or "" unless the printed percentage confirms this reading."""
     match = _TOTAL_AND_PERCENTAGE.match(rest)
     if match is None or not count.isdigit():
@@ -304,14 +304,14 @@ def _parse_label(before: str) -> _Label:
         return nameless
     sign = separator["sign"]
     word_count = 1 if sign == "=" else _NAME_WORDS
-    words = _words_of_name(_last_words(before[: separator.start()]), word_count)
+    words = _select_name_words(_last_words(before[: separator.start()]), word_count)
     if not words:
         return nameless
     name = " ".join(words) + (separator["remark"] or "")
     if name == _LIGHTNING_VERSION:
         return nameless
 
-    axis = _axis_of(name)
+    axis = _parse_axis(name)
     if axis is not None:
         needs_fraction = False
     elif separator["opening"] == "[":
@@ -322,8 +322,8 @@ def _parse_label(before: str) -> _Label:
         needs_fraction = True
     else:
         return nameless
-    takes_split = not _has_word(name, _WITHOUT_SPLIT)
-    return _Label(name, axis, split, takes_split, needs_fraction)
+    needs_split_prefix = not _has_word(name, _WITHOUT_SPLIT)
+    return _Label(name, axis, split, needs_split_prefix, needs_fraction)
 
 
 def _last_split(text: str) -> str:
@@ -349,14 +349,14 @@ def _last_words(text: str) -> list[str]:
     return words
 
 
-def _words_of_name(words: list[str], count: int) -> list[str]:
+def _select_name_words(words: list[str], count: int) -> list[str]:
     """Select a metric's name from the words before its number.
 
     The name is the last `count` words, extended to include an earlier qualifier ("best") or phrase ("Accuracy on the
     test set").
     """
     start = max(0, len(words) - count)
-    if _axis_of(" ".join(words[start:])):
+    if _parse_axis(" ".join(words[start:])):
         return words[start:]
     for index, word in enumerate(words[:start]):
         starts_phrase = _is_score(word) and words[index + 1] in _PREPOSITIONS  # "Accuracy on the test set"
@@ -375,7 +375,7 @@ def _is_score(word: str) -> bool:
 
 
 @lru_cache(_CACHED_MAX)
-def _axis_of(name: str) -> Axis | None:
+def _parse_axis(name: str) -> Axis | None:
     """Return the axis for names such as "Epoch" and "global_step", but not "best_epoch" or "loss_step"."""
     *others, last = _NAME_DELIMITER.split(name.lower())
     if any(word in _NOT_AN_AXIS or word in _COMMON_METRICS for word in others):
@@ -408,5 +408,5 @@ def _numbers_in_object(line: str) -> Iterator[tuple[str, Axis | None, str]]:
         elif previous == ":" and (match := _NUMBER_IN_OBJECT.fullmatch(lexeme)):
             name = ".".join(keys[-_NESTED_MAX:])[-METRIC_NAME_CHARS_MAX:]
             if name.strip() and name.isprintable():
-                yield name, _axis_of(name), match["number"]
+                yield name, _parse_axis(name), match["number"]
         previous = lexeme

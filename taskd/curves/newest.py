@@ -35,7 +35,7 @@ class StreamTail:
         while self._unread_bytes - len(unread[0]) > TAIL_BYTES:
             self._unread_bytes -= len(unread.popleft())
 
-    def read(self, *, has_ended: bool) -> None:
+    def read(self, *, is_at_eof: bool) -> None:
         """Parse the last TAIL_BYTES of the buffered output. With `is_at_eof`, parse an unfinished last line too."""
         if self._unread_bytes > TAIL_BYTES:
             self.reader.skip()
@@ -44,7 +44,7 @@ class StreamTail:
             self.reader.feed(b"".join(self._unread)[-TAIL_BYTES:])
             self._unread.clear()
             self._unread_bytes = 0
-        if has_ended and self.reader.rest.strip():
+        if is_at_eof and self.reader.rest.strip():
             self.reader.end()
 
     def series(self) -> StreamSeries:
@@ -60,22 +60,25 @@ class OutputTails:
         self.streams = StreamTail(points_max), StreamTail(points_max)
         self.metrics: dict[str, float] = {}  # the epoch and the step if they are known, and each metric's last value
 
-    def read(self, *, has_ended: bool = False) -> bool:
+    def read(self, *, is_at_eof: bool = False) -> bool:
         """Update `metrics` from the new output, and return whether they changed."""
         stdout, stderr = self.streams
-        stdout.read(has_ended=has_ended)
-        stderr.read(has_ended=has_ended)
+        stdout.read(is_at_eof=is_at_eof)
+        stderr.read(is_at_eof=is_at_eof)
         if not (stdout.reader.series or stderr.reader.series):
             return False
         series = displayable_series(combine_streams(stdout.reader.series, stderr.reader.series))
-        final = self._final_numbers(series) if has_ended else {}
+        final = self._final_numbers(series) if is_at_eof else {}
         if not (series or final):
             return False
-        newest = {name: it.points[-1].value for name, it in most_informative(series, METRICS_MAX - len(final)).items()}
+        latest = {
+            name: metric_series.points[-1].value
+            for name, metric_series in most_informative(series, METRICS_MAX - len(final)).items()
+        }
         previous = self.metrics
         position = stdout.reader.newest_position or stderr.reader.newest_position
         # Final numbers come first, because a narrow table drops its last columns.
-        self.metrics = dict([*sorted(position.items()), *final.items(), *newest.items()])
+        self.metrics = dict([*sorted(position.items()), *final.items(), *latest.items()])
         return self.metrics != previous
 
     def _final_numbers(self, curves: dict[str, Series]) -> dict[str, float]:

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from taskd.curves.queries import RecordedStream, StoredStream, StreamSeries
 from taskd.curves.series import MetricReader, Point, Series, downsample, most_informative
-from taskd.util.ipc.frames import READ_BYTES, encode_frame, take_frames
+from taskd.util.ipc.frames import READ_BYTES, encode_frame, pop_frames
 from taskd.util.system.sparse_files import read_past_hole
 from taskd.version import VERSION
 
@@ -187,7 +187,7 @@ def main(arguments: list[str]) -> None:
         has_request, _, _ = select.select([sys.stdin], [], [], REQUEST_POLL_S if cache.has_work else IDLE_S_MAX)
         if has_request and (data := os.read(sys.stdin.fileno(), READ_BYTES)):
             received += data
-            for frame in take_frames(received):
+            for frame in pop_frames(received):
                 sys.stdout.buffer.write(encode_frame(msgspec.msgpack.encode(cache.handle_request(*decode(frame)))))
                 sys.stdout.buffer.flush()
         elif cache.has_work and not has_request:

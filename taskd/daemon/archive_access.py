@@ -18,7 +18,7 @@ from taskd.daemon.file_transfers import open_session, request_file_server
 from taskd.daemon.logs import log
 from taskd.daemon.relay.outputs import error_from_response
 from taskd.daemon.shell import monotonic
-from taskd.errors import DiskFull, FilesDamaged, Unavailable
+from taskd.errors import DiskFull, FilesCorrupt, Unavailable
 from taskd.files.verify import VerifyingReader
 from taskd.fileserver.blob_store import ArchiveStore
 from taskd.schema.cluster import FileStore
@@ -28,7 +28,7 @@ DOWNLOAD_RETRY_S = 20.0  # How long a failing download is retried. Long enough f
 PROGRESS_INTERVAL_S = 1.0
 DOWNLOAD_TRIES_MAX = 3
 
-OnBytes = Callable[[int], None]
+OnProgress = Callable[[int], None]
 
 
 class ArchiveAccess:
@@ -55,7 +55,7 @@ class ArchiveAccess:
         except OSError:
             return 0
 
-    async def open(self, name: str, on_bytes: OnBytes, *, should_verify: bool = False) -> int:
+    async def open(self, name: str, on_progress: OnProgress, *, should_verify: bool = False) -> int:
         """Open an archive, downloading it if necessary. The returned descriptor stays valid after a cache eviction.
 
         `on_progress` is called with the size of each chunk received or verified. With `should_verify`, a corrupt local
@@ -65,10 +65,10 @@ class ArchiveAccess:
         # In a small cache, another download can evict the archive before we open it.
         for _ in range(DOWNLOAD_TRIES_MAX):
             if not store.renew(name):
-                await _download_with_progress(self._download(name), store, name, on_bytes)
+                await _download_with_progress(self._download(name), store, name, on_progress)
                 should_verify = False  # The file server verified the download.
             with contextlib.suppress(FileNotFoundError), store.path(name).open("rb") as file:
-                if not should_verify or await _verify_or_remove(store, name, file.fileno(), on_bytes):
+                if not should_verify or await _verify_or_remove(store, name, file.fileno(), on_progress):
                     return os.dup(file.fileno())
         raise DiskFull("the worker's cache is too small for its tasks' files: increase [node] files_max")
 
@@ -106,7 +106,7 @@ class ArchiveAccess:
 
 
 async def _download_with_progress(
-    download: Coroutine[None, None, None], store: ArchiveStore, name: str, on_bytes: OnBytes
+    download: Coroutine[None, None, None], store: ArchiveStore, name: str, on_progress: OnProgress
 ) -> None:
     """Run a download, calling `on_progress` every PROGRESS_INTERVAL_S with the number of new bytes.
 
@@ -119,21 +119,21 @@ async def _download_with_progress(
             await asyncio.wait([download_task], timeout=PROGRESS_INTERVAL_S)
             new_bytes = max(0, store.received_bytes(name) - counted_bytes)
             counted_bytes += new_bytes
-            on_bytes(new_bytes)
+            on_progress(new_bytes)
     finally:
         download_task.cancel()
     await download_task
 
 
-async def _verify_or_remove(store: ArchiveStore, name: str, descriptor: int, on_bytes: OnBytes) -> bool:
+async def _verify_or_remove(store: ArchiveStore, name: str, descriptor: int, on_progress: OnProgress) -> bool:
     """Return whether an open archive matches its digest. Remove it from the store if it is corrupt. Raises OSError."""
     with VerifyingReader(descriptor, name) as reader:
         try:
             while chunk := await asyncio.to_thread(reader.read_unhashed):
-                on_bytes(len(chunk))
+                on_progress(len(chunk))
             reader.verify()
-        except FilesDamaged as error:
+        except FilesCorrupt as error:
             log("warning", "downloading corrupt task files again", reason=error.message)
-            store.drop_damaged(name, descriptor)
+            store.drop_corrupt(name, descriptor)
             return False
     return True

@@ -17,7 +17,7 @@ import msgspec
 from taskd.api.time_slicing import FairShare
 from taskd.core.events import NewTask
 from taskd.core.tasks.archives import AbsentArchives
-from taskd.core.tasks.spec import sent_archives
+from taskd.core.tasks.spec import input_archives
 from taskd.daemon.archive_access import ArchiveAccess
 from taskd.daemon.archive_pins import ArchivePins
 from taskd.daemon.file_server_monitor import FileServerMonitor
@@ -58,7 +58,7 @@ class ArchiveDeletion:
         Missing archives are fetched from the other schedulers. Raises FilesMissing, DiskFull and Unavailable.
         """
         specs = [task.spec for task in tasks if task.spec.files is not None]
-        names = {name for spec in specs for name in sent_archives(spec)}
+        names = {name for spec in specs for name in input_archives(spec)}
         if not names:
             return True
         owner = specs[0].owner

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from taskd.api.selection import scan_pages
 from taskd.api.service import MetadataRows
-from taskd.core.tasks.archives import archives_of_task, find_archive_names
+from taskd.core.tasks.archives import find_archive_names, referenced_archives
 from taskd.core.tasks.arrays import array_task_id_prefix, is_array, is_array_task
 from taskd.core.tasks.spec import decode_spec
 from taskd.protocol.messages import TaskRow
@@ -40,7 +40,7 @@ async def tasks_referencing(names: set[str], store: Store, query: Query) -> Asyn
 
 def _search(rows: list[TaskRow], names: set[str]) -> list[tuple[TaskRow, set[str]]]:
     """Return the rows that reference any archive in `names`, each with the names that it references."""
-    return [(row, referenced) for row in rows if (referenced := archives_of_task(row).retained & names)]
+    return [(row, referenced) for row in rows if (referenced := referenced_archives(row).retained & names)]
 
 
 class HeldTasks:

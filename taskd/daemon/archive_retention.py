@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from math import inf
 
 from taskd.api.service import CleanedArchives, CleanRequest, MetadataRows
-from taskd.core.tasks.archives import archives_of_task, output_archives
+from taskd.core.tasks.archives import output_archives, referenced_archives
 from taskd.core.tasks.spec import decode_record
 from taskd.daemon.archive_references import HeldTasks, archives_of_schedules, tasks_referencing
 from taskd.daemon.files import Files
@@ -46,7 +46,7 @@ IDLE_S = 300.0  # More recently used archives are not cleaned, because their tas
 
 
 @dataclass
-class _ArchiveClaims:
+class _ArchiveClassification:
     """Archives classified by what the tasks in the database need from them.
 
     `safe` archives are kept, `evictable` ones are kept until their space is needed, and `deletable` ones can be
@@ -148,47 +148,50 @@ class ArchiveRetention:
             names.update(archive.name for archive in await asyncio.to_thread(archives.list_evictable))
         names |= self._unreferenced_since.keys()
         if names:
-            await self._purge_by_claims(names, expired, archives)
+            await self._purge_by_references(names, expired, archives)
         await self._files.deletion.ensure_eviction_running()
 
-    async def _purge_by_claims(self, names: set[str], expired: dict[str, float], archives: ArchiveStore) -> None:
+    async def _purge_by_references(self, names: set[str], expired: dict[str, float], archives: ArchiveStore) -> None:
         """Keep, mark as evictable, or delete each archive, depending on the tasks that reference it.
 
         `expired` maps names to last-use times. An unreferenced archive is deleted only after an hour of process uptime,
         because the clock may be wrong and a new archive's task may not have arrived yet.
         """
         with self._files.deletion.pins.watch() as pinned:
-            claims = await self._classify(names)
-            unreferenced = names - claims.safe - claims.deletable
+            classification = await self._classify(names)
+            unreferenced = names - classification.safe - classification.deletable
             self._unreferenced_since = {name: self._unreferenced_since.get(name, monotonic()) for name in unreferenced}
             for name in names:
                 async with self._files.deletion.lock:
-                    if name in claims.safe or name in pinned:
+                    if name in classification.safe or name in pinned:
                         if expired.get(name) not in (EXPIRED_UTC, SPARE_UTC):  # These marks belong to SnapshotPruner.
                             await asyncio.to_thread(archives.extend_expiry, name)
-                    elif name in claims.evictable:
+                    elif name in classification.evictable:
                         if name in expired:
-                            await asyncio.to_thread(archives.retire, name, *claims.evictable[name])
-                    elif name in claims.deletable or monotonic() - self._unreferenced_since[name] >= UNREFERENCED_TTL_S:
+                            await asyncio.to_thread(archives.retire, name, *classification.evictable[name])
+                    elif (
+                        name in classification.deletable
+                        or monotonic() - self._unreferenced_since[name] >= UNREFERENCED_TTL_S
+                    ):
                         self._unreferenced_since.pop(name, None)
                         await asyncio.to_thread(archives.purge, name)
                 await asyncio.sleep(0)
 
-    async def _classify(self, names: set[str]) -> _ArchiveClaims:
+    async def _classify(self, names: set[str]) -> _ArchiveClassification:
         """Scan all tasks for references to these archives, and classify the archives by whether they are needed."""
         is_expired = await self._make_expiry_check()
         held = HeldTasks(self._store)
         await held.add_file_sources()
         await held.add_unexpired_sweeps(is_expired)
-        claims = _ArchiveClaims()
+        classification = _ArchiveClassification()
         undecided = set(names)
         async for row, referenced in tasks_referencing(undecided, self._store, Query()):
             if row.id in held or not is_expired(row):
-                claims.safe |= referenced
+                classification.safe |= referenced
                 undecided -= referenced
             else:
-                claims.add_expired_task(row, referenced)
-        return claims
+                classification.add_expired_task(row, referenced)
+        return classification
 
     async def _purge_released(self, names: set[str], archives: ArchiveStore) -> None:
         """Delete the archives whose deletion was requested, unless a task still needs them. Those are renewed instead.
@@ -227,7 +230,7 @@ class ArchiveRetention:
             for name in await self._referenced_only_by(request.tasks, set(used_before_utc)):
                 async with self._files.deletion.lock:
                     # The user is empty if the uploader is unknown.
-                    can_owners_delete = archives.sender(name).user in ("", *request.owners)
+                    can_owners_delete = archives.uploader(name).user in ("", *request.owners)
                     if (
                         can_owners_delete
                         and name not in pinned
@@ -271,7 +274,7 @@ def _needs_released_archive(row: TaskRow, cleaned_utc: float | None) -> bool:
 
 def _archives_kept_after_expiry(row: TaskRow) -> set[str]:
     """Return the archives that an expired task still retains: its results and its latest snapshot."""
-    return output_archives(row) | archives_of_task(row).newest_snapshot_archives
+    return output_archives(row) | referenced_archives(row).latest_snapshot_archives
 
 
 def _clean_candidates(request: CleanRequest, archives: ArchiveStore) -> dict[str, float]:
@@ -280,7 +283,7 @@ def _clean_candidates(request: CleanRequest, archives: ArchiveStore) -> dict[str
     The cutoff is when its last task finished, but no earlier than IDLE_S ago. Blocking.
     """
     # All uploads of idle owners are candidates, even those that have no task and thus no finish time.
-    finish_times = dict.fromkeys(archives.sent_by(request.idle_owners), 0.0) if request.idle_owners else {}
+    finish_times = dict.fromkeys(archives.uploaded_by(request.idle_owners), 0.0) if request.idle_owners else {}
     finish_times |= request.archives
     idle_since_utc = time.time() - IDLE_S
     for name, deletion in archives.find_absent(finish_times).items():

@@ -12,7 +12,7 @@ import msgspec
 from taskd.api.service import ApiRequest, ApiResponse
 from taskd.curves.queries import RecordedStream, SeriesQuery, StoredStream
 from taskd.errors import Forbidden, Unavailable
-from taskd.util.ipc.frames import READ_BYTES, encode_frame, take_frames
+from taskd.util.ipc.frames import READ_BYTES, encode_frame, pop_frames
 from taskd.util.system import subprograms
 from taskd.worker.runner.output.output import Output
 
@@ -89,7 +89,7 @@ class CurveProcess:
         """Wait for the subprocess's next response. Raises EOFError, TimeoutError."""
         assert process.stdout is not None
         async with asyncio.timeout_at(self._response_deadline):
-            while not (frames := take_frames(self._received)):
+            while not (frames := pop_frames(self._received)):
                 if not (data := await process.stdout.read(READ_BYTES)):
                     raise EOFError
                 self._received += data

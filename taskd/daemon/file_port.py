@@ -81,7 +81,7 @@ def open_port(addresses: Sequence[str]) -> socket.socket:
     return sock
 
 
-def files_port_of(peer: PeerView) -> FilesPort:
+def build_files_port(peer: PeerView) -> FilesPort:
     """Return the address and identity of a connected scheduler's file server."""
     host, _ = split_address(peer.address)
     return FilesPort(peer.node.node_id, peer.node.name, host, peer.files_port, peer.fingerprint, peer.node.boot)

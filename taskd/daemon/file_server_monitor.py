@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from taskd.api.server.socket_file import SocketFile
 from taskd.api.server.unix_listener import close_listener
 from taskd.config.settings import Config, WorkerSection
-from taskd.daemon.file_port import PORT_DEFAULT, LeaderProbe, files_port_of, open_port
+from taskd.daemon.file_port import PORT_DEFAULT, LeaderProbe, build_files_port, open_port
 from taskd.daemon.logs import log
 from taskd.daemon.shell import Shell, monotonic
 from taskd.errors import Overloaded, StoreError
@@ -156,7 +156,7 @@ class FileServerMonitor:
         if self._should_start_eagerly():
             self._start(mesh)
         while True:
-            ports = [files_port_of(peer) for peer in mesh.peers() if peer.files_port]
+            ports = [build_files_port(peer) for peer in mesh.peers() if peer.files_port]
             self._set_cluster(Cluster(shell.leader, tuple(ports)))
             if self._process is None:
                 self._start_when_needed(mesh)
@@ -256,7 +256,7 @@ class FileServerMonitor:
         daemon_end, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
         self._control = daemon_end
         config = replace(self.config, worker=WorkerSection())  # The worker's services may not fit in one message.
-        self._send(Setup(self.node, mesh.ring.keys.text, str(self.directory), config, self.secret))
+        self._send(Setup(self.node, mesh.keyring.keys.text, str(self.directory), config, self.secret))
         self._send(self.cluster)
         descriptors = [listener.fileno() for listener in (child_end, *self._listeners)]
         try:

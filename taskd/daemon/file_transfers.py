@@ -20,7 +20,7 @@ from taskd.api.endpoints.cluster import TAR_TYPE
 from taskd.api.service import ApiResponse, Caller, StreamedBody
 from taskd.api.time_slicing import FairShare
 from taskd.errors import NotFound, TaskdError, Unavailable, WorkerUnreachable
-from taskd.fileserver.main import CONNECTIONS_MAX, sender_headers, sender_of
+from taskd.fileserver.main import CONNECTIONS_MAX, uploader_for_caller, uploader_headers
 from taskd.util.ipc.stream_frames import (
     FRAME_BYTES_MAX,
     FRAME_HEADER,
@@ -111,7 +111,7 @@ class FileTransfers:
         self, caller: Caller, method: str, name: str, headers: dict[str, str], **options: Any
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         """Send an archive request to the file server on the caller's behalf, subject to the transfer limits."""
-        headers = headers | sender_headers(sender_of(caller))
+        headers = headers | uploader_headers(uploader_for_caller(caller))
         try:
             async with (
                 self._slots.hold(caller.user, 1),

@@ -28,7 +28,7 @@ def find_handler(type: str, registry: WorkerRegistry) -> tuple[HandlerDefaults, 
     """
     declarations = _declarations(type, registry)
     if not declarations:
-        service = registry.declaration_of(type)
+        service = registry.latest_declaration(type)
         return HandlerDefaults(is_declared=False) if service is None else HandlerDefaults(retries=service.retries), None
     timeouts_s = [handler.timeout_s for handler in declarations]
     backoff = next((handler.backoff for handler in declarations if handler.backoff is not None), None)

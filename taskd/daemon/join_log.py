@@ -16,13 +16,13 @@ REPEAT_S_MAX = 3600.0
 TRIED_MAX = 8  # Tried addresses listed per log line.
 
 
-async def log_leader_changes(shell: Shell, name_of: Callable[[int], str]) -> None:
+async def log_leader_changes(shell: Shell, get_node_name: Callable[[int], str]) -> None:
     """Log each new leader that this node follows, other than itself. Runs until cancelled."""
     last_leader: int | None = None
     while True:
         leader = shell.leader
         if leader not in (None, last_leader, shell.node.info.node_id):
-            log("info", "joined", leader=name_of(leader))
+            log("info", "joined", leader=get_node_name(leader))
         last_leader = leader if leader is not None else last_leader
         await shell.subscriptions.wait_for_leader(REPEAT_S_MAX)
 

@@ -121,7 +121,7 @@ class Daemon:
         self._reload_problems: list[Problem] = []  # key and certificate problems, until the next reload
         self._stop_requested = asyncio.Event()
         self._was_signalled = False  # whether SIGTERM or SIGINT was received
-        self._hurry_requested = asyncio.Event()
+        self._force_stop_requested = asyncio.Event()
         self._reload_requested = asyncio.Event()
         self._key_disk = PathExecutor(str(self._key_path), "the cluster key cannot be read")
         self._settings_disk = settings_disk()
@@ -152,7 +152,7 @@ class Daemon:
         """Handle SIGTERM or SIGINT. The first stops the daemon gracefully; a second stops waiting for tasks."""
         self._stop_requested.set()
         if self._was_signalled:
-            self._hurry_requested.set()
+            self._force_stop_requested.set()
         self._was_signalled = True
 
     def _on_restart(self) -> None:
@@ -232,7 +232,7 @@ class Daemon:
             self._https.reload_disk.on_recovered = self._reload_requested.set
         components.service.reload = partial(self._reload_for_client, components, reporter)
         components.background.start(self._reload_on_request(components, reporter))
-        components.background.start(self._hurry_on_request(components.shell))
+        components.background.start(self._force_stop_on_request(components.shell))
         return await self._run_until_stopped(components, reporter)
 
     async def _open_resources(self, stack: AsyncExitStack, state: StateDirectory, keys: Keys) -> Resources | None:
@@ -329,9 +329,9 @@ class Daemon:
         log("error" if status else "info", "stopped", reason=reason)
         return status
 
-    async def _hurry_on_request(self, shell: Shell) -> None:
+    async def _force_stop_on_request(self, shell: Shell) -> None:
         """On a second Ctrl-C or SIGTERM, stop waiting for running tasks and their files."""
-        await self._hurry_requested.wait()
+        await self._force_stop_requested.wait()
         shell.post_event(ev.StopForced("its worker was told a second time to stop"))
 
     async def _reload_on_request(self, components: Components, reporter: SystemdReporter) -> None:
@@ -368,7 +368,7 @@ class Daemon:
         self._reload_problems = [problem for problem in results if problem is not None]
         components.resources.files.process.reload()
         if (runners := components.resources.runners) is not None:
-            runners.holds_scheduler_key = isinstance(components.mesh.ring.keys.current, SchedulerKey)
+            runners.holds_scheduler_key = isinstance(components.mesh.keyring.keys.current, SchedulerKey)
             await runners.check_settings()
             runners.report_offer()
             if not self._settings_disk.problems():  # Importing the handlers would probably hang too.
@@ -428,7 +428,7 @@ class Daemon:
         except (ConfigError, OSError) as error:
             return _report_reload_failure("the new cluster key cannot be used; the old one stays in use", error)
         if is_new:
-            accepted = ",".join(mesh.ring.fingerprints)
+            accepted = ",".join(mesh.keyring.fingerprints)
             log("info", "cluster key reloaded", cluster=keys.current.fingerprint, accepted=accepted)
         return None
 

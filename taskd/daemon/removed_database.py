@@ -65,6 +65,6 @@ class DatabaseRemovalCheck:
         """
         shell = self._shell
         assert shell.node.scheduler is not None
-        if shell.leads:
+        if shell.is_leader:
             return failed_checks >= LEADER_CHECKS and shell.node.scheduler.durability == "replicated"
         return shell.node.scheduler.is_in_sync  # Until then, the leader may be missing our commits.

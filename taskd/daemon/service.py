@@ -75,7 +75,7 @@ class DaemonService:
         cluster: str,
         state_dir: str,
         socket: str,
-        reads_own: bool,
+        reads_only_own_tasks: bool,
         restricted_users: RestrictedUsers,
         free_disk_min_bytes: int,
         audit_log: AuditLog,
@@ -95,7 +95,9 @@ class DaemonService:
         cluster_problems = ClusterProblems(shell, self._views, peers, files.process.replication_problems)
         self.problems = ProblemList(shell, peers, self._views.node_name, cluster_problems)
         self.problems.add_checks(self._views.problems)
-        self._metrics = NodeCollector(shell, lambda: shell.mesh.reconnects, peers, self.problems.current, reads_own)
+        self._metrics = NodeCollector(
+            shell, lambda: shell.mesh.reconnects, peers, self.problems.current, reads_only_own_tasks
+        )
         self._relay = Relay(shell, calls, lambda request: dispatch(request, self.api, is_relayed=True))
         self._runners = runners
         self.registrations = runners.registrations if runners is not None else None
@@ -117,9 +119,11 @@ class DaemonService:
             curves=curves,
             runners=runners,
         )
-        self.api = Service(self, self._views, tasks, time_slicer, reads_own, restricted_users=restricted_users)
+        self.api = Service(
+            self, self._views, tasks, time_slicer, reads_only_own_tasks, restricted_users=restricted_users
+        )
         self.problems.add_checks(self.api.failures.problems)
-        self.feed = LiveFeed(shell, self.status, reads_own=reads_own)
+        self.feed = LiveFeed(shell, self.status, reads_only_own_tasks=reads_only_own_tasks)
 
     @property
     def _scheduler(self) -> Scheduler:
@@ -132,8 +136,8 @@ class DaemonService:
         return self._shell.store
 
     @property
-    def leads(self) -> bool:
-        return self._shell.leads
+    def is_leader(self) -> bool:
+        return self._shell.is_leader
 
     @property
     def node_id(self) -> int:
@@ -154,7 +158,7 @@ class DaemonService:
             remaining_s = shell.leaderless_since + READ_WAIT_S - monotonic()
             if remaining_s > 0:
                 await shell.subscriptions.wait_for_leader(remaining_s)
-        if shell.leader is None or self.leads:
+        if shell.leader is None or self.is_leader:
             return LocalReads.ALL
         return LocalReads.SETTLED if self._scheduler.is_in_sync else LocalReads.NOTHING
 
@@ -193,7 +197,9 @@ class DaemonService:
         """
         listeners = (self._shell.mesh, self._files.process)
         return tuple(
-            MovedPort(self._node.info.name, it.conflicting_port, it.port) for it in listeners if it.conflicting_port
+            MovedPort(self._node.info.name, listener.conflicting_port, listener.port)
+            for listener in listeners
+            if listener.conflicting_port
         )
 
     def ready(self) -> Ready:
@@ -246,8 +252,8 @@ class DaemonService:
         """The component that deletes archives from the file store. Schedulers only."""
         return ArchiveRetention(self._files, self._store, self._scheduler.metadata)
 
-    async def clean_archives(self, order: CleanRequest, /) -> CleanedArchives:
-        return await self.archive_retention.clean(order)
+    async def clean_archives(self, request: CleanRequest, /) -> CleanedArchives:
+        return await self.archive_retention.clean(request)
 
     async def absent_archives(self, names: set[str], /) -> AbsentArchives:
         return await self._files.deletion.find_absent(names) if names else {}

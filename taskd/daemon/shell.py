@@ -49,7 +49,7 @@ JOURNAL_SYNC_S = 0.5
 
 EffectHandlers = Mapping[type[fx.Effect], Callable[[Any], None]]
 
-_id_of: Callable[[TaskRow], bytes] = attrgetter("id")
+_get_id: Callable[[TaskRow], bytes] = attrgetter("id")
 
 
 class NodeCallResult(Struct, frozen=True):
@@ -92,7 +92,7 @@ class Shell:
         self.term: Term | None = None
         self.leaderless_since = monotonic()  # only valid while there is no leader
         self.is_stopping = False
-        self.newest_id = NO_ID  # the greatest ID in the store
+        self.latest_id = NO_ID  # the greatest ID in the store
         self._stall_s = stall_s
         self.loop_lag = Histogram()
         self.commit_seconds = Histogram()
@@ -127,10 +127,10 @@ class Shell:
             AssertionError: An effect that this node can request has no handler, or has two.
         """
         if duplicates := handlers.keys() & self._handlers.keys():
-            raise AssertionError(f"effects with two handlers: {_names(duplicates)}")
+            raise AssertionError(f"effects with two handlers: {_format_effect_names(duplicates)}")
         self._handlers.update(handlers)
-        if missing := _effects_of(self.node) - self._handlers.keys():
-            raise AssertionError(f"effects without a handler: {_names(missing)}")
+        if missing := _possible_effects(self.node) - self._handlers.keys():
+            raise AssertionError(f"effects without a handler: {_format_effect_names(missing)}")
         self._loop.call_soon(self._flush_effects)
 
     def _builtin_handlers(self) -> dict[type[fx.Effect], Callable[[Any], None]]:
@@ -159,7 +159,7 @@ class Shell:
             handlers[fx.AbortDelivery] = runner.end_delivery
             handlers[fx.SendSignal] = runner.send_signal
             handlers[fx.ConnectStream] = runner.connect_stream
-            handlers[fx.RecallCalls] = runner.take_back
+            handlers[fx.RecallCalls] = runner.recall_calls
             handlers[fx.CacheArchives] = runner.cache_archives
             handlers[fx.WriteJournal] = partial(self._write_journal, self.journal, runner)
         return handlers
@@ -208,7 +208,8 @@ class Shell:
         self._last_call_id += 1
         call_id = self._last_call_id
         event = make_event(call_id)
-        if self.is_store_removed and self.leads and type(event) is not ev.ReplicationAwaited:  # That call only waits.
+        # That call only waits.
+        if self.is_store_removed and self.is_leader and type(event) is not ev.ReplicationAwaited:
             raise Unavailable("nothing can be changed: the leader's database was removed", advice="taskd status")
         future: asyncio.Future[NodeCallResult] = self._loop.create_future()
         self._calls[call_id] = future
@@ -219,7 +220,7 @@ class Shell:
             self._calls.pop(call_id, None)
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         return self.node.scheduler is not None and self.leader == self.node.info.node_id
 
     def problems(self) -> list[Problem]:
@@ -233,7 +234,7 @@ class Shell:
     def _on_read(self, event: ev.Event) -> None:
         """Pass the result of a database read to the node."""
         if type(event) is ev.Reloaded:  # Other schedulers have written to the shared database.
-            self.newest_id = max(self.newest_id, event.loaded.newest_id)
+            self.latest_id = max(self.latest_id, event.loaded.newest_id)
         self.post_event(event)
 
     @property
@@ -307,7 +308,7 @@ class Shell:
         """Queue a commit for `_write_commits`, and update `latest_id` with the rows that it adds."""
         for rows in (effect.inserted, effect.replicated):
             if rows:
-                self.newest_id = max(self.newest_id, *map(_id_of, rows))
+                self.latest_id = max(self.latest_id, *map(_get_id, rows))
         self._commits.put_nowait(effect)
 
     def _reply(self, effect: fx.Reply) -> None:
@@ -483,7 +484,7 @@ class Shell:
             self._timer.cancel()
 
 
-def _effects_of(node: Node) -> set[type[fx.Effect]]:
+def _possible_effects(node: Node) -> set[type[fx.Effect]]:
     """Return the effects that a node with these roles can request. Unlisted effects count for both roles."""
     reads = set(fx.Read.__subclasses__())
     # Effects that are defined in other modules never leave the core.
@@ -497,7 +498,7 @@ def _effects_of(node: Node) -> set[type[fx.Effect]]:
     return effects
 
 
-def _names(effects: Iterable[type[fx.Effect]]) -> str:
+def _format_effect_names(effects: Iterable[type[fx.Effect]]) -> str:
     return ", ".join(sorted(effect.__name__ for effect in effects))
 
 

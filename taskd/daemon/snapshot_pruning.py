@@ -16,7 +16,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 
 from taskd.api.service import MetadataRows
-from taskd.core.tasks.archives import ReferencedArchives, archives_of_task
+from taskd.core.tasks.archives import ReferencedArchives, referenced_archives
 from taskd.core.tasks.arrays import is_array
 from taskd.core.tasks.checkpoints import SnapshotId, is_settled
 from taskd.core.tasks.spec import SUCCEEDED, decode_record
@@ -47,13 +47,13 @@ class _SnapshotUsage:
         An unfinished task needs its latest snapshots. A finished task or an array keeps them only until a retry
         supersedes them.
         """
-        referenced = archives_of_task(row)
+        referenced = referenced_archives(row)
         self.needed |= referenced.needed
         self.spare |= referenced.evictable
         if row.state < SUCCEEDED and not is_array(row.id):
-            self.needed |= referenced.newest_snapshot_archives
+            self.needed |= referenced.latest_snapshot_archives
         else:
-            for snapshot in referenced.newest_snapshots:
+            for snapshot in referenced.latest_snapshots:
                 for name in snapshot.archives:
                     self.retained_by.setdefault(name, set()).add(snapshot.index)
         return referenced
@@ -142,7 +142,7 @@ class SnapshotPruner:
             await asyncio.to_thread(add_rows, await store.rows(tasks[start : start + ROW_BATCH_SIZE]))
         return usage
 
-    def _add_task_usage(self, row: TaskRow, sent: dict[str, SnapshotId], usage: _SnapshotUsage) -> None:
+    def _add_task_usage(self, row: TaskRow, task_archives: dict[str, SnapshotId], usage: _SnapshotUsage) -> None:
         """Update `usage` with the snapshot archives that one task still needs, and those that may be garbage-collected.
 
         `task_archives` maps each stored archive that the task uploaded or references to its snapshot. An archive is
@@ -151,14 +151,14 @@ class SnapshotPruner:
         attempts = decode_record(row.record).attempts
         referenced = usage.add(row)
         # Give up older snapshots only if this store has all archives of the latest ones.
-        if referenced.newest_snapshot_archives <= self._snapshot_ids.keys():
+        if referenced.latest_snapshot_archives <= self._snapshot_ids.keys():
             usage.superseded |= referenced.superseded
             usage.settled |= referenced.superseded  # The uploading task may have been purged.
         else:  # An older snapshot is better than none, as long as there is space for it.
-            usage.spare.update(sent)
+            usage.spare.update(task_archives)
         # Only a retry's row shows that a snapshot is superseded, so keep reading it while that snapshot is stored.
         is_done = row.state == SUCCEEDED and self._snapshot_ids.keys().isdisjoint(referenced.superseded)
-        for name, snapshot in sent.items():
+        for name, snapshot in task_archives.items():
             if snapshot.task_id == row.id and is_settled(snapshot, attempts):
                 usage.settled.add(name)
             if is_done and name in referenced.needed:

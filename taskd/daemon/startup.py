@@ -236,7 +236,7 @@ async def start_worker(
     directory = state.role_directory("worker")
     journal = Journal.open(directory / "journal")
     stack.callback(journal.close)
-    if (damage := journal.damage) is not None:
+    if (damage := journal.corruption) is not None:
         log("error", "the journal is damaged", moved_to=damage.moved_to, size_bytes=damage.size_bytes)
     # Each start creates that directory after the journal.
     elif journal.is_new and (directory / RUNNING_DIRECTORY_NAME).exists():
@@ -287,7 +287,7 @@ async def assemble(resources: Resources, keys: Keys, *, is_founder: bool) -> Com
 
     def leadership_status() -> LeadershipStatus:
         """Return whether this node leads or may lead. The mesh reports this to nodes that run another version."""
-        return LeadershipStatus(shell.node.leads_or_claims, shell.node.may_lead)
+        return LeadershipStatus(shell.node.is_leader_or_candidate, shell.node.may_lead)
 
     mesh = Mesh(
         node=resources.info,
@@ -304,7 +304,7 @@ async def assemble(resources: Resources, keys: Keys, *, is_founder: bool) -> Com
         log=log,
         # A worker's tasks survive a daemon crash, so peers expect it back unless it stops permanently.
         will_restart=resources.runners is not None,
-        standing=leadership_status,
+        leadership_status=leadership_status,
     )
     shell = _open_shell(resources, mesh, is_founder=is_founder)
     audit = AuditLog(resources.state.main / "audit.log", config.api.audit_bytes_max)
@@ -391,7 +391,7 @@ def _open_service(resources: Resources, shell: Shell, calls: PeerCalls, audit: A
         cluster=config.node.cluster,
         state_dir=str(resources.state.path.absolute()),
         socket=resources.socket,
-        reads_own=config.api.read == "own",
+        reads_only_own_tasks=config.api.read == "own",
         restricted_users=config.api.restricted_users,
         free_disk_min_bytes=free_min_bytes,
         audit_log=audit,
@@ -454,12 +454,12 @@ def _connect_scheduler(resources: Resources, shell: Shell, *, is_founder: bool) 
         return
     if isinstance(store, SQLiteStore):
         store.watch_writer(shell.store_lost)  # Exit immediately instead of waiting for a commit to fail.
-    shell.newest_id = loaded.newest_id
+    shell.latest_id = loaded.newest_id
     shell.post_event(loaded)
     shell.post_event(ev.DialingChanged(is_dialing=True))
     if loaded.is_empty and not (is_founder or store.is_shared):
         log("info", "looking for other schedulers", seconds=round(resources.config.scheduler.empty_wait_s))
-    scheduler.signer.set_secrets(*shell.mesh.ring.signing_secrets)
+    scheduler.signer.set_secrets(*shell.mesh.keyring.signing_secrets)
 
 
 def scheduler_settings(config: Config) -> SchedulerSettings:
@@ -495,7 +495,7 @@ async def join_cluster(components: Components) -> None:
     if network.mdns:
         discovery = Discovery(
             resources.info,
-            lambda: mesh.ring.fingerprints,
+            lambda: mesh.keyring.fingerprints,
             mesh,
             network.interfaces,
             log,

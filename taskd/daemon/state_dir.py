@@ -264,8 +264,8 @@ def _describe_lock_holder(path: Path) -> str:
         pid_text, _, host = path.read_text().strip().partition(" ")
     except (OSError, UnicodeDecodeError):
         return ""
-    where = f" on {host}" if host and host != os.uname().nodename else ""
-    return f" (process {pid_text}{where})" if pid_text.isdigit() else ""
+    host_suffix = f" on {host}" if host and host != os.uname().nodename else ""
+    return f" (process {pid_text}{host_suffix})" if pid_text.isdigit() else ""
 
 
 @contextlib.contextmanager

@@ -37,7 +37,7 @@ async def wait_until_stopped(
     a shutdown.
     """
     reporter.stopping(longest_grace_s + 2 * STOP_MARGIN_S)
-    hurry_at = time.monotonic() + max(grace_s, min(longest_grace_s, RESUME_GRACE_S))
+    force_stop_at = time.monotonic() + max(grace_s, min(longest_grace_s, RESUME_GRACE_S))
     grace_ends_at = time.monotonic() + longest_grace_s
     deadline = grace_ends_at + STOP_MARGIN_S
     next_log_at = 0.0
@@ -59,7 +59,7 @@ async def wait_until_stopped(
                     progress=_describe_deliveries(deliveries),
                 )
         is_waiting_for_tasks = deliveries or now < grace_ends_at
-        if now >= hurry_at and is_waiting_for_tasks and await _is_shutdown_confirmed(systemctl):
+        if now >= force_stop_at and is_waiting_for_tasks and await _is_shutdown_confirmed(systemctl):
             shell.post_event(ev.StopForced("the machine was shut down"))
         await asyncio.wait([shell.exited], timeout=CHECK_S)
     return True

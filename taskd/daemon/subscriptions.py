@@ -12,7 +12,7 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from taskd.api.task_views import change_of
+from taskd.api.task_views import change_from_row
 from taskd.core.effects import AnnounceNode, Change, Superseded
 from taskd.core.tasks.spec import SUCCEEDED, TaskState
 from taskd.protocol.messages import TaskRow, id_text
@@ -219,9 +219,9 @@ class Subscriptions:
         """Notify watches and event streams of task changes that were replicated from another scheduler."""
         watches = self._watches
         if self._streams:
-            self.announce([change_of(row) for row in rows])
+            self.announce([change_from_row(row) for row in rows])
         elif watches:
-            self.announce([change_of(row) for row in rows if row.id in watches])
+            self.announce([change_from_row(row) for row in rows if row.id in watches])
 
     def announce_superseded(self, effect: Superseded, now_utc: float) -> None:
         """Notify the streams that a task's outcome was superseded."""
@@ -240,9 +240,9 @@ class Subscriptions:
             if stream.event_filter.matches(event.kind, task_id):
                 stream.add([event], event.at)
 
-    async def stream(self, wanted: EventFilter) -> AsyncIterator[list[EventView]]:
+    async def stream(self, event_filter: EventFilter) -> AsyncIterator[list[EventView]]:
         """Yield matching events in batches. Ends at `end_streams`, or with a `gap` event if the reader is too slow."""
-        stream = _EventStream(wanted)
+        stream = _EventStream(event_filter)
         self._streams.add(stream)
         try:
             while not stream.is_closed:

@@ -16,13 +16,13 @@ from taskd.api.service import (
 )
 from taskd.api.streams import close_stream
 from taskd.api.submit.dependencies import ATOMIC_TASKS_MAX
-from taskd.api.task_views import change_of
+from taskd.api.task_views import change_from_row
 from taskd.api.time_slicing import SMALL_BATCH_ITEMS, FairShare, TimeSlicer
 from taskd.core import events as ev
 from taskd.core.effects import Change
 from taskd.core.tasks.arrays import is_array_task
 from taskd.core.tasks.checkpoints import origin_line
-from taskd.core.tasks.demand import Demand, demand_of
+from taskd.core.tasks.demand import Demand, measure_demand
 from taskd.core.tasks.schedule import ScheduledRun
 from taskd.core.tasks.scheduling_class import CLASSES_MAX, SchedulingClassKey
 from taskd.core.tasks.spec import TaskSpec, TaskState, decode_spec
@@ -43,7 +43,7 @@ from taskd.errors import DiskFull, NoLeader, Overloaded, Stopping, TooLarge, Una
 from taskd.files.directory_query import DirectoryQuery
 from taskd.fileserver.blob_store import FREE_SPACE_ADVICE
 from taskd.protocol.messages import NO_PROGRESS, AttemptKey, CommitId, SignalTarget, TaskRow, id_text
-from taskd.scheduler.leader.arrays import progress_of
+from taskd.scheduler.leader.arrays import compute_progress
 from taskd.scheduler.leader.explain import WaitReason, explain, explain_ready
 from taskd.scheduler.scheduler import Scheduler
 from taskd.schema.cluster import (
@@ -53,7 +53,7 @@ from taskd.schema.cluster import (
 )
 from taskd.schema.tasks import Explanation, NodeFit, ProgressView
 from taskd.store.base import Query, Store
-from taskd.store.usage import UsageQuery, UsageSlice
+from taskd.store.usage import UsagePage, UsageQuery
 
 ROW_BATCH_SIZE = 200  # Rows held in memory. One row can have several MiB of params and output.
 # A long list is written in batches of this size. Other users' tasks wait for one batch, on the leader and on its
@@ -61,7 +61,7 @@ ROW_BATCH_SIZE = 200  # Rows held in memory. One row can have several MiB of par
 BATCH_TASKS = 500
 WRITING_TASKS_MAX = 1000  # Tasks being written concurrently, across all lists.
 LONG_SETUP_S = 5.0  # A client waiting for a sweep is shown a task's setup once it takes this long.
-HELD_UP_CACHE_S = 1.0  # The scan reads all running tasks, so waiting clients share its result.
+DELAYED_CACHE_S = 1.0  # The scan reads all running tasks, so waiting clients share its result.
 
 
 class DaemonTasks:
@@ -80,8 +80,8 @@ class DaemonTasks:
         runners: WorkerRunners | None,
     ) -> None:
         self._shell = shell
-        self._held_up: dict[bytes, bytes] = {}
-        self._held_up_at = -math.inf
+        self._delayed_tasks: dict[bytes, bytes] = {}
+        self._delayed_tasks_at = -math.inf
         self._node = shell.node
         self._calls = calls
         self._files = files
@@ -182,7 +182,7 @@ class DaemonTasks:
             stored = await self.stored_ids(batch)
             if accepted == index * BATCH_TASKS:  # All earlier batches are fully stored.
                 accepted += next((position for position, task in enumerate(batch) if task.id not in stored), len(batch))
-            demand = demand_of(owner, [task.spec for task in batch if task.id not in stored])
+            demand = measure_demand(owner, [task.spec for task in batch if task.id not in stored])
             # Each scheduling class is listed once. Beyond CLASSES_MAX the list is rejected anyway.
             new_classes = (
                 demand.scheduling_classes - scheduling_classes
@@ -216,7 +216,7 @@ class DaemonTasks:
             if shell.term != term:
                 raise NoLeader()  # `known` is missing tasks that another leader accepted meanwhile.
             new_tasks = [task for task in tasks if task.id not in known] if known else tasks
-            shell.newest_id = max(shell.newest_id, *(task.id for task in tasks))
+            shell.latest_id = max(shell.latest_id, *(task.id for task in tasks))
             if is_first and (new_tasks or remaining is not None):
                 if shell.is_store_unreachable:
                     raise Unavailable(f"{NO_DATABASE}. Submit again when it is back")
@@ -238,7 +238,7 @@ class DaemonTasks:
         IDs are time-ordered, so an ID greater than all stored ones is new and needs no disk read.
         """
         ids = [task.id for task in tasks]
-        return await self._store.existing(ids) if min(ids) <= self._shell.newest_id else set()
+        return await self._store.existing(ids) if min(ids) <= self._shell.latest_id else set()
 
     async def cancel(self, ids: list[bytes], user: str, *, is_by_id: bool) -> list[bytes]:
         task_ids: list[bytes] = (
@@ -318,12 +318,12 @@ class DaemonTasks:
 
     def delayed_tasks(self) -> dict[bytes, bytes]:
         """Return the tasks that cannot store their files or have a slow setup, with their arrays. Cached briefly."""
-        if monotonic() >= self._held_up_at + HELD_UP_CACHE_S:
-            self._held_up_at = monotonic()
-            self._held_up = self._find_held_up()
-        return self._held_up
+        if monotonic() >= self._delayed_tasks_at + DELAYED_CACHE_S:
+            self._delayed_tasks_at = monotonic()
+            self._delayed_tasks = self._find_delayed_tasks()
+        return self._delayed_tasks
 
-    def _find_held_up(self) -> dict[bytes, bytes]:
+    def _find_delayed_tasks(self) -> dict[bytes, bytes]:
         """Map the ID of each task that cannot store its files or has a slow setup to its array's ID, or to b""."""
         leader = self._scheduler.leader
         tasks = leader.lifecycle.tasks_with_snapshot_problems() if leader is not None else []
@@ -343,10 +343,10 @@ class DaemonTasks:
         """Return an array's task counts: from memory while the array is open, and otherwise from the database."""
         states, _ = await self._store.array_task_counts(array.id)
         counts = [states.get(state, 0) for state in range(max(TaskState) + 1)]
-        return self.progress(array.id) or asdict(progress_of(decode_spec(array.spec), counts))
+        return self.progress(array.id) or asdict(compute_progress(decode_spec(array.spec), counts))
 
     async def newest(self, owner: str, *, only_arrays: bool) -> bytes | None:
-        return await self._store.newest(owner, self._shell.utc(), only_arrays=only_arrays)
+        return await self._store.latest_submission(owner, self._shell.utc(), only_arrays=only_arrays)
 
     async def watch(self, ids: list[bytes]) -> Watch:
         """Return a watch that reports these tasks as they finish, including already finished ones. It must be closed.
@@ -356,7 +356,7 @@ class DaemonTasks:
         watch = TaskWatch(self._shell.subscriptions, self._wait_for_replication)
         try:
             batches = [ids[start : start + SMALL_BATCH_ITEMS] for start in range(0, len(ids), SMALL_BATCH_ITEMS)]
-            uncached_batches = await self._time_slicer.each(lambda batch: self._subscribe(watch, batch), batches)
+            uncached_batches = await self._time_slicer.map(lambda batch: self._subscribe(watch, batch), batches)
             uncached = [task_id for batch in uncached_batches for task_id in batch]
             for start in range(0, len(uncached), ROW_BATCH_SIZE):
                 await self._add_finished_from_store(watch, uncached[start : start + ROW_BATCH_SIZE])
@@ -386,7 +386,7 @@ class DaemonTasks:
             rows = await self._store.rows(ids)
         for row in rows:
             if TaskState(row.state).is_final:
-                watch.add_finished(change_of(row))
+                watch.add_finished(change_from_row(row))
         if len(rows) < len(ids):
             without_row = set(ids) - {row.id for row in rows}
             watch.drop([task_id for task_id in without_row if not self._can_still_get_row(task_id)])
@@ -415,7 +415,7 @@ class DaemonTasks:
         task = self._scheduler.task_cache.tasks.get(id)
         if task is None:
             unfinished = [row for row in await self._store.rows([id]) if row.state < TaskState.SUCCEEDED]
-            if not unfinished or not self._shell.leads:
+            if not unfinished or not self._shell.is_leader:
                 return None
             task = self._scheduler.task_cache.decode_uncached(unfinished[0])
         return _explanation(id_text(id), task.state, explain(self._scheduler, task))
@@ -467,7 +467,7 @@ class DaemonTasks:
         """Return the IDs of the Slurm jobs with this number."""
         return await self._store.jobs(number, limit)
 
-    async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
+    async def usage(self, query: UsageQuery, after: bytes) -> UsagePage:
         """Sum the resource usage of the next page of tasks. Reports are serialized so that other reads are not
         starved.
         """

@@ -9,7 +9,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from taskd.api.selection import ROW_BATCH_SIZE
-from taskd.api.task_views import change_of
+from taskd.api.task_views import change_from_row
 from taskd.core.tasks.spec import SUCCEEDED
 from taskd.daemon.shell import Shell
 from taskd.daemon.subscriptions import Subscriptions
@@ -24,7 +24,7 @@ async def resync_watches(shell: Shell, store: Store) -> None:
     """Poll the watched tasks while this node is not the leader, and once per term as leader, until canceled."""
     resynced_term: Term | None = None
     while True:
-        leading_term = shell.term if shell.leads else None
+        leading_term = shell.term if shell.is_leader else None
         if leading_term is None or leading_term != resynced_term:
             with suppress(StoreError, StoreUnavailable, Overloaded):
                 await _report_finished_from_store(shell.subscriptions, store)
@@ -40,4 +40,4 @@ async def _report_finished_from_store(subscriptions: Subscriptions, store: Store
     finished = [task_id for task_id, state in (await store.states(watched)).items() if state >= SUCCEEDED]
     for start in range(0, len(finished), ROW_BATCH_SIZE):
         rows = await store.rows(finished[start : start + ROW_BATCH_SIZE])
-        subscriptions.notify_watches([change_of(row) for row in rows])
+        subscriptions.notify_watches([change_from_row(row) for row in rows])

@@ -20,7 +20,7 @@ from aiohttp import ClientError, web
 
 from taskd.client.async_transport import AsyncTransport
 from taskd.client.files.task_files import TaskFiles
-from taskd.dashboard.returned_files import ReturnedArchive, ReturnedArchives, ReturnedFile
+from taskd.dashboard.returned_files import ArchiveDownloader, DownloadedArchive, ResultFile
 from taskd.dashboard.session import BrowserSession
 from taskd.dashboard.socket_owner import peer_uid, user_name
 from taskd.errors import (
@@ -81,7 +81,7 @@ class Gateway:
 
     def __init__(self, daemon: AsyncTransport, files: TaskFiles, log: Callable[[str], None], ui: Path = UI) -> None:
         self._daemon = daemon
-        self._archives = ReturnedArchives(files)
+        self._archives = ArchiveDownloader(files)
         self._log = log
         # Files are looked up in a table, which rules out path traversal.
         self._static_files = {f"/{path.relative_to(ui)}": path for path in ui.rglob("*") if path.is_file()}
@@ -272,7 +272,7 @@ class _RestrictedConnection(HttpConnection):
         return _error_response(error)
 
 
-async def _send_file(request: web.BaseRequest, archive: ReturnedArchive, file: ReturnedFile) -> web.StreamResponse:
+async def _send_file(request: web.BaseRequest, archive: DownloadedArchive, file: ResultFile) -> web.StreamResponse:
     response = web.StreamResponse(headers={**_HEADERS, "Content-Disposition": "attachment"})
     response.content_type = "application/octet-stream"
     response.content_length = file.bytes

@@ -32,7 +32,7 @@ LISTED_MAX = 1000
 CHUNK_BYTES = 1 << 20
 
 
-class ReturnedFile(NamedTuple):
+class ResultFile(NamedTuple):
     """A file in an archive. `offset` is the position of its first byte."""
 
     name: str
@@ -40,12 +40,12 @@ class ReturnedFile(NamedTuple):
     offset: int
 
 
-class ReturnedArchive:
+class DownloadedArchive:
     """A downloaded archive in an anonymous temporary file, which is closed when the archive is garbage-collected."""
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.files: list[ReturnedFile] = []  # the first LISTED_MAX
+        self.files: list[ResultFile] = []  # the first LISTED_MAX
         self.count = 0
         self.file: BinaryIO = tempfile.TemporaryFile()  # noqa: SIM115  # closed by `finalize`
         finalize(self, self.file.close)
@@ -57,38 +57,38 @@ class ReturnedArchive:
             if header.is_file and (name := result_name(header.name)):
                 self.count += 1
                 if self.count <= LISTED_MAX:
-                    self.files.append(ReturnedFile(name, header.size, self.file.tell()))
+                    self.files.append(ResultFile(name, header.size, self.file.tell()))
 
-    async def content(self, file: ReturnedFile) -> AsyncIterator[bytes]:
+    async def content(self, file: ResultFile) -> AsyncIterator[bytes]:
         for start in range(0, file.bytes, CHUNK_BYTES):
             size = min(CHUNK_BYTES, file.bytes - start)
             yield await asyncio.to_thread(os.pread, self.file.fileno(), size, file.offset + start)
 
 
-class ReturnedArchives:
+class ArchiveDownloader:
     """Downloads one archive at a time and caches only the latest."""
 
     def __init__(self, files: TaskFiles) -> None:
         self._files = files
         self._lock = threading.Lock()
-        self._cached_archive: ReturnedArchive | None = None
+        self._cached_archive: DownloadedArchive | None = None
 
-    async def get(self, task_id: str) -> ReturnedArchive:
+    async def get(self, task_id: str) -> DownloadedArchive:
         """Return a task's result archive. Raises NotFound, Forbidden, or another TaskdError if the download fails."""
         return await _in_thread(lambda: self._get_or_download(task_id))
 
-    async def get_leftover_file(self, task_id: str, name: str, bytes_max: float) -> ReturnedArchive:
+    async def get_leftover_file(self, task_id: str, name: str, bytes_max: float) -> DownloadedArchive:
         """Return an archive with one file from the task's current directory. Raises TooLarge and the errors of
         `get`.
         """
         return await _in_thread(lambda: self._download_leftover_file(task_id, name, bytes_max))
 
-    def _download_leftover_file(self, task_id: str, name: str, bytes_max: float) -> ReturnedArchive:
+    def _download_leftover_file(self, task_id: str, name: str, bytes_max: float) -> DownloadedArchive:
         """Have the worker pack one file from the task's directory, and download that archive. Blocking."""
         api = self._files.api
         pattern = "?".join(map(escape_glob, name.split("?")))  # In a listing, `?` stands for a non-UTF-8 byte.
         packed = msgspec.json.decode(api.request(endpoints.pack_directory(task_id, [pattern], None)), type=PackedFiles)
-        archive = ReturnedArchive("")
+        archive = DownloadedArchive("")
         if packed.stream is not None:
             with api.open(endpoints.packed_stream(packed.stream)) as stream:
                 while chunk := stream.read():
@@ -103,31 +103,31 @@ class ReturnedArchives:
             raise NotFound("; ".join(packed.warnings) or f"the task's directory no longer has this file: {name}")
         return archive
 
-    def _get_or_download(self, task_id: str) -> ReturnedArchive:
+    def _get_or_download(self, task_id: str) -> DownloadedArchive:
         """Return a task's result archive, downloading it unless it is cached. Blocking."""
         with self._lock:
             call = endpoints.results(task_id)
-            returned = None if is_array(task_id) else decode_result(self._files.api.request(call)).files
-            if returned is None:
+            result_files = None if is_array(task_id) else decode_result(self._files.api.request(call)).files
+            if result_files is None:
                 raise NotFound("this task has returned no files")
-            if not returned.name:
+            if not result_files.name:
                 raise Forbidden(NOT_OWNER_MESSAGE)
-            if self._cached_archive is None or self._cached_archive.name != returned.name:
+            if self._cached_archive is None or self._cached_archive.name != result_files.name:
                 self._cached_archive = None
-                self._cached_archive = self._download(returned)
+                self._cached_archive = self._download(result_files)
             return self._cached_archive
 
-    def _download(self, returned: FilesView) -> ReturnedArchive:
-        archive = ReturnedArchive(returned.name)
-        if returned.data:
-            archive.file.write(decompress(returned.data))
+    def _download(self, result_files: FilesView) -> DownloadedArchive:
+        archive = DownloadedArchive(result_files.name)
+        if result_files.data:
+            archive.file.write(decompress(result_files.data))
         else:
-            self._files.get(returned.name, returned.bytes, archive.file)
+            self._files.get(result_files.name, result_files.bytes, archive.file)
         archive.build_index()
         return archive
 
 
-async def _in_thread(download: Callable[[], ReturnedArchive]) -> ReturnedArchive:
+async def _in_thread(download: Callable[[], DownloadedArchive]) -> DownloadedArchive:
     try:
         return await asyncio.wrap_future(run_in_new_thread(download))
     except OSError as error:

@@ -41,5 +41,5 @@ class BrowserSession:
         return _constant_time_equal(authorization, f"Bearer {self._secret}")
 
 
-def _constant_time_equal(given: str, expected: str) -> bool:
-    return compare_digest(given.encode(errors="replace"), expected.encode())
+def _constant_time_equal(actual: str, expected: str) -> bool:
+    return compare_digest(actual.encode(errors="replace"), expected.encode())

@@ -24,7 +24,7 @@ class UpstreamArchives(NamedTuple):
     directory: str
     result_start: int
     result_end: int
-    sent_starts: dict[str, int]  # by archive name
+    input_starts: dict[str, int]  # by archive name
 
 
 def input_directory_name(task_id: str, name: str, index: int | None) -> str:
@@ -43,8 +43,8 @@ def append(
     file: BinaryIO,
     directory: str,
     archive: BinaryIO,
-    on_bytes: Callable[[int], object] = lambda _: None,
-    sent_name: str = "",
+    on_progress: Callable[[int], object] = lambda _: None,
+    input_archive_name: str = "",
 ) -> None:
     """Append an upstream task's archive to the combined file that passes `after_files` to the shim.
 
@@ -53,19 +53,19 @@ def append(
     """
     size = archive.seek(0, os.SEEK_END)
     archive.seek(0)
-    file.write(json.dumps([directory, size, sent_name]).encode() + b"\n")
+    file.write(json.dumps([directory, size, input_archive_name]).encode() + b"\n")
     while chunk := archive.read(COPY_CHUNK_BYTES):
-        on_bytes(file.write(chunk))
+        on_progress(file.write(chunk))
 
 
 def index_upstream_archives(file: BinaryIO) -> list[UpstreamArchives]:
     """Return the offsets of each upstream task's archives in the combined file that `append` wrote. Raises OSError."""
     tasks: list[UpstreamArchives] = []
     while line := file.readline():
-        directory, size, sent_name = json.loads(line)
+        directory, size, input_archive_name = json.loads(line)
         start = file.tell()
-        if sent_name:
-            tasks[-1].sent_starts[sent_name] = start
+        if input_archive_name:
+            tasks[-1].input_starts[input_archive_name] = start
         else:
             tasks.append(UpstreamArchives(directory, start, start + size, {}))
         file.seek(start + size)

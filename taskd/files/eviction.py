@@ -122,7 +122,7 @@ def select_surplus(items: Sequence[StoredItem], bytes_max: int | None = None) ->
     chosen = []
     if bytes_max is not None and (total_bytes := sum(map(_size_bytes, items))) > bytes_max:
         excess_bytes = total_bytes - int(bytes_max * (1 - HEADROOM_FRACTION))
-        chosen = _take_enough(_order_by_rank(items, Rank, _size_bytes), excess_bytes, _size_bytes)
+        chosen = _select_enough(_order_by_rank(items, Rank, _size_bytes), excess_bytes, _size_bytes)
     if (count := len(items) - len(chosen)) > KEPT_PER_WORKER_MAX:
         excess_count = count - int(KEPT_PER_WORKER_MAX * (1 - HEADROOM_FRACTION))
         remaining = sorted(set(items).difference(chosen), key=lambda item: (item.rank, item.ran_s, item.used_utc))
@@ -159,11 +159,11 @@ def _select_for_resource(
     reachable = soon_free + amount(reclaimable_usage(items, Rank.RESULT))
     goal = max((amount(need) for need in needs if amount(need) <= reachable), default=0)
     # Cache sizes are estimates, so the disk is remeasured before anything else is evicted.
-    caches = _take_enough(_order_by_rank(items, [Rank.CACHE], size), max(goal, threshold) - free, size)
-    return caches or _take_enough(_order_by_rank(items, [Rank.RESULT], size), goal - soon_free, size)
+    caches = _select_enough(_order_by_rank(items, [Rank.CACHE], size), max(goal, threshold) - free, size)
+    return caches or _select_enough(_order_by_rank(items, [Rank.RESULT], size), goal - soon_free, size)
 
 
-def _take_enough(
+def _select_enough(
     candidates: Iterator[StoredItem], required: int, amount: Callable[[StoredItem], int]
 ) -> list[StoredItem]:
     """Select the items to evict in order to free `required`, in the order of `candidates`, or all if that is
@@ -171,13 +171,13 @@ def _take_enough(
 
     `amount` returns the bytes or inodes of an item.
     """
-    taken = []
+    selected = []
     while required > 0 and (candidate := next(candidates, None)) is not None:
-        taken.append(candidate)
+        selected.append(candidate)
         required -= amount(candidate)
     # If a large item must be evicted anyway, the small ones before it can be spared.
     needed = []
-    for item in reversed(taken):
+    for item in reversed(selected):
         if required + amount(item) <= 0:
             required += amount(item)
         else:

@@ -30,11 +30,11 @@ class NewTree:
         is_read_only: Clear all write bits. Otherwise every directory is writable by its owner.
     """
 
-    def __init__(self, directory: int, on_bytes: OnBytes = lambda _: None, *, is_read_only: bool = False) -> None:
+    def __init__(self, directory: int, on_progress: OnBytes = lambda _: None, *, is_read_only: bool = False) -> None:
         self.directories: dict[str, int | None] = {}  # name -> permissions, or None for an implied directory
         self.links: dict[str, Header] = {}
         self._root_fd = directory
-        self._on_bytes = on_bytes
+        self._on_progress = on_progress
         self._mask = PERMISSIONS & ~WRITE_BITS if is_read_only else PERMISSIONS
 
     def unpack(self, archive: BinaryIO, on_file: OnFile = lambda name, status: None) -> None:
@@ -65,7 +65,7 @@ class NewTree:
             os.link(name, name, src_dir_fd=other_tree, dst_dir_fd=self._root_fd, follow_symlinks=False)
         except OSError as error:
             raise _error_for_member(error, name) from None
-        self._on_bytes(0)
+        self._on_progress(0)
 
     def finish(self) -> None:
         """Create the symlinks and apply the directory permissions."""
@@ -96,7 +96,7 @@ class NewTree:
         permissions = header.mode & self._mask
         descriptor = os.open(header.name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, permissions, dir_fd=self._root_fd)
         try:
-            write_content(descriptor, content, self._on_bytes)
+            write_content(descriptor, content, self._on_progress)
             os.utime(descriptor, ns=(header.modified_ns,) * 2)
             status = os.fstat(descriptor)
             if stat.S_IMODE(status.st_mode) == permissions:

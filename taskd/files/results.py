@@ -65,7 +65,7 @@ def result_name(stored_name: str) -> str:
     return "/".join([*[".."] * parents, *parts[parents:]])
 
 
-class SentTree(NamedTuple):
+class InputTree(NamedTuple):
     """The contents of an attempt's scratch directory before its command ran. Names are relative to it."""
 
     states: Mapping[str, State]  # for files, directories and symlink targets
@@ -128,7 +128,7 @@ class ResultSearch:
         root: str,
         start: str,
         patterns: Sequence[str],
-        sent: SentTree,
+        sent: InputTree,
         warn: Warn,
         *,
         tree: SearchedTree | None = None,
@@ -206,9 +206,9 @@ class ResultSearch:
         """
         for link, matched_names in self.links:
             sent = self._sent.links.get(link.name)
-            leads_to_directory = matched_names and matched_names != [link.name]
+            points_to_directory = matched_names and matched_names != [link.name]
             is_new_or_changed = sent is None or sent.target != link.target
-            if leads_to_directory and is_new_or_changed:
+            if points_to_directory and is_new_or_changed:
                 yield Member(link.name, stat.S_IFDIR | 0o755)
         for directory in self.directories:
             if directory.name in self._sent.links and directory.name not in self.changed:

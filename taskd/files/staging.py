@@ -27,7 +27,7 @@ from taskd.files.leftover_files import KnownFiles
 from taskd.files.manifest import NO_ARCHIVE, NO_MANIFEST, ManifestFile, ResultManifest, read_manifest
 from taskd.files.new_tree import NewTree
 from taskd.files.patterns import split_parents
-from taskd.files.results import ResultSearch, SentTree, State, file_state, link_target_state, result_name
+from taskd.files.results import InputTree, ResultSearch, State, file_state, link_target_state, result_name
 from taskd.files.tar import Header, name_text
 from taskd.files.verify import open_verified
 
@@ -83,15 +83,15 @@ class StoredFiles(Struct, frozen=True):
         upstream_results = remaining.pop() if transfer.after_files else None
         input_file = remaining.pop() if transfer.has_input else None
         environment = remaining.pop() if transfer.project is not None and transfer.project.environment else None
-        sent_count = len(remaining) - sum(map(len, transfer.data.values()))
-        data_descriptors = iter(remaining[sent_count:])
+        input_count = len(remaining) - sum(map(len, transfer.data.values()))
+        data_descriptors = iter(remaining[input_count:])
         data = {
             link: dict(zip(parts, islice(data_descriptors, len(parts)), strict=True))
             for link, parts in transfer.data.items()
         }
         names = dict(zip(descriptors, transfer.names, strict=False))
         return cls(
-            send=remaining[:sent_count],
+            send=remaining[:input_count],
             data=data,
             environment=environment,
             input=input_file,
@@ -111,7 +111,7 @@ class Staging:
     """
 
     def __init__(
-        self, transfer: FileTransfer, directory: str, names: dict[int, str], on_bytes: Callable[[int], None]
+        self, transfer: FileTransfer, directory: str, names: dict[int, str], on_progress: Callable[[int], None]
     ) -> None:
         self.has_matched_all = False  # whether `find_results` found a match for every pattern
         self.manifest = NO_MANIFEST  # set by `find_results`
@@ -120,14 +120,14 @@ class Staging:
         self._archive_names = names
         self._transfer = transfer
         self._directory = directory
-        self._on_bytes = on_bytes
-        self._sent: dict[str, State] = {}  # Files unchanged since they were unpacked are not returned.
-        self._sent_links: dict[str, Header] = {}
-        self._sent_archives: dict[str, str] = {}  # file name -> name of the archive that contained it
-        self._built: set[str] = set()  # see `treat_changes_as_sent`
+        self._on_progress = on_progress
+        self._input_states: dict[str, State] = {}  # Files unchanged since they were unpacked are not returned.
+        self._input_links: dict[str, Header] = {}
+        self._input_archives: dict[str, str] = {}  # file name -> name of the archive that contained it
+        self._built: set[str] = set()  # see `treat_changes_as_inputs`
         self._result_paths: list[str] = []
 
-    def unpack_sent(self, stored: StoredFiles) -> None:
+    def unpack_inputs(self, stored: StoredFiles) -> None:
         """Unpack the input files and the results of upstream tasks into the directory."""
         self.unpack(stored.send)
         if stored.after_files is not None:
@@ -139,15 +139,15 @@ class Staging:
         with self.new_tree(self._directory) as tree:
             for descriptor in archives:
                 with self.open_stored(descriptor) as archive:
-                    tree.unpack(archive, partial(self._record_sent, self._archive_names.get(descriptor, NO_ARCHIVE)))
+                    tree.unpack(archive, partial(self._record_input, self._archive_names.get(descriptor, NO_ARCHIVE)))
         os.makedirs(os.path.join(self._directory, self._transfer.directory), exist_ok=True)
-        self._sent_links = tree.links
+        self._input_links = tree.links
         for name in (*tree.links, *tree.directories):
-            self._sent[name] = link_target_state(f"{self._directory}/{name}")
+            self._input_states[name] = link_target_state(f"{self._directory}/{name}")
 
-    def _record_sent(self, archive: str, name: str, status: os.stat_result) -> None:
-        self._sent[name] = file_state(status)
-        self._sent_archives[name] = archive
+    def _record_input(self, archive: str, name: str, status: os.stat_result) -> None:
+        self._input_states[name] = file_state(status)
+        self._input_archives[name] = archive
 
     def unpack_after_files(self, descriptor: int) -> None:
         """Unpack the results of upstream tasks. Call this after `unpack`.
@@ -189,8 +189,8 @@ class Staging:
         os.mkdir(f"{self._directory}/{target}")
         added = set()
 
-        def record_sent(name: str, status: os.stat_result) -> None:
-            self._record_sent(NO_ARCHIVE, f"{target}/{name}", status)
+        def record_input(name: str, status: os.stat_result) -> None:
+            self._record_input(NO_ARCHIVE, f"{target}/{name}", status)
 
         def is_taken(name: str) -> bool:
             return os.path.lexists(f"{self._directory}/{target}/{name}")
@@ -202,20 +202,20 @@ class Staging:
                 if not name or header.is_link:
                     continue
                 is_name_taken = parents and header.is_file and is_taken(name)
-                tree.add(header if is_name_taken else replace(header, name=name), content, record_sent)
-            for archive, start in task.sent_starts.items():
+                tree.add(header if is_name_taken else replace(header, name=name), content, record_input)
+            for archive, start in task.input_starts.items():
                 files_by_name = {name_text(file.sent_name): file for file in manifest.unchanged.get(archive, ())}
                 combined.seek(start)
                 for header, content in read_members(combined):
                     file = files_by_name.get(header.name)
                     if file is not None and header.is_file and not is_taken(name := split_parents(file.name)[1]):
-                        tree.add(replace(header, name=name), content, record_sent)
+                        tree.add(replace(header, name=name), content, record_input)
                         added.add(file)
         return added
 
     @contextlib.contextmanager
     def redirected_to(self, directory: str) -> Iterator[None]:
-        """Temporarily unpack into another directory. Call `set_sent` once the files have been moved into place."""
+        """Temporarily unpack into another directory. Call `set_inputs` once the files have been moved into place."""
         original = self._directory
         self._directory = directory
         try:
@@ -223,42 +223,42 @@ class Staging:
         finally:
             self._directory = original
 
-    def set_sent(self, names: Sequence[str], applied: Collection[str]) -> None:
+    def set_inputs(self, names: Sequence[str], applied: Collection[str]) -> None:
         """Replace the record of input files for a resumed directory, in which only `names` are unmodified.
 
         `applied` lists every input file that the directory has received, including any that the task has since deleted.
         A symlink to a regular file counts as unchanged only if that file is also in `names`.
         """
-        self._sent_links = {name: self._sent_links[name] for name in names if name in self._sent_links}
+        self._input_links = {name: self._input_links[name] for name in names if name in self._input_links}
         states = {name: link_target_state(f"{self._directory}/{name}") for name in names}
-        unchanged = {state for name, state in states.items() if name not in self._sent_links}
+        unchanged = {state for name, state in states.items() if name not in self._input_links}
         deleted = [name for name in applied if not os.path.lexists(f"{self._directory}/{name}")]
-        self._sent = {name: self._sent[name] for name in deleted if name in self._sent}
+        self._input_states = {name: self._input_states[name] for name in deleted if name in self._input_states}
         for name, state in states.items():
             mode = state[0]
             if state in unchanged or not stat.S_ISREG(mode):
-                self._sent[name] = state
+                self._input_states[name] = state
 
     @contextlib.contextmanager
     def new_tree(self, directory: str, *, is_read_only: bool = False) -> Iterator[NewTree]:
         """Yield a NewTree for an empty directory, and finish it on exit."""
         descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
         try:
-            tree = NewTree(descriptor, self._on_bytes, is_read_only=is_read_only)
+            tree = NewTree(descriptor, self._on_progress, is_read_only=is_read_only)
             yield tree
             tree.finish()
         finally:
             os.close(descriptor)
 
     @contextlib.contextmanager
-    def treat_changes_as_sent(self) -> Iterator[None]:
+    def treat_changes_as_inputs(self) -> Iterator[None]:
         """Treat files written inside the block as input files, so that build output does not count as the command's
         result.
         """
         before = dict(self._file_states())
         yield
         built = {name: state for name, state in self._file_states() if before.get(name) != state}
-        self._sent.update(built)
+        self._input_states.update(built)
         self._built.update(built)
 
     def _file_states(self) -> Iterator[tuple[str, State]]:
@@ -293,7 +293,7 @@ class Staging:
 
         `touched` overrides the mtime of some files, by their path in `source`. Those files are really copied.
         """
-        self._on_bytes(0)
+        self._on_progress(0)
         mode = os.lstat(source).st_mode
         if stat.S_ISDIR(mode):
             os.mkdir(destination, 0o700)
@@ -321,11 +321,11 @@ class Staging:
         for name in self._transfer.data:  # Data is never returned.
             if os.path.islink(link := f"{self._directory}/{name}"):
                 os.unlink(link)
-        sent = SentTree(self._sent, self._sent_links, self._transfer.data, self._built)
+        sent = InputTree(self._input_states, self._input_links, self._transfer.data, self._built)
         search = ResultSearch(self._directory, self._transfer.directory, self._transfer.fetch, sent, warn)
         search.run()
         self.has_matched_all = not search.unmatched
-        self.manifest = search.manifest(self._sent_archives)
+        self.manifest = search.manifest(self._input_archives)
         # Array tasks share their input files, so no single one may report changes to them.
         if self._transfer.is_array_task:
             self.manifest = self.manifest.summary()
@@ -342,8 +342,8 @@ class Staging:
         With `with_results`, also include the readable files that `find_results` found.
         """
         results = (path for path in self._result_paths if with_results and os.access(path, os.R_OK))
-        links = {name: header.target for name, header in self._sent_links.items()}
-        return KnownFiles(self._sent, links, [link_target_state(path) for path in results])
+        links = {name: header.target for name, header in self._input_links.items()}
+        return KnownFiles(self._input_states, links, [link_target_state(path) for path in results])
 
     def require_space(self, archives: Sequence[int]) -> None:
         """Raise OSError unless the disk has space for a copy of these open files. Each file counts once."""
@@ -362,7 +362,7 @@ class Staging:
             raise OSError(errno.ENOSPC, text)
 
     def open_stored(self, descriptor: int) -> contextlib.AbstractContextManager[BinaryIO]:
-        """Open a stored file for reading. If its digest is known, closing verifies it and may raise FilesDamaged."""
+        """Open a stored file for reading. If its digest is known, closing verifies it and may raise FilesCorrupt."""
         if descriptor in self._archive_names:
             return open_verified(descriptor, self._archive_names[descriptor])
         return open(descriptor, "rb", closefd=False)

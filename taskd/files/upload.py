@@ -15,7 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from taskd.core.tasks.checkpoints import SnapshotId
-from taskd.core.tasks.spec import ReturnedFiles, escape_surrogates
+from taskd.core.tasks.spec import ResultFiles, escape_surrogates
 from taskd.errors import Conflict, DiskFull, NotFound, TaskdError, Unavailable, error_message_from_response
 from taskd.files.archive import GZIP_WBITS, INLINE_BYTES_MAX, SIZE_CHECK_NAME, HashingWriter, Member, Sink, WriteArchive
 from taskd.files.manifest import NO_MANIFEST, ResultManifest
@@ -144,7 +144,7 @@ class ResultUpload:
             fraction=0.0,
         )
 
-    def run(self, warn: Callable[[str], None]) -> ReturnedFiles | None:
+    def run(self, warn: Callable[[str], None]) -> ResultFiles | None:
         """Pack and deliver the results. Return their description, or None if no file is readable.
 
         A small archive is inlined in the report. A larger one is in the file store when this returns. It is packed
@@ -165,9 +165,9 @@ class ResultUpload:
         if archive.bytes <= INLINE_BYTES_MAX:
             compressed = zlib.compress(prefix.content, wbits=GZIP_WBITS)
             if len(compressed) <= COMPRESSED_BYTES_MAX:
-                return ReturnedFiles(archive.name, archive.bytes, count, compressed)
+                return ResultFiles(archive.name, archive.bytes, count, compressed)
         self._store(archive.name, archive.bytes, pack)
-        return ReturnedFiles(archive.name, archive.bytes, count)
+        return ResultFiles(archive.name, archive.bytes, count)
 
     def _store(self, name: str, size_bytes: int, pack: WriteArchive) -> None:
         """Upload the archive that `pack` writes, retrying while the store is unavailable or full.
@@ -226,7 +226,7 @@ class SnapshotUpload:
         self._error = error
         self._connection.interrupt()
 
-    def on_bytes(self, size_bytes: int) -> None:
+    def on_bytes_read(self, size_bytes: int) -> None:
         """Count bytes read from the directory, and report progress periodically. Raises after `abort`.
 
         The total is not known in advance, so each report presents the bytes so far as a new, completed part.

@@ -9,7 +9,7 @@ import os
 from collections.abc import Iterator
 from typing import Any, BinaryIO
 
-from taskd.errors import FilesDamaged, ProtocolError
+from taskd.errors import FilesCorrupt, ProtocolError
 from taskd.files.archive import READ_BYTES, HashingWriter
 
 READ_CHUNK_BYTES = 1 << 20
@@ -27,7 +27,7 @@ class VerifyingReader(io.FileIO):
         self._hasher = HashingWriter()
 
     def readinto(self, buffer: Any) -> int:
-        """See io.RawIOBase. Raises FilesDamaged, OSError."""
+        """See io.RawIOBase. Raises FilesCorrupt, OSError."""
         start = self.tell()
         chunk = self.read_at(start, len(buffer))
         buffer[: len(chunk)] = chunk
@@ -37,7 +37,7 @@ class VerifyingReader(io.FileIO):
     def read_at(self, start: int, size: int) -> bytes:
         """Read at an offset without moving the position, and hash any bytes that continue the hashed prefix.
 
-        Raises FilesDamaged, OSError.
+        Raises FilesCorrupt, OSError.
         """
         chunk = read_stored(self.fileno(), self._name, start, size)
         if start <= self._hasher.bytes:
@@ -45,30 +45,30 @@ class VerifyingReader(io.FileIO):
         return chunk
 
     def read_unhashed(self) -> bytes:
-        """Read and hash the next unhashed chunk. Returns b"" at EOF. Raises FilesDamaged, OSError."""
+        """Read and hash the next unhashed chunk. Returns b"" at EOF. Raises FilesCorrupt, OSError."""
         return self.read_at(self._hasher.bytes, READ_CHUNK_BYTES)
 
     def verify(self) -> None:
-        """Hash the rest of the file. Raises FilesDamaged if the digest does not match its name, or OSError."""
+        """Hash the rest of the file. Raises FilesCorrupt if the digest does not match its name, or OSError."""
         while self.read_unhashed():
             pass
         if self._hasher.name != self._name:
-            raise FilesDamaged(f"a copy of the files {self._name} is corrupt")
+            raise FilesCorrupt(f"a copy of the files {self._name} is corrupt")
 
 
 def read_stored(descriptor: int, name: str, start: int, size: int = READ_CHUNK_BYTES) -> bytes:
-    """Read a range of a stored file. Raises FilesDamaged on a disk read error (EIO), otherwise OSError."""
+    """Read a range of a stored file. Raises FilesCorrupt on a disk read error (EIO), otherwise OSError."""
     try:
         return os.pread(descriptor, size, start)
     except OSError as error:
         if error.errno == errno.EIO:
-            raise FilesDamaged(f"a copy of the files {name} cannot be read from its disk") from None
+            raise FilesCorrupt(f"a copy of the files {name} cannot be read from its disk") from None
         raise
 
 
 @contextlib.contextmanager
 def open_verified(descriptor: int, name: str) -> Iterator[BinaryIO]:
-    """Yield a stored file for reading. Raises FilesDamaged afterwards if the file does not match its name.
+    """Yield a stored file for reading. Raises FilesCorrupt afterwards if the file does not match its name.
 
     The file is also verified if the block fails, because corruption can cause any kind of unpacking error.
     """

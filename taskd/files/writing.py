@@ -17,16 +17,16 @@ INDIVIDUAL_FSYNCS_MAX = 100  # For more files, syncing the whole file system is 
 OnBytes = Callable[[int], object]
 
 
-def write_content(descriptor: int, content: Iterable[bytes], on_bytes: OnBytes) -> None:
+def write_content(descriptor: int, content: Iterable[bytes], on_progress: OnBytes) -> None:
     """Write chunks to a descriptor, calling `on_progress` with each chunk's size. Raises ProtocolError, OSError."""
     written = 0
     for chunk in content:
         written = os.write(descriptor, chunk)
         while written < len(chunk):
             written += os.write(descriptor, chunk[written:])
-        on_bytes(written)
+        on_progress(written)
     if not written:
-        on_bytes(0)  # A million empty files take time too.
+        on_progress(0)  # A million empty files take time too.
 
 
 def replace_file(
@@ -52,7 +52,7 @@ def replace_file(
                 has_same_type_and_owner = _type_and_owners(os.lstat(path)) == _type_and_owners(os.fstat(descriptor))
                 if sys.platform != "win32" and has_same_type_and_owner:
                     os.fchmod(descriptor, permissions)
-            write_content(descriptor, content, on_bytes=lambda _: None)
+            write_content(descriptor, content, on_progress=lambda _: None)
         finally:
             os.close(descriptor)
         _set_mtime_if_allowed(temporary, header.modified_ns)

@@ -60,7 +60,7 @@ SUBMITTED_SHARE = 0.9
 # Fraction of the store that one machine with only a worker key may fill. See attempt_claims.py for exemptions.
 MACHINE_SHARE = 0.25
 FILE_OVERHEAD_BYTES = 4096  # Charged per archive on top of its content, which also bounds the number of archives.
-SENDER_SUFFIX = ".sender"
+UPLOADER_SUFFIX = ".sender"
 RECOUNT_INTERVAL_S = 5.0  # How often a full store checks which archives the daemon has purged.
 OWNERS_SHOWN_MAX = 1000  # Limits the usage report, because a worker key can invent any number of owners.
 FREE_SPACE_ADVICE = "Fetch finished results, and delete them with `taskd clean ID`. Or raise files_max"
@@ -72,7 +72,7 @@ _WHOLE_STORE = "it"  # quota name in the "store is full" message
 _NEW_FILE_FLAGS = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
 
 
-class Sender(NamedTuple):
+class Uploader(NamedTuple):
     """Who is charged for an archive. An empty `user` means unknown. `machine` is set for the origin `worker`."""
 
     user: str = ""
@@ -91,15 +91,15 @@ class Sender(NamedTuple):
         return json.dumps(self)
 
 
-NO_SENDER = Sender()
+NO_UPLOADER = Uploader()
 
 
-def parse_sender(text: str | bytes) -> Sender:
+def parse_uploader(text: str | bytes) -> Uploader:
     """Parse `Uploader.text`. Returns NO_UPLOADER if the text is empty or malformed."""
     try:
-        return msgspec.json.decode(text, type=Sender)
+        return msgspec.json.decode(text, type=Uploader)
     except ValueError:
-        return NO_SENDER
+        return NO_UPLOADER
 
 
 EvictableKind = Literal["states", "results"]
@@ -139,7 +139,7 @@ class ArchiveStore:
         self.free_min_bytes = config.scheduler.free_disk_min_bytes
         self._retention_s = config.scheduler.finished_age_max or FOREVER_S
         self._is_cache = is_cache
-        self._sizes_and_senders: dict[str, tuple[int, Sender]] = {}  # file name -> (size on disk, uploader)
+        self._sizes_and_uploaders: dict[str, tuple[int, Uploader]] = {}  # file name -> (size on disk, uploader)
         # Bytes used, by (machine, user). None is the total over all machines or all users.
         self._charged_bytes: Counter[tuple[str | None, str | None]] = Counter()
         self._counted_at = 0.0
@@ -165,7 +165,7 @@ class ArchiveStore:
         """Remove a previous process's partial uploads and compute each uploader's usage. Raises OSError."""
         for path in self._directory.glob("*.new"):
             path.unlink()
-        for path in self._directory.glob(f"*{SENDER_SUFFIX}"):
+        for path in self._directory.glob(f"*{UPLOADER_SUFFIX}"):
             if not (NAME.fullmatch(path.stem) and self.path(path.stem).exists()):
                 path.unlink(missing_ok=True)
         self.recount()
@@ -178,16 +178,16 @@ class ArchiveStore:
             self._directory / name,
         )
 
-    def sender(self, name: str) -> Sender:
+    def uploader(self, name: str) -> Uploader:
         """Return the uploader who is charged for an archive."""
         for directory in self._all_directories:  # A power failure may have left the archive and its .sender file apart.
             with contextlib.suppress(OSError):
-                return parse_sender((directory / f"{name}{SENDER_SUFFIX}").read_bytes())
-        return NO_SENDER
+                return parse_uploader((directory / f"{name}{UPLOADER_SUFFIX}").read_bytes())
+        return NO_UPLOADER
 
     def snapshot_id(self, name: str) -> SnapshotId | None:
         """Return the ID of the snapshot that an archive was first uploaded for, or None for other archives."""
-        return SnapshotId.parse(self.sender(name).snapshot)
+        return SnapshotId.parse(self.uploader(name).snapshot)
 
     def all(self) -> list[tuple[str, float, int]]:
         """List (name, last-use time, size) for each non-evictable archive, least recently used first."""
@@ -234,9 +234,9 @@ class ArchiveStore:
         except FileNotFoundError:
             return False
 
-    def sent_by(self, users: Collection[str]) -> set[str]:
+    def uploaded_by(self, users: Collection[str]) -> set[str]:
         """Return the non-evictable archives that are charged to these users."""
-        return {name for name in _list_archive_names(self._directory) if self.sender(name).user in users}
+        return {name for name in _list_archive_names(self._directory) if self.uploader(name).user in users}
 
     def is_expired(self, used_utc: float) -> bool:
         """Whether an archive with this last-use time may be deleted if no task references it."""
@@ -268,10 +268,10 @@ class ArchiveStore:
         except FileNotFoundError:
             return False
         for directory in self._all_directories:
-            (directory / f"{path.name}{SENDER_SUFFIX}").unlink(missing_ok=True)
+            (directory / f"{path.name}{UPLOADER_SUFFIX}").unlink(missing_ok=True)
         return True
 
-    def drop_damaged(self, name: str, descriptor: int) -> None:
+    def drop_corrupt(self, name: str, descriptor: int) -> None:
         """Remove an archive that was found corrupt through `descriptor`, unless it has since been replaced."""
         path = self.path(name)
         with contextlib.suppress(FileNotFoundError):
@@ -286,14 +286,14 @@ class ArchiveStore:
         """Return the store's usage, including uploads in progress, which only the file server knows about."""
         self.recount()
         sizes: Counter[str] = Counter()
-        senders: defaultdict[str, set[Sender]] = defaultdict(set)
-        for size, sender in self._sizes_and_senders.values():
-            sizes[sender.user] += size
-            senders[sender.user].add(sender)
+        uploaders: defaultdict[str, set[Uploader]] = defaultdict(set)
+        for size, uploader in self._sizes_and_uploaders.values():
+            sizes[uploader.user] += size
+            uploaders[uploader.user].add(uploader)
         owners = []
         for user, _ in (sizes + self.evictable_bytes).most_common(OWNERS_SHOWN_MAX):
-            user_senders = senders[user] or {Sender(user)}
-            free_bytes = max(min(self._free_bytes(sender, is_result=False).values()) for sender in user_senders)
+            user_uploaders = uploaders[user] or {Uploader(user)}
+            free_bytes = max(min(self._free_bytes(uploader, is_result=False).values()) for uploader in user_uploaders)
             owners.append(
                 OwnerFiles(user, sizes[user], sizes[user] + max(int(free_bytes), 0), self.evictable_bytes[user])
             )
@@ -326,7 +326,7 @@ class ArchiveStore:
                 with contextlib.suppress(FileNotFoundError):
                     status = os.stat(f"{directory}/{name}")
                     cached = self._evictable_cache.get(name)
-                    owner = cached.owner if cached is not None else self.sender(name).user
+                    owner = cached.owner if cached is not None else self.uploader(name).user
                     archives[name] = EvictableArchive(
                         name, kind, owner, status.st_mtime, status.st_size + FILE_OVERHEAD_BYTES
                     )
@@ -453,46 +453,46 @@ class ArchiveStore:
 
     # -- Uploads -------------------------------------------------------------------------------------------------------
 
-    def receive(self, name: str, size: int, *, sender: Sender = NO_SENDER, is_result: bool = False) -> Upload:
+    def receive(self, name: str, size: int, *, uploader: Uploader = NO_UPLOADER, is_result: bool = False) -> Upload:
         """Start the upload of a new archive. `is_result` is true if the archive is a task's result.
 
         Raises DiskFull, OSError, or TooLarge if the archive would not fit even in an empty store.
         """
-        self._reclaim_space(size + FILE_OVERHEAD_BYTES, sender, is_result)
+        self._reclaim_space(size + FILE_OVERHEAD_BYTES, uploader, is_result)
         used_utc = time.time() if is_result or self._is_cache else self._backdated_utc()
-        return self._begin_upload(name, size + FILE_OVERHEAD_BYTES, sender, used_utc)
+        return self._start_upload(name, size + FILE_OVERHEAD_BYTES, uploader, used_utc)
 
-    def check_space(self, size: int, sender: Sender, *, is_result: bool = False) -> None:
+    def check_space(self, size: int, uploader: Uploader, *, is_result: bool = False) -> None:
         """Raise whatever `receive` would raise for `size` bytes, without reserving or deleting. Not for caches."""
-        self._require_space(size + FILE_OVERHEAD_BYTES, sender, is_result)
+        self._require_space(size + FILE_OVERHEAD_BYTES, uploader, is_result)
 
-    def receive_replica(self, name: str, size: int, sender: Sender, used_utc: float | None) -> Upload:
+    def receive_replica(self, name: str, size: int, uploader: Uploader, used_utc: float | None) -> Upload:
         """Like `receive`, but for a replica from another scheduler, which already checked the uploader's quota."""
-        self._reclaim_space(size + FILE_OVERHEAD_BYTES, sender._replace(is_admin=True, machine=""), is_result=True)
-        return self._begin_upload(
-            name, size + FILE_OVERHEAD_BYTES, sender, time.time() if used_utc is None else used_utc
+        self._reclaim_space(size + FILE_OVERHEAD_BYTES, uploader._replace(is_admin=True, machine=""), is_result=True)
+        return self._start_upload(
+            name, size + FILE_OVERHEAD_BYTES, uploader, time.time() if used_utc is None else used_utc
         )
 
-    def _reclaim_space(self, size: int, sender: Sender, is_result: bool) -> None:
+    def _reclaim_space(self, size: int, uploader: Uploader, is_result: bool) -> None:
         """Delete cached archives or obsolete snapshots until `size` bytes fit. Raises TooLarge, DiskFull."""
         if self._is_cache:
             disk = self._disk_stats()
             self._shrink_cache(size, disk.f_bavail * disk.f_frsize)
             return
-        for name in self._require_space(size, sender, is_result):
-            if self._space_error(size, sender, is_result) is None:
+        for name in self._require_space(size, uploader, is_result):
+            if self._space_error(size, uploader, is_result) is None:
                 break
             self._drop_snapshot(name)
-        self._drop_unreferenced_snapshots(size, sender)
+        self._drop_unreferenced_snapshots(size, uploader)
 
-    def _drop_unreferenced_snapshots(self, size: int, sender: Sender) -> None:
+    def _drop_unreferenced_snapshots(self, size: int, uploader: Uploader) -> None:
         """Delete snapshots that no task references, so that this upload does not have to evict results.
 
         Skipped for small uploads, which are not worth the search.
         """
         if size <= RECOUNT_BYTES or not self.evictable_bytes or self.fits_without_eviction(size):
             return
-        obsolete, _ = self._replaceable_snapshots(sender)
+        obsolete, _ = self._replaceable_snapshots(uploader)
         for name in obsolete:
             if not self.fits_without_eviction(size) and not self.was_used_since(name, EXPIRED_UTC):
                 self._drop_snapshot(name)
@@ -504,22 +504,22 @@ class ArchiveStore:
         if not (self._directory / name).exists():
             self._uncharge(name)
 
-    def _require_space(self, size: int, sender: Sender, is_result: bool) -> list[str]:
+    def _require_space(self, size: int, uploader: Uploader, is_result: bool) -> list[str]:
         """Raise TooLarge or DiskFull unless `size` bytes would fit after all possible deletions.
 
         Returns the archives of obsolete snapshots in deletion order, or an empty list if the bytes already fit.
         """
-        self._check_size(size, sender, is_result)
-        if self._space_error(size, sender, is_result) is None:
+        self._check_size(size, uploader, is_result)
+        if self._space_error(size, uploader, is_result) is None:
             return []
         if time.monotonic() - self._counted_at > RECOUNT_INTERVAL_S:
             self.recount()
-        obsolete, superseded = self._replaceable_snapshots(sender)
+        obsolete, superseded = self._replaceable_snapshots(uploader)
         # If two uploads both counted on evicting the same worker files, they would delete them all and then fail.
         reserved_bytes = sum(upload.missing_bytes for upload in self._uploads)
         freed_bytes = max(0, self.worker_evictable_bytes - reserved_bytes)
         error = self._space_error(
-            size, sender, is_result, deleted=obsolete, uncounted=superseded, freed_bytes=freed_bytes
+            size, uploader, is_result, deleted=obsolete, uncounted=superseded, freed_bytes=freed_bytes
         )
         if error is not None:
             raise error
@@ -530,7 +530,7 @@ class ArchiveStore:
         disk = self._disk_stats()
         return disk.f_bavail * disk.f_frsize - self.free_min_bytes
 
-    def _replaceable_snapshots(self, sender: Sender) -> tuple[list[str], list[str]]:
+    def _replaceable_snapshots(self, uploader: Uploader) -> tuple[list[str], list[str]]:
         """Return the (obsolete, superseded) snapshot archives whose space an upload from `uploader` may use.
 
         Obsolete archives were marked by the daemon (daemon/snapshot_pruning.py). They are in deletion order: expired
@@ -539,12 +539,12 @@ class ArchiveStore:
         If the upload is a result, it supersedes its task's other snapshots. They are deleted only after the result is
         stored, so the store briefly holds both.
         """
-        incoming = SnapshotId.parse(sender.snapshot)
+        incoming = SnapshotId.parse(uploader.snapshot)
         result_chain = incoming.chain if incoming is not None and incoming.is_result else None
         obsolete = {}
         superseded = []
-        for name, (_, archive_sender) in self._sizes_and_senders.items():
-            snapshot_id = SnapshotId.parse(archive_sender.snapshot) if archive_sender.snapshot else None
+        for name, (_, archive_uploader) in self._sizes_and_uploaders.items():
+            snapshot_id = SnapshotId.parse(archive_uploader.snapshot) if archive_uploader.snapshot else None
             if snapshot_id is None or snapshot_id.is_result or not NAME.fullmatch(name):
                 continue
             used_utc = EXPIRED_UTC
@@ -552,15 +552,15 @@ class ArchiveStore:
                 used_utc = self.path(name).stat().st_mtime
             if used_utc in (EXPIRED_UTC, SPARE_UTC):
                 is_other_task = incoming is None or snapshot_id.chain != incoming.chain
-                obsolete[name] = used_utc, archive_sender.user != sender.user, is_other_task
-            elif snapshot_id.chain == result_chain and archive_sender.user == sender.user:
+                obsolete[name] = used_utc, archive_uploader.user != uploader.user, is_other_task
+            elif snapshot_id.chain == result_chain and archive_uploader.user == uploader.user:
                 superseded.append(name)
         return sorted(obsolete, key=obsolete.__getitem__), superseded
 
     def _space_error(
         self,
         size: int,
-        sender: Sender,
+        uploader: Uploader,
         is_result: bool,
         *,
         deleted: Sequence[str] = (),
@@ -574,57 +574,57 @@ class ArchiveStore:
         """
         excluded = {name: self._uncharge(name) for name in (*deleted, *uncounted)}
         try:
-            free_by_limit = self._free_bytes(sender, is_result)
+            free_by_limit = self._free_bytes(uploader, is_result)
         finally:
-            for name, (archive_size, archive_sender) in excluded.items():
-                self._charge(name, archive_size, archive_sender)
+            for name, (archive_size, archive_uploader) in excluded.items():
+                self._charge(name, archive_size, archive_uploader)
         for quota_name, free_bytes in free_by_limit.items():
             if size > free_bytes:
                 return self._store_full_error(
-                    size, quota_name, FREE_SPACE_ADVICE, {} if quota_name == _WHOLE_STORE else {"owner": sender.user}
+                    size, quota_name, FREE_SPACE_ADVICE, {} if quota_name == _WHOLE_STORE else {"owner": uploader.user}
                 )
-        deleted_bytes = sum(self._sizes_and_senders[name][0] for name in deleted)
+        deleted_bytes = sum(self._sizes_and_uploaders[name][0] for name in deleted)
         free = self.usable_disk_bytes() + self.evictable_bytes.total() + freed_bytes + deleted_bytes
         return self.disk_full_error(size, free) if free < size else None
 
-    def _begin_upload(self, name: str, size: int, sender: Sender, used_utc: float) -> Upload:
+    def _start_upload(self, name: str, size: int, uploader: Uploader, used_utc: float) -> Upload:
         """Create an upload's temporary file and charge its uploader for the full size up front."""
         with _translate_disk_full(self.node_name):
             self._directory.mkdir(mode=0o700, exist_ok=True)
-            upload = Upload(self._directory / name, size - FILE_OVERHEAD_BYTES, used_utc, sender, self.node_name)
-        self._charge(upload.temporary.name, size, sender)
+            upload = Upload(self._directory / name, size - FILE_OVERHEAD_BYTES, used_utc, uploader, self.node_name)
+        self._charge(upload.temporary.name, size, uploader)
         self._uploads.add(upload)
         return upload
 
-    def _check_size(self, size: int, sender: Sender, is_result: bool) -> None:
+    def _check_size(self, size: int, uploader: Uploader, is_result: bool) -> None:
         """Raise TooLarge if an archive exceeds what this uploader could store even to an empty store."""
-        user_share = USER_SHARE if sender.is_limited else 1.0
-        machine_share = MACHINE_SHARE if sender.machine else 1.0
-        size_max = int(self.bytes_max * min(_max_fill_ratio(sender, is_result), user_share) * machine_share)
+        user_share = USER_SHARE if uploader.is_limited else 1.0
+        machine_share = MACHINE_SHARE if uploader.machine else 1.0
+        size_max = int(self.bytes_max * min(_max_fill_ratio(uploader, is_result), user_share) * machine_share)
         if size > size_max:
             raise TooLarge(
                 f"these files total {size >> 20} MiB. {self._limit_text()}, which allows {size_max >> 20} MiB "
                 "for them: raise it, or use a shared disk"
             )
 
-    def _free_bytes(self, sender: Sender, is_result: bool) -> dict[str, float]:
+    def _free_bytes(self, uploader: Uploader, is_result: bool) -> dict[str, float]:
         """Return this uploader's remaining bytes under each quota, keyed by the quota's name for error messages.
 
         The shares apply to the whole store, and again to the portion that one machine may use.
         """
-        share = _max_fill_ratio(sender, is_result)
-        user_share = USER_SHARE if sender.is_limited else 1.0
+        share = _max_fill_ratio(uploader, is_result)
+        user_share = USER_SHARE if uploader.is_limited else 1.0
         limits: dict[str | None, float] = {None: self.bytes_max}
-        if sender.machine:
-            limits[sender.machine] = self.bytes_max * MACHINE_SHARE
+        if uploader.machine:
+            limits[uploader.machine] = self.bytes_max * MACHINE_SHARE
         free_bytes = {}
         for machine, bytes_max in limits.items():
             used_bytes = self._charged_bytes[machine, None]
-            user_bytes = self._charged_bytes[machine, sender.user]
+            user_bytes = self._charged_bytes[machine, uploader.user]
             quota_name = f"a quarter of it, the most for {machine}," if machine else _WHOLE_STORE
             scope_text = f" in the quarter for {machine}" if machine else ""
             free_bytes[quota_name] = bytes_max * share - used_bytes
-            free_bytes[f"the share of {sender.user}{scope_text}"] = (
+            free_bytes[f"the share of {uploader.user}{scope_text}"] = (
                 user_share * (bytes_max - used_bytes + user_bytes) - user_bytes
             )
         return free_bytes
@@ -634,8 +634,8 @@ class ArchiveStore:
 
         `free` is the free disk space. An archive needs twice its size, because the task unpacks it on the same disk.
         """
-        is_tight = self._charged_bytes[None, None] + size > self.bytes_max or free < 2 * size
-        if is_tight and (size > RECOUNT_BYTES or time.monotonic() - self._counted_at > RECOUNT_INTERVAL_S):
+        is_low_on_space = self._charged_bytes[None, None] + size > self.bytes_max or free < 2 * size
+        if is_low_on_space and (size > RECOUNT_BYTES or time.monotonic() - self._counted_at > RECOUNT_INTERVAL_S):
             self.recount()  # The daemon removes stale archives and those whose data was unpacked.
         capacity = free + self._charged_bytes[None, None] - size
         limit = min(self.bytes_max, capacity)
@@ -655,11 +655,11 @@ class ArchiveStore:
         self._counted_at = time.monotonic()
         present = _list_archive_names(self._directory)
         for removed_name in filter(
-            NAME.fullmatch, self._sizes_and_senders.keys() - present
+            NAME.fullmatch, self._sizes_and_uploaders.keys() - present
         ):  # The other names are uploads in progress.
             self._uncharge(removed_name)
-        for name in present - self._sizes_and_senders.keys() - {upload.path.name for upload in self._uploads}:
-            self._charge(name, self.received_bytes(name) + FILE_OVERHEAD_BYTES, self.sender(name))
+        for name in present - self._sizes_and_uploaders.keys() - {upload.path.name for upload in self._uploads}:
+            self._charge(name, self.received_bytes(name) + FILE_OVERHEAD_BYTES, self.uploader(name))
 
     def _limit_text(self) -> str:
         default = "" if self._files_max else " (a quarter of its disk)"
@@ -685,27 +685,27 @@ class ArchiveStore:
 
     def finish_upload(self, upload: Upload) -> None:
         """Update the accounting after an upload was committed or discarded."""
-        size, sender = self._uncharge(upload.temporary.name)
+        size, uploader = self._uncharge(upload.temporary.name)
         self._uploads.discard(upload)
         if upload.is_committed:
-            self._charge(upload.path.name, size, sender)
+            self._charge(upload.path.name, size, uploader)
             self.tombstones.remove(upload.path.name)
 
-    def _charge(self, name: str, size: int, sender: Sender) -> None:
+    def _charge(self, name: str, size: int, uploader: Uploader) -> None:
         """Charge an uploader for an archive or upload, replacing any earlier charge for that name."""
         self._uncharge(name)
-        self._sizes_and_senders[name] = size, sender
-        self._add_to_totals(size, sender)
+        self._sizes_and_uploaders[name] = size, uploader
+        self._add_to_totals(size, uploader)
 
-    def _uncharge(self, name: str) -> tuple[int, Sender]:
+    def _uncharge(self, name: str) -> tuple[int, Uploader]:
         """Remove the charge for an archive or an upload, if any, and return its size and uploader."""
-        size, sender = self._sizes_and_senders.pop(name, (0, NO_SENDER))
-        self._add_to_totals(-size, sender)
-        return size, sender
+        size, uploader = self._sizes_and_uploaders.pop(name, (0, NO_UPLOADER))
+        self._add_to_totals(-size, uploader)
+        return size, uploader
 
-    def _add_to_totals(self, size: int, sender: Sender) -> None:
+    def _add_to_totals(self, size: int, uploader: Uploader) -> None:
         """Add `size`, which may be negative, to the store, machine, user and per-machine user totals."""
-        for key in product((sender.machine, None), (sender.user, None)):
+        for key in product((uploader.machine, None), (uploader.user, None)):
             self._charged_bytes[key] += size
             if not self._charged_bytes[key]:
                 del self._charged_bytes[key]
@@ -714,7 +714,7 @@ class ArchiveStore:
 class Upload:
     """An archive being received. Renamed to its final name once complete and durable. Thread-safe."""
 
-    def __init__(self, path: Path, size_bytes: int, used_utc: float, sender: Sender, node_name: str) -> None:
+    def __init__(self, path: Path, size_bytes: int, used_utc: float, uploader: Uploader, node_name: str) -> None:
         self.path = path
         self.size_bytes = size_bytes
         self._node_name = node_name
@@ -723,7 +723,7 @@ class Upload:
             self.temporary = path.with_name(f"{secrets.token_hex(8)}.new")
         self.used_utc = used_utc
         self.is_committed = False
-        self.sender = sender
+        self.uploader = uploader
         # Make the file private regardless of the umask, or a task could reopen its descriptor for writing via /proc.
         self._file = open(os.open(self.temporary, _NEW_FILE_FLAGS, 0o600), "wb")  # noqa: SIM115 # see `close`
         self._writer = HashingWriter(self._file)
@@ -750,21 +750,21 @@ class Upload:
             self._file.flush()
             os.fsync(self._file)
             os.utime(self.temporary, (self.used_utc, self.used_utc))
-            if self.sender != NO_SENDER:
-                self._write_sender()
+            if self.uploader != NO_UPLOADER:
+                self._write_uploader()
             self.temporary.rename(self.path)
             sync_directory(self.path.parent)
             self.is_committed = True
 
-    def _write_sender(self) -> None:
+    def _write_uploader(self) -> None:
         """Write the .sender file atomically: the same archive can be uploaded twice while it is also being forwarded.
 
         There is no fsync, because a power failure can at worst leave the archive charged to no user.
         """
-        temporary = self.temporary.with_suffix(f"{SENDER_SUFFIX}.new")
+        temporary = self.temporary.with_suffix(f"{UPLOADER_SUFFIX}.new")
         try:
-            temporary.write_text(self.sender.text)
-            temporary.rename(self.path.with_suffix(SENDER_SUFFIX))
+            temporary.write_text(self.uploader.text)
+            temporary.rename(self.path.with_suffix(UPLOADER_SUFFIX))
         finally:
             temporary.unlink(missing_ok=True)
 
@@ -787,7 +787,7 @@ def _list_archive_names(directory: Path) -> set[str]:
 def _move(name: str, source: Path, target: Path) -> None:
     """Move an archive and its .sender file between directories, if the archive exists."""
     with contextlib.suppress(FileNotFoundError):
-        for file_name in (name, f"{name}{SENDER_SUFFIX}"):
+        for file_name in (name, f"{name}{UPLOADER_SUFFIX}"):
             (source / file_name).rename(target / file_name)
 
 
@@ -805,7 +805,7 @@ def _primary_temporary_path(path: Path) -> Path:
     return path.with_suffix(".new")
 
 
-def _max_fill_ratio(sender: Sender, is_result: bool) -> float:
+def _max_fill_ratio(uploader: Uploader, is_result: bool) -> float:
     """Return the fraction of the store that may be full after this upload.
 
     Results may use all of it. Input files must leave space for results, and regular users must also leave space for
@@ -813,7 +813,7 @@ def _max_fill_ratio(sender: Sender, is_result: bool) -> float:
     """
     if is_result:
         return 1.0
-    return USER_UPLOADS_SHARE if sender.is_limited else SUBMITTED_SHARE
+    return USER_UPLOADS_SHARE if uploader.is_limited else SUBMITTED_SHARE
 
 
 @contextlib.contextmanager

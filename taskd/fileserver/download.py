@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from aiohttp import web
 
-from taskd.errors import FilesDamaged, NotFound, Unavailable
+from taskd.errors import FilesCorrupt, NotFound, Unavailable
 from taskd.files.verify import READ_CHUNK_BYTES, VerifyingReader, read_stored
 from taskd.fileserver.blob_store import ArchiveStore, Upload
 
@@ -37,7 +37,7 @@ class ActiveUpload(NamedTuple):
 
 
 async def send_stored(
-    request: web.BaseRequest, store: ArchiveStore, name: str, headers: dict[str, str], on_damaged: Callable[[], object]
+    request: web.BaseRequest, store: ArchiveStore, name: str, headers: dict[str, str], on_corrupt: Callable[[], object]
 ) -> web.StreamResponse:
     """Respond with a stored archive. Raises NotFound, Unavailable, OSError.
 
@@ -57,9 +57,9 @@ async def send_stored(
                 await _send_range(request, response, file.fileno(), name, 0, response.content_length)
             else:
                 await _send_verified(request, response, VerifyingReader(file.fileno(), name))
-        except FilesDamaged as error:
-            store.drop_damaged(name, file.fileno())
-            on_damaged()
+        except FilesCorrupt as error:
+            store.drop_corrupt(name, file.fileno())
+            on_corrupt()
             if not response.prepared:
                 raise Unavailable(f"{error.message}: try again") from None
             if request.transport is not None:
@@ -112,7 +112,7 @@ async def send_growing_file(
     response.content_type = "application/octet-stream"
     response.content_length = upload.size_bytes
     sent_bytes = 0
-    with file, contextlib.suppress(FilesDamaged, OSError):
+    with file, contextlib.suppress(FilesCorrupt, OSError):
         await response.prepare(request)
         while not settled.done():
             available_bytes = min(os.fstat(descriptor).st_size, upload.size_bytes - 1)
@@ -130,11 +130,11 @@ async def send_growing_file(
 async def _send_range(
     request: web.BaseRequest, response: web.StreamResponse, descriptor: int, name: str, start: int, end: int
 ) -> None:
-    """Send the byte range [start, end) without hashing it. Raises FilesDamaged, OSError."""
+    """Send the byte range [start, end) without hashing it. Raises FilesCorrupt, OSError."""
     while start < end:
         chunk = await asyncio.to_thread(read_stored, descriptor, name, start, min(READ_CHUNK_BYTES, end - start))
         if not chunk:
-            raise FilesDamaged(f"a copy of the files {name} is corrupt")
+            raise FilesCorrupt(f"a copy of the files {name} is corrupt")
         await response.prepare(request)
         await response.write(chunk)
         start += len(chunk)
@@ -143,7 +143,7 @@ async def _send_range(
 async def _send_verified(request: web.BaseRequest, response: web.StreamResponse, reader: VerifyingReader) -> None:
     """Send an archive while hashing it, deferring the last chunk until the digest is verified.
 
-    The receiver thus never gets a complete corrupt archive. Raises FilesDamaged, OSError.
+    The receiver thus never gets a complete corrupt archive. Raises FilesCorrupt, OSError.
     """
     chunk = await asyncio.to_thread(reader.read_unhashed)
     while next_chunk := await asyncio.to_thread(reader.read_unhashed):

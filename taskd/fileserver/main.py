@@ -58,7 +58,7 @@ from taskd.files.keys import TaskPermissions, task_id_from_ticket, verify_task_k
 from taskd.files.upload import SNAPSHOT_HEADER
 from taskd.fileserver import replication
 from taskd.fileserver.attempt_claims import AttemptClaim, CheckedClaim, ClaimChecker, ClaimVerdict
-from taskd.fileserver.blob_store import NAME, ArchiveStore, Sender, parse_sender
+from taskd.fileserver.blob_store import NAME, ArchiveStore, Uploader, parse_uploader
 from taskd.fileserver.download import FOLLOWS_UPLOAD_HEADER, send_growing_file, send_stored, send_while_fetching
 from taskd.fileserver.evictable_replication import LISTING_NAME, LOOKUP_NAME, ArchiveLookup, EvictableReplicator
 from taskd.fileserver.eviction import StoreEvictor
@@ -66,7 +66,7 @@ from taskd.fileserver.local_worker import LocalWorker, ReclaimSpaceRequest, Recl
 from taskd.fileserver.schedulers import TRANSFER_CHUNK_BYTES, Cluster, OtherSchedulers
 from taskd.fileserver.streams import StreamRelay
 from taskd.protocol.messages import NodeInfo
-from taskd.transport.handshake_limits import source_of
+from taskd.transport.handshake_limits import rate_limit_key
 from taskd.transport.http_connection import HttpConnection, error_document
 from taskd.transport.keyring import KeyRing, parse_keys
 from taskd.util.formats.problem import Problem
@@ -164,8 +164,8 @@ class FilesConnection(HttpConnection):
             self._early_admission = asyncio.get_running_loop().create_task(self._admit_early())
         else:
             self._tls = tls
-            self.source = source_of(normalize_host(peer.getpeername()[0]))
-            self.node_id, roles, key_role = self._file_server.ring.credentials_of(tls.context).identify(
+            self.source = rate_limit_key(normalize_host(peer.getpeername()[0]))
+            self.node_id, roles, key_role = self._file_server.keyring.credentials_for_context(tls.context).identify(
                 tls.getpeercert(True)
             )
             self.is_scheduler = "scheduler" in roles
@@ -195,7 +195,7 @@ class FilesConnection(HttpConnection):
         """Whether the peer's cluster key is still accepted. Its grace period may have expired since it connected."""
         try:
             if self._tls is not None:
-                self._file_server.ring.credentials_of(self._tls.context)
+                self._file_server.keyring.credentials_for_context(self._tls.context)
         except Refused:
             return False
         return True
@@ -220,7 +220,7 @@ class FileServer:
     """The file server's state and HTTP handlers."""
 
     def __init__(self, setup: Setup, control: socket.socket) -> None:
-        self.ring = KeyRing(parse_keys(setup.keys), setup.node)
+        self.keyring = KeyRing(parse_keys(setup.keys), setup.node)
         self._users = UserDirectory()
         api = setup.config.api
         self.authenticator = unix_auth.UnixAuthenticator(self._users, api.socket_group, api.socket_mode)
@@ -234,7 +234,7 @@ class FileServer:
         self._is_cache = "scheduler" not in setup.node.roles
         self._directory = Path(setup.directory)
         self._store = ArchiveStore(self._directory, setup.config, is_cache=self._is_cache)
-        self._other_schedulers = OtherSchedulers(setup.node.node_id, self.ring)
+        self._other_schedulers = OtherSchedulers(setup.node.node_id, self.keyring)
         self._worker = LocalWorker(self._send_to_daemon)
         has_both_roles = "worker" in setup.node.roles and not self._is_cache
         self._evictor = StoreEvictor(self._store, self._worker if has_both_roles else None)
@@ -254,7 +254,7 @@ class FileServer:
         servers: list[object] = [  # Holds references so that the servers and tasks stay alive.
             UnixListener(local, lambda: FilesConnection(self, http), self.failures),
         ]
-        if remote is not None and (tls := self.ring.current.server) is not None:
+        if remote is not None and (tls := self.keyring.current.server) is not None:
             servers.append(TlsListener(remote, tls, lambda: FilesConnection(self, http)))
             servers.append(loop.create_task(self._replicas.sync_forever(self._send_to_daemon)))
             servers.append(loop.create_task(self._evictable_replicas.sync_forever()))
@@ -347,13 +347,13 @@ class FileServer:
                 return web.Response(status=HTTPStatus.ACCEPTED)
             case "POST" | "DELETE" if _is_pack_request(request):
                 return await self._renew_or_release_pack(
-                    request, name, _resolve_sender(request, client, task_permissions), client
+                    request, name, _resolve_uploader(request, client, task_permissions), client
                 )
             case "DELETE":
                 return await self._delete(request, client, name)
             case "POST" if client.is_scheduler:
-                sender = parse_sender(request.headers.get(replication.SENDER_HEADER, ""))
-                await self._check_space(int(request.headers.get(replication.SIZE_HEADER, 0)), sender)
+                uploader = parse_uploader(request.headers.get(replication.UPLOADER_HEADER, ""))
+                await self._check_space(int(request.headers.get(replication.SIZE_HEADER, 0)), uploader)
                 return web.Response()
             case "POST" if is_local_admin:
                 return await self._replicate_and_count(name)
@@ -377,14 +377,14 @@ class FileServer:
             self._replicas.compare_now.set()
         return web.Response(body=await self._replicas.listing())
 
-    async def _check_space(self, size: int, sender: Sender, *, is_result: bool = False) -> None:
+    async def _check_space(self, size: int, uploader: Uploader, *, is_result: bool = False) -> None:
         """Raise TooLarge or DiskFull unless the store would accept `size` bytes from this uploader."""
         await self._evictor.update_worker_evictable_bytes(size)
         try:
-            self._store.check_space(size, sender, is_result=is_result)
+            self._store.check_space(size, uploader, is_result=is_result)
         except DiskFull:
             await self._evictor.refresh()  # Archives that just became evictable must not cause a rejection.
-            self._store.check_space(size, sender, is_result=is_result)
+            self._store.check_space(size, uploader, is_result=is_result)
 
     async def _serve_stream(self, request: web.BaseRequest, client: FilesConnection) -> web.Response:
         """Relay one end of a stream until it closes. Raises Unavailable if its source has too many open.
@@ -438,7 +438,7 @@ class FileServer:
         headers = self._replica_headers(name) if client.is_scheduler else {}
         if request.method == "HEAD" or "Range" in request.headers:
             return web.FileResponse(self._store.path(name), TRANSFER_CHUNK_BYTES, headers=headers)
-        return await send_stored(request, self._store, name, headers, on_damaged=self._replicas.compare_now.set)
+        return await send_stored(request, self._store, name, headers, on_corrupt=self._replicas.compare_now.set)
 
     async def _get_while_uploading(
         self, request: web.BaseRequest, client: FilesConnection, name: str
@@ -446,7 +446,7 @@ class FileServer:
         """Handle another node's prefetch. An archive that is still being uploaded is streamed as it arrives."""
         if not self._store.path(name).exists() and (active := self._replicas.active_upload(name)):
             upload = active.upload
-            headers = replication.replica_headers(upload.used_utc, upload.sender) if client.is_scheduler else {}
+            headers = replication.replica_headers(upload.used_utc, upload.uploader) if client.is_scheduler else {}
             if (response := await send_growing_file(request, active, headers)) is not None:
                 return response
         return await self._get(request, client, name, used_utc=None)
@@ -459,7 +459,7 @@ class FileServer:
             used_utc = self._store.path(name).stat().st_mtime
         except FileNotFoundError:
             raise self._store.not_found_error(name) from None
-        return replication.replica_headers(used_utc, self._store.sender(name))
+        return replication.replica_headers(used_utc, self._store.uploader(name))
 
     async def _put(
         self, request: web.BaseRequest, client: FilesConnection, name: str, task_permissions: TaskPermissions | None
@@ -467,18 +467,18 @@ class FileServer:
         """Store an upload if this node is the leader, otherwise forward it to the leader."""
         is_result = task_permissions is not None or (client.node_id != 0 and _RESULT_HEADER in request.headers)
         snapshot_id = SnapshotId.parse(request.headers.get(SNAPSHOT_HEADER, "")) if is_result else None
-        sender = _resolve_sender(request, client, task_permissions)._replace(
+        uploader = _resolve_uploader(request, client, task_permissions)._replace(
             snapshot=snapshot_id.text if snapshot_id else ""
         )
         if not self._other_schedulers.is_local_leader:
-            async with self._uploads.setdefault(sender.user, asyncio.Semaphore(UPLOADS_MAX)):
-                return await self._forward_upload(request, name, sender, task_permissions)
+            async with self._uploads.setdefault(uploader.user, asyncio.Semaphore(UPLOADS_MAX)):
+                return await self._forward_upload(request, name, uploader, task_permissions)
         if is_result and client.has_worker_key:
-            return await self._receive_claimed(request, client, name, sender)
-        return await self._receive(request, name, sender, is_result=is_result)
+            return await self._receive_claimed(request, client, name, uploader)
+        return await self._receive(request, name, uploader, is_result=is_result)
 
     async def _receive_claimed(
-        self, request: web.BaseRequest, client: FilesConnection, name: str, sender: Sender
+        self, request: web.BaseRequest, client: FilesConnection, name: str, uploader: Uploader
     ) -> web.Response:
         """Receive a result or snapshot from a machine that has only the worker key, so its headers are untrusted.
 
@@ -489,23 +489,25 @@ class FileServer:
         verdict = ClaimVerdict.REFUTED
         if (task_id := task_id_from_ticket(ticket)) is not None:
             verdict = await self._claims.check(
-                AttemptClaim(client.node_id, task_id, ticket, sender.user, sender.snapshot)
+                AttemptClaim(client.node_id, task_id, ticket, uploader.user, uploader.snapshot)
             )
-        snapshot_id = SnapshotId.parse(sender.snapshot)
+        snapshot_id = SnapshotId.parse(uploader.snapshot)
         if verdict is ClaimVerdict.ASSIGNED:
-            sender = sender._replace(machine="")
+            uploader = uploader._replace(machine="")
         elif verdict is not ClaimVerdict.ASSIGNED_WORKER_ORIGIN and snapshot_id is not None and snapshot_id.is_result:
             # Prevent it from superseding snapshots.
-            sender = sender._replace(snapshot=snapshot_id._replace(chain="").text)
+            uploader = uploader._replace(snapshot=snapshot_id._replace(chain="").text)
         try:
-            return await self._receive(request, name, sender, is_result=True)
+            return await self._receive(request, name, uploader, is_result=True)
         except TooLarge as error:
             if verdict is not ClaimVerdict.UNKNOWN:
                 raise
             # On DiskFull, the worker keeps the files and retries.
             raise DiskFull(f"the leader does not know this attempt yet, and {error.message}") from None
 
-    async def _receive(self, request: web.BaseRequest, name: str, sender: Sender, *, is_result: bool) -> web.Response:
+    async def _receive(
+        self, request: web.BaseRequest, name: str, uploader: Uploader, *, is_result: bool
+    ) -> web.Response:
         """On the leader, store and replicate an upload, and respond with its replica count.
 
         An upload named SIZE_CHECK_NAME only checks for space.
@@ -514,13 +516,13 @@ class FileServer:
             self._store.renew(name)  # The same archive may already be stored and about to expire.
         size = archive_size(request)
         if name == SIZE_CHECK_NAME or not self._store.path(name).exists():
-            await self._check_space(size, sender, is_result=is_result)
+            await self._check_space(size, uploader, is_result=is_result)
             if not is_result:  # A result is accepted even if the standbys are full: one replica is better than none.
-                await self._replicas.check_space(size, sender)
+                await self._replicas.check_space(size, uploader)
         if name == SIZE_CHECK_NAME:
             return web.json_response({"copies": 0})
         if not self._store.path(name).exists():
-            upload = self._store.receive(name, size, sender=sender, is_result=is_result)
+            upload = self._store.receive(name, size, uploader=uploader, is_result=is_result)
             send_continue(request)
             await self._replicas.receive_upload(upload, request.content)
         return web.json_response({"copies": await self._replicas.replicate(name)})
@@ -529,23 +531,23 @@ class FileServer:
         """Store an archive that the leader replicates to this scheduler, unless it is already here."""
         await self._replicas.wait_for_prefetch(name)
         if not self._store.path(name).exists():
-            sender = parse_sender(request.headers.get(replication.SENDER_HEADER, ""))
+            uploader = parse_uploader(request.headers.get(replication.UPLOADER_HEADER, ""))
             size = archive_size(request)
             await self._evictor.update_worker_evictable_bytes(size)
-            upload = self._store.receive_replica(name, size, sender, used_utc)
+            upload = self._store.receive_replica(name, size, uploader, used_utc)
             send_continue(request)
             await self._replicas.receive_upload(upload, request.content)
         return web.Response()
 
     async def _forward_upload(
-        self, request: web.BaseRequest, name: str, sender: Sender, task_permissions: TaskPermissions | None
+        self, request: web.BaseRequest, name: str, uploader: Uploader, task_permissions: TaskPermissions | None
     ) -> web.Response:
         """Stream a local upload to the leader. Other nodes get NoLeader and must contact the leader directly."""
         client = request.protocol
         assert isinstance(client, FilesConnection)
         if client.node_id:
             raise NoLeader
-        headers = {"Content-Length": str(archive_size(request)), **sender_headers(sender)}
+        headers = {"Content-Length": str(archive_size(request)), **uploader_headers(uploader)}
         if task_permissions is not None:
             headers[_RESULT_HEADER] = task_permissions.ticket
         # The client gets "100 Continue" only after the leader has accepted the size.
@@ -564,9 +566,9 @@ class FileServer:
 
         Releasing another user's archive is a no-op rather than an error, because two users can upload the same bytes.
         """
-        requester = _resolve_sender(request, client, None)
+        requester = _resolve_uploader(request, client, None)
         is_for_user = not requester.is_admin and (not client.node_id or USER_HEADER in request.headers)
-        if is_for_user and self._store.sender(name).user not in ("", requester.user):
+        if is_for_user and self._store.uploader(name).user not in ("", requester.user):
             return web.Response()
         if self._other_schedulers.is_local_leader:
             await self._replicas.release(
@@ -576,13 +578,13 @@ class FileServer:
         self._store.release(name)
         if not client.node_id:
             async with self._other_schedulers.request(
-                self._other_schedulers.leader(), "DELETE", name, headers=sender_headers(requester)
+                self._other_schedulers.leader(), "DELETE", name, headers=uploader_headers(requester)
             ):
                 pass
         return web.Response()
 
     async def _renew_or_release_pack(
-        self, request: web.BaseRequest, name: str, sender: Sender, client: FilesConnection
+        self, request: web.BaseRequest, name: str, uploader: Uploader, client: FilesConnection
     ) -> web.Response:
         """Renew (POST) or release (DELETE) a pack, which is one archive of a snapshot.
 
@@ -595,12 +597,12 @@ class FileServer:
             if client.node_id:
                 raise NoLeader
             return await self._forward_to_leader(
-                request.method, name, headers=sender_headers(sender._replace(snapshot=snapshot_id.text))
+                request.method, name, headers=uploader_headers(uploader._replace(snapshot=snapshot_id.text))
             )
         if request.method == "POST":
             await self._fetch_with_timeout(name)
             self._store.renew(name)
-        elif self._store.snapshot_id(name) == snapshot_id and self._store.sender(name).user == sender.user:
+        elif self._store.snapshot_id(name) == snapshot_id and self._store.uploader(name).user == uploader.user:
             await self._replicas.release(name)
         return web.json_response({})
 
@@ -672,42 +674,42 @@ async def _next_message(control: socket.socket) -> bytes:
         return b""
 
 
-def sender_of(caller: Caller) -> Sender:
+def uploader_for_caller(caller: Caller) -> Uploader:
     """Return the uploader to charge for an API caller's uploads."""
-    return Sender(caller.user, caller.is_admin, WORKER_ORIGIN_MACHINE if caller.origin == "worker" else "")
+    return Uploader(caller.user, caller.is_admin, WORKER_ORIGIN_MACHINE if caller.origin == "worker" else "")
 
 
-def sender_headers(sender: Sender) -> dict[str, str]:
+def uploader_headers(uploader: Uploader) -> dict[str, str]:
     """Return the headers for a request made on behalf of `uploader`."""
-    headers = {USER_HEADER: quote(sender.user)}
-    if sender.is_admin:
+    headers = {USER_HEADER: quote(uploader.user)}
+    if uploader.is_admin:
         headers[_ADMIN_HEADER] = "1"
-    if sender.machine:
+    if uploader.machine:
         headers[_WORKER_HEADER] = "1"
-    if sender.snapshot:
-        headers[SNAPSHOT_HEADER] = sender.snapshot
+    if uploader.snapshot:
+        headers[SNAPSHOT_HEADER] = uploader.snapshot
     return headers
 
 
-def _resolve_sender(
+def _resolve_uploader(
     request: web.BaseRequest, client: FilesConnection, task_permissions: TaskPermissions | None
-) -> Sender:
+) -> Uploader:
     """Determine who is charged for an upload.
 
     Administrators and other nodes may act on behalf of a user. A node with a worker key cannot act as an administrator.
     """
     if task_permissions is not None:
-        return Sender(
+        return Uploader(
             task_permissions.owner, machine=WORKER_ORIGIN_MACHINE if task_permissions.origin == "worker" else ""
         )
     caller = client.caller
     if caller is not None and not (caller.is_admin and USER_HEADER in request.headers):
-        return sender_of(caller)
+        return uploader_for_caller(caller)
     quoted = request.headers.get(USER_HEADER, "").encode("ascii", errors="replace").decode()
     user = unquote(quoted)[:USER_CHARS_MAX] or "?"
     if client.has_worker_key:
-        return Sender(user, machine=client.source)
-    return Sender(
+        return Uploader(user, machine=client.source)
+    return Uploader(
         user, _ADMIN_HEADER in request.headers, WORKER_ORIGIN_MACHINE if _WORKER_HEADER in request.headers else ""
     )
 

@@ -30,7 +30,7 @@ from taskd.errors import (
     error_message_from_response,
 )
 from taskd.files.archive import SIZE_CHECK_NAME
-from taskd.fileserver.blob_store import NAME, RELEASED_UTC, ArchiveStore, Sender, Upload, parse_sender
+from taskd.fileserver.blob_store import NAME, RELEASED_UTC, ArchiveStore, Upload, Uploader, parse_uploader
 from taskd.fileserver.download import FOLLOWS_UPLOAD_HEADER, RECEIVER_VERIFIES_HEADER, ActiveUpload
 from taskd.fileserver.eviction import StoreEvictor
 from taskd.fileserver.schedulers import CONNECT_TIMEOUT_S, Cluster, FilesPort, OtherSchedulers
@@ -47,7 +47,7 @@ SYNC_RETRY_S = 2.0  # Delay between syncs while replicas are missing.
 USED_HEADER = "X-Taskd-Used"  # Sent to another scheduler: the archive's last-use time on this node.
 CLEANED_HEADER = "X-Taskd-Cleaned"  # Sent by the daemon and to standbys: `taskd clean` deleted the archive.
 # Sent to another scheduler: who is charged for the archive, so that user quotas survive a failover.
-SENDER_HEADER = "X-Taskd-Sender"
+UPLOADER_HEADER = "X-Taskd-Sender"
 SIZE_HEADER = "X-Taskd-Size"  # Sent to a standby: the number of bytes to check space for.
 
 _SPACE_ERRORS_BY_STATUS = {kind.status: kind for kind in (TooLarge, DiskFull)}
@@ -141,19 +141,19 @@ class ArchiveReplicator:
         """Try to replicate an archive to all connected schedulers, and return its replica count."""
         return await _single_flight(self._replication_tasks, name, lambda: self._send_to_all(name))
 
-    async def check_space(self, size: int, sender: Sender) -> None:
+    async def check_space(self, size: int, uploader: Uploader) -> None:
         """Raise TooLarge or DiskFull if any connected scheduler would reject `size` bytes from this uploader.
 
         Unresponsive schedulers are ignored, so that they cannot block the cluster.
         """
         ports = self._other_schedulers.cluster.schedulers
-        for rejection in await asyncio.gather(*(self._check_space_on(port, size, sender) for port in ports)):
+        for rejection in await asyncio.gather(*(self._check_space_on(port, size, uploader) for port in ports)):
             if rejection is not None:
                 raise rejection
 
-    async def _check_space_on(self, port: FilesPort, size: int, sender: Sender) -> TaskdError | None:
+    async def _check_space_on(self, port: FilesPort, size: int, uploader: Uploader) -> TaskdError | None:
         """Return a scheduler's error if it has no space for `size` bytes, or None if it does or is unresponsive."""
-        headers = {SIZE_HEADER: str(size), SENDER_HEADER: sender.text}
+        headers = {SIZE_HEADER: str(size), UPLOADER_HEADER: uploader.text}
         timeout = aiohttp.ClientTimeout(SPACE_CHECK_TIMEOUT_S)
         with contextlib.suppress(Unavailable):
             async with self._other_schedulers.request(
@@ -234,16 +234,16 @@ class ArchiveReplicator:
                 raise NotFound
             if self._store.is_expired(remote_used_utc):
                 used_utc = remote_used_utc  # Reading an evictable result must not extend its retention.
-            sender = parse_sender(response.headers.get(SENDER_HEADER, ""))
+            uploader = parse_uploader(response.headers.get(UPLOADER_HEADER, ""))
             size = response.content_length or 0
             await self._evictor.update_worker_evictable_bytes(size)
             try:
-                upload = self._store.receive_replica(name, size, sender, used_utc)
+                upload = self._store.receive_replica(name, size, uploader, used_utc)
             except DiskFull:
                 if name in self._prefetches or not self._prefetches:
                     raise
                 await self._cancel_prefetches()
-                upload = self._store.receive_replica(name, size, sender, used_utc)
+                upload = self._store.receive_replica(name, size, uploader, used_utc)
             await self.receive_upload(upload, response.content)
 
     async def _cancel_prefetches(self) -> None:
@@ -267,7 +267,7 @@ class ArchiveReplicator:
         path = self._store.path(name)
         with contextlib.suppress(TaskdError, OSError):
             status = path.stat()
-            headers = replica_headers(status.st_mtime, self._store.sender(name))
+            headers = replica_headers(status.st_mtime, self._store.uploader(name))
             async with self._other_schedulers.request(
                 port, "HEAD", name, headers=headers, timeout=_HEAD_TIMEOUT
             ) as response:
@@ -388,9 +388,9 @@ class ArchiveReplicator:
         return listing
 
 
-def replica_headers(used_utc: float, sender: Sender) -> dict[str, str]:
+def replica_headers(used_utc: float, uploader: Uploader) -> dict[str, str]:
     """Return the headers that pass an archive's last-use time and uploader to another scheduler."""
-    return {USED_HEADER: str(used_utc), SENDER_HEADER: sender.text}
+    return {USED_HEADER: str(used_utc), UPLOADER_HEADER: uploader.text}
 
 
 async def _parse_deletion_error(response: aiohttp.ClientResponse) -> FilesDeleted | None:

@@ -48,10 +48,10 @@ class Cluster(Struct, frozen=True, tag=True):
 class OtherSchedulers:
     """Maintains one HTTP session per remote scheduler."""
 
-    def __init__(self, local_id: int, ring: KeyRing) -> None:
+    def __init__(self, local_id: int, keyring: KeyRing) -> None:
         self.cluster = Cluster(None, ())
         self._local_id = local_id
-        self._ring = ring
+        self._keyring = keyring
         self._sessions: dict[int, aiohttp.ClientSession] = {}
         self._open_responses: dict[aiohttp.ClientResponse, aiohttp.ClientSession] = {}
 
@@ -72,7 +72,7 @@ class OtherSchedulers:
     async def connect(self, port: FilesPort) -> asyncio.Transport:
         """Open a raw TLS connection to another scheduler's file port, for a stream. Raises Unavailable."""
         try:
-            credentials = self._ring.credentials_to_dial((port.fingerprint,))
+            credentials = self._keyring.credentials_to_dial((port.fingerprint,))
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 transport, _ = await asyncio.get_running_loop().create_connection(
                     asyncio.Protocol,
@@ -116,7 +116,7 @@ class OtherSchedulers:
         session = self._sessions[port.node_id]
         url = URL.build(scheme="https", host=port.host, port=port.port, path=f"/v1/files/{name}")
         try:
-            credentials = self._ring.credentials_to_dial((port.fingerprint,))
+            credentials = self._keyring.credentials_to_dial((port.fingerprint,))
             async with session.request(
                 method, url, ssl=credentials.client, server_hostname=server_name(credentials), **options
             ) as response:

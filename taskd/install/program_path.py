@@ -40,7 +40,7 @@ def canonical_program_path(path: str, programs: Path) -> str:
     return path
 
 
-def executable_of(program: Sequence[str]) -> str | None:
+def command_link_target(program: Sequence[str]) -> str | None:
     """Return the file that the `taskd` command should link to, given the command line that starts the service.
 
     Returns None for the Debian package, which ships its own command, and for a Python environment without taskd's

@@ -8,7 +8,7 @@ import shutil
 import sys
 from collections.abc import Callable, Sequence
 
-from taskd.install.program_path import executable_of
+from taskd.install.program_path import command_link_target
 from taskd.install.readiness import Readiness
 from taskd.install.request import InstallRequest
 from taskd.install.system_service import SystemService
@@ -59,7 +59,7 @@ def lines_after_removal(roles_before: Sequence[str], remaining_roles: Sequence[s
 
 def _command_for_advice(program: Sequence[str]) -> str:
     """Return how to write this program in advice: `taskd` if PATH resolves to it, otherwise its full path."""
-    executable = executable_of(program)
+    executable = command_link_target(program)
     on_path = shutil.which("taskd")
     equivalents = {os.path.realpath(path) for path in (executable, program[0], sys.argv[0]) if path is not None}
     if on_path is not None and os.path.realpath(on_path) in equivalents:

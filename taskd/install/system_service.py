@@ -25,7 +25,7 @@ from taskd.install.installations import (
 )
 from taskd.install.installed import system_roles
 from taskd.install.key_file import check_same_cluster, check_scheduler_key, store_key
-from taskd.install.program_path import executable_of
+from taskd.install.program_path import command_link_target
 from taskd.install.request import InstallRequest
 from taskd.install.settings_file import change_settings
 from taskd.install.steps import InstallSteps
@@ -129,7 +129,7 @@ class SystemService:
         if self._sudo_user is not None:
             for group in GROUPS:
                 steps.run("gpasswd", "--add", self._sudo_user.pw_name, group)
-        link_command(steps, self.programs, SYSTEM_COMMAND, executable_of(request.program))
+        link_command(steps, self.programs, SYSTEM_COMMAND, command_link_target(request.program))
 
         unit_links = self._enable_roles(request, has_new_units=has_new_units)
         if user_directories is not None and self._sudo_user is not None and not steps.is_image:
@@ -342,7 +342,7 @@ class SystemService:
         steps = self._steps
         user_settings = settings.load(path, {})
         changed_keys = {key for keys in settings.changed_keys(settings.Config(), user_settings) for key in keys}
-        values = {key: settings.value_of(user_settings, key) for key in _CLUSTER_SETTINGS if key in changed_keys}
+        values = {key: settings.get_setting(user_settings, key) for key in _CLUSTER_SETTINGS if key in changed_keys}
         change_settings(steps, CONFIG, values)
         if others := changed_keys - values.keys():
             steps.report("skip", f"{', '.join(sorted(others))} of {path}: if needed, copy them to /{CONFIG}")

@@ -29,17 +29,17 @@ def free_user(name: str) -> None:
     if os.geteuid() != 0:
         raise Forbidden("only root can free a user: use sudo")
     uid = pwd.getpwnam(name).pw_uid
-    if count := len(_processes_of(uid)):
+    if count := len(_find_processes(uid)):
         raise Conflict(f"{name} still has {count} processes: cancel the tasks of its owner, and wait a minute")
     leases.revoke(name)
-    while pids := _processes_of(uid):  # A task started in the meantime.
+    while pids := _find_processes(uid):  # A task started in the meantime.
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
     # These programs follow only the symlinks that we pass, and handle any depth.
     directories = filter(os.path.isdir, (*TEMPORARY_DIRECTORIES, CACHE_DIRECTORY))
     subprocess.run(["find", "-H", *directories, "-xdev", "-uid", str(uid), "-delete"], check=False)  # noqa: S607
-    if objects := _ipc_objects_of(uid):
+    if objects := _find_ipc_objects(uid):
         subprocess.run(["ipcrm", *objects], check=False)  # noqa: S607
     remove = ["rm", "-rf", "--one-file-system"]
     remove_kept_directories = [
@@ -58,11 +58,11 @@ def free_user(name: str) -> None:
     ]
     if os.path.isdir(TASKS_DIRECTORY) and subprocess.run(remove_kept_directories, check=False).returncode:
         raise Conflict(f"{name} stays out of use, because its directories in {TASKS_DIRECTORY} cannot be removed")
-    if subprocess.run([*remove, leases.directory_of(name)], check=False).returncode:
-        raise Conflict(f"{name} stays out of use until {leases.directory_of(name)} is removed")
+    if subprocess.run([*remove, leases.user_directory(name)], check=False).returncode:
+        raise Conflict(f"{name} stays out of use until {leases.user_directory(name)} is removed")
 
 
-def _ipc_objects_of(uid: int) -> list[str]:
+def _find_ipc_objects(uid: int) -> list[str]:
     """Return the System V IPC objects that a user owns or created, as ipcrm options."""
     options = []
     for table, option in IPC_OPTIONS.items():
@@ -73,7 +73,7 @@ def _ipc_objects_of(uid: int) -> list[str]:
     return options
 
 
-def _processes_of(uid: int) -> list[int]:
+def _find_processes(uid: int) -> list[int]:
     """Return a user's PIDs, excluding zombies."""
     pids = []
     for pid in filter(str.isdigit, os.listdir("/proc")):

@@ -18,7 +18,7 @@ from taskd.install import takeover
 from taskd.install.daemons import ServiceDaemons, upgrade_marker_file
 from taskd.install.installations import link_command, remove_installations, remove_unused_installations, user_command
 from taskd.install.key_file import check_same_cluster, check_scheduler_key, store_key
-from taskd.install.program_path import executable_of
+from taskd.install.program_path import command_link_target
 from taskd.install.request import InstallRequest
 from taskd.install.settings_file import change_settings
 from taskd.install.steps import InstallSteps, run_program
@@ -104,7 +104,7 @@ class UserService:
             steps.report("store", f"the key of cluster {request.keys.current.fingerprint} in {key_path}")
             has_changed |= not steps.is_dry_run and store_key(key_path, request.keys)
         if not self._is_home_shared:
-            link_command(steps, self.programs, user_command(), executable_of(request.program))
+            link_command(steps, self.programs, user_command(), command_link_target(request.program))
         units = [_unit(role) for role in request.roles]
         steps.run("systemctl", "--user", "daemon-reload")
         steps.run("systemctl", "--user", "enable", "--quiet", *units)

@@ -148,7 +148,7 @@ class PeerSession:
         self._round_trips: list[tuple[float, float]] = []  # (round-trip seconds, peer's clock offset)
         self._outgoing: list[bytes] = [encode(msg.Hello(self.protocol, cluster, node))]
 
-    def take_outgoing(self) -> list[bytes]:
+    def pop_outgoing(self) -> list[bytes]:
         frames = self._outgoing
         self._outgoing = []
         return frames
@@ -195,10 +195,10 @@ class PeerSession:
                 return readable
             self._peer_protocol = protocol
             self._unread = rest
-            self._send_refusal()
+            self._send_version_refusal()
         return b""
 
-    def _send_refusal(self) -> None:
+    def _send_version_refusal(self) -> None:
         """Queue the VersionRefusal that identifies this node to a peer with a different version."""
         node = self._node
         leadership_status = self._leadership_status()

@@ -64,16 +64,16 @@ class LeaderContext:
     Callbacks go through `after_commit` and `read`, which drop them once the term is over.
     """
 
-    def __init__(self, term: Term, common: SchedulerContext) -> None:
+    def __init__(self, term: Term, scheduler: SchedulerContext) -> None:
         self.term = term
-        self.common = common
-        self.outbox = common.outbox
-        self.utc = common.utc
+        self.scheduler = scheduler
+        self.outbox = scheduler.outbox
+        self.utc = scheduler.utc
         self.is_over = False
 
     @property
     def settings(self) -> SchedulerSettings:
-        return self.common.settings
+        return self.scheduler.settings
 
     def after_commit(self, callback: Callable[[float], None]) -> None:
         """Call `callback` once everything written so far is durable, unless the term is over by then."""
@@ -91,7 +91,7 @@ class LeaderContext:
             if not self.is_over:
                 callback(event, now)
 
-        self.common.reads.request(make_effect, on_result)
+        self.scheduler.reads.request(make_effect, on_result)
 
     def read_rows(
         self,

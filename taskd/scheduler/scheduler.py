@@ -41,21 +41,21 @@ ClientRequest = (
 
 
 class Scheduler:
-    def __init__(self, common: SchedulerContext, *, is_founder: bool, files_port: int) -> None:
-        self.node = common.node
-        self.outbox = common.outbox
-        self.nodes = common.nodes
-        self.metadata = common.metadata
-        self.ages = common.ages
-        self.signer = common.signer
-        self.stats = common.stats
-        self.flaps = common.flaps
-        self._common = common
+    def __init__(self, context: SchedulerContext, *, is_founder: bool, files_port: int) -> None:
+        self.node = context.node
+        self.outbox = context.outbox
+        self.nodes = context.nodes
+        self.metadata = context.metadata
+        self.ages = context.ages
+        self.signer = context.signer
+        self.stats = context.stats
+        self.flaps = context.flaps
+        self._context = context
         self._is_founder = is_founder
-        self._standby = Standby(self.outbox, common.sender, common.metadata)
-        self.leadership = Leadership(common, self._standby, files_port)
+        self._standby = Standby(self.outbox, context.sender, context.metadata)
+        self.leadership = Leadership(context, self._standby, files_port)
         self.election = self.leadership.election
-        self._empty_task_cache = TaskCache(LeaderContext(NO_TERM, common))
+        self._empty_task_cache = TaskCache(LeaderContext(NO_TERM, context))
         self._empty_registry = WorkerRegistry()
 
     # -- Views ---------------------------------------------------------------------------------------------------------
@@ -75,7 +75,7 @@ class Scheduler:
 
     @property
     def settings(self) -> SchedulerSettings:
-        return self._common.settings
+        return self._context.settings
 
     @property
     def is_in_sync(self) -> bool:
@@ -114,13 +114,13 @@ class Scheduler:
         return self.settings.min_replicas > 0 and self.leader is not None and not self.leader.standbys.expects_replica
 
     def counts(self) -> dict[tuple[str, str], int]:
-        """Count unfinished tasks by state and queue. Unmaterialized array tasks are counted as "to_come"."""
+        """Count unfinished tasks by state and queue. Unmaterialized array tasks are counted as "unmaterialized"."""
         counts = self.task_cache.counts.as_dict()
         for _, array in self.task_cache.array_counts.open_arrays():
             progress = self.progress(array.id)
-            key = ("to_come", array.spec.queue)
-            if progress is not None and progress.to_come:
-                counts[key] = counts.get(key, 0) + progress.to_come
+            key = ("unmaterialized", array.spec.queue)
+            if progress is not None and progress.unmaterialized:
+                counts[key] = counts.get(key, 0) + progress.unmaterialized
         return counts
 
     def progress(self, array: bytes) -> Progress | None:
@@ -175,13 +175,13 @@ class Scheduler:
         self.outbox.load(event.version_vector, event.purged, has_unreplicated=event.has_unreplicated)
         self.metadata.load(event.metadata)
         may_be_missing_tasks = event.is_empty and not self._is_founder
-        if self._common.is_shared:
+        if self._context.is_shared:
             self.election.join(now, HEARTBEAT_TIMEOUT_S)
         else:
             self.election.join(now, max(JOIN_S, self.settings.empty_wait_s) if may_be_missing_tasks else JOIN_S)
 
     def on_settings_changed(self, event: ev.SettingsChanged, now: float) -> None:
-        self._common.settings = event.settings
+        self._context.settings = event.settings
         if self.leader is not None:
             self.leader.on_settings_changed()
 
@@ -226,10 +226,10 @@ class Scheduler:
         else:
             self.outbox.emit_now(Reply(event.call, None))
 
-    def on_list_ended(self, event: ev.ListEnded, now: float) -> None:
+    def on_batch_ended(self, event: ev.ListEnded, now: float) -> None:
         """Release the capacity that was reserved for the remaining parts of a batch submission."""
         if self.leader is not None:
-            self.leader.admission.end_list(event.list_id)
+            self.leader.admission.end_batch(event.list_id)
 
     def on_run_skipped(self, event: ev.RunNotStarted, now: float) -> None:
         """Record that a run of a schedule was skipped, or could not be submitted."""
@@ -257,7 +257,7 @@ class Scheduler:
         else:
             self._standby.on_page(sender, message, now)
             if self._standby.stage is Stage.IN_SYNC:
-                self.election.end_search(now)
+                self.election.end_discovery(now)
 
     def _disconnect_if_invalid(self, sender: int, message: msg.Page | msg.Replicate) -> bool:
         """Disconnect the sender if the message has invalid rows, and return whether it did."""
@@ -269,7 +269,7 @@ class Scheduler:
 
     def on_attach(self, sender: int, message: msg.Attach, now: float) -> None:
         """Accept the sender as a standby, if we lead in the term that it wants to follow."""
-        node = self._common.connected.get(sender)
+        node = self._context.connected.get(sender)
         leader = self.leader
         if leader is not None and node is not None and message.term == leader.term:
             leader.standbys.attach(node, message, now)
@@ -289,7 +289,7 @@ class Scheduler:
     # -- Storage -------------------------------------------------------------------------------------------------------
 
     def on_read(self, event: ev.ReadDone, now: float) -> None:
-        self._common.reads.on_read_done(event, now)
+        self._context.reads.on_read_done(event, now)
 
     def on_read_failed(self, event: ev.ReadFailed, now: float) -> None:
         """Exit, because a scheduler cannot work without reading its database."""
@@ -344,9 +344,9 @@ class Scheduler:
             for effect in released:
                 if type(effect) is Commit:
                     leader.standbys.stream(effect, lsn, now)
-        immediate = self.outbox.take_immediate()
+        immediate = self.outbox.pop_immediate()
         leadership.end_turn(immediate + released, now)
-        return immediate + self.outbox.take_immediate() + released  # `leadership.end_turn` may have added effects.
+        return immediate + self.outbox.pop_immediate() + released  # `leadership.end_turn` may have added effects.
 
     def next_deadline(self, now: float, utc_offset_s: float) -> float | None:
         """Return the monotonic time at which `on_ticked` next needs to run."""
@@ -377,7 +377,7 @@ ON_EVENT: dict[type[ev.Event], Callable[[Scheduler, Any, float], None]] = {
     ev.KeysChanged: Scheduler.on_keys_changed,
     **dict.fromkeys(ON_CLIENT, Scheduler.on_client),
     ev.ReplicationAwaited: Scheduler.on_replication_awaited,
-    ev.ListEnded: Scheduler.on_list_ended,
+    ev.ListEnded: Scheduler.on_batch_ended,
     ev.RunNotStarted: Scheduler.on_run_skipped,
     **dict.fromkeys(ev.ReadDone.__subclasses__(), Scheduler.on_read),
     ev.ReadFailed: Scheduler.on_read_failed,

@@ -50,12 +50,12 @@ class Signer:
     def verify_term(self, term: Term, proof: bytes) -> bool:
         return any(hmac.compare_digest(_sign_term(term, secret), proof) for secret in self._secrets)
 
-    def sign_attempt(self, task_id: bytes, number: int, term: Term, lsn: int) -> bytes:
+    def sign_attempt(self, task_id: bytes, attempt_number: int, term: Term, lsn: int) -> bytes:
         """Return the signature proving that a leader assigned this attempt."""
         if term is not self._term:
             self._term = term
             self._term_key = _term_key(term, self._secrets[0])
-        return blake2s(_pack(self._term_key, task_id, number, lsn)).digest()[:SIGNATURE_BYTES]
+        return blake2s(_pack(self._term_key, task_id, attempt_number, lsn)).digest()[:SIGNATURE_BYTES]
 
     def verify_attempt(self, key: AttemptKey) -> bool:
         for secret in self._accepted_secrets:

@@ -445,7 +445,8 @@ class TaskView(ResponseBody, frozen=True):
     # The newest retry of this task. Searches by state exclude retried tasks.
     retried_as: str | None = None
     retry_of: str | None = None  # the task that this one is a retry of
-    # For an array: its sweep's current task counts (total, to_come, queued, running, succeeded, failed, cancelled).
+    # For an array: its sweep's current task counts (total, unmaterialized, queued, running, succeeded, failed,
+    # cancelled).
     count: dict[str, int] | None = None
     array: str | None = None  # for an array task: the array's ID
     index: int | None = None  # for an array task: its index

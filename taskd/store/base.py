@@ -18,7 +18,7 @@ from taskd.core.tasks.history import RetainedRow
 from taskd.core.tasks.spec import TaskState
 from taskd.errors import StoreError, Unavailable
 from taskd.protocol.messages import CommitId, MetadataRow, TaskRow, Term
-from taskd.store.usage import UsageQuery, UsageSlice
+from taskd.store.usage import UsagePage, UsageQuery
 
 # The IDs of `taskd doctor` test tasks start with this timestamp from 1970, so they sort at the end of lists. They never
 # match `last` and are not among the failures in `taskd status`.
@@ -143,7 +143,7 @@ class Store(Protocol):
     async def jobs(self, number: int, limit: int) -> list[bytes]:
         """Return up to `limit` IDs of Slurm jobs with this number, newest first."""
 
-    async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
+    async def usage(self, query: UsageQuery, after: bytes) -> UsagePage:
         """Sum the resource usage of the next page of tasks above the ID `after`. Takes a few milliseconds."""
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
@@ -152,7 +152,7 @@ class Store(Protocol):
     async def list(self, query: Query) -> list[TaskRow]:
         """Return one full page of tasks, newest first, however long the search takes."""
 
-    async def newest(self, owner: str, now_utc: float, *, only_arrays: bool = False) -> bytes | None:
+    async def latest_submission(self, owner: str, now_utc: float, *, only_arrays: bool = False) -> bytes | None:
         """Return the ID of the task or array that this owner submitted last, if any.
 
         Ignores array tasks, `notify` tasks, and tasks that a wrong clock dated well after `now_utc`.
@@ -170,7 +170,9 @@ class Store(Protocol):
 
 def metadata_values(row: MetadataRow) -> tuple[Any, ...]:
     """Return the column values of a metadata row, such as a queue or schedule."""
-    commit_ids = [value for it in (row.commit_id, row.created) for value in (*astuple(it.term), it.lsn)]
+    commit_ids = [
+        value for commit_id in (row.commit_id, row.created) for value in (*astuple(commit_id.term), commit_id.lsn)
+    ]
     return *row.key, row.value, row.number, row.changed_s, *commit_ids
 
 

@@ -15,9 +15,9 @@ from taskd.store.base import DOCTOR_ID_START, Query, Store
 ID_UPPER_BOUND = b"\xff" * 17  # sorts after every ID
 COLUMNS = ", ".join(TaskRow.__struct_fields__)
 RETAINED_COLUMNS = ", ".join(RetainedRow.__struct_fields__)
-KEYED_SLICE_DIVISOR = 10  # Keyed pages are smaller, because they are reread if other tasks fill the page.
+KEYED_PAGE_DIVISOR = 10  # Keyed pages are smaller, because they are reread if other tasks fill the page.
 # More than one row is needed: in a submitted list with dependencies, arrays can have higher IDs than the last task.
-NEWEST_FIRST_PAGE_ROWS = 10
+LATEST_FIRST_PAGE_ROWS = 10
 CLOCK_AHEAD_S_MAX = 60.0  # The clock of the last leader may be a little ahead of ours.
 ID_AHEAD_S_MAX = 3600.0  # Clients and other nodes generate IDs from their own clocks; see api/ids.py.
 FUTURE_ROWS = 200  # Tasks with a submission time in the future are skipped in steps of this size.
@@ -45,7 +45,7 @@ def condition_pattern(prefix: bytes) -> bytes:
     return b"\x93\xc4\x10" + prefix  # In msgpack, a Condition is a 3-element array that starts with a 16-byte ID.
 
 
-def id_range_of(array: bytes) -> tuple[bytes, bytes]:
+def task_id_range(array: bytes) -> tuple[bytes, bytes]:
     """Return the half-open ID range of this array's tasks, or of all tasks if `array` is empty."""
     return (array_task_id(array, 0), array_task_id(array, ARRAY_INDEX_MAX) + b"\0") if array else (b"", ID_UPPER_BOUND)
 
@@ -68,7 +68,7 @@ async def read_full_page(store: Store, query: Query) -> list[TaskRow]:
     return rows
 
 
-def merge_slices(
+def merge_pages(
     keyed: tuple[list[TaskRow], bytes], others: tuple[list[TaskRow], bytes], limit: int
 ) -> tuple[list[TaskRow], bytes]:
     """Merge two pages of search results into one, newest first by list position.
@@ -85,12 +85,12 @@ def merge_slices(
     return rows, cursor
 
 
-async def find_newest(store: Store, owner: str, now_utc: float, *, only_arrays: bool) -> bytes | None:
+async def find_latest_submission(store: Store, owner: str, now_utc: float, *, only_arrays: bool) -> bytes | None:
     """Return the ID of the task or array that this owner submitted last. This implements `Store.latest_submission`."""
     latest_utc = now_utc + CLOCK_AHEAD_S_MAX
     before = max_id_at(now_utc + ID_AHEAD_S_MAX)
     query = Query(
-        owners=(owner,), limit=NEWEST_FIRST_PAGE_ROWS, only_arrays=only_arrays, before=before, by_position=True
+        owners=(owner,), limit=LATEST_FIRST_PAGE_ROWS, only_arrays=only_arrays, before=before, by_position=True
     )
     while page := await store.list(query):
         rows = [row for row in page if not _is_internal_task(row.id, row.type) and row.submitted_s <= latest_utc]

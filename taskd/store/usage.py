@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from taskd.core.tasks.spec import MILLI_PER_UNIT, NOTIFY, Attempt, decode_record, decode_report
 
-SLICE_BYTES = 1 << 20  # Bytes of specs and records in one page. A single row may be larger.
+USAGE_PAGE_BYTES = 1 << 20  # Bytes of specs and records in one page. A single row may be larger.
 
 GroupBy = Literal["user", "queue", "machine"]
 # ID, owner, queue, type, finished_s, spec and record. The last two are None if the task is not part of the query.
@@ -67,7 +67,7 @@ class UsageSums(Struct, array_like=True, gc=False):
         self.estimated_attempts += other.estimated_attempts
 
 
-class UsageSlice(Struct, frozen=True):
+class UsagePage(Struct, frozen=True):
     """The usage sums of one page of tasks."""
 
     groups: dict[str | int, UsageSums]  # by user name, queue name, or worker node ID
@@ -85,7 +85,7 @@ class _ResourceRequest(Struct, gc=False):
 _decode_reservation = msgspec.msgpack.Decoder(_ResourceRequest).decode
 
 
-def sum_usage(rows: Iterable[UsageColumns], query: UsageQuery) -> UsageSlice:
+def sum_usage(rows: Iterable[UsageColumns], query: UsageQuery) -> UsagePage:
     """Sum the usage of rows sorted by ID, stopping after SLICE_BYTES.
 
     Raises msgspec.DecodeError if a row is corrupt.
@@ -115,9 +115,9 @@ def sum_usage(rows: Iterable[UsageColumns], query: UsageQuery) -> UsageSlice:
         if sums is not None:
             sums.tasks += 1  # Only for the worker of the last attempt, so that the groups add up to the total.
         size_bytes += len(spec) + len(record)
-        if size_bytes >= SLICE_BYTES:
+        if size_bytes >= USAGE_PAGE_BYTES:
             break
-    return UsageSlice(dict(groups), first_finished_utc, last_id)
+    return UsagePage(dict(groups), first_finished_utc, last_id)
 
 
 def _add_reserved(

@@ -62,7 +62,7 @@ class Acceptor:
     def _on_readable(self) -> None:
         """Accept a few pending connections. Pause if they arrive too fast or this process is out of resources."""
         for _ in range(ACCEPTS_PER_ITERATION):
-            if not self._bucket.take(monotonic()):
+            if not self._bucket.try_acquire(monotonic()):
                 self._pause(PAUSE_S)
                 return
             try:

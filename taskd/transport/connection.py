@@ -16,7 +16,7 @@ from taskd.protocol.frames import encode
 from taskd.protocol.messages import Goodbye, Message, NodeInfo, Role
 from taskd.protocol.session import LeadershipStatus, Mismatch, PeerSession, State
 from taskd.transport.dial_errors import DialErrors
-from taskd.transport.handshake_limits import source_of
+from taskd.transport.handshake_limits import rate_limit_key
 from taskd.transport.keyring import KeyRejected, KeyRing, server_name
 from taskd.util.formats.problem import Problem
 
@@ -51,10 +51,10 @@ class MeshContext(Protocol):
     heartbeat_s: float
     peer_timeout_s: float
     dial_errors: DialErrors
-    standing: Callable[[], LeadershipStatus]
+    leadership_status: Callable[[], LeadershipStatus]
 
     @property
-    def ring(self) -> KeyRing: ...
+    def keyring(self) -> KeyRing: ...
 
     def connection_open(self, connection: Connection) -> None: ...
     def connection_received(self, connection: Connection, messages: list[Message]) -> None: ...
@@ -117,7 +117,7 @@ class Connection(asyncio.Protocol):
     @property
     def source(self) -> str:
         """The key for counting rejections: the peer's address, plus its node ID once it has presented a certificate."""
-        source = source_of(self.host)
+        source = rate_limit_key(self.host)
         return f"{source} node {self.session.certified_id}" if self.session is not None else source
 
     # -- Opening -------------------------------------------------------------------------------------------------------
@@ -156,7 +156,7 @@ class Connection(asyncio.Protocol):
                 raise Refused(_HANDSHAKE_ABORTED)
             self._transport = transport
             transport.set_write_buffer_limits(high=BUFFERED_BYTES_HIGH)
-            credentials = self._mesh.ring.credentials_of(tls.context)
+            credentials = self._mesh.keyring.credentials_for_context(tls.context)
             node_id, roles, self.key_role = credentials.identify(tls.getpeercert(True))
             self.fingerprint = credentials.fingerprint
         except TimeoutError:
@@ -179,7 +179,7 @@ class Connection(asyncio.Protocol):
                 utc=time.time,
                 heartbeat_s=mesh.heartbeat_s,
                 timeout_s=mesh.peer_timeout_s,
-                leadership_status=mesh.standing,
+                leadership_status=mesh.leadership_status,
             )
             early = bytes(self._early_data)
             self._early_data = bytearray()
@@ -190,19 +190,19 @@ class Connection(asyncio.Protocol):
 
         Raises Refused.
         """
-        ring = self._mesh.ring
+        keyring = self._mesh.keyring
         if self.is_outbound:
             offered = await self._banner
             try:
-                credentials = ring.credentials_to_dial(offered)
+                credentials = keyring.credentials_to_dial(offered)
             except Refused:
                 # The handshake will fail, but it tells the scheduler that a node with another key wants to join.
                 self._has_other_key = True
-                credentials = ring.current
+                credentials = keyring.current
             return credentials.client, server_name(credentials)
-        assert ring.current.server is not None
-        transport.write(BANNER + ",".join(ring.fingerprints).encode() + b"\n")
-        return ring.current.server, None
+        assert keyring.current.server is not None
+        transport.write(BANNER + ",".join(keyring.fingerprints).encode() + b"\n")
+        return keyring.current.server, None
 
     # -- Receiving -----------------------------------------------------------------------------------------------------
 
@@ -246,7 +246,7 @@ class Connection(asyncio.Protocol):
         try:
             messages = session.receive(data, self.last_received_at) if data else []
         except (ProtocolError, Refused) as error:
-            self._reject(error.message, is_itself=session.is_self)
+            self._reject(error.message, is_self=session.is_self)
             return
         if session.read_pause_s > 0:
             self._pause_reading(session.read_pause_s)
@@ -264,11 +264,11 @@ class Connection(asyncio.Protocol):
         if session.goodbye is not None:
             self.close(session.goodbye)
 
-    def _reject(self, reason: str, *, is_itself: bool) -> None:
+    def _reject(self, reason: str, *, is_self: bool) -> None:
         """Close the connection to a peer that the session has rejected."""
         self._send_session_frames()  # Our hello, if still unsent, lets the peer detect the same mismatch.
         # Dialing ourselves is not a rejection: a taskd.toml shared by all machines also lists this one.
-        is_rejection = not is_itself
+        is_rejection = not is_self
         if is_rejection:  # The peer has a key for this cluster, so it is safe to send it the reason.
             self._queue(encode(Goodbye(f"refused: {reason}"[:GOODBYE_CHARS_MAX])))
         self._flush()
@@ -288,7 +288,7 @@ class Connection(asyncio.Protocol):
     def _send_session_frames(self) -> None:
         """Queue the session's control frames (hello, ping, pong), and set the timer for its next deadline."""
         assert self.session is not None
-        for frame in self.session.take_outgoing():
+        for frame in self.session.pop_outgoing():
             self._queue(frame)
         self._set_timer()
 
@@ -337,9 +337,9 @@ class Connection(asyncio.Protocol):
     def probe(self) -> int:
         """Send a ping, and return its number, which `session.last_acked_ping` reaches when the peer replies."""
         assert self.session is not None
-        number = self.session.probe(monotonic())
+        ping_number = self.session.probe(monotonic())
         self._send_session_frames()
-        return number
+        return ping_number
 
     def _queue(self, frame: bytes) -> None:
         self._frames.append(frame)

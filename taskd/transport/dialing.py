@@ -117,17 +117,17 @@ class Dialer:
                 self._self_addresses.discard(target)
                 wait_s = SELF_REDIAL_S
             else:
-                if self._take_version_mismatch(addresses):
+                if self._pop_version_mismatch(addresses):
                     disconnected_at = monotonic()
-                wait_s = min(max(wait_s * 2, REDIAL_MIN_S), self._wait_max_s(target, monotonic() - disconnected_at))
+                wait_s = min(max(wait_s * 2, REDIAL_MIN_S), self._backoff_max_s(target, monotonic() - disconnected_at))
 
     def _acquire_dial_permit(self, target: int | str, now: float) -> bool:
         """Return whether to dial now. Unverified nodes share a rate limit, because anyone can announce a node."""
         if isinstance(target, str) or self._address_book.is_verified(target):
             return True
-        return self._unverified_dial_budget.take(now)
+        return self._unverified_dial_budget.try_acquire(now)
 
-    def _take_version_mismatch(self, addresses: Sequence[str]) -> bool:
+    def _pop_version_mismatch(self, addresses: Sequence[str]) -> bool:
         """Clear any recorded protocol version mismatch for these addresses. Return whether to keep redialing quickly.
 
         That is True only if there was a mismatch and this node is a scheduler. Schedulers of different versions
@@ -137,7 +137,7 @@ class Dialer:
         self._version_mismatches.difference_update(addresses)
         return is_found and "scheduler" in self._mesh.node.roles
 
-    def _wait_max_s(self, target: int | str, disconnected_s: float) -> float:
+    def _backoff_max_s(self, target: int | str, disconnected_s: float) -> float:
         """Return the maximum backoff: short just after losing a peer, and long for a node that was never reached."""
         if disconnected_s < FAST_REDIAL_WINDOW_S:
             return min(FAST_REDIAL_MAX_S, self._redial_max_s)

@@ -46,12 +46,12 @@ class HandshakeLimiter:
         if is_known:
             bucket = _get_or_create_bucket(self._known_budgets, host, KNOWN_PER_S, KNOWN_BURST, now)
         else:
-            bucket = _get_or_create_bucket(self._unknown_budgets, source_of(host), SOURCE_PER_S, SOURCE_BURST, now)
+            bucket = _get_or_create_bucket(self._unknown_budgets, rate_limit_key(host), SOURCE_PER_S, SOURCE_BURST, now)
         if not bucket.has_token(now):
             return "starts too many handshakes"
-        if not is_known and not self._unknown_total_budget.take(now):
+        if not is_known and not self._unknown_total_budget.try_acquire(now):
             return "connects while too many unknown peers are starting handshakes"
-        bucket.take(now)
+        bucket.try_acquire(now)
         return ""
 
     def on_hello(self, host: str, now: float) -> None:
@@ -60,8 +60,8 @@ class HandshakeLimiter:
         Refunds are rate-limited too, so even a node with a key cannot cause unlimited handshakes.
         """
         was_known = self.is_known(host, now)
-        if _get_or_create_bucket(self._refund_budgets, host, REFUNDS_PER_S, REFUNDS_BURST, now).take(now):
-            bucket = self._known_budgets.get(host) if was_known else self._unknown_budgets.get(source_of(host))
+        if _get_or_create_bucket(self._refund_budgets, host, REFUNDS_PER_S, REFUNDS_BURST, now).try_acquire(now):
+            bucket = self._known_budgets.get(host) if was_known else self._unknown_budgets.get(rate_limit_key(host))
             if bucket is not None:
                 bucket.refund()
             if not was_known:
@@ -106,7 +106,7 @@ def _get_or_create_bucket(
     return bucket
 
 
-def source_of(host: str) -> str:
+def rate_limit_key(host: str) -> str:
     """Return the rate-limiting key for a host: its IPv4 address, or its IPv6 /64, which one machine can fill."""
     try:
         address = ipaddress.ip_address(host.partition("%")[0])

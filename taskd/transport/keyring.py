@@ -45,7 +45,7 @@ class ReplacedKey(Struct, frozen=True):
     signing_secret: bytes = b""
 
     @classmethod
-    def of(cls, key: Key) -> ReplacedKey:
+    def from_key(cls, key: Key) -> ReplacedKey:
         """Keep only what is needed of a replaced key: its fingerprint and, for a scheduler key, its signing secret."""
         return cls(key.fingerprint, key.signing_secret if isinstance(key, SchedulerKey) else b"")
 
@@ -93,7 +93,10 @@ class Keys(Struct, frozen=True):
     @property
     def _all_as_replaced(self) -> tuple[ReplacedKey, ...]:
         """All keys as ReplacedKey records, the current one first."""
-        return (*(ReplacedKey.of(key) for key in (self.current, self.previous) if key is not None), *self.replaced)
+        return (
+            *(ReplacedKey.from_key(key) for key in (self.current, self.previous) if key is not None),
+            *self.replaced,
+        )
 
     def rotated_to(self, key: Key, until_utc: float | None) -> Keys:
         """Return the keys after rotating to `key`.
@@ -237,7 +240,7 @@ class KeyRing:
                 return credentials
         raise KeyRejected("has another cluster key")
 
-    def credentials_of(self, context: ssl.SSLContext) -> Credentials:
+    def credentials_for_context(self, context: ssl.SSLContext) -> Credentials:
         """Return the credentials that own this TLS context. Raises KeyRejected if the key is no longer accepted."""
         for credentials in self._valid:
             if context in (credentials.client, credentials.server):

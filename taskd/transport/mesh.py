@@ -30,7 +30,7 @@ from taskd.transport.address_book import AddressBook
 from taskd.transport.connection import Connection, format_address, monotonic
 from taskd.transport.dial_errors import DIAL_ERROR_TTL_S, DialCause, DialErrors
 from taskd.transport.dialing import Dialer, split_address
-from taskd.transport.handshake_limits import HandshakeLimiter, source_of
+from taskd.transport.handshake_limits import HandshakeLimiter, rate_limit_key
 from taskd.transport.keyring import KeyRing, Keys
 from taskd.transport.peer_exchange import PeerExchange
 from taskd.transport.rejected_nodes import RejectedNodes
@@ -104,14 +104,14 @@ class Mesh:
         on_call: Callable[[int, Any, msg.Role], None],
         log: Log,
         will_restart: bool = False,
-        standing: Callable[[], LeadershipStatus] = LeadershipStatus,
+        leadership_status: Callable[[], LeadershipStatus] = LeadershipStatus,
     ) -> None:
         self.node = node
         self.cluster = cluster
         self.rotation = KeyRotation(key, node, self._connections, on_event, log)
         self.heartbeat_s = heartbeat_s
         self.peer_timeout_s = peer_timeout_s
-        self.standing = standing
+        self.leadership_status = leadership_status
         self.reconnects = 0  # reconnects of peers since this process started
         self.port = 0
         self.conflicting_port = 0  # the default port, if another program is using it
@@ -217,14 +217,14 @@ class Mesh:
         await asyncio.sleep(0)  # Let the transports write.
 
     @property
-    def ring(self) -> KeyRing:
+    def keyring(self) -> KeyRing:
         """The accepted keys and their TLS contexts."""
-        return self.rotation.ring
+        return self.rotation.keyring
 
     @property
     def fingerprint(self) -> str:
         """Identifies this node's latest cluster key."""
-        return self.ring.keys.current.fingerprint
+        return self.keyring.keys.current.fingerprint
 
     def _connections(self) -> list[Connection]:
         """Return all connections that use a cluster key, including half-open ones."""
@@ -270,7 +270,7 @@ class Mesh:
                     clock_offset_s=session.clock_offset_s,
                     files_port=connection.files_port,
                     problems=connection.problems,
-                    newest_fingerprint=connection.newest_fingerprint or connection.fingerprint,
+                    latest_fingerprint=connection.latest_fingerprint or connection.fingerprint,
                 )
             )
         return views
@@ -330,10 +330,14 @@ class Mesh:
 
     def add_duplicate_node(self, addresses: Sequence[str]) -> None:
         """Dial another store or process that announces our node ID, so that both sides detect the conflict."""
-        duplicate = tuple(addresses)
-        if not self._is_stopping and len(self._duplicates) < DUPLICATES_MAX and duplicate not in self._duplicates:
-            self._duplicates.add(duplicate)
-            self._spawn(self._keep_dialing_duplicate(duplicate))
+        duplicate_addresses = tuple(addresses)
+        if (
+            not self._is_stopping
+            and len(self._duplicates) < DUPLICATES_MAX
+            and duplicate_addresses not in self._duplicates
+        ):
+            self._duplicates.add(duplicate_addresses)
+            self._spawn(self._keep_dialing_duplicate(duplicate_addresses))
 
     async def _keep_dialing_duplicate(self, addresses: tuple[str, ...]) -> None:
         """Redial a node with our ID for as long as it responds, so that both sides keep reporting the conflict."""
@@ -375,7 +379,7 @@ class Mesh:
         now = monotonic()
         reason = self.handshake_limiter.admit(host, now)
         if reason:
-            self.rejections.record(source_of(host), f"{host}:{port}", reason, now)
+            self.rejections.record(rate_limit_key(host), f"{host}:{port}", reason, now)
         return not reason
 
     def _accept(self, accepted: socket.socket) -> None:
@@ -405,13 +409,13 @@ class Mesh:
         The source with the most half-open connections loses its oldest, so an attacker only evicts its own.
         """
         accepted = [other for other in self._half_open if not other.is_outbound]
-        source = source_of(host)
-        from_source = [other for other in accepted if source_of(other.host) == source]
+        source = rate_limit_key(host)
+        from_source = [other for other in accepted if rate_limit_key(other.host) == source]
         if len(from_source) >= handshake_limits.HALF_OPEN_PER_SOURCE_MAX:
             from_source[0].close("has too many unfinished connections", is_rejection=True)
         elif len(accepted) >= handshake_limits.HALF_OPEN_MAX:
-            ((busiest, _),) = Counter(source_of(other.host) for other in accepted).most_common(1)
-            oldest = next(other for other in accepted if source_of(other.host) == busiest)
+            ((busiest, _),) = Counter(rate_limit_key(other.host) for other in accepted).most_common(1)
+            oldest = next(other for other in accepted if rate_limit_key(other.host) == busiest)
             oldest.close("has too many unfinished connections", is_rejection=True)
 
     def _log_accept_error(self, error: OSError) -> None:
@@ -479,10 +483,10 @@ class Mesh:
         elif old.peer.boot == node.boot:
             connection.goodbye("already connected")
         else:
-            self._check_restart_or_copy(connection, node, old, now)
+            self._check_restart_or_clone(connection, node, old, now)
         return False
 
-    def _check_restart_or_copy(self, connection: Connection, node: msg.NodeInfo, old: Connection, now: float) -> None:
+    def _check_restart_or_clone(self, connection: Connection, node: msg.NodeInfo, old: Connection, now: float) -> None:
         """Determine whether a second process of a connected node is a restart or runs from a copied disk.
 
         After a restart the old process is dead, although its data may still arrive. So the old connection is pinged,
@@ -523,7 +527,7 @@ class Mesh:
                 self._peer_exchange.on_schedulers(connection, message)
             elif isinstance(message, msg.Problems):
                 connection.problems = tuple(problem.truncated() for problem in message.problems)
-                connection.newest_fingerprint = message.fingerprint
+                connection.latest_fingerprint = message.fingerprint
             else:
                 if isinstance(message, msg.Leading):
                     connection.files_port = message.files_port

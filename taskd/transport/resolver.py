@@ -41,7 +41,7 @@ class Resolver:
 
     def _start_lookup(self, host: str) -> asyncio.Future[list[str]]:
         """Start a lookup in a thread. Its result is kept for a while in case the caller has stopped waiting."""
-        lookup = self._lookups[host] = asyncio.wrap_future(run_in_new_thread(lambda: _look_up(host)))
+        lookup = self._lookups[host] = asyncio.wrap_future(run_in_new_thread(lambda: _resolve_blocking(host)))
         lookup.add_done_callback(
             lambda _: lookup.get_loop().call_later(LATE_RESULT_TTL_S, self._discard_lookup, host, lookup)
         )
@@ -53,7 +53,7 @@ class Resolver:
             del self._lookups[host]
 
 
-def _look_up(host: str) -> list[str]:
+def _resolve_blocking(host: str) -> list[str]:
     results = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     # This form includes the interface of a link-local IPv6 address: fe80::1%eth0.
     return [socket.getnameinfo(address, socket.NI_NUMERICHOST)[0] for *_, address in results]

@@ -30,7 +30,7 @@ class KeyRotation:
         on_keys: Callable[[KeysChanged], None],
         log: Callable[..., None],
     ) -> None:
-        self.ring = KeyRing(keys, node)
+        self.keyring = KeyRing(keys, node)
         self._node = node
         self._connections = connections
         self._on_keys = on_keys
@@ -40,7 +40,7 @@ class KeyRotation:
     def start(self) -> None:
         """Start a timer for the expiry of the previous key."""
         self.stop()
-        remaining_s = self.ring.previous_expires_in_s
+        remaining_s = self.keyring.previous_expires_in_s
         if remaining_s is not None:
             self._timer = asyncio.get_running_loop().call_later(min(remaining_s, GRACE_CHECK_S), self._check_expiry)
 
@@ -57,25 +57,25 @@ class KeyRotation:
         Raises:
             ConfigError: The keys do not descend from any of ours, so they would move this node to another cluster.
         """
-        if keys.text == self.ring.keys.text:
+        if keys.text == self.keyring.keys.text:
             return False
-        if not set(self.ring.fingerprints) & set(keys.lineage):
+        if not set(self.keyring.fingerprints) & set(keys.lineage):
             raise ConfigError("the key file has the key of another cluster: restart taskd to join it")
         # Includes a key that has just expired but was not yet removed.
-        previous_fingerprints = self.ring.keys.fingerprints
-        ring = self.ring = KeyRing(keys, self._node)
-        self._on_keys(KeysChanged(*ring.signing_secrets))
-        if set(previous_fingerprints) - set(ring.fingerprints):
+        previous_fingerprints = self.keyring.keys.fingerprints
+        keyring = self.keyring = KeyRing(keys, self._node)
+        self._on_keys(KeysChanged(*keyring.signing_secrets))
+        if set(previous_fingerprints) - set(keyring.fingerprints):
             self._close_outdated_connections(CLOSE_WITHIN_S)
         self.start()
         return True
 
     def _check_expiry(self) -> None:
         """Retire the previous key if it has expired, and otherwise set the timer again."""
-        if self.ring.previous_expires_in_s is not None:
+        if self.keyring.previous_expires_in_s is not None:
             self.start()
         else:
-            self._on_keys(KeysChanged(*self.ring.signing_secrets))
+            self._on_keys(KeysChanged(*self.keyring.signing_secrets))
             self._close_outdated_connections()
 
     def _close_outdated_connections(self, within_s: float | None = None) -> None:
@@ -84,7 +84,7 @@ class KeyRotation:
         They are closed one by one and without a Goodbye, so that nodes with the new key reconnect immediately and
         nothing is lost.
         """
-        valid = self.ring.fingerprints
+        valid = self.keyring.fingerprints
         outdated = [connection for connection in self._connections() if connection.fingerprint not in valid]
         self._log("info", "the previous cluster key is no longer accepted", connections=len(outdated))
         pause_s = CLOSE_INTERVAL_S if within_s is None else min(CLOSE_INTERVAL_S, within_s / max(1, len(outdated)))

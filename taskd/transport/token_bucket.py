@@ -20,7 +20,7 @@ class TokenBucket:
         self._refilled_at = now
         return self._tokens >= 1.0
 
-    def take(self, now: float) -> bool:
+    def try_acquire(self, now: float) -> bool:
         """Consume a token. Return False if none is available."""
         if not self.has_token(now):
             return False

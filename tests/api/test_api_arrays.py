@@ -21,7 +21,7 @@ from taskd.protocol.messages import id_text
 from tests.api.submitting import submit_rejected, submit_spec
 from tests.support.fake_service import FakeService, raw_id
 
-COUNT = {"total": 16, "to_come": 12, "queued": 0, "running": 1, "succeeded": 2, "failed": 1, "cancelled": 0}
+COUNT = {"total": 16, "unmaterialized": 12, "queued": 0, "running": 1, "succeeded": 2, "failed": 1, "cancelled": 0}
 UNKNOWN_ID = "0198c6a0-6f3c-7d2e-8a55-0f6f4f0e2b11"
 
 
@@ -284,7 +284,7 @@ async def test_array_tasks_are_selected_by_array_and_index(service: FakeService)
     service.counts[raw_id(array)] = COUNT
     queued = {"in": array, "states": ["queued"]}
     assert (await service.call("POST", "/v1/tasks/cancel", queued))[0] == 409, "the unmaterialized tasks would run"
-    service.counts[raw_id(array)] = {**COUNT, "to_come": 0}
+    service.counts[raw_id(array)] = {**COUNT, "unmaterialized": 0}
     assert (await service.call("POST", "/v1/tasks/cancel", {"in": array}))[1]["ids"] == [ids[0]]
     for invalid_id, status in ((f"{array}.6-9", 404), (f"{array}.2-1", 400)):
         assert (await service.call("POST", "/v1/tasks/cancel", {"ids": [invalid_id]}))[0] == status

@@ -67,7 +67,7 @@ FULLY_LOCAL_ROUTES = [route for route in LOCAL_ROUTES if route.path != "/v1/task
 
 @pytest.mark.parametrize("route", LEADER_ROUTES, ids=lambda route: f"{route.method} {route.path}")
 async def test_leader_only_requests_are_relayed_unchanged(route: Any) -> None:
-    follower = FakeService(leads=False)
+    follower = FakeService(is_leader=False)
     path = route.path.replace("{id}", "last")
     status, payload = await follower.call(route.method, path, b"{}", ROOT)
     assert (status, payload["error"]["code"]) == (503, "no_leader")
@@ -77,7 +77,7 @@ async def test_leader_only_requests_are_relayed_unchanged(route: Any) -> None:
 
 @pytest.mark.parametrize("route", FULLY_LOCAL_ROUTES, ids=lambda route: f"{route.method} {route.path}")
 async def test_local_requests_are_not_relayed(route: Any) -> None:
-    follower = FakeService(leads=False)
+    follower = FakeService(is_leader=False)
     target = route.path + ("?own=1" if any(parameter.name == "own" for parameter in route.parameters) else "")
     is_registration = route.path.startswith("/v1/node/services/")
     caller = ROOT if route.needs_admin or is_registration else Caller("alice", False, may_pause=True)
@@ -94,7 +94,7 @@ async def test_local_routes_reject_relayed_requests(service: FakeService, route:
 
 
 async def test_follower_responds_like_leader(service: FakeService) -> None:
-    follower = FakeService(leads=False)
+    follower = FakeService(is_leader=False)
     follower.leader = service
     _, accepted = await follower.call("POST", "/v1/tasks", {"argv": ["true"]}, BOB)
     (task,) = accepted["ids"]
@@ -108,7 +108,7 @@ async def test_follower_responds_like_leader(service: FakeService) -> None:
 
 
 async def test_invalid_requests_are_rejected_without_relaying() -> None:
-    follower = FakeService(leads=False)
+    follower = FakeService(is_leader=False)
     assert (await follower.call("GET", "/nothing"))[0] == 404
     assert (await follower.call("GET", "/v1/tasks?colour=red"))[0] == 400
     assert (await follower.call("POST", "/v1/nodes/8/drain"))[0] == 403
@@ -117,7 +117,7 @@ async def test_invalid_requests_are_rejected_without_relaying() -> None:
 
 
 async def test_request_is_relayed_at_most_once() -> None:
-    one, other = FakeService(leads=False), FakeService(leads=False)
+    one, other = FakeService(is_leader=False), FakeService(is_leader=False)
     one.leader, other.leader = other, one
     status, payload = await one.call("GET", "/v1/tasks")
     assert (status, payload["error"]["code"]) == (503, "no_leader")

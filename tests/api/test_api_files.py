@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from taskd.core.tasks.spec import FilesSpec, Report, ReturnedFiles
+from taskd.core.tasks.spec import FilesSpec, Report, ResultFiles
 from tests.support.fake_service import ALICE, BOB, ROOT, FakeService
 
 SENT, RETURNED = "a" * 64, "b" * 64
@@ -55,7 +55,7 @@ async def test_invalid_file_fields_are_rejected(service: FakeService, task: dict
 
 async def test_only_owner_and_admins_see_archive_digests(service: FakeService) -> None:
     task = await service.add(TASK, ALICE)
-    service.finish(task, Report(exit_code=0, files=ReturnedFiles(RETURNED, 4096, 1)))
+    service.finish(task, Report(exit_code=0, files=ResultFiles(RETURNED, 4096, 1)))
     for caller, is_allowed in ((ALICE, True), (ROOT, True), (BOB, False)):
         _, detail = await service.call("GET", f"/v1/tasks/{task}", caller=caller)
         _, result = await service.call("GET", f"/v1/tasks/{task}/result", caller=caller)
@@ -68,7 +68,7 @@ async def test_only_owner_and_admins_see_archive_digests(service: FakeService) -
 async def test_only_owner_and_admins_get_inline_result_files(service: FakeService) -> None:
     task = await service.add(TASK, ALICE)
     assert (await service.call("GET", f"/v1/tasks/{task}/files", caller=ALICE))[0] == 404
-    service.finish(task, Report(exit_code=0, files=ReturnedFiles(RETURNED, 3, 1, gzip.compress(b"tar"))))
+    service.finish(task, Report(exit_code=0, files=ResultFiles(RETURNED, 3, 1, gzip.compress(b"tar"))))
     for caller, is_allowed in ((ALICE, True), (ROOT, True), (BOB, False)):
         _, result = await service.call("GET", f"/v1/tasks/{task}/result", caller=caller)
         status, body = await service.call("GET", f"/v1/tasks/{task}/files", caller=caller)
@@ -78,8 +78,8 @@ async def test_only_owner_and_admins_get_inline_result_files(service: FakeServic
 
 async def test_follower_serves_result_files_locally_after_leader_lookup(service: FakeService) -> None:
     task = await service.add(TASK, ALICE)
-    service.finish(task, Report(exit_code=0, files=ReturnedFiles(RETURNED, 3, 1)))
-    worker = FakeService(leads=False)
+    service.finish(task, Report(exit_code=0, files=ResultFiles(RETURNED, 3, 1)))
+    worker = FakeService(is_leader=False)
     worker.leader = service
     worker.archives[RETURNED] = b"tar"
     assert await worker.call("GET", f"/v1/tasks/{task}/files", caller=ALICE) == (200, "tar")

@@ -22,7 +22,7 @@ REQUEST = ApiRequest("POST", "/v1/tasks", {}, ALICE, b'[{"argv": ["a"]}, {"argv"
 @pytest.fixture
 def standby(service: FakeService) -> FakeService:
     """A standby that shares the leader's store."""
-    standby = FakeService(leads=False)
+    standby = FakeService(is_leader=False)
     standby.leader, standby.stored = service, service.stored
     standby.now += 1  # So that it generates different IDs.
     return standby
@@ -243,7 +243,7 @@ async def test_node_reports_local_view_when_leader_is_unresponsive(
 
 
 async def test_cluster_view_from_former_leader_is_ignored(service: FakeService, standby: FakeService) -> None:
-    service.is_leader = False
+    service.has_leadership = False
     assert (await standby.call("GET", "/v1/cluster"))[1]["name"] == "second"
     assert (await standby.call("GET", "/readyz"))[0] == 503
 
@@ -264,7 +264,7 @@ async def test_unknown_fields_from_a_newer_leader_are_ignored(standby: FakeServi
 
 async def test_node_that_becomes_leader_during_relay_responds_itself(standby: FakeService) -> None:
     async def become_leader(request: ApiRequest) -> ApiResponse:
-        standby.is_leader = True
+        standby.has_leadership = True
         raise NoLeader()
 
     standby.relay = become_leader  # type: ignore[method-assign]

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from taskd.core.tasks.arrays import ArrayTaskBuilder
-from taskd.core.tasks.counts import items_bytes_of
+from taskd.core.tasks.counts import count_items_bytes
 from tests.support.fake_service import BOB, FakeService
 
 JOINED = "a" * 64
@@ -28,7 +28,7 @@ async def test_array_references_all_archives_but_task_only_its_own(service: Fake
     assert files is not None
     assert files.per_task == ((LARGE, 0), (JOINED, 6144))
     assert JOINED.encode() in task.spec_bytes  # The purge searches for it.
-    assert items_bytes_of(task.spec) > 500
+    assert count_items_bytes(task.spec) > 500
     for path in (array, f"{array}.2"):
         status, detail = await service.call("GET", f"/v1/tasks/{path}", None, BOB)
         assert status == 200

@@ -11,7 +11,7 @@ from taskd.api.route import Route
 from taskd.api.routes import ROUTES
 from taskd.api.service import Caller, LocalReads
 from taskd.api.visibility import redact_row
-from taskd.core.tasks.spec import ErrorInfo, Outcome, Record, Report, ReturnedFiles, TaskState, decode_record, encode
+from taskd.core.tasks.spec import ErrorInfo, Outcome, Record, Report, ResultFiles, TaskState, decode_record, encode
 from taskd.protocol.messages import AttemptOrigin
 from taskd.schema.cluster import EventView
 from taskd.schema.tasks import ProgressView
@@ -36,7 +36,7 @@ TASKS: tuple[dict[str, Any], ...] = (
 REPORT = Report(
     1, None, f'"{CANARY}"'.encode(), ErrorInfo(CANARY, CANARY, CANARY), f"{CANARY}=1\n".encode() * 4,
     CANARY.encode(), 10, 10, metrics={CANARY: 1},
-    files=ReturnedFiles(ARCHIVE, 1, 1),
+    files=ResultFiles(ARCHIVE, 1, 1),
 )  # fmt: skip
 # Extra queries per route. A route that needs a body must be in BODIES, so a new one fails until it is added.
 QUERIES = {
@@ -130,7 +130,7 @@ async def test_other_users_cannot_see_what_a_task_does(route: Route) -> None:
     assert ARCHIVE not in output
     assert "something went wrong inside taskd; its log" not in output
     if route.reads is not None:  # A standby serves this route too.
-        service.is_leader, service.allowed_reads = False, LocalReads.ALL
+        service.has_leadership, service.allowed_reads = False, LocalReads.ALL
         assert CANARY not in await collect_responses(route, service, names, BOB)
 
 
@@ -182,7 +182,7 @@ async def test_other_users_output_is_forbidden_before_task_starts() -> None:
 
 
 async def test_cluster_view_reports_differing_read_settings() -> None:
-    service, leader = FakeService(leads=False), FakeService()
+    service, leader = FakeService(is_leader=False), FakeService()
     service.leader = leader
     assert (await service.call("GET", "/v1/cluster"))[1]["read"] == ["all"]
     service.reads_only_own_tasks = True

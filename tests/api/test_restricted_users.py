@@ -62,7 +62,7 @@ def node(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Fak
     """The node that receives the requests. The parameter selects which node has the restrictions."""
     leader = FakeService()
     leader.leader = leader
-    receiver = leader if request.param == "leader" else FakeService(leads=False)
+    receiver = leader if request.param == "leader" else FakeService(is_leader=False)
     receiver.leader = leader
     monkeypatch.setattr(receiver, "new_task_id", leader.new_task_id)
     (receiver if request.param == "receiving node" else leader).restricted_users = RESTRICTIONS
@@ -123,7 +123,7 @@ async def test_types_not_matching_pattern_are_denied(node: FakeService, type: st
 
 
 async def test_restrictions_of_receiving_node_and_leader_both_apply() -> None:
-    receiver = FakeService(leads=False)
+    receiver = FakeService(is_leader=False)
     receiver.leader = FakeService()
     receiver.restricted_users = {"www-data": ("shop.*", "bank.*")}
     receiver.leader.restricted_users = {"www-data": ("*.mail",)}

@@ -20,7 +20,7 @@ async def test_time_slicer_yields_after_each_step(monkeypatch: pytest.MonkeyPatc
         done.append(number)
         return -number
 
-    lists = [asyncio.create_task(time_slicer.each(work, range(start, start + 100))) for start in (0, 1000)]
+    lists = [asyncio.create_task(time_slicer.map(work, range(start, start + 100))) for start in (0, 1000)]
     seen = []
     while not all(each.done() for each in lists):
         seen.append(len(done))
@@ -34,7 +34,7 @@ async def test_small_batch_does_not_wait_for_time_slice(monkeypatch: pytest.Monk
     monkeypatch.setattr(turns_module, "SMALL_BATCH_S_MAX", 60.0)
     time_slicer = TimeSlicer()
     async with time_slicer._step_lock:
-        assert await time_slicer.each(abs, range(-SMALL_BATCH_ITEMS, 0)) == list(range(SMALL_BATCH_ITEMS, 0, -1))
+        assert await time_slicer.map(abs, range(-SMALL_BATCH_ITEMS, 0)) == list(range(SMALL_BATCH_ITEMS, 0, -1))
 
 
 async def _spin_event_loop() -> None:

@@ -445,13 +445,13 @@ def test_explain_gives_reason_per_node(taskd: Taskd, daemon: FakeDaemon) -> None
     away = [{**never, "ever": ever, "connected": False, "reason": "is not connected"} for ever in (True, None)]
     daemon.service.explanations[0].update(nodes=[*away, never])
     result = taskd("explain", "last")
-    assert "No node" not in result.out
+    assert "No machine" not in result.out
     assert "when back" in result.out
     assert "unknown" in result.out
     daemon.service.explanations[0].update(position=1)
     assert "1 task comes first" in taskd("explain", "last").out.splitlines()
     text = "2 of its tasks are running, 42 are waiting"
-    daemon.service.explanations = [{"reason": "Entries", "text": text, "position": 0, "until": None, "nodes": []}]
+    daemon.service.explanations = [{"reason": "ArrayTasks", "text": text, "position": 0, "until": None, "nodes": []}]
     result = taskd("explain", "last")
     assert result.out.splitlines()[0].endswith("42 are waiting"), "the machine-readable reason code is omitted here"
     daemon.service.explanations[0].update(reason="Resources", text="every worker is busy, and 1 task comes first")

@@ -188,7 +188,7 @@ async def test_task_cluster_and_queue_queries(client: AsyncClient) -> None:
 async def test_waiting_for_missing_task_raises(client: AsyncClient, daemon: FakeDaemon) -> None:
     handle = await client.submit("hold")
     daemon.service.stored.clear()
-    with pytest.raises(ApiError, match="task .* not found"):
+    with pytest.raises(ApiError, match=r"task .* not found"):
         await handle.result()
 
 

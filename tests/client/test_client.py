@@ -434,7 +434,7 @@ def test_missing_task_or_partial_id_raises(client: Client, daemon: FakeDaemon) -
     assert (caught.value.status, caught.value.code) == (404, "not_found")
     handle = client.submit("hold")
     daemon.service.stored.clear()
-    with pytest.raises(ApiError, match="task .* not found"):
+    with pytest.raises(ApiError, match=r"task .* not found"):
         handle.result()
 
 

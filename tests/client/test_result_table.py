@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from taskd.client.files.fetch_directory import directory_for
 from taskd.client.responses import Result
-from taskd.client.result_table import failure_lines, make_row, memory_advice, sorted_by
+from taskd.client.result_table import failure_lines, make_row, memory_advice, sort_rows
 from taskd.errors import InvalidRequest
 
 
@@ -64,8 +64,8 @@ def test_colliding_column_names_are_prefixed() -> None:
 
 def test_numeric_strings_sort_numerically_and_missing_values_last() -> None:
     rows = [{"x": value} for value in (None, "10", math.nan, "b", "1e-3", 2)]
-    assert [row["x"] for row in sorted_by(rows, "x")][:4] == ["1e-3", 2, "10", "b"]
-    assert [row["x"] for row in sorted_by(rows, "x", is_descending=True)][:4] == ["10", 2, "1e-3", "b"]
+    assert [row["x"] for row in sort_rows(rows, "x")][:4] == ["1e-3", 2, "10", "b"]
+    assert [row["x"] for row in sort_rows(rows, "x", is_descending=True)][:4] == ["10", 2, "1e-3", "b"]
 
 
 def test_only_large_memory_overreservation_is_reported() -> None:
@@ -96,4 +96,4 @@ def test_literal_hidden_directory_in_template_is_allowed() -> None:
 
 def test_large_integers_sort_without_precision_loss() -> None:
     values = [2**60 + 3, str(2**60 + 1), 2**60 + 2, 0.5]
-    assert [row["x"] for row in sorted_by([{"x": value} for value in values], "x")] == sorted(values, key=Fraction)
+    assert [row["x"] for row in sort_rows([{"x": value} for value in values], "x")] == sorted(values, key=Fraction)

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskd.config.settings import PORT_DEFAULT, RELOADABLE, SETTINGS, Config, changed_keys, load, value_of
+from taskd.config.settings import PORT_DEFAULT, RELOADABLE, SETTINGS, Config, changed_keys, get_setting, load
 from taskd.core.settings import SchedulerSettings as CoreSettings
 from taskd.errors import ConfigError
 from taskd.transport.mesh import PORT_DEFAULT as MESH_PORT_DEFAULT
@@ -349,7 +349,7 @@ def test_shipped_file_documents_every_setting_and_default():
             name, value = next(iter(tomllib.loads(line.removeprefix("#")).items()))
             key = f"{section}.{name}"
             documented.append(key)
-            assert SETTINGS[key].read(value) == value_of(Config(), key), key
+            assert SETTINGS[key].read(value) == get_setting(Config(), key), key
             assert previous_line.startswith("# "), f"add a comment above {key} that explains it"
         previous_line = line
     missing = [key for key in SETTINGS if key not in documented]

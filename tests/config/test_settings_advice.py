@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from taskd.config.services import ServiceDeclaration
-from taskd.config.settings import SETTINGS, Config, load, value_of
+from taskd.config.settings import SETTINGS, Config, get_setting, load
 from taskd.errors import ConfigError
 from taskd.util.formats.urls import STORE_URL_EXAMPLE
 from tests.support.advice import Remedy
@@ -80,7 +80,9 @@ def test_advice_for_config_file_error_works(tmp_path: Path, name: str) -> None:
     def changed_by(text: str) -> dict[str, object]:
         (tmp_path / "taskd.toml").write_text(text)
         config = load(tmp_path / "taskd.toml", {})
-        return {key: value_of(config, key) for key in SETTINGS if value_of(config, key) != value_of(Config(), key)}
+        return {
+            key: get_setting(config, key) for key in SETTINGS if get_setting(config, key) != get_setting(Config(), key)
+        }
 
     remedy = FILE_CASES[name]
     with pytest.raises(ConfigError) as caught:

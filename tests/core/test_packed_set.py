@@ -46,7 +46,7 @@ def test_packed_set_matches_sorted_list_model(steps: list[tuple[str, int]], chun
                 if is_present:
                     del model[position]
             case "take":
-                assert packed.take(number % 7) == model[: number % 7]
+                assert packed.pop_smallest(number % 7) == model[: number % 7]
                 del model[: number % 7]
             case "peek":
                 assert packed.starting_with(b"", number) == model[:number]

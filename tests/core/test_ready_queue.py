@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from taskd.core.tasks.backlog import pack_timed_id, unpack_timed_id
-from taskd.core.tasks.class_queue import STALE_RANKS_MIN, ClassQueue, rank_of
+from taskd.core.tasks.class_queue import STALE_RANKS_MIN, ClassQueue, task_rank
 from taskd.core.tasks.ready_queue import CLASSES_KEPT, ReadyQueue
 from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.spec import Record, TaskSpec, TaskState
@@ -41,9 +41,9 @@ def test_order_is_priority_age_id_after_any_removals(options: list[dict[str, obj
     for it in tasks:
         queue.push(it)
     removed = data.draw(st.sets(st.sampled_from(tasks))) if tasks else set()
-    for it in sorted(removed, key=rank_of):
+    for it in sorted(removed, key=task_rank):
         queue.remove(it)
-    expected = sorted((it for it in tasks if it not in removed), key=rank_of)
+    expected = sorted((it for it in tasks if it not in removed), key=task_rank)
     assert [queue.position(it, lambda scheduling_class: 0) for it in expected] == list(range(len(expected)))
     requeues_left = data.draw(st.integers(0, 3))
     popped = []

@@ -23,7 +23,7 @@ from taskd.core.tasks.spec import (
     Outcome,
     Record,
     Report,
-    ReturnedFiles,
+    ResultFiles,
     TaskSpec,
     TaskState,
     decode_record,
@@ -124,7 +124,7 @@ def test_largest_valid_report_is_not_truncated() -> None:
         error=error_info(text, text, text),
         stdout_tail=bytes(OUTPUT_TAIL_BYTES),
         stderr_tail=bytes(OUTPUT_TAIL_BYTES),
-        files=ReturnedFiles("0" * 64, 1, 1, bytes(2 * INLINE_BYTES_MAX)),
+        files=ResultFiles("0" * 64, 1, 1, bytes(2 * INLINE_BYTES_MAX)),
         warnings=(WIDE * WARNING_CHARS_MAX,) * 2 * WARNINGS_MAX,
     )
     ended = msg.AttemptEnded(msg.AttemptKey(bytes(16), 1, TERM, 1), Outcome.OK, 1.0, 2.0, encode(report))

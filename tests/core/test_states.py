@@ -255,7 +255,7 @@ def test_loaded_task_without_open_attempt_has_no_key() -> None:
     task.record.attempts.append(Attempt(1, Term(1, 1, 1), 1, 11, 6.0, outcome=Outcome.LOST))
     loaded = Task.from_row(task.row(CommitId(Term(1, 1, 1), 2)))
     assert loaded.key is None
-    assert loaded.record.open_attempt is None
+    assert loaded.record.active_attempt is None
     assert decode_record(task.row(CommitId(Term(1, 1, 1), 2)).record).attempts == task.record.attempts
 
 

@@ -44,7 +44,7 @@ def latest_metrics(*outputs: str) -> dict[str, float]:
     tails = OutputTails()
     for tail, output in zip(tails.streams, outputs, strict=False):
         tail.add(output.encode())
-    tails.read(has_ended=True)
+    tails.read(is_at_eof=True)
     metrics: dict[str, float] = msgspec.msgpack.decode(msgspec.msgpack.encode(tails.metrics), type=NewestMetrics)
     return metrics
 

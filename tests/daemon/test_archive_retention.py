@@ -145,7 +145,7 @@ async def test_empty_replica_also_receives_evictable_results(lab: SimulatedLab) 
     shutil.rmtree(lab.schedulers[1].directory)
     await lab.advance_days(1)
     assert stored_archives(lab) == {name}
-    assert lab.schedulers[1].files.access.store.sender(name).user == "ana"
+    assert lab.schedulers[1].files.access.store.uploader(name).user == "ana"
 
 
 async def test_small_scheduler_evicts_only_local_replica_and_does_not_refetch(tmp_path: Path) -> None:

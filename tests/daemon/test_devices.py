@@ -43,7 +43,7 @@ def test_gpu_is_not_double_assigned_after_worker_restart() -> None:
     first = before.assign_to(launch_request(1, "0", 1))
     assert before.assign_to(first) == first, "a launch request is assigned twice if it waits for files in between"
     after = make_devices()
-    after.hold(first.key, first.spec)
+    after.recover_allocation(first.key, first.spec)
     after.set_gpus(gpu_set("ab"))
     assert after.assign_to(launch_request(2, "0", 0.1)).type == MACHINE_ERROR
     after.release(first.key)
@@ -83,7 +83,7 @@ def test_task_keeps_its_gpu_when_indexes_shift() -> None:
     assert [devices.held[key(number)].names for number in (1, 2, 3)] == [("1",), ("2",), ("3",)]
     restarted = make_devices()
     restarted.set_gpus(gpu_set("bc"))
-    restarted.hold(second.key, second.spec)
+    restarted.recover_allocation(second.key, second.spec)
     assert restarted.held[second.key].names == ("0",)
 
 

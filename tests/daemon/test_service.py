@@ -161,7 +161,7 @@ class ServiceHarness:
             cluster="lan",
             state_dir="/state",
             socket="/run/taskd/taskd.sock",
-            reads_own=False,
+            reads_only_own_tasks=False,
             restricted_users={},
             free_disk_min_bytes=1 << 20,
             audit_log=unused,

@@ -63,7 +63,7 @@ class FakeRunner:
 
     def connect_stream(self, effect: fx.ConnectStream) -> None: ...
 
-    def take_back(self, effect: fx.RecallCalls) -> None: ...
+    def recall_calls(self, effect: fx.RecallCalls) -> None: ...
     def cache_archives(self, effect: fx.CacheArchives) -> None: ...
     def kill(self, key: msg.AttemptKey) -> None: ...
 
@@ -330,12 +330,12 @@ async def test_newest_id_includes_tasks_from_other_schedulers(head: Shell, monke
     def row(number: int) -> msg.TaskRow:
         return msg.TaskRow(number.to_bytes(16), 3, 0, "q", "t", "", "", 1.0, 1.0, 0.0, 1, 2, 3, 4, b"", b"")
 
-    assert head.newest_id == bytes(16)
+    assert head.latest_id == bytes(16)
     head._commit(fx.Commit(1, inserted=[row(5), row(9), row(7)]))
-    assert head.newest_id == (9).to_bytes(16)
+    assert head.latest_id == (9).to_bytes(16)
     await until(head._commits.empty)
     head._commit(fx.Commit(2, replicated=[row(8)], updated=[row(12)]))
-    assert head.newest_id == (9).to_bytes(16), "updated rows are already known"
+    assert head.latest_id == (9).to_bytes(16), "updated rows are already known"
 
 
 async def test_losing_leadership_closes_event_streams(head: Shell) -> None:

@@ -17,7 +17,7 @@ from taskd.core.tasks.spec import (
     Outcome,
     Record,
     Report,
-    ReturnedFiles,
+    ResultFiles,
     TaskSpec,
     TaskState,
     encode,
@@ -82,7 +82,7 @@ class Training:
 
     def succeed(self, content: bytes) -> None:
         self._put(content, 0)
-        self.attempt.report = encode(Report(files=ReturnedFiles(sha256_hex(content), 1, 1)))
+        self.attempt.report = encode(Report(files=ResultFiles(sha256_hex(content), 1, 1)))
         self.attempt.outcome = Outcome.OK
         self.state = TaskState.SUCCEEDED
 

@@ -42,7 +42,7 @@ def seen(world: CoreSimulation) -> Live:
 
 def test_task_that_ran_between_refreshes_wakes_readers() -> None:
     world = CoreSimulation().cluster()
-    feed = LiveFeed(SimpleNamespace(utc=lambda: world.utc), lambda: view(world), reads_own=False)
+    feed = LiveFeed(SimpleNamespace(utc=lambda: world.utc), lambda: view(world), reads_only_own_tasks=False)
 
     def wakes_readers(now: float) -> bool:
         ready = feed._summary_ready
@@ -76,7 +76,7 @@ def test_unmaterialized_array_tasks_count_as_waiting() -> None:
     assert [(it.count, it.reason) for it in waits(world)] == [(4998, "Resources")]
     world = CoreSimulation().cluster(offer=offer(2))
     world.submit(array=ArraySpec(((1, 5000),), max_concurrent=1))
-    assert [(it.count, it.reason) for it in waits(world)] == [(4999, "Entries")]
+    assert [(it.count, it.reason) for it in waits(world)] == [(4999, "ArrayTasks")]
     assert seen(world).owners[0].waiting == 4999
 
 

@@ -45,7 +45,9 @@ async def test_disk_problem_rejects_attempts_and_clears_when_fixed(tmp_path: Pat
     ended: list[AttemptEnded] = []
     async with monitored_health(tmp_path, missing, ended) as health:
         other = spawn_failed(new_key(), error_info("FileNotFoundError", "no such program"))
-        assert health.hold_back([spawn_failed(new_key(), error_info(MACHINE_ERROR, "no room")), other]) == [other]
+        assert health.defer_start_failures([spawn_failed(new_key(), error_info(MACHINE_ERROR, "no room")), other]) == [
+            other
+        ]
         await until(lambda: bool(ended))
         assert ended[0].outcome == Outcome.RETURNED
         assert health.unavailable_reason == "out of order: a disk is full or does not work"
@@ -58,7 +60,7 @@ async def test_start_failure_on_healthy_machine_is_rejected(tmp_path: Path) -> N
     attempt = spawn_failed(new_key(), error_info(MACHINE_ERROR, "its user has too many processes"))
     ended: list[AttemptEnded] = []
     async with monitored_health(tmp_path, tmp_path, ended) as health:
-        assert health.hold_back([attempt]) == []
+        assert health.defer_start_failures([attempt]) == []
         await until(lambda: bool(ended))
         assert [it.outcome for it in ended] == [Outcome.RETURNED]
         assert health.problems() == []
@@ -68,7 +70,7 @@ async def test_task_with_unmounted_directory_frees_slot_immediately(tmp_path: Pa
     """Otherwise a few dozen such tasks would block all of their owner's later tasks."""
     attempt = spawn_failed(new_key(), error_info(NOT_MOUNTED, "/home is not mounted"))
     async with monitored_health(tmp_path, tmp_path, []) as health:
-        assert [it.outcome for it in health.hold_back([attempt])] == [Outcome.RETURNED]
+        assert [it.outcome for it in health.defer_start_failures([attempt])] == [Outcome.RETURNED]
 
 
 async def test_withdraw_affects_only_starts_not_accepted_by_supervisor(tmp_path: Path) -> None:

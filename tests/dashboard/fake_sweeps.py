@@ -65,7 +65,7 @@ class Sweep:
         count = {state: states[state] for state in ("queued", "running", "succeeded", "failed", "cancelled")}
         state = "running" if self.running else "failed"
         sweep = {"sweep": self.id, "newest_retry": None, "time_left": 1030 if self.running else None}
-        count = {"total": self.total, "to_come": 0, **count}
+        count = {"total": self.total, "unmaterialized": 0, **count}
         return {"id": self.id, "name": self.name, "state": state, "count": count, **sweep}
 
     def selected(self, indexes: str) -> Iterator[dict[str, Any]]:

@@ -36,5 +36,5 @@ if __name__ == "__main__":
             original(config), preemption_wait_s=seconds, preemption_exempt_s=seconds
         )
     if "ALTERED_RUN_QUEUE" in os.environ:
-        RunQueue.take_startable = lambda self, running_count: []  # type: ignore[method-assign]
+        RunQueue.pop_startable = lambda self, running_count: []  # type: ignore[method-assign]
     runpy.run_module("taskd", run_name="__main__")

@@ -17,7 +17,7 @@ from uuid import UUID
 import pytest
 
 from taskd.client import endpoints
-from taskd.core.tasks.checkpoints import newest_files
+from taskd.core.tasks.checkpoints import latest_result_files
 from taskd.core.tasks.spec import decode_record
 from taskd.files.archive import read_members
 from taskd.store.sqlite.schema import open_reader
@@ -100,7 +100,7 @@ class Machine:
         # The API does not expose the files of a requeued task without `resume`.
         with closing(open_reader(store_of(self.head))) as database:
             record = database.execute("SELECT record FROM tasks WHERE id = ?", (UUID(self.task).bytes,)).get
-        files = newest_files(decode_record(record).attempts)
+        files = latest_result_files(decode_record(record).attempts)
         if files is None:
             return False
         connection = UnixConnection(self.head.socket, WAIT_S)

@@ -61,7 +61,7 @@ def test_busy_worker_is_reported_as_note(lab: Cluster, monkeypatch: pytest.Monke
 
 
 def test_failure_identifies_worker_and_is_hidden_from_status(lab: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(doctor_tasks, "RETURNED_FILE", "nowhere/returned.bin")
+    monkeypatch.setattr(doctor_tasks, "RESULT_FILE", "nowhere/returned.bin")
     text = findings(lab)[FAIL]
     assert text.startswith("worker1, worker2: a test task failed: exit code")
     assert "nowhere/returned.bin" in text

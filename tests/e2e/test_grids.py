@@ -155,7 +155,7 @@ def test_wait_covers_all_tasks_of_very_large_retry(taskd: Taskd) -> None:
 def test_retry_respects_max_concurrent(taskd: Taskd) -> None:
     sweep = _submit_partly_failed_sweep(taskd, "limited", "--max-concurrent", "1")
     assert taskd("retry", "limited.1").returncode == 0
-    assert "1 to come" in taskd("list", "--in", "limited").stdout
+    assert "1 not yet created" in taskd("list", "--in", "limited").stdout
     Path("go").touch()
     assert taskd("wait", sweep).returncode == 0
     assert not taskd("results", "limited").stderr

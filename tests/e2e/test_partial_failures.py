@@ -15,7 +15,7 @@ import pytest
 
 from taskd.client import Client
 from taskd.scheduler.replication.flaps import FLAPPING_LOSSES
-from taskd.worker.supervisor.process_tree import children, command_line_of
+from taskd.worker.supervisor.process_tree import children, read_command_line
 from tests.support.cluster import Cluster, Daemon, eventually
 from tests.support.lan import Lan, lan, lan_skip_reason
 from tests.support.problems import assert_healthy, assert_shown, problems_of
@@ -29,7 +29,7 @@ FILE_SERVER_MODULE = b"taskd.fileserver.main"
 
 def child_of(daemon: Daemon, module: bytes) -> int:
     assert daemon.process is not None
-    return next(pid for pid in children(daemon.process.pid) if module in command_line_of(pid))
+    return next(pid for pid in children(daemon.process.pid) if module in read_command_line(pid))
 
 
 def run_with_a_new_file(daemon: Daemon, directory: Path) -> None:
@@ -98,7 +98,7 @@ def suspend_file_server(standby: Daemon, client: Client) -> int:
     """Send SIGSTOP to a standby's file server and return its PID."""
     client.files.store(b"This starts the file processes.")
     process = eventually(
-        lambda: [pid for pid in children(standby.process.pid) if FILE_SERVER_MODULE in command_line_of(pid)]
+        lambda: [pid for pid in children(standby.process.pid) if FILE_SERVER_MODULE in read_command_line(pid)]
     )[0]
     os.kill(process, signal.SIGSTOP)
     return process

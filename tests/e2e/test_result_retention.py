@@ -14,7 +14,7 @@ import apsw
 import pytest
 
 from taskd.client import Client
-from taskd.core.tasks.arrays import array_index_of, is_array_task
+from taskd.core.tasks.arrays import array_task_index, is_array_task
 from tests.support.cli_subprocess import taskd
 from tests.support.cluster import Daemon, eventually
 from tests.support.https_cluster import access_file_of, https_cluster
@@ -175,7 +175,9 @@ def test_dependent_waits_for_unreplicated_array_tasks(start: Start) -> None:
     eventually(lambda: second.ok("GET", "/v1/tasks/step")["state"] == "queued")
     second.stop()
     with closing(apsw.Connection(str(store_of(first)))) as database:
-        database.create_scalar_function("has_arrived", lambda task: not is_array_task(task) or array_index_of(task) < 7)
+        database.create_scalar_function(
+            "has_arrived", lambda task: not is_array_task(task) or array_task_index(task) < 7
+        )
         database.execute("ATTACH ? AS other", (str(store_of(second)),))
         database.execute("INSERT INTO tasks SELECT * FROM other.tasks WHERE has_arrived(id)")
         database.execute("INSERT OR REPLACE INTO meta VALUES ('unreplicated', x'01')")

@@ -375,7 +375,7 @@ def test_crash_during_snapshot_leaves_no_paused_process(fresh: Cluster, victim: 
         )
         pid = int(eventually(lambda: task.info().started and task.output()))
         eventually(lambda: process_tree.is_stopped(pid), 60)
-        os.kill(process_tree.parent_of(pid) if victim == "shim" else supervisor_pid(worker.home), signal.SIGKILL)
+        os.kill(process_tree.read_parent_pid(pid) if victim == "shim" else supervisor_pid(worker.home), signal.SIGKILL)
         assert (result_of(task).is_success, process_tree.is_running(pid)) == (True, False)
 
 

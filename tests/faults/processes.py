@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from taskd.util.system import linux
 from taskd.util.system.subprograms import PROGRAMS
-from taskd.worker.supervisor.process_tree import command_line_of, name_of
+from taskd.worker.supervisor.process_tree import read_command_line, read_name
 from taskd.worker.supervisor.shim.process import SHIM_NAME
 from tests.faults.fault import FaultWrapper, OnMachine
 from tests.faults.lab import HEALTHY_WORKER, WORKER, Lab
@@ -34,13 +34,13 @@ def supervisor(lab: Lab, machine: str) -> list[int]:
 
 def named(name: str) -> Finder:
     """Return a finder for processes with this name, as shown by `ps`."""
-    return lambda lab, machine: [pid for pid in lab.processes(machine) if name_of(pid) == name]
+    return lambda lab, machine: [pid for pid in lab.processes(machine) if read_name(pid) == name]
 
 
 def running(program: str) -> Finder:
     """Return a finder for the processes of one of taskd's internal programs."""
     module = PROGRAMS[program].encode()
-    return lambda lab, machine: [pid for pid in lab.processes(machine) if module in command_line_of(pid)]
+    return lambda lab, machine: [pid for pid in lab.processes(machine) if module in read_command_line(pid)]
 
 
 shims = named(SHIM_NAME)

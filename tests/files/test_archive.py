@@ -16,7 +16,7 @@ from taskd.files import archive
 from taskd.files.archive import HashingWriter, read_headers
 from taskd.files.new_tree import NewTree
 from taskd.files.patterns import matches
-from taskd.files.results import ResultSearch, SentTree, file_state, pack_results
+from taskd.files.results import InputTree, ResultSearch, file_state, pack_results
 from taskd.files.tar import Header
 from taskd.files.writing import replace_file
 from tests.support.packing import write_paths
@@ -38,7 +38,7 @@ def unpack(file: io.BytesIO, directory: int) -> list[str]:
 
 
 def search_results(directory, patterns, sent=None, warn=print):
-    search = ResultSearch(str(directory), "", patterns, SentTree(sent or {}, {}), warn)
+    search = ResultSearch(str(directory), "", patterns, InputTree(sent or {}, {}), warn)
     search.run()
     return search
 

@@ -17,13 +17,13 @@ from taskd.errors import Conflict, DiskFull, TooLarge
 from taskd.fileserver.blob_store import (
     EXPIRED_UTC,
     FILE_OVERHEAD_BYTES,
-    SENDER_SUFFIX,
     SPARE_UTC,
     UNREFERENCED_TTL_S,
+    UPLOADER_SUFFIX,
     ArchiveStore,
-    Sender,
     Upload,
-    parse_sender,
+    Uploader,
+    parse_uploader,
 )
 from taskd.fileserver.eviction import StoreEvictor
 from taskd.schema.cluster import FileStore, OwnerFiles
@@ -44,7 +44,7 @@ def open_store(directory: Path, *, is_cache: bool = False, free_min_bytes: int =
 
 
 def add(store: ArchiveStore, content: bytes, *, source: str = "", is_result: bool = False) -> str:
-    upload = store.receive(sha256_hex(content), len(content), sender=Sender(machine=source), is_result=is_result)
+    upload = store.receive(sha256_hex(content), len(content), uploader=Uploader(machine=source), is_result=is_result)
     try:
         upload.write(content)
         upload.commit()
@@ -71,9 +71,9 @@ def test_upload_with_digest_mismatch_is_discarded(tmp_path: Path) -> None:
 def test_second_upload_does_not_modify_sender_file_being_read(tmp_path: Path) -> None:
     store = open_store(tmp_path)
     name = add(store, b"twice", source="lab1")
-    with store.path(name).with_suffix(SENDER_SUFFIX).open() as reader:
+    with store.path(name).with_suffix(UPLOADER_SUFFIX).open() as reader:
         add(store, b"twice", source="lab2")
-        assert parse_sender(reader.read()) == Sender(machine="lab1")
+        assert parse_uploader(reader.read()) == Uploader(machine="lab1")
 
 
 def test_submissions_leave_space_for_results(tmp_path: Path) -> None:
@@ -141,7 +141,7 @@ def test_upload_to_full_disk_leaves_no_partial_files(tmp_path: Path, monkeypatch
 
 def test_partial_files_of_dead_process_are_removed_on_open(tmp_path: Path) -> None:
     (tmp_path / "files").mkdir()
-    upload = Upload(open_store(tmp_path).path(sha256_hex(b"x")), 1, 0.0, Sender(), "head")
+    upload = Upload(open_store(tmp_path).path(sha256_hex(b"x")), 1, 0.0, Uploader(), "head")
     upload.write(b"x")
     open_store(tmp_path)
     assert list((tmp_path / "files").iterdir()) == []
@@ -170,42 +170,44 @@ def test_archive_that_can_never_fit_raises_too_large(tmp_path: Path) -> None:
     with pytest.raises(TooLarge, match="allows 20 MiB"):
         store.receive("0" * 64, 21 * MIB, is_result=True)
     with pytest.raises(TooLarge, match="allows 5 MiB"):
-        store.receive("0" * 64, 6 * MIB, is_result=True, sender=Sender(machine="lab2"))
+        store.receive("0" * 64, 6 * MIB, is_result=True, uploader=Uploader(machine="lab2"))
 
 
 def test_reported_owner_quota_matches_enforced_quota(tmp_path: Path) -> None:
     store = open_store(tmp_path)
     with ExitStack() as stack:
         for number, (user, mib) in enumerate((("ana", 4), ("bob", 10))):
-            stack.callback(store.receive(f"{number:064}", mib * MIB - FILE_OVERHEAD_BYTES, sender=Sender(user)).close)
+            stack.callback(
+                store.receive(f"{number:064}", mib * MIB - FILE_OVERHEAD_BYTES, uploader=Uploader(user)).close
+            )
         owners = [OwnerFiles("bob", 10 * MIB, 12 * MIB), OwnerFiles("ana", 4 * MIB, 7 * MIB)]
         assert store.usage() == FileStore(14 * MIB, 20 * MIB, owners)
         with pytest.raises(DiskFull, match=r"the share of bob is full.*taskd clean"):
-            store.receive("2" * 64, 2 * MIB - FILE_OVERHEAD_BYTES + 1, sender=Sender("bob"))
-        stack.callback(store.receive("2" * 64, 2 * MIB - FILE_OVERHEAD_BYTES, sender=Sender("bob")).close)
+            store.receive("2" * 64, 2 * MIB - FILE_OVERHEAD_BYTES + 1, uploader=Uploader("bob"))
+        stack.callback(store.receive("2" * 64, 2 * MIB - FILE_OVERHEAD_BYTES, uploader=Uploader("bob")).close)
 
 
 def test_one_user_cannot_use_entire_machine_quota(tmp_path: Path) -> None:
     store = open_store(tmp_path)
     with ExitStack() as stack:
-        stack.callback(store.receive("0" * 64, 3 * MIB, sender=Sender("bob", machine="lab2")).close)
+        stack.callback(store.receive("0" * 64, 3 * MIB, uploader=Uploader("bob", machine="lab2")).close)
         with pytest.raises(DiskFull, match="the share of bob"):
-            store.receive("1" * 64, MIB, sender=Sender("bob", machine="lab2"))
-        stack.callback(store.receive("2" * 64, MIB, sender=Sender("ana", machine="lab2"), is_result=True).close)
+            store.receive("1" * 64, MIB, uploader=Uploader("bob", machine="lab2"))
+        stack.callback(store.receive("2" * 64, MIB, uploader=Uploader("ana", machine="lab2"), is_result=True).close)
 
 
 def test_default_limit_is_quarter_of_disk(tmp_path: Path) -> None:
     store = ArchiveStore(tmp_path / "files", Config())
     assert store.bytes_max == shutil.disk_usage(tmp_path).total // 4
     with pytest.raises(TooLarge, match=rf"is {store.bytes_max >> 20} MiB \(a quarter of its disk\)"):
-        store.check_space(store.bytes_max, Sender("ada"))
+        store.check_space(store.bytes_max, Uploader("ada"))
 
 
 def add_snapshot(store: ArchiveStore, chain: str, number: int, size_mib: int) -> str:
     """Store a snapshot archive of a `resume` task. Number 0 is its result."""
     content = os.urandom(size_mib * MIB)
-    sender = Sender("ana", snapshot=SnapshotId(chain * 32, f"1.1.1.1.1.{chain * 32}", number).text)
-    upload = store.receive(sha256_hex(content), len(content), sender=sender, is_result=True)
+    sender = Uploader("ana", snapshot=SnapshotId(chain * 32, f"1.1.1.1.1.{chain * 32}", number).text)
+    upload = store.receive(sha256_hex(content), len(content), uploader=sender, is_result=True)
     upload.write(content)
     upload.commit()
     upload.close()
@@ -264,7 +266,7 @@ def test_archive_renewed_while_being_retired_stays_live(tmp_path: Path, monkeypa
     store.retire(name, "results", 100.0)
     assert not store.is_evictable(name)
     assert not store.expired()
-    assert store.sender(name) == Sender(machine="lab1")
+    assert store.uploader(name) == Uploader(machine="lab1")
 
 
 def test_restart_removes_only_orphaned_sender_files(tmp_path: Path) -> None:
@@ -272,4 +274,4 @@ def test_restart_removes_only_orphaned_sender_files(tmp_path: Path) -> None:
     kept = add(store, b"kept", source="lab1")
     store.path(add(store, b"half deleted", source="lab1")).unlink()
     open_store(tmp_path)
-    assert sorted(os.listdir(tmp_path / "files")) == [kept, f"{kept}{SENDER_SUFFIX}"]
+    assert sorted(os.listdir(tmp_path / "files")) == [kept, f"{kept}{UPLOADER_SUFFIX}"]

@@ -28,7 +28,7 @@ from taskd.files.keys import task_key
 from taskd.files.staging import FileTransfer
 from taskd.files.upload import DeliveryProgress, ResultUpload, SnapshotUpload, StoreConnection
 from taskd.fileserver import blob_store, download, main, replication, schedulers
-from taskd.fileserver.blob_store import Sender
+from taskd.fileserver.blob_store import Uploader
 from taskd.fileserver.eviction import StoreEvictor
 from taskd.fileserver.streams import SplicedEnd
 from taskd.protocol.messages import Role
@@ -313,12 +313,12 @@ def test_one_user_cannot_fill_whole_store(make: Make) -> None:
     with ExitStack() as stack:
         uploads = (stack.enter_context(start_upload(head, number, len(CONTENT), "bob")) for number in range(5))
         assert [int(upload.recv(100).split()[1]) for upload in uploads] == [100, 100, 100, 507, 507]
-        assert head.request("PUT", NAME, CONTENT, **main.sender_headers(Sender("ana")))[0] == 200
+        assert head.request("PUT", NAME, CONTENT, **main.uploader_headers(Uploader("ana")))[0] == 200
 
 
 @pytest.mark.parametrize("successor", ["restarted", "standby", "late standby"])
 def test_quota_usage_survives_restart_and_failover(make: Make, successor: str) -> None:
-    bob = main.sender_headers(Sender("bob"))
+    bob = main.uploader_headers(Uploader("bob"))
     first, second = bytes([1]) * 500_000, bytes([2]) * 300_000
     head, *standbys = cluster(make, 2 if successor == "standby" else 1, 0, files_max=1_000_000)
     assert head.request("PUT", sha256_hex(first), first, **bob)[0] == 200
@@ -332,7 +332,7 @@ def test_quota_usage_survives_restart_and_failover(make: Make, successor: str) -
     eventually(lambda: leader.request("PUT", sha256_hex(first), first, **bob)[0] == 200)
     status, response = leader.request("PUT", sha256_hex(second), second, **bob)
     assert (status, b"the share of bob" in response) == (507, True)
-    assert leader.request("PUT", sha256_hex(second), second, **main.sender_headers(Sender("ana")))[0] == 200
+    assert leader.request("PUT", sha256_hex(second), second, **main.uploader_headers(Uploader("ana")))[0] == 200
 
 
 def test_slow_uploads_of_one_user_leave_connections_for_others(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -661,10 +661,10 @@ async def test_stream_closes_cleanly_when_both_ends_lose_connection() -> None:
 def test_store_full_error_identifies_node_and_owner(tmp_path: Path) -> None:
     config = Config(NodeSection(name="lab7", files_max=1 << 20), scheduler=SchedulerSection(free_disk_min_bytes=0))
     store = blob_store.ArchiveStore(tmp_path, config)
-    upload = store.receive(NAME, 700_000, sender=Sender("ana"))
+    upload = store.receive(NAME, 700_000, uploader=Uploader("ana"))
     for size, details in ((100_000, {"owner": "ana"}), (300_000, {})):
         with pytest.raises(DiskFull, match="on lab7") as raised:
-            store.check_space(size, Sender("ana"))
+            store.check_space(size, Uploader("ana"))
         assert raised.value.details == details
     upload.close()
 

@@ -8,7 +8,14 @@ from statistics import mean
 
 import pytest
 
-from taskd.client.files.parts import ARCHIVES_MAX, PARTS_MAX, UNSPLIT_BYTES_MAX, Members, split_into_parts, weight_of
+from taskd.client.files.parts import (
+    ARCHIVES_MAX,
+    PARTS_MAX,
+    UNSPLIT_BYTES_MAX,
+    Members,
+    estimate_weight,
+    split_into_parts,
+)
 from taskd.files.archive import Member
 
 MIB = 1 << 20
@@ -42,7 +49,7 @@ def test_adding_file_changes_few_parts_and_loses_no_file(seed: int) -> None:
     assert all(parts)
     assert len(parts) <= PARTS_MAX
     assert sorted(member.name for part in parts for member in part) == sorted(member.name for member in after)
-    if weight_of(before) > UNSPLIT_BYTES_MAX:
+    if estimate_weight(before) > UNSPLIT_BYTES_MAX:
         assert len(new_parts(before, after)) <= 5
 
 

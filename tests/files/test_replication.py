@@ -16,8 +16,8 @@ from random import Random
 import pytest
 
 from taskd.fileserver import replication
-from taskd.fileserver.blob_store import SENDER_SUFFIX, Sender, parse_sender
-from taskd.fileserver.main import sender_headers
+from taskd.fileserver.blob_store import UPLOADER_SUFFIX, Uploader, parse_uploader
+from taskd.fileserver.main import uploader_headers
 from tests.support.cluster import eventually
 from tests.support.file_nodes import Node, sha256_hex
 
@@ -32,7 +32,7 @@ class History:
         self._home = home
         self._random = random
         self._nodes = {node_id: Node(home, node_id, "scheduler") for node_id in NODE_IDS}
-        self._senders: dict[bytes, Sender] = {}  # by content
+        self._senders: dict[bytes, Uploader] = {}  # by content
         self._connect(list(NODE_IDS))
 
     def close(self) -> None:
@@ -58,14 +58,14 @@ class History:
         for content in surviving:
             eventually(lambda content=content: self._disks_with(content) == len(NODE_IDS))
             for node in self._nodes.values():
-                text = (node.files / f"{sha256_hex(content)}{SENDER_SUFFIX}").read_text()
-                assert parse_sender(text) == self._senders[content]
+                text = (node.files / f"{sha256_hex(content)}{UPLOADER_SUFFIX}").read_text()
+                assert parse_uploader(text) == self._senders[content]
 
     def _upload(self) -> None:
         content = self._random.randbytes(100)
-        sender = self._senders[content] = Sender(self._random.choice(("ana", "bob")))
+        sender = self._senders[content] = Uploader(self._random.choice(("ana", "bob")))
         node = self._nodes[self._random.choice(self._connected)]
-        self._check(content, *node.request("PUT", sha256_hex(content), content, **sender_headers(sender)))
+        self._check(content, *node.request("PUT", sha256_hex(content), content, **uploader_headers(sender)))
 
     def _submit(self) -> None:
         """Query the replica count of an earlier archive, as the leader does to decide if a new task is `replicated`."""

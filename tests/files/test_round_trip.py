@@ -19,7 +19,7 @@ from taskd.files.archive import FETCHED_LIST
 from taskd.files.copies import capture, chunks
 from taskd.files.copies.chunks import PACKS_MERGED_ABOVE, ChunkSet, SpoolFull
 from taskd.files.copies.former_paths import FormerPaths
-from taskd.files.copies.index import CHUNK_BYTES, DirectoryHistory, SentFile, SnapshotIndex, TreeNode
+from taskd.files.copies.index import CHUNK_BYTES, DirectoryHistory, InputFileRecord, SnapshotIndex, TreeNode
 from taskd.files.copies.tree import chunk_digest
 from taskd.files.staging import FileTransfer, Staging
 from taskd.util.system import mounts
@@ -233,7 +233,7 @@ def test_edits_apply_only_to_files_that_task_has_not_written(
     }
     assert not {"old", "epoch-1"} & set(os.listdir(second.work))
     assert (second.work / "train.py").stat().st_mtime >= started_utc
-    assert sorted(overlay_result.withheld) == [
+    assert sorted(overlay_result.skipped) == [
         b"work/config",
         b"work/latest/weights",
         b"work/of-other-task",
@@ -264,7 +264,7 @@ def test_new_sent_files_are_not_added_next_to_task_output(
     first.prepare()
     write(first.work, {of_task: "task"})
     write(first.sent, {**code, new: "local"})
-    withheld = first.prepare().withheld
+    withheld = first.prepare().skipped
     assert ((first.work / new).exists(), withheld) == (is_added, [] if is_added else [f"work/{new}".encode()])
 
 
@@ -309,14 +309,14 @@ def test_sent_directory_does_not_replace_task_file(first: SnapshotSandbox) -> No
     first.prepare()
     write(first.work, {"model": "weights"})
     write(first.sent, {"model/layers/dense.py": "code"})
-    assert first.prepare().withheld == [b"work/model/layers/dense.py"]
+    assert first.prepare().skipped == [b"work/model/layers/dense.py"]
     assert texts(first.work) == {"model": "weights"}
 
 
 def test_new_data_replaces_old_symlink_but_not_task_file(tmp_path: Path) -> None:
     write(tmp_path, {"cache/old": "old", "cache/new": "new", "work/rewritten": "task"})
     (tmp_path / "work/linked").symlink_to(tmp_path / "cache/old")
-    staging = Staging(FileTransfer(socket="", key=""), str(tmp_path / "work"), names={}, on_bytes=lambda _: None)
+    staging = Staging(FileTransfer(socket="", key=""), str(tmp_path / "work"), names={}, on_progress=lambda _: None)
     for name in ("linked", "rewritten"):
         staging.link_data(name, str(tmp_path / "cache/new"), modified_ns=None, is_resumed=True)
     assert texts(tmp_path) == {"cache/old": "old", "cache/new": "new", "work/linked": "new", "work/rewritten": "task"}
@@ -341,7 +341,7 @@ def test_malicious_snapshot_cannot_write_outside_sandbox(
 ) -> None:
     write(tmp_path / "outside", {"victim": "mine"})
     before = content_of_tree(tmp_path / "outside")
-    victim = SentFile(FILE.mode, chunk_digest(b"mine"), 0)
+    victim = InputFileRecord(FILE.mode, chunk_digest(b"mine"), 0)
     history = DirectoryHistory(dict.fromkeys((b"work/out/victim", b"../../outside/victim"), victim))
     data = msgspec.msgpack.encode(SnapshotIndex("", history, {b"work": DIRECTORY} | nodes, {}))
     write(first.sent, {"out/planted": "sent"})

@@ -14,7 +14,7 @@ from taskd.errors import ProtocolError
 from taskd.files.archive import read_headers
 from taskd.files.copies.index import DIGEST_BYTES, ChunkLocation, DirectoryHistory, Pack, SnapshotIndex, TreeNode
 from taskd.files.copies.snapshot_results import SnapshotResults
-from taskd.files.results import ResultSearch, SentTree, pack_results
+from taskd.files.results import InputTree, ResultSearch, pack_results
 from tests.support.snapshots import DirectoryStore, SnapshotSandbox
 
 DIRECTORY = TreeNode(stat.S_IFDIR | 0o755, 0, 0, 1, 0)
@@ -47,7 +47,7 @@ def test_archive_from_snapshot_equals_archive_from_directory(
         truncate -s 3M out/sparse; echo end >> out/sparse; touch out/nothing; mkfifo out/pipe
         ln -s 3 out/last; ln -s "$PWD/out/last/../3/model" src/best; ln -s loop out/loop; ln -s . out/self"""
     archive = archive_from_snapshot(sandbox, script, start, patterns)
-    search = ResultSearch(str(sandbox.work), start, patterns, SentTree({}, {}), bool)
+    search = ResultSearch(str(sandbox.work), start, patterns, InputTree({}, {}), bool)
     search.run()
     assert pack_results(search.members(), expected := io.BytesIO(), bool)
     assert archive.getvalue() == expected.getvalue()

@@ -66,7 +66,7 @@ def fuzz_session(mutator: Mutator, counters: FuzzCounters, frames: int) -> None:
         except (ProtocolError, Refused):
             counters.rejected += 1
             return
-        for frame in session.take_outgoing():
+        for frame in session.pop_outgoing():
             assert decode_refusal(frame[4:]) or FrameReader().feed(frame)
 
 

@@ -80,8 +80,8 @@ def test_service_settings_override_only_key_file(tmp_path: Path) -> None:
     path = tmp_path / "taskd.toml"
     path.write_text(settings_file().text)
     loaded = config.load(path, {}, {})
-    values = {key: config.value_of(loaded, key) for key in config.SETTINGS}
-    changed = {key: value for key, value in values.items() if value != config.value_of(config.Config(), key)}
+    values = {key: config.get_setting(loaded, key) for key in config.SETTINGS}
+    changed = {key: value for key, value in values.items() if value != config.get_setting(config.Config(), key)}
     assert changed == {
         "node.key_file": "/var/lib/taskd/cluster.key",
     }

@@ -136,6 +136,6 @@ def test_forged_size_in_view_does_not_evict_data(tmp_path: Path) -> None:
     harness = CacheHarness(tmp_path)
     harness.add_unused("images", "data", 10, ago_s=60)
     harness.start("texts", "data", 10, owner="mallory")
-    view = harness.cache.make_view("texts", "chain", shim_of("mallory"))
+    view = harness.cache.create_stable_data_path("texts", "chain", shim_of("mallory"))
     Path(view, MARKER).write_text(str(1 << 60))
     assert harness.trim_and_list() == ["images", "texts"]

@@ -216,4 +216,4 @@ def test_every_mirror_setting_is_honored(channel_url: str, expected: str) -> Non
         {"conda-forge": ["http://mirrored/forge"]},
         ["http://defaults/main"],
     )
-    assert mirrors.url_for(f"{channel_url}/noarch/a.conda#00") == f"{expected}/noarch/a.conda#00"
+    assert mirrors.rewrite_url(f"{channel_url}/noarch/a.conda#00") == f"{expected}/noarch/a.conda#00"

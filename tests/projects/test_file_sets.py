@@ -16,7 +16,7 @@ from taskd.client.draft import TaskDraft
 from taskd.client.files import archives
 from taskd.client.files.archives import Archives
 from taskd.client.files.parts import LARGE_BYTES
-from taskd.client.files.task_inputs import TaskInputs, gather
+from taskd.client.files.task_inputs import TaskInputs, collect_inputs
 from taskd.client.project.choice import WorkerSystems
 from taskd.client.user_cache import RecordCache
 from taskd.errors import InvalidRequest
@@ -51,7 +51,7 @@ RULES = [
 
 
 def inputs(**options: Any) -> TaskInputs:
-    return gather(TaskDraft.from_options(options), "", (), Archives(), WorkerSystems)
+    return collect_inputs(TaskDraft.from_options(options), "", (), Archives(), WorkerSystems)
 
 
 def sent(**options: Any) -> list[str]:

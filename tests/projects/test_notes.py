@@ -26,7 +26,9 @@ dependencies:
 
 def count_due_notes(root: Path) -> int:
     return len(
-        prepare_project(str(root), (), WorkerSystems(["3.11"]), paths=(), fetch=(), variables=()).notes.take_due()
+        prepare_project(
+            str(root), (), WorkerSystems(["3.11"]), paths=(), fetch=(), variables=()
+        ).notes.select_and_mark_shown()
     )
 
 

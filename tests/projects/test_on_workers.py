@@ -157,7 +157,7 @@ def test_interrupted_build_does_not_break_later_tasks(
 
 def _is_uv_of(pid: int, lab: Cluster) -> bool:
     try:
-        return process_tree.name_of(pid) == "uv" and os.readlink(f"/proc/{pid}/cwd").startswith(str(lab.directory))
+        return process_tree.read_name(pid) == "uv" and os.readlink(f"/proc/{pid}/cwd").startswith(str(lab.directory))
     except OSError:  # The process exited or belongs to another user.
         return False
 

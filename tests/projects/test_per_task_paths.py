@@ -10,7 +10,7 @@ import pytest
 
 from taskd.client.draft import TaskDraft
 from taskd.client.files.archives import KNOWN_MAX, Archives
-from taskd.client.files.task_inputs import TaskInputs, gather
+from taskd.client.files.task_inputs import TaskInputs, collect_inputs
 from taskd.client.project.choice import WorkerSystems
 from taskd.errors import InvalidRequest, TooLarge
 from taskd.files.archive import read_members
@@ -18,7 +18,7 @@ from taskd.files.archive import read_members
 
 def gather_inputs(directory: Path, lines: list[str], archives: Archives, **options: Any) -> TaskInputs:
     task = TaskDraft.from_options({"send": ["{}"], "array": {"items": lines}, **options})
-    return gather(task, str(directory), (), archives, WorkerSystems)
+    return collect_inputs(task, str(directory), (), archives, WorkerSystems)
 
 
 @pytest.mark.parametrize("path", ["/etc/hostname", "../x", "in/../x"])

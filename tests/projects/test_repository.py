@@ -12,7 +12,7 @@ import pytest
 
 from taskd.client.draft import TaskDraft
 from taskd.client.files.archives import Archives
-from taskd.client.files.task_inputs import TaskInputs, gather
+from taskd.client.files.task_inputs import TaskInputs, collect_inputs
 from taskd.client.project import repository
 from taskd.client.project.choice import WorkerSystems
 from taskd.errors import InvalidRequest
@@ -30,12 +30,12 @@ def in_code(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def inputs(**options: Any) -> TaskInputs:
     task = TaskDraft.from_options({"project": True, **options})
-    return gather(task, "", (), Archives(), lambda: WorkerSystems(["3.11", "3.12"]))
+    return collect_inputs(task, "", (), Archives(), lambda: WorkerSystems(["3.11", "3.12"]))
 
 
 def assert_only_subdirectory_is_sent(reason: str) -> None:
     task_inputs = inputs()
-    (note,) = task_inputs.notes.take_due()
+    (note,) = task_inputs.notes.select_and_mark_shown()
     assert ([file.name for file in task_inputs.sent.files], reason in note) == (["requirements.txt"], True), note
 
 
@@ -73,8 +73,8 @@ def test_venv_and_python_version_next_to_package_list_are_used(root: Path, index
 def test_large_repository_is_not_sent_unless_bulk_is_data_or_ignored(root: Path) -> None:
     os.truncate(root / "data/in.txt", repository.EXTRA_BYTES_MAX + 1)
     assert_only_subdirectory_is_sent("more than 100 MB")
-    assert inputs().notes.take_due() == []
-    assert all(inputs(fetch=["../results"]).notes.take_due() for _ in range(2))
+    assert inputs().notes.select_and_mark_shown() == []
+    assert all(inputs(fetch=["../results"]).notes.select_and_mark_shown() for _ in range(2))
     assert inputs(data=["../data"]).start == "code"
     write_files(root, {".taskdignore": "data"})
     assert inputs().start == "code"

@@ -36,7 +36,7 @@ def open_session(certified_roles: tuple[Role, ...] = ("worker",)) -> PeerSession
     """Return a session that has completed the handshake and has an empty send queue."""
     peer_session = session(certified_roles=certified_roles)
     assert peer_session.receive(hello(roles=certified_roles), 0.0) == []
-    peer_session.take_outgoing()
+    peer_session.pop_outgoing()
     return peer_session
 
 

@@ -26,7 +26,7 @@ from tests.support.message_samples import ONE_OF_EACH
 
 
 def sent(session: PeerSession) -> list[Message]:
-    return FrameReader().feed(b"".join(session.take_outgoing()))
+    return FrameReader().feed(b"".join(session.pop_outgoing()))
 
 
 # -- Handshake ---------------------------------------------------------------------------------------------------------
@@ -154,7 +154,7 @@ def test_ping_is_sent_every_heartbeat() -> None:
 def test_node_with_higher_id_rarely_pings() -> None:
     peer_session = session(local_node=msgspec.structs.replace(LOCAL_NODE, node_id=3))
     peer_session.receive(hello(), 0.0)
-    peer_session.take_outgoing()
+    peer_session.pop_outgoing()
     now = 0.0
     pings_sent = 0
     for number in range(1, 4 * MEASURE_HEARTBEATS + 1):

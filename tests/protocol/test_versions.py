@@ -42,7 +42,7 @@ def leader() -> PeerSession:
 def test_version_rejection_wire_format_is_frozen() -> None:
     session = leader()
     assert session.receive(FUTURE_HELLO, 0.0) == []
-    hello, refusal = session.take_outgoing()
+    hello, refusal = session.pop_outgoing()
     assert hello[5:].startswith(HELLO_START)
     assert refusal == REFUSAL
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from taskd.core import events as ev
-from taskd.core.tasks.arrays import array_id, array_index_of, is_array_task
+from taskd.core.tasks.arrays import array_id, array_task_index, is_array_task
 from taskd.core.tasks.spec import ArraySpec, TaskSpec, TaskState, encode
 from tests.support.core_simulation import CoreSimulation
 
@@ -25,5 +25,5 @@ def submit(
 
 def array_task_states(simulation: CoreSimulation) -> dict[int, TaskState]:
     return {
-        array_index_of(id): TaskState(row.state) for id, row in simulation.hosts[1].rows.items() if is_array_task(id)
+        array_task_index(id): TaskState(row.state) for id, row in simulation.hosts[1].rows.items() if is_array_task(id)
     }

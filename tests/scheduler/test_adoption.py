@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.tasks.archives import archives_of_task
+from taskd.core.tasks.archives import referenced_archives
 from taskd.core.tasks.retry import LOSSES_MAX
 from taskd.core.tasks.spec import FilesSpec, Outcome, TaskState, to_milli_units
 from taskd.protocol import messages as msg
@@ -309,9 +309,9 @@ def resumed_elsewhere() -> tuple[CoreSimulation, bytes, dict[int, str]]:
 
 def test_survivor_snapshot_is_retained_and_supersedes_loser_snapshot() -> None:
     simulation, task, snapshots = resumed_elsewhere()
-    assert snapshots[11] in archives_of_task(simulation.hosts[1].rows[task]).evictable
+    assert snapshots[11] in referenced_archives(simulation.hosts[1].rows[task]).evictable
     reconnect_worker(simulation)
-    assert archives_of_task(simulation.hosts[1].rows[task]).newest_snapshot_archives == {snapshots[11]}
+    assert referenced_archives(simulation.hosts[1].rows[task]).latest_snapshot_archives == {snapshots[11]}
 
 
 @pytest.mark.parametrize(("suspended_s", "winner"), [(0, 11), (1100, 12)])
@@ -321,7 +321,7 @@ def test_snapshot_of_finished_attempt_counts_as_work(suspended_s: float, winner:
     simulation.run(400)
     simulation.post(11, ev.SuspendMeasured(suspended_s))
     reconnect_worker(simulation)
-    assert archives_of_task(simulation.hosts[1].rows[task]).newest_snapshot_archives == {snapshots[winner]}
+    assert referenced_archives(simulation.hosts[1].rows[task]).latest_snapshot_archives == {snapshots[winner]}
     assert signaled_workers(simulation) == ([] if winner == 11 else [11])
 
 

@@ -52,8 +52,8 @@ def test_array_tasks_are_materialized_one_window_ahead(monkeypatch):
     assert sorted(array_task_states(simulation)) == list(range(1, 21))
     progress = simulation.scheduler.progress(array)
     assert progress is not None
-    assert (progress.total, progress.to_come, progress.queued) == (1000, 980, 20)
-    assert simulation.scheduler.counts() == {("to_come", "default"): 980, ("queued", "default"): 20}
+    assert (progress.total, progress.unmaterialized, progress.queued) == (1000, 980, 20)
+    assert simulation.scheduler.counts() == {("unmaterialized", "default"): 980, ("queued", "default"): 20}
     simulation.work = always(Outcome.OK)
     simulation.add(11, "worker")
     simulation.run(5.0)

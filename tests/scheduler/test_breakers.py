@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.tasks.arrays import array_index_of
+from taskd.core.tasks.arrays import array_task_index
 from taskd.core.tasks.groups import FAILURE_THRESHOLD
 from taskd.core.tasks.retry import UNAVAILABLE_S_MAX
 from taskd.core.tasks.spec import Outcome, Report, TaskState, encode, to_milli_units
@@ -245,7 +245,7 @@ def test_long_tasks_succeeding_elsewhere_are_reported_despite_failed_probes() ->
 def test_sweep_with_one_third_bad_inputs_keeps_workers_busy(row: int) -> None:
     lab = Lab(2)
     lab.work = lambda launch_request: (
-        Outcome.EXIT_NONZERO if (array_index_of(launch_request.key.task_id) - 1) // row % 3 == 1 else None
+        Outcome.EXIT_NONZERO if (array_task_index(launch_request.key.task_id) - 1) // row % 3 == 1 else None
     )
     array = submit(lab, 120)
     for _ in range(22):  # 80 good tasks take 20 rounds.
@@ -257,7 +257,7 @@ def test_sweep_with_one_third_bad_inputs_keeps_workers_busy(row: int) -> None:
 def test_bad_inputs_idle_a_worker_for_at_most_a_minute_while_long_tasks_run() -> None:
     lab = Lab(2, slots=1)
     lab.work = lambda launch_request: (
-        Outcome.EXIT_NONZERO if array_index_of(launch_request.key.task_id) in (2, 3, 4) else None
+        Outcome.EXIT_NONZERO if array_task_index(launch_request.key.task_id) in (2, 3, 4) else None
     )
     submit(lab, 12)
     lab.run(1.0)
@@ -269,7 +269,9 @@ def test_bad_inputs_idle_a_worker_for_at_most_a_minute_while_long_tasks_run() ->
 def test_bad_inputs_delay_a_sweep_only_linearly_while_the_other_worker_is_busy() -> None:
     lab = Lab(2, slots=1)
     lab.submit()
-    lab.work = lambda launch_request: Outcome.EXIT_NONZERO if array_index_of(launch_request.key.task_id) <= 9 else None
+    lab.work = lambda launch_request: (
+        Outcome.EXIT_NONZERO if array_task_index(launch_request.key.task_id) <= 9 else None
+    )
     submit(lab, 12)
     lab.run(6 * PROBE_PAUSE_S_MAX)
     assert lab.running(12)

@@ -50,6 +50,6 @@ def test_short_calls_and_exclusive_task_never_run_together() -> None:
         for attempt, spec in enumerate((first, second)):
             run_queue.add(AttemptKey(bytes([number] * 16), attempt, Term(1, 1, 1), 1), spec)
         for spec in (first, second):
-            ((key, started, allocation),) = run_queue.take_startable(0)
+            ((key, started, allocation),) = run_queue.pop_startable(0)
             assert started.type == spec.type
             run_queue.release(key, allocation)

@@ -199,7 +199,7 @@ def test_array_reports_reason_of_first_waiting_task(simulation: CoreSimulation) 
 def test_explains_array_waiting_only_for_its_tasks(simulation: CoreSimulation) -> None:
     simulation.cluster()
     array = submit_array(simulation, 3, max_concurrent=1)
-    assert wait_reason(simulation, array) == WaitReason("Entries", "1 of its tasks are running, 2 are waiting")
+    assert wait_reason(simulation, array) == WaitReason("ArrayTasks", "1 of its tasks are running, 2 are waiting")
 
 
 def test_explains_unmet_label_constraints(simulation: CoreSimulation) -> None:

@@ -9,7 +9,7 @@ from taskd.core import events as ev
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.arrays import array_task_id
 from taskd.core.tasks.history import HAS_FILES
-from taskd.core.tasks.spec import FilesSpec, LeftoverFiles, Outcome, Report, ReturnedFiles
+from taskd.core.tasks.spec import FilesSpec, LeftoverFiles, Outcome, Report, ResultFiles
 from taskd.scheduler.leader import history_review, purge
 from tests.support.core_simulation import CoreSimulation
 
@@ -18,7 +18,7 @@ YEAR_S = 1000.0
 SLACK_S = 80.0  # Timestamping, reviews and purges all run periodically.
 ROWS_MAX = 10
 SETTINGS = SchedulerSettings(finished_age_max_s=AGE_S, history_age_max_s=YEAR_S, history_rows_max=ROWS_MAX)
-RETURNED = Report(files=ReturnedFiles("0" * 64, 1, 1))
+RETURNED = Report(files=ResultFiles("0" * 64, 1, 1))
 LEFTOVER = Report(leftover=LeftoverFiles(1, 1, 1, is_significant=False))
 
 

@@ -31,7 +31,7 @@ def reply(number: int) -> fx.Reply:
 def leader_outbox() -> Outbox:
     """Return an outbox whose first commit of TERM is durable."""
     outbox = Outbox()
-    outbox.begin_term(TERM)
+    outbox.start_term(TERM)
     outbox.on_committed(only_commit(outbox.release()).seq)
     return outbox
 
@@ -97,7 +97,7 @@ def test_effects_are_released_in_order_after_earlier_rows_are_durable(operations
 
 def test_commit_contains_task_state_at_release_time() -> None:
     outbox = Outbox()
-    outbox.begin_term(TERM)
+    outbox.start_term(TERM)
     queued_task = task()
     outbox.insert(queued_task)
     queued_task.move(TaskState.CANCELLED, 7.0)
@@ -122,12 +122,12 @@ def test_updates_are_coalesced_within_a_commit() -> None:
 
 def test_lsn_restarts_in_each_term() -> None:
     outbox = Outbox()
-    outbox.begin_term(TERM)
+    outbox.start_term(TERM)
     assert (outbox.term, outbox.lsn) == (TERM, 1)
     seq = only_commit(outbox.release()).seq
     assert outbox.lsn == 2
     outbox.on_committed(seq)
-    outbox.begin_term(Term(5, 1, 9))
+    outbox.start_term(Term(5, 1, 9))
     assert outbox.lsn == 1
     assert only_commit(outbox.release()).seq == seq + 1
 
@@ -274,7 +274,7 @@ def test_stale_page_does_not_lower_version_vector() -> None:
 def test_resign_preserves_has_unreplicated_flag() -> None:
     outbox = Outbox()
     outbox.load([], None, has_unreplicated=True)
-    outbox.begin_term(TERM)
+    outbox.start_term(TERM)
     outbox.set_has_unreplicated(has_unreplicated=False)
     outbox.resign()
     assert outbox.has_unreplicated

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from taskd.core.settings import SchedulerSettings
-from taskd.core.tasks.class_queue import rank_of
+from taskd.core.tasks.class_queue import task_rank
 from taskd.core.tasks.constraints import matches
 from taskd.core.tasks.scheduling_class import NO_WORKER, SchedulingClass
 from taskd.core.tasks.spec import Attempt, Record, TaskSpec, TaskState
@@ -177,7 +177,9 @@ def test_placement_never_overcommits_or_leaves_fitting_task_waiting(steps: list[
         # Tasks of the same scheduling class are placed in rank order.
         for task in before - set(waiting):
             assert all(
-                rank_of(task) < rank_of(other) for other in waiting if other.scheduling_class is task.scheduling_class
+                task_rank(task) < task_rank(other)
+                for other in waiting
+                if other.scheduling_class is task.scheduling_class
             )
     for task, worker in placed:
         worker.release(task)

@@ -10,7 +10,7 @@ import pytest
 from taskd.core import events as ev
 from taskd.core.tasks.arrays import array_id
 from taskd.core.tasks.backlog import Backlog
-from taskd.core.tasks.demand import demand_of
+from taskd.core.tasks.demand import measure_demand
 from taskd.core.tasks.job_numbers import SLURM_JOB
 from taskd.core.tasks.schedule import Schedule
 from taskd.core.tasks.scheduling_class import SchedulingClass
@@ -83,7 +83,7 @@ def test_array_tasks_count_against_owner_quota() -> None:
     for owner in ("bob", "alice"):
         assert try_submit(simulation, owner, array=ArraySpec(((1, 1000),)))
         simulation.run(1.0)
-    assert [simulation.scheduler.task_cache.counts.of_owner(owner) for owner in ("bob", "alice")] == [18, 9]
+    assert [simulation.scheduler.task_cache.counts.count_for_owner(owner) for owner in ("bob", "alice")] == [18, 9]
 
 
 def test_delayed_arrays_count_against_array_quota(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -179,7 +179,7 @@ def test_limit_names_have_per_owner_quota(monkeypatch: pytest.MonkeyPatch) -> No
 def try_submit_part(simulation: CoreSimulation, specs: list[TaskSpec], later: list[TaskSpec]) -> bool:
     """Submit one part of list 1 and return whether the leader accepted it."""
     tasks = [ev.NewTask(simulation.fresh_id(), spec, encode(spec)) for spec in specs]
-    rest = demand_of("bob", later) if later else None
+    rest = measure_demand("bob", later) if later else None
     return not isinstance(simulation.request(lambda call: ev.Submitted(call, tasks, rest, list_id=1)), Overloaded)
 
 

@@ -38,19 +38,19 @@ def test_rate_limited_queue_starts_tasks_evenly_without_burst_after_idle() -> No
 def test_rate_limit_waits_one_interval_initially_and_after_slow_commit() -> None:
     rates = RateLimits()
     rates.set_rates({"mail": 10.0}, 0.0)
-    assert (rates.take_due(0.09), rates.take_due(0.1)) == ([], ["mail"])
+    assert (rates.unthrottle_due(0.09), rates.unthrottle_due(0.1)) == ([], ["mail"])
     rates.on_placed("mail")
-    assert (rates.take_due(5.0), rates.next_deadline()) == ([], None)
-    rates.on_sent(rates.take_placed(), 5.0)
-    assert (rates.take_due(5.07), rates.take_due(5.1)) == ([], ["mail"])
+    assert (rates.unthrottle_due(5.0), rates.next_deadline()) == ([], None)
+    rates.on_sent(rates.pop_placed(), 5.0)
+    assert (rates.unthrottle_due(5.07), rates.unthrottle_due(5.1)) == ([], ["mail"])
 
 
 def test_fast_commit_does_not_lower_rate() -> None:
     rates = RateLimits()
     rates.set_rates({"mail": 10.0}, 0.0)
-    rates.take_due(0.1)
+    rates.unthrottle_due(0.1)
     rates.on_placed("mail")
-    rates.on_sent(rates.take_placed(), 0.115)
+    rates.on_sent(rates.pop_placed(), 0.115)
     assert rates.next_deadline() == pytest.approx(0.2)
 
 
@@ -113,4 +113,4 @@ def test_short_call_does_not_share_slot_with_concurrent_calls() -> None:
     queue.record_duration("short", 0.0001)
     for type in ("call", "short"):
         queue.add(new_key(), TaskSpec(type=type))
-    assert [spec.type for _, spec, _ in queue.take_startable(0)] == ["call"]
+    assert [spec.type for _, spec, _ in queue.pop_startable(0)] == ["call"]

@@ -80,7 +80,7 @@ def test_next_leader_starts_run_lost_before_commit(simulation: CoreSimulation) -
 def test_stepping_down_rolls_back_watermarks_of_dropped_runs() -> None:
     outbox = Outbox()
     metadata = MetadataTable(outbox)
-    outbox.begin_term(Term(1, 1, 1))
+    outbox.start_term(Term(1, 1, 1))
     metadata.raise_watermark("ana", "job", 10.0, 0.0)
     assert len(outbox.release()) == 1  # This commit is now in flight.
     metadata.raise_watermark("ana", "job", 20.0, 0.0)

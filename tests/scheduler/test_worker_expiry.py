@@ -8,7 +8,7 @@ from taskd.core import events as ev
 from taskd.errors import Conflict, NotFound
 from taskd.scheduler.disk.ages import Ages
 from taskd.scheduler.disk.metadata import MetadataTable
-from taskd.scheduler.disk.nodes import FORGOTTEN_MAX, FORGOTTEN_S, OUT_OF_SYNC_S_MAX, KnownNodes
+from taskd.scheduler.disk.nodes import OUT_OF_SYNC_S_MAX, TOMBSTONE_AGE_S_MAX, TOMBSTONES_MAX, KnownNodes
 from taskd.scheduler.disk.outbox import Outbox
 from taskd.scheduler.leader import worker_expiry as upkeep_module
 from taskd.scheduler.leader.worker_expiry import PRUNE_S
@@ -92,10 +92,10 @@ def test_rows_of_forgotten_nodes_expire() -> None:
     nodes = KnownNodes(Outbox(), metadata, Ages(metadata))
     nodes.forget([1], 100.0)
     nodes.forget([2], 200.0)
-    nodes.forget([3], 150.0 + FORGOTTEN_S)
+    nodes.forget([3], 150.0 + TOMBSTONE_AGE_S_MAX)
     assert list(nodes) == [2, 3]
-    nodes.forget(range(10, 10 + FORGOTTEN_MAX), 151.0 + FORGOTTEN_S)
-    assert len(nodes) == FORGOTTEN_MAX
+    nodes.forget(range(10, 10 + TOMBSTONES_MAX), 151.0 + TOMBSTONE_AGE_S_MAX)
+    assert len(nodes) == TOMBSTONES_MAX
 
 
 def test_connected_worker_is_kept_even_if_another_leader_forgot_it(simulation: CoreSimulation) -> None:

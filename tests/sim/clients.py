@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.tasks import arrays
-from taskd.core.tasks.demand import demand_of
+from taskd.core.tasks.demand import measure_demand
 from taskd.core.tasks.job_numbers import SLURM_JOB
 from taskd.core.tasks.schedule import ScheduledRun
 from taskd.core.tasks.spec import Backoff, Outcome, TaskSpec, encode
@@ -198,8 +198,8 @@ class Relay:
         new = [task for task in tasks[:PART_TASKS] if task.id not in rows]
         self._later_parts[call] = list_id, tasks[PART_TASKS:]
         later = [task.spec for task in tasks[PART_TASKS:]]
-        rest = demand_of(later[0].owner, later) if later else None
-        read = recent_changes.begin_read()
+        rest = measure_demand(later[0].owner, later) if later else None
+        read = recent_changes.start_read()
 
         def submit() -> None:
             host.handle_event(ev.Submitted(call, new, rest, list_id=list_id))

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.tasks.arrays import array_index_of, array_task_id_prefix, is_array, is_array_task
+from taskd.core.tasks.arrays import array_task_id_prefix, array_task_index, is_array, is_array_task
 from taskd.core.tasks.backlog import Backlog, BacklogLoader, RowColumns
 from taskd.core.tasks.history import RetainedRow
 from taskd.core.tasks.spec import TaskState
@@ -166,7 +166,9 @@ def count_array_tasks(rows: Mapping[bytes, TaskRow], array: bytes) -> tuple[dict
         for row in rows.values()
         if is_array_task(row.id) and array_task_id_prefix(row.id) == array_task_id_prefix(array)
     ]
-    return Counter(row.state for row in array_tasks), max((array_index_of(row.id) for row in array_tasks), default=None)
+    return Counter(row.state for row in array_tasks), max(
+        (array_task_index(row.id) for row in array_tasks), default=None
+    )
 
 
 def retained_rows(rows: Mapping[bytes, TaskRow], notability: int, before: bytes) -> list[RetainedRow]:

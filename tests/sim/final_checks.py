@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from taskd.core.tasks.arrays import (
-    array_index_of,
     array_task_id,
     array_task_id_prefix,
+    array_task_index,
     indexes_from,
     is_array,
     is_array_task,
@@ -177,7 +177,7 @@ def _check_array_tasks(sim: Simulation, array: TaskRow) -> None:
         for row in rows.values()
         if is_array_task(row.id) and array_task_id_prefix(row.id) == array_task_id_prefix(array.id)
     }
-    if unexpected := [short(task_id) for task_id in array_tasks if array_index_of(task_id) not in indexes]:
+    if unexpected := [short(task_id) for task_id in array_tasks if array_task_index(task_id) not in indexes]:
         raise Violation("14", f"{', '.join(unexpected)} are outside their array's indexes")
     if was_cancelled(array):
         return

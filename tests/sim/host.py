@@ -237,7 +237,7 @@ class Host:
 
     def standing(self) -> LeadershipStatus:
         """What the daemon reports to a node of another version."""
-        return LeadershipStatus(self.node.leads_or_claims, self.node.may_lead)
+        return LeadershipStatus(self.node.is_leader_or_candidate, self.node.may_lead)
 
     def _store_id(self) -> bytes:
         """Return the store ID, or a per-host substitute if the database is shared."""

@@ -22,7 +22,7 @@ from taskd.core.tasks import checkpoints as checkpoints_module
 from taskd.core.tasks import retry
 from taskd.core.tasks import scheduling_class as class_module
 from taskd.core.tasks import size_limits as bounds_module
-from taskd.core.tasks.arrays import array_index_of, array_task_id_prefix
+from taskd.core.tasks.arrays import array_task_id_prefix, array_task_index
 from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.class_queue import ClassQueue
 from taskd.core.tasks.devices import DeviceLoads
@@ -197,7 +197,7 @@ def trusts_stale_lookup(patch: Patch) -> None:
 @mutant
 def forgets_changes_during_a_read(patch: Patch) -> None:
     """A finished task is accepted again because many other tasks changed during its store lookup."""
-    patch.set(RecentChanges, "begin_read", lambda recent_changes: 0)
+    patch.set(RecentChanges, "start_read", lambda recent_changes: 0)
     patch.set(RecentChanges, "end_read", _no_op)
 
 
@@ -370,13 +370,13 @@ def advances_with_the_first_page(patch: Patch) -> None:
 @mutant
 def leaves_out_the_last_row_of_a_page(patch: Patch) -> None:
     """A page omits its last row."""
-    take_rows = _Stream.take_rows
+    take_rows = _Stream.pop_rows
 
     def short(stream: _Stream) -> tuple[msg.TaskRow, ...]:
         rows = take_rows(stream)
         return rows[:-1] if len(rows) > 1 else rows
 
-    patch.set(_Stream, "take_rows", short)
+    patch.set(_Stream, "pop_rows", short)
 
 
 @mutant
@@ -431,7 +431,7 @@ def purges_too_early(patch: Patch) -> None:
     purge = Leader._purge
 
     def buggy(leader: Leader, now: float) -> None:
-        common, settings = leader.context.common, leader.context.settings
+        common, settings = leader.context.scheduler, leader.context.settings
         common.settings = replace(settings, finished_age_max_s=settings.finished_age_max_s / 2)
         purge(leader, now)
         common.settings = settings
@@ -833,7 +833,7 @@ def trusts_unsigned_attempts(patch: Patch) -> None:
             else None
         )
 
-    patch.set(TaskLifecycle, "task_of_open_attempt", current)
+    patch.set(TaskLifecycle, "task_for_active_attempt", current)
     patch.set(Signer, "verify_attempt", lambda seal, key: True)
 
 
@@ -960,7 +960,7 @@ def waits_forever_for_setup(patch: Patch) -> None:
 @mutant
 def skips_at_most_once_guard(patch: Patch) -> None:
     """A scheduler that was down becomes leader and immediately reruns at-most-once tasks."""
-    patch.set(AtMostOnceGuard, "_hold_back", _no_op)
+    patch.set(AtMostOnceGuard, "_pause_dispatch", _no_op)
 
 
 @mutant
@@ -1151,7 +1151,7 @@ def misses_array_tasks_finished_by_merge(patch: Patch) -> None:
 
     def buggy(array_counts: ArrayCounts, task_id: bytes, state: TaskState) -> None:
         leave(array_counts, task_id, state)
-        array_counts.mark_dirty(array_task_id_prefix(task_id)).unfinished.add(array_index_of(task_id))
+        array_counts.mark_dirty(array_task_id_prefix(task_id)).unfinished.add(array_task_index(task_id))
 
     patch.set(ArrayCounts, "remove_task", buggy)
 
@@ -1214,8 +1214,8 @@ def releases_after_a_success(patch: Patch) -> None:
 @mutant
 def shares_an_exclusive_worker(patch: Patch) -> None:
     """An exclusive task occupies only the CPUs that it requests."""
-    patch.set(registry_module.KnownWorker, "needs_of", lambda worker, scheduling_class: scheduling_class.needs)
-    patch.set(RunQueue, "_with_whole_worker", lambda run_queue, spec: spec)
+    patch.set(registry_module.KnownWorker, "effective_needs", lambda worker, scheduling_class: scheduling_class.needs)
+    patch.set(RunQueue, "_with_all_resources", lambda run_queue, spec: spec)
     patch.set(RunQueue, "_exclusivity_allows", lambda run_queue, spec: True)
 
 
@@ -1291,8 +1291,8 @@ def drops_scheduler_role_on_drain(patch: Patch) -> None:
 @mutant
 def brings_forgotten_nodes_back(patch: Patch) -> None:
     """Another scheduler's row for a node always wins, however stale it is."""
-    wins = metadata_module._wins
-    patch.set(metadata_module, "_wins", lambda row, other: row.kind == "node" or wins(row, other))
+    wins = metadata_module._supersedes
+    patch.set(metadata_module, "_supersedes", lambda row, other: row.kind == "node" or wins(row, other))
 
 
 @mutant
@@ -1501,23 +1501,23 @@ def dispatches_while_paused(patch: Patch) -> None:
 @mutant
 def older_setting_wins(patch: Patch) -> None:
     """The merge keeps the older version of a queue's settings."""
-    wins = metadata_module._wins
+    wins = metadata_module._supersedes
 
     def backwards(row: msg.MetadataRow, other: msg.MetadataRow) -> bool:
         return wins(row, other) if row.kind == "mark" else row.commit_id.rank() < other.commit_id.rank()
 
-    patch.set(metadata_module, "_wins", backwards)
+    patch.set(metadata_module, "_supersedes", backwards)
 
 
 @mutant
 def smaller_watermark_wins(patch: Patch) -> None:
     """The merge keeps the lower of a schedule's two watermarks."""
-    wins = metadata_module._wins
+    wins = metadata_module._supersedes
 
     def backwards(row: msg.MetadataRow, other: msg.MetadataRow) -> bool:
         return row.number < other.number if row.kind == "mark" else wins(row, other)
 
-    patch.set(metadata_module, "_wins", backwards)
+    patch.set(metadata_module, "_supersedes", backwards)
 
 
 @mutant
@@ -1851,7 +1851,7 @@ def has_no_delivery_limit(patch: Patch) -> None:
 @mutant
 def keeps_the_slot_of_a_delivery(patch: Patch) -> None:
     """The leader counts a slot as occupied until the result files are stored."""
-    patch.set(KnownWorker, "begin_delivery", lambda *_: None)
+    patch.set(KnownWorker, "start_delivery", lambda *_: None)
 
 
 # -- Two live attempts -------------------------------------------------------------------------------------------------

@@ -207,6 +207,6 @@ class Partitions:
 
 
 def _shows_running(row: TaskRow | None, key: AttemptKey) -> bool:
-    if row is None or (attempt := record_of(row.record).open_attempt) is None:
+    if row is None or (attempt := record_of(row.record).active_attempt) is None:
         return False
     return key_of(row, attempt) == key and attempt.started_utc > 0

@@ -24,7 +24,7 @@ from taskd.core.tasks.spec import (
     Notification,
     Outcome,
     Report,
-    ReturnedFiles,
+    ResultFiles,
     SubmitDir,
     TaskSpec,
     encode,
@@ -72,7 +72,7 @@ def _nested(depth: int) -> bytes:
 
 SMALL_REPORTS = (
     encode(Report(exit_code=0, result=b"7", stdout_tail=b"done")),
-    encode(Report(files=ReturnedFiles(ARCHIVE, 1, 1), leftover=LeftoverFiles(3, 9, 5, is_significant=True))),
+    encode(Report(files=ResultFiles(ARCHIVE, 1, 1), leftover=LeftoverFiles(3, 9, 5, is_significant=True))),
     encode(Report(error=ErrorInfo("ValueError"), retry_after_s=0.1)),
     _nested(RESULT_DEPTH_MAX),
 )

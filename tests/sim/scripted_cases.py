@@ -23,7 +23,7 @@ from taskd.core.tasks.spec import (
     Condition,
     Outcome,
     Report,
-    ReturnedFiles,
+    ResultFiles,
     TaskSpec,
     TaskState,
     encode,
@@ -1735,7 +1735,7 @@ def expires_retention_by_clock_only(sim: Simulation) -> None:
     s1 = sim.add(1, "scheduler", settings=settings(finished_age_max_s=3.0))
     start_schedulers(sim, s1)
     sim.add(11, "worker").start()
-    ids = submit(sim, [s1], [Plan(reports=(encode(Report(files=ReturnedFiles("0" * 64, 1, 1))),))])
+    ids = submit(sim, [s1], [Plan(reports=(encode(Report(files=ResultFiles("0" * 64, 1, 1))),))])
     wait_for_state(sim, s1, ids, TaskState.SUCCEEDED)
     sim.clocks.leap(s1, YEAR_S)
     wait(sim, 10.0)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec.structs import replace
 
 from taskd.core.tasks import checkpoints
-from taskd.core.tasks.archives import archives_of_task
+from taskd.core.tasks.archives import referenced_archives
 from taskd.core.tasks.spec import SUCCEEDED, Record, TaskSpec
 from taskd.protocol.messages import AttemptKey, AttemptOrigin, CommitId, DirectorySnapshot, SnapshotStatus, TaskRow
 from tests.sim.disk import covers
@@ -104,7 +104,7 @@ class SimulatedSnapshots:
         if keys and keys[-1].commit_id == commit_id:
             _check_placement(host, row)
         index = newest.snapshot.index if newest is not None else None
-        is_retained = index is None or index in archives_of_task(row).newest_snapshot_archives
+        is_retained = index is None or index in referenced_archives(row).latest_snapshot_archives
         if index != self._newest_index(row) or not is_retained:
             raise Violation("49", f"{host.name} would resume {short(row.id)} from {index}")
         chosen = self._taken[index] if index is not None and any(attempt.snapshots for attempt in attempts) else None

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 
 from taskd.core import effects as fx
 from taskd.core.tasks.arrays import (
-    array_index_of,
     array_task_id,
     array_task_id_prefix,
+    array_task_index,
     indexes_from,
     is_array,
     is_array_task,
@@ -186,7 +186,7 @@ class SweepRules:
         if is_array_task(upstream):
             array = find_array(host.database.rows.values(), upstream)
             if array is not None:
-                return is_final(find(array.id) or array) or array_index_of(upstream) not in indexes_from(
+                return is_final(find(array.id) or array) or array_task_index(upstream) not in indexes_from(
                     array_of(array), 0
                 )
         return not self._checker.is_known_elsewhere(host, upstream)
@@ -229,7 +229,7 @@ class SweepRules:
             raise Violation("13", f"{host.name} writes {short(new[0].id)}, but its array is {array.state}")
         spec = array_of(array)
         for row in new:
-            if not any(first <= array_index_of(row.id) <= last for first, last in spec.index_ranges):
+            if not any(first <= array_task_index(row.id) <= last for first, last in spec.index_ranges):
                 raise Violation("14", f"{host.name} writes {short(row.id)}, which its array does not have")
         limit = spec.max_concurrent or arrays_module.WINDOW
         count = len(new)

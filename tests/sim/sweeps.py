@@ -12,9 +12,9 @@ from msgspec.structs import replace
 from taskd.core import events as ev
 from taskd.core.tasks.arrays import (
     array_id,
-    array_index_of,
     array_task_id,
     array_task_id_prefix,
+    array_task_index,
     indexes_from,
     is_array,
     is_array_task,
@@ -78,7 +78,9 @@ def _draw_retry(sim: Simulation) -> tuple[bytes, ArraySpec] | None:
     if not newest:
         return None
     arrays = arrays_of_sweep(random.choice(newest).id, rows.get)
-    results = {array_index_of(task_id): has_succeeded(task_id, rows.get) for _, task_id in current_array_tasks(arrays)}
+    results = {
+        array_task_index(task_id): has_succeeded(task_id, rows.get) for _, task_id in current_array_tasks(arrays)
+    }
     numbers = [
         number
         for number, result in sorted(results.items())

@@ -99,8 +99,8 @@ class Tenants:
         for row in host.database.rows.values():
             if row.id in commit.purged:  # A merge showed that it finished long ago.
                 continue
-            attempt, now = record_of(row.record).open_attempt, written.get(row.id, row)
-            open_now = record_of(now.record).open_attempt
+            attempt, now = record_of(row.record).active_attempt, written.get(row.id, row)
+            open_now = record_of(now.record).active_attempt
             if attempt is not None and open_now is not None and token_of(attempt) == token_of(open_now):
                 counts.update(_limit_keys(row))
                 is_delivery = key_of(row, attempt) in self.deliveries
@@ -175,7 +175,7 @@ def _settings(host: Host, queue: str) -> QueueSettings:
 
 
 def _is_dispatched_by(row: TaskRow, commit_id: CommitId) -> bool:
-    attempt = record_of(row.record).open_attempt
+    attempt = record_of(row.record).active_attempt
     return attempt is not None and (attempt.term, attempt.lsn) == (commit_id.term, commit_id.lsn)
 
 

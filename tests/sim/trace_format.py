@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from taskd.core.tasks.arrays import array_index_of, array_task_id_prefix, is_array, is_array_task
+from taskd.core.tasks.arrays import array_task_id_prefix, array_task_index, is_array, is_array_task
 from taskd.core.tasks.spec import Outcome, TaskState
 from taskd.protocol import messages as msg
 
@@ -17,7 +17,7 @@ def short(task_id: bytes) -> str:
     if is_array(task_id):
         return f"{array_task_id_prefix(task_id).hex()[-4:]}.*"
     return (
-        f"{array_task_id_prefix(task_id).hex()[-4:]}.{array_index_of(task_id)}"
+        f"{array_task_id_prefix(task_id).hex()[-4:]}.{array_task_index(task_id)}"
         if is_array_task(task_id)
         else task_id.hex()[-4:]
     )

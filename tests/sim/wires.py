@@ -101,7 +101,7 @@ class WireEnd(ConnectionEnd):
             self.close(reason)
 
     def _flush_session(self) -> None:
-        frames = self._session.take_outgoing()
+        frames = self._session.pop_outgoing()
         if frames:
             self.pipe.write(b"".join(frames))
         self._set_timer()

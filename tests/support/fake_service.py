@@ -61,7 +61,7 @@ from taskd.protocol.messages import (
     Term,
     id_text,
 )
-from taskd.scheduler.leader.arrays import progress_of
+from taskd.scheduler.leader.arrays import compute_progress
 from taskd.scheduler.signing import Signer
 from taskd.schema.cluster import (
     ClusterView,
@@ -82,7 +82,7 @@ from taskd.schema.cluster import (
 from taskd.schema.services import ServiceList
 from taskd.schema.tasks import Explanation, NodeFit, ProgressView
 from taskd.store.base import Query
-from taskd.store.usage import UsageColumns, UsageQuery, UsageSlice, WorkerSize, sum_usage
+from taskd.store.usage import UsageColumns, UsagePage, UsageQuery, WorkerSize, sum_usage
 from tests.sim.disk import count_array_tasks
 
 NOW_UTC = 1_800_000_000.0
@@ -165,10 +165,10 @@ def upload_of(body: bytes) -> StreamedBody:
 class FakeService:
     """Implements the three parts of taskd.api.service.Service."""
 
-    def __init__(self, leads: bool = True) -> None:
+    def __init__(self, is_leader: bool = True) -> None:
         self.time_slicer = TimeSlicer()
         self.signer = Signer(b"secret")
-        self.is_leader = leads
+        self.has_leadership = is_leader
         self.is_stopping = self.reads_only_own_tasks = False
         self.leader: FakeService | None = None  # The target of relay().
         self.relayed: list[ApiRequest] = []
@@ -331,8 +331,8 @@ class FakeService:
     # -- Service -------------------------------------------------------------------------------------------------------
 
     @property
-    def leads(self) -> bool:
-        return self.is_leader
+    def is_leader(self) -> bool:
+        return self.has_leadership
 
     def audit(self, request: ApiRequest, response: ApiResponse) -> None:
         self.audited.append((request, response))
@@ -340,7 +340,7 @@ class FakeService:
     async def relay(self, request: ApiRequest) -> ApiResponse:
         if self.is_stopping:
             raise Stopping()
-        if self.is_leader:
+        if self.has_leadership:
             return await dispatch(request, self.api, is_relayed=True)
         self.relayed.append(request)
         if self.leader is None:
@@ -475,7 +475,7 @@ class FakeService:
     async def count(self, array: TaskRow) -> dict[str, int]:
         states, _ = count_array_tasks(self.stored, array.id)
         counts = [states.get(state, 0) for state in range(max(TaskState) + 1)]
-        return self.counts.get(array.id) or asdict(progress_of(decode_spec(array.spec), counts))
+        return self.counts.get(array.id) or asdict(compute_progress(decode_spec(array.spec), counts))
 
     def digests(self, text: str) -> list[bytes]:
         return self.signer.digests(text)
@@ -590,10 +590,14 @@ class FakeService:
             self.open_streams -= 1
 
     def status(self) -> ClusterView:
-        own, replica = (7, "head") if self.is_leader else (9, "second"), SchedulerView(7, "head", "leading", 0, 0, True)
+        own, replica = (
+            (7, "head") if self.has_leadership else (9, "second"),
+            SchedulerView(7, "head", "leading", 0, 0, True),
+        )
         return ClusterView(
             "default", *own, ["scheduler"], 7, "head", 3, "ok", "", self.durability, 1, 1, 2, 0, {"queued": 1}, "0",
-            [replica], self.is_leader, self.rejection_reason, read=("own" if self.reads_only_own_tasks else "all",),
+            [replica], self.has_leadership, self.rejection_reason,
+            read=("own" if self.reads_only_own_tasks else "all",),
         )  # fmt: skip
 
     def ready(self) -> Ready:
@@ -610,7 +614,7 @@ class FakeService:
     async def read_stream(self, caller: Caller, name: str) -> ApiResponse:
         return await self.get_archive(caller, name)
 
-    async def clean_archives(self, order: CleanRequest, /) -> CleanedArchives:
+    async def clean_archives(self, request: CleanRequest, /) -> CleanedArchives:
         return CleanedArchives(0, set())
 
     async def absent_archives(self, names: set[str], /) -> AbsentArchives:
@@ -654,7 +658,7 @@ class FakeService:
     def finished_age_max_s(self) -> float:
         return 7 * 86_400.0
 
-    async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
+    async def usage(self, query: UsageQuery, after: bytes) -> UsagePage:
         rows = [self.stored[task_id] for task_id in sorted(self.stored) if task_id > after][:100]
         return sum_usage([_usage_columns(row, query) for row in rows], query)
 

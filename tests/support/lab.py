@@ -25,15 +25,15 @@ from taskd.core.events import Loaded
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.archives import find_archive_names
 from taskd.core.tasks.arrays import is_array, is_array_task
-from taskd.core.tasks.spec import FilesSpec, Report, ReturnedFiles
+from taskd.core.tasks.spec import FilesSpec, Report, ResultFiles
 from taskd.daemon import archive_retention
 from taskd.daemon.archive_retention import ArchiveRetention
 from taskd.daemon.file_transfers import archive_url, open_session, read_response
 from taskd.daemon.files import Files
 from taskd.files.keys import task_key
 from taskd.fileserver import blob_store
-from taskd.fileserver.blob_store import Sender
-from taskd.fileserver.main import FilesConnection, FileServer, Setup, sender_headers
+from taskd.fileserver.blob_store import Uploader
+from taskd.fileserver.main import FilesConnection, FileServer, Setup, uploader_headers
 from taskd.fileserver.schedulers import Cluster, FilesPort
 from taskd.protocol.messages import TaskRow
 from taskd.scheduler.scheduler import Scheduler
@@ -87,10 +87,10 @@ class LabScheduler:
         http = self._http = web.Server(process._handle)
         local = self.files.process._listeners[0].dup()  # UnixListener closes the duplicate.
         remote = self.files.process._listeners[1]
-        assert process.ring.current.server is not None
+        assert process.keyring.current.server is not None
         self._listeners = (
             UnixListener(local, lambda: FilesConnection(process, http), process.failures),
-            TlsListener(remote, process.ring.current.server, lambda: FilesConnection(process, http)),
+            TlsListener(remote, process.keyring.current.server, lambda: FilesConnection(process, http)),
         )
 
     @property
@@ -168,7 +168,7 @@ class SimulatedLab:
 
     async def send(self, owner: str, content: bytes) -> str:
         """Upload an input archive for a task about to be submitted, and return its digest."""
-        response = await self.leader.request("PUT", sha256_hex(content), content, **sender_headers(Sender(owner)))
+        response = await self.leader.request("PUT", sha256_hex(content), content, **uploader_headers(Uploader(owner)))
         assert response.status == 200, response.body
         assert (await self.leader.request("POST", sha256_hex(content))).status == 200
         return sha256_hex(content)
@@ -179,7 +179,7 @@ class SimulatedLab:
         response = await self.leader.request("PUT", sha256_hex(content), content, Authorization=f"Bearer {key}")
         assert response.status == 200, response.body
         self.world.run(0.1)
-        self.world.exit_task(task, report=Report(files=ReturnedFiles(sha256_hex(content), len(content), 1)))
+        self.world.exit_task(task, report=Report(files=ResultFiles(sha256_hex(content), len(content), 1)))
         return sha256_hex(content)
 
     async def run(self, owner: str, content: bytes, *sent: str) -> bytes:

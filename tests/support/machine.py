@@ -16,7 +16,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from taskd.worker.supervisor.process_tree import name_of
+from taskd.worker.supervisor.process_tree import read_name
 from tests.support.runner_harness import descendants
 
 SUITE = "bookworm"
@@ -200,7 +200,7 @@ class Machine:
         while time.monotonic() < deadline:
             assert self._process.poll() is None, f"systemd-nspawn exited:\n{self._log.read_text()}"
             for pid in descendants(self._process.pid):
-                if name_of(pid) in ("systemd", "init"):
+                if read_name(pid) in ("systemd", "init"):
                     return pid
             time.sleep(0.02)
         raise AssertionError(f"systemd did not start:\n{self._log.read_text()}")

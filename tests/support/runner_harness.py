@@ -31,7 +31,7 @@ from taskd.worker.runner.output.retention import Stream
 from taskd.worker.runner.supervisor_client import SupervisorClient
 from taskd.worker.supervisor.main import SupervisorSettings
 from taskd.worker.supervisor.messages import Configure, Connect
-from taskd.worker.supervisor.process_tree import name_of
+from taskd.worker.supervisor.process_tree import read_name
 from taskd.worker.supervisor.shim.process import SHIM_NAME
 from taskd.worker.supervisor.workdirs import remove_contents
 
@@ -159,7 +159,7 @@ class CommandHarness(AttemptRecorder):
 
     def shims(self) -> list[int]:
         """Return the PIDs of the supervisor's live shims."""
-        return [pid for pid in descendants(self.supervisor.pid) if is_alive(pid) and name_of(pid) == SHIM_NAME]
+        return [pid for pid in descendants(self.supervisor.pid) if is_alive(pid) and read_name(pid) == SHIM_NAME]
 
     def start(self, *argv: str, **spec: Any) -> AttemptKey:
         """Start an attempt of a new task."""

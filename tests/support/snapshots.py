@@ -16,7 +16,7 @@ from taskd.files.copies.capture import DirectoryCapture, StoredSnapshot
 from taskd.files.copies.chunks import ChunkSet
 from taskd.files.copies.index import DirectoryHistory, SnapshotIndex, decode_index
 from taskd.files.copies.restore import restore
-from taskd.files.copies.sent_files import SentFiles
+from taskd.files.copies.sent_files import InputFileOverlay
 from taskd.worker.supervisor import process_tree
 from taskd.worker.supervisor.cgroups import Cgroup
 
@@ -46,7 +46,7 @@ class DirectoryStore:
     def release(self, name: str) -> None:
         (self.path / name).unlink()
 
-    def on_bytes(self, size_bytes: int) -> None:
+    def on_bytes_read(self, size_bytes: int) -> None:
         pass
 
     def abort(self, error: Exception) -> None:
@@ -70,11 +70,11 @@ class SnapshotSandbox:
         self.root.mkdir(parents=True)
         self.sent.mkdir(parents=True)
 
-    def prepare(self, index_name: str = "") -> SentFiles:
+    def prepare(self, index_name: str = "") -> InputFileOverlay:
         """Restore the snapshot with this index. Without one, start from the directory's current contents."""
         if index_name:
             self.index = decode_index((self.store.path / index_name).read_bytes())
-        sent = SentFiles(str(self.root), str(self.sent.parent), self.index.history, bool)
+        sent = InputFileOverlay(str(self.root), str(self.sent.parent), self.index.history, bool)
         if index_name:
             with ExitStack() as stack:
                 packs = {it: stack.enter_context((self.store.path / it).open("rb")).fileno() for it in self.index.packs}

@@ -354,8 +354,8 @@ async def test_sparse_matches_are_found_across_scan_slices(store: Store):
     assert numbers(await store.list(Query(states=(S.FAILED,)))) == [3]
     assert numbers(await store.list(Query(labels=(("rare", "yes"),), limit=1))) == [3]
     assert numbers(await store.list(Query(states=(S.QUEUED,)))) == [many // 2]
-    assert await store.newest("eve", LATER_S) == task_id(3)
-    assert await store.newest("nobody", LATER_S) is None
+    assert await store.latest_submission("eve", LATER_S) == task_id(3)
+    assert await store.latest_submission("nobody", LATER_S) is None
     assert await store.ids_with_suffix(task_id(2).hex()[-12:]) == [task_id(2)]
 
 
@@ -401,14 +401,14 @@ async def test_lookup_by_id_suffix(store: Store, suffix: str, limit: int, expect
 
 async def test_newest_filters_by_owner(store: Store):
     await store.commit(commit([task_row(1, owner="ann"), task_row(2, owner="bob"), task_row(3, owner="ann")]))
-    assert await store.newest("ann", LATER_S) == task_id(3)
-    assert await store.newest("bob", LATER_S) == task_id(2)
-    assert await store.newest("eve", LATER_S) is None
+    assert await store.latest_submission("ann", LATER_S) == task_id(3)
+    assert await store.latest_submission("bob", LATER_S) == task_id(2)
+    assert await store.latest_submission("eve", LATER_S) is None
 
 
 async def test_newest_ignores_notify_tasks(store: Store):
     await store.commit(commit([task_row(1), *(task_row(number, type="notify") for number in range(2, 20))]))
-    assert await store.newest("ann", LATER_S) == task_id(1)
+    assert await store.latest_submission("ann", LATER_S) == task_id(1)
 
 
 @pytest.mark.parametrize(
@@ -422,7 +422,7 @@ async def test_newest_considers_keyed_ids_stamped_with_window_start(store: Store
     rows = [replace(row, id=id) for row, id in zip(rows, [unkeyed, *keyed], strict=False)]
     other = replace(task_row(4, submitted_s=70.0, owner="bob"), id=keyed[2])
     await store.commit(commit([*rows, other]))
-    assert await store.newest("ann", LATER_S) == keyed[1]
+    assert await store.latest_submission("ann", LATER_S) == keyed[1]
 
 
 async def test_pages_by_position_are_in_submission_order(store: Store):
@@ -473,8 +473,8 @@ async def test_newest_ignores_tasks_with_future_timestamps(store: Store, ahead_s
         for at_utc in times_s
     ]
     await store.commit(commit(rows))
-    assert await store.newest("ann", now_utc) == rows[1].id
-    assert await store.newest("ann", now_utc - 100) is None
+    assert await store.latest_submission("ann", now_utc) == rows[1].id
+    assert await store.latest_submission("ann", now_utc - 100) is None
 
 
 async def test_size_and_free_space_are_reported(store: Store):

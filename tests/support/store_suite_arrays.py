@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from taskd.core.tasks.arrays import array_id, array_index_of, array_task_id, array_task_id_prefix
+from taskd.core.tasks.arrays import array_id, array_task_id, array_task_id_prefix, array_task_index
 from taskd.core.tasks.spec import Condition, TaskSpec, TaskState, encode
 from taskd.protocol.messages import CommitId, TaskRow, Term
 from taskd.store.base import Query, Store
@@ -52,7 +52,7 @@ async def test_states_handles_large_id_lists(store: Store):
 async def test_array_tasks_are_counted_by_state(store: Store):
     assert await store.array_task_counts(SWEEP) == ({}, None)
     ids = array_task_ids(SWEEP, *range(1, 45_001))  # More than two slices.
-    rows = [row(id, S.FAILED if array_index_of(id) % 3 else S.SUCCEEDED) for id in ids]
+    rows = [row(id, S.FAILED if array_task_index(id) % 3 else S.SUCCEEDED) for id in ids]
     others = [row(id, S.RUNNING) for id in (BEFORE, SWEEP, SIBLING, AFTER, *array_task_ids(SIBLING, 0, 16_777_215))]
     await store.commit(commit([*rows, *others]))
     assert await store.array_task_counts(SWEEP) == ({S.FAILED: 30_000, S.SUCCEEDED: 15_000}, 45_000)
@@ -101,11 +101,11 @@ async def test_suffix_and_newest_lookups_return_array_not_its_tasks(store: Store
     )
     assert await store.ids_with_suffix(SWEEP.hex()[-6:]) == [SWEEP]
     assert await store.ids_with_suffix("000001") == []
-    assert await store.newest("ann", LATER_S) == SWEEP
+    assert await store.latest_submission("ann", LATER_S) == SWEEP
     await store.commit(commit([row(AFTER, submitted_s=CREATED_S + 2)]))
-    assert await store.newest("ann", LATER_S) == AFTER
-    assert await store.newest("ann", LATER_S, only_arrays=True) == SWEEP
-    assert await store.newest("bob", LATER_S, only_arrays=True) is None
+    assert await store.latest_submission("ann", LATER_S) == AFTER
+    assert await store.latest_submission("ann", LATER_S, only_arrays=True) == SWEEP
+    assert await store.latest_submission("bob", LATER_S, only_arrays=True) is None
 
 
 # -- Purging -----------------------------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from taskd.core.tasks.spec import Attempt, Outcome, Record, Report, TaskSpec, TaskState, encode
 from taskd.protocol.messages import TaskRow, Term
 from taskd.store.base import Store
-from taskd.store.usage import SLICE_BYTES, UsageQuery, UsageSums, WorkerSize
+from taskd.store.usage import USAGE_PAGE_BYTES, UsageQuery, UsageSums, WorkerSize
 from tests.support.store_samples import commit, task_row
 
 LARGE, SMALL, ABSENT = 1, 2, 3  # node IDs
@@ -119,7 +119,7 @@ async def test_corrupt_reports_do_not_corrupt_sums(store: Store) -> None:
 
 
 async def test_slices_are_bounded_and_count_each_task_once(store: Store) -> None:
-    large = attempt(1100, 1101, result=bytes(SLICE_BYTES * 2 // 3))
+    large = attempt(1100, 1101, result=bytes(USAGE_PAGE_BYTES * 2 // 3))
     rows = [task_with_attempts(number, large) for number in range(1, 6)]
     rows += [
         task_with_attempts(number, attempt(1100, 1101), owner=("ann", "bob")[number % 2]) for number in range(6, 2506)

@@ -17,7 +17,7 @@ from taskd.transport.handshake_limits import (
     SOURCE_PER_S,
     UNKNOWN_TOTAL_BURST,
     HandshakeLimiter,
-    source_of,
+    rate_limit_key,
 )
 from taskd.transport.rejection_log import LOG_INTERVAL_S, RejectionLog
 
@@ -96,7 +96,7 @@ def test_tracked_sources_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_addresses_are_grouped_into_sources(host: str, source: str) -> None:
-    assert source_of(host) == source
+    assert rate_limit_key(host) == source
 
 
 # -- Address book ------------------------------------------------------------------------------------------------------

@@ -135,7 +135,7 @@ async def test_reload_rejects_key_of_another_cluster(peers: Peers) -> None:
     head = await peers.start(1, "scheduler", key=OLD)
     with pytest.raises(ConfigError, match="another cluster"):
         head.mesh.rotation.update_keys(Keys(NEW))
-    assert head.mesh.ring.fingerprints == (OLD.fingerprint,)
+    assert head.mesh.keyring.fingerprints == (OLD.fingerprint,)
 
 
 @pytest.mark.parametrize(
@@ -180,7 +180,7 @@ async def test_server_rejects_old_key_after_grace_period(peers: Peers) -> None:
     """The client has the old key and ignores the server's banner."""
     head = await peers.start(1, "scheduler", key=Keys(NEW, OLD, time.time() - 1.0))
     attacker = Node(2, "worker", key=OLD.worker_key, join=[head])
-    attacker.mesh.ring.credentials_to_dial = lambda offered: attacker.mesh.ring.current  # type: ignore[method-assign]
+    attacker.mesh.keyring.credentials_to_dial = lambda offered: attacker.mesh.keyring.current  # type: ignore[method-assign]
     await attacker.mesh.start()
     await head.until(head.rejections)
     assert head.events == attacker.events == []
@@ -193,10 +193,10 @@ async def test_handshake_outlasting_grace_period_is_rejected() -> None:
     ring = KeyRing(Keys(NEW, OLD, 1001.0), head.info, lambda: now[0])
     context = ring._credentials[1].server
     assert context is not None
-    assert ring.credentials_of(context).fingerprint == OLD.fingerprint
+    assert ring.credentials_for_context(context).fingerprint == OLD.fingerprint
     now[0] = 1001.0
     with pytest.raises(Exception, match="expired cluster key"):
-        ring.credentials_of(context)
+        ring.credentials_for_context(context)
     assert ring.signing_secrets == ((NEW.signing_secret,), (OLD.signing_secret,))
     assert ring.previous_expires_in_s is None
     async with asyncio.timeout(WAIT_S):

@@ -348,7 +348,7 @@ async def test_duplicate_connection_from_same_boot_is_rejected(peers: Peers) -> 
     head = await peers.start(1, "scheduler", heartbeat_s=30, peer_timeout_s=60)
     worker_node = await peers.start(2, "worker", key=KEY.worker_key, join=[head])
     await head.until_peers(2)
-    context = worker_node.mesh.ring.current.client
+    context = worker_node.mesh.keyring.current.client
     second = await RawClient.tls(head, context)
     second.send(encode(msg.Hello(msg.PROTOCOL_VERSION, "home", worker_node.info)))
     assert goodbyes(await second.read_until_closed()) == ["already connected"]

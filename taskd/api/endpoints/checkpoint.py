@@ -12,7 +12,7 @@ from taskd.api.selection import ROW_BATCH_SIZE, find_modifiable_row, scan_rows
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.stored_files import latest_deletion, permanent_deletions
 from taskd.core.tasks.archives import inherited_states
-from taskd.core.tasks.checkpoints import resume_state, task_of_fence
+from taskd.core.tasks.checkpoints import parse_fence_task_id, resume_state
 from taskd.core.tasks.spec import (
     Outcome,
     ResumeState,
@@ -45,8 +45,8 @@ async def checkpoint(request: ApiRequest, service: Service) -> ApiResponse:
     )
 
 
-def _snapshot_view(kept: SavedSnapshot) -> SnapshotView:
-    snapshot = kept.snapshot
+def _snapshot_view(saved: SavedSnapshot) -> SnapshotView:
+    snapshot = saved.snapshot
     return SnapshotView(snapshot.index, snapshot.packs, snapshot.size_bytes, snapshot.taken_utc, snapshot.is_final)
 
 
@@ -79,18 +79,18 @@ async def without_deleted_snapshots(
     origin, the state is dropped, unless an offline scheduler may still have the snapshot. A missing snapshot with no
     recorded deletion is ignored.
     """
-    newest_archives = {
+    latest_archives = {
         task_id: set(state.newest.snapshot.archives) for task_id, state in states.items() if state.newest is not None
     }
-    absent = await service.node.absent_archives(set[str]().union(*newest_archives.values()))
+    absent = await service.node.absent_archives(set[str]().union(*latest_archives.values()))
     with_deleted_snapshot = {
-        task_id for task_id, names in newest_archives.items() if latest_deletion(names, absent) is not None
+        task_id for task_id, names in latest_archives.items() if latest_deletion(names, absent) is not None
     }
     deleted_everywhere = permanent_deletions(absent, service)
     with_lost_snapshot = {
         task_id
         for task_id in with_deleted_snapshot
-        if any(name in deleted_everywhere for name in newest_archives[task_id])
+        if any(name in deleted_everywhere for name in latest_archives[task_id])
     }
     usable = {task_id: state for task_id, state in states.items() if task_id not in with_lost_snapshot}
     last_attempts = await _last_attempts({task_id: states[task_id] for task_id in with_deleted_snapshot}, service)
@@ -112,7 +112,7 @@ async def _last_attempts(states: dict[bytes, ResumeState], service: Service) -> 
     The attempt can belong to an earlier task, because a retry that never started just passes on what it inherited.
     """
     fences = [directory.fence for state in states.values() for directory in state.directories]
-    task_ids = list(set(map(task_of_fence, fences)))
+    task_ids = list(set(map(parse_fence_task_id, fences)))
     started: dict[str, AttemptDirectory] = {}  # by fencing token
     for start in range(0, len(task_ids), ROW_BATCH_SIZE):
         for row in await service.tasks.rows(task_ids[start : start + ROW_BATCH_SIZE]):

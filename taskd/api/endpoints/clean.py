@@ -23,7 +23,7 @@ from taskd.core.tasks.spec import (
     decode_record,
     decode_report,
     decode_spec,
-    sent_archives,
+    input_archives,
 )
 from taskd.errors import Conflict, Forbidden, short_list
 from taskd.files.directory_query import DirectoryId
@@ -44,35 +44,36 @@ async def clean(request: ApiRequest, service: Service) -> ApiResponse:
     Files that other tasks need are kept. A sweep includes all its tasks and retries.
     """
     selection = decode(_selection, request.body)
-    files = _CleanupTargets()
+    targets = _CleanupTargets()
     async for row in _finished_tasks(selection, request, service):
-        files.add(row)
-    order = files.order
-    order.idle_owners.update(await _idle_owners(selection, request, service))
-    order.owners.update(order.idle_owners)
-    needed = await _needed_directories(order.owners, service)
-    unneeded = {directory: worker for directory, worker in files.directories.items() if directory.fence not in needed}
-    states = dict.fromkeys(files.directories, "in_use") | await query_directory_states(
+        targets.add(row)
+    clean_request = targets.clean_request
+    clean_request.idle_owners.update(await _idle_owners(selection, request, service))
+    clean_request.owners.update(clean_request.idle_owners)
+    needed = await _needed_directories(clean_request.owners, service)
+    unneeded = {directory: worker for directory, worker in targets.directories.items() if directory.fence not in needed}
+    states = dict.fromkeys(targets.directories, "in_use") | await query_directory_states(
         unneeded, service, should_remove=True
     )
-    archives = await service.node.clean_archives(order)
+    archives = await service.node.clean_archives(clean_request)
     counts = Counter(states.values())
     unreachable_workers = {
-        files.directories[directory] for directory, state in states.items() if state == "unreachable"
+        targets.directories[directory] for directory, state in states.items() if state == "unreachable"
     }
     cleaned = Cleaned(
         directories=counts["kept"],
         stored_bytes=archives.deleted_bytes,
-        in_use=counts["in_use"] + len((archives.remaining & order.archives.keys()) - files.input_archives),
+        in_use=counts["in_use"] + len((archives.remaining & clean_request.archives.keys()) - targets.input_archives),
         unreachable=sorted(map(service.cluster.node_name, unreachable_workers), key=natural_key),
-        shared_inputs=len(archives.remaining & files.input_archives),
-        inline_files=files.inline_count,
-        cached_on=sorted(map(service.cluster.node_name, files.caching_workers), key=natural_key),
+        shared_inputs=len(archives.remaining & targets.input_archives),
+        inline_files=targets.inline_count,
+        cached_on=sorted(map(service.cluster.node_name, targets.caching_workers), key=natural_key),
     )
     description = f"{cleaned.directories} directories, and {cleaned.stored_bytes} bytes of stored files"
+    owners_text = short_list(sorted(clean_request.owners), OWNERS_LOGGED_MAX) or "nobody"
     return json_response(
         cleaned,
-        audit_note=f"deleted {description} of {short_list(sorted(order.owners), OWNERS_LOGGED_MAX) or 'nobody'}",
+        audit_note=f"deleted {description} of {owners_text}",
     )
 
 
@@ -80,7 +81,7 @@ class _CleanupTargets:
     """Collects the archives and directories of finished tasks."""
 
     def __init__(self) -> None:
-        self.order = CleanRequest()
+        self.clean_request = CleanRequest()
         self.directories: dict[DirectoryId, int] = {}  # values are worker node IDs
         self.input_archives: set[str] = set()  # a subset of those in `clean_request`
         self.inline_count = 0
@@ -88,12 +89,12 @@ class _CleanupTargets:
 
     def add(self, row: TaskRow) -> None:
         """Mark a task's archives and directories for deletion, and count the files that cannot be deleted."""
-        self.order.owners.add(row.owner)
+        self.clean_request.owners.add(row.owner)
         for name in find_archive_names(row.spec, row.record):
-            self.order.tasks.add(row.id)
-            self.order.archives[name] = max(row.finished_s, self.order.archives.get(name, 0.0))
-        if sent := sent_archives(decode_spec(row.spec)):
-            self.input_archives.update(sent)
+            self.clean_request.tasks.add(row.id)
+            self.clean_request.archives[name] = max(row.finished_s, self.clean_request.archives.get(name, 0.0))
+        if inputs := input_archives(decode_spec(row.spec)):
+            self.input_archives.update(inputs)
             self.caching_workers.update(attempt.worker for attempt in decode_record(row.record).attempts)
         for location in attempt_directories(row):
             report = decode_report(location.attempt.report)

@@ -18,9 +18,9 @@ from taskd.api.parameters import IntegerParameter
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.snapshot_output import read_snapshot_stream
 from taskd.api.sweeps import Sweeps
-from taskd.api.task_views import parameters_of
+from taskd.api.task_views import task_parameters
 from taskd.api.visibility import check_visible
-from taskd.core.tasks.arrays import array_index_of, is_array_task
+from taskd.core.tasks.arrays import array_task_index, is_array_task
 from taskd.core.tasks.retry import without_duplicates
 from taskd.core.tasks.spec import Attempt, TaskState, decode_record, decode_spec
 from taskd.curves.joining import AttemptSeries, join_curves
@@ -56,7 +56,7 @@ async def curves(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 class _StreamReadResult(NamedTuple):
-    found: StreamSeries
+    metrics: StreamSeries
     gap: str = ""  # a CurveGap reason
 
 
@@ -104,14 +104,14 @@ class _CurveReader:
             reason = _gap_reason(attempt, stdout, stderr)
             if reason:
                 gaps.append(self._gap(task_id, attempt, reason))
-            unread_bytes += stdout.found.unread_bytes + stderr.found.unread_bytes
-            series = combine_streams(stdout.found.series, stderr.found.series)
+            unread_bytes += stdout.metrics.unread_bytes + stderr.metrics.unread_bytes
+            series = combine_streams(stdout.metrics.series, stderr.metrics.series)
             attempt_series.append(AttemptSeries(series, is_start_missing=bool(reason)))
         async with self._merge_lock:
-            found = await asyncio.to_thread(join_curves, attempt_series, self._points_max)
+            merged = await asyncio.to_thread(join_curves, attempt_series, self._points_max)
         index = spec.array_task.index if spec.array_task is not None else None
         state = TaskState(row.state).display_name
-        return TaskCurves(id_text(row.id), state, index, parameters_of(spec), found, gaps, unread_bytes)
+        return TaskCurves(id_text(row.id), state, index, task_parameters(spec), merged, gaps, unread_bytes)
 
     async def _contributing_attempts(self, row: TaskRow, *, resumes: bool) -> list[tuple[bytes, Attempt]]:
         """Return the attempts that led to a task's current state, oldest first, each with its task ID."""
@@ -174,7 +174,7 @@ def _gap_reason(attempt: Attempt, stdout: _StreamReadResult, stderr: _StreamRead
     if reason := stdout.gap or stderr.gap:
         return reason
     # A worker keeps no file for an empty stream. An active attempt without files has only just finished.
-    has_file = stdout.found.is_found or stderr.found.is_found
+    has_file = stdout.metrics.is_found or stderr.metrics.is_found
     if has_file or attempt.outcome is None:
         return ""
     return "deleted"
@@ -185,7 +185,7 @@ async def _retry_chain(row: TaskRow, service: Service) -> AsyncGenerator[TaskRow
     chain_ids = [row.id]
     if is_array_task(row.id):
         with suppress(NotFound):  # An array task can exist without its array.
-            history = (await Sweeps(service).of_row(row)).history(array_index_of(row.id))
+            history = (await Sweeps(service).of_row(row)).history(array_task_index(row.id))
             chain_ids = history[history.index(row.id) :]
     for task_id in islice(chain_ids, RETRIES_FOLLOWED_MAX):  # For a standalone task, the list grows during the loop.
         for run in await service.tasks.rows([task_id]):
@@ -201,4 +201,4 @@ async def _retry_chain(row: TaskRow, service: Service) -> AsyncGenerator[TaskRow
 
 def _started_attempts(row: TaskRow) -> list[tuple[bytes, Attempt]]:
     attempts = without_duplicates(decode_record(row.record))
-    return [(row.id, it) for it in attempts if it.started_utc and it.may_have_launched]
+    return [(row.id, attempt) for attempt in attempts if attempt.started_utc and attempt.may_have_launched]

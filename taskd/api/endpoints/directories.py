@@ -99,12 +99,14 @@ async def _query_directory(
 
     A large archive is sent to the stream named `stream`. Returns the worker's name and its response. Raises TaskdError.
     """
-    number = ATTEMPT.read(request.query)
+    attempt_number = ATTEMPT.read(request.query)
     locations = attempt_directories(row)
-    if number:
-        locations = [location for location in locations if location.attempt.number == number]
+    if attempt_number:
+        locations = [location for location in locations if location.attempt.number == attempt_number]
     if not locations:
-        raise DirectoryGone(f"attempt {number} of the task has not started" if number else "the task has not started")
+        raise DirectoryGone(
+            f"attempt {attempt_number} of the task has not started" if attempt_number else "the task has not started"
+        )
     location = locations[-1]
     # A user who may no longer run tasks on the worker may not read files there either.
     if service.cluster.would_reject(location.attempt.worker, location.spec):

@@ -100,44 +100,44 @@ async def _kept_directory_fence(location: AttemptDirectory, service: Service) ->
     return ""
 
 
-def _needs_stored_inputs(old: TaskSpec, fence: str) -> bool:
+def _needs_stored_inputs(original: TaskSpec, fence: str) -> bool:
     """Whether an exec task needs the worker to restore the original task's data, packages or input files.
 
     `fence` identifies the kept directory, which still has the input files. It is empty if a new directory is used.
     """
-    files = old.files
+    files = original.files
     if files is None:
         return False
-    needs_sent_files = not fence and (files.send or files.per_task or files.after_files)
-    return bool(files.data_parts or files.project is not None or needs_sent_files)
+    needs_input_files = not fence and (files.send or files.per_task or files.after_files)
+    return bool(files.data_parts or files.project is not None or needs_input_files)
 
 
 def _exec_spec(location: AttemptDirectory, base: TaskSpec, target: ExecTarget, node: str) -> TaskSpec:
     """Build a spec that runs `base`'s command with the original attempt's variables, resources, packages and data."""
-    old = location.spec
+    original = location.spec
     files = base.files
-    if old.files is not None:
-        files = replace(old.files, fetch=(), resume=False, inherited=None, input=(base.files or FilesSpec()).input)
+    if original.files is not None:
+        files = replace(original.files, fetch=(), resume=False, inherited=None, input=(base.files or FilesSpec()).input)
         if target.fence:  # The kept directory already has these files.
             files = replace(files, send=(), per_task=(), after_files=False)
     constraints = (f"node={node}", *base.constraints, *(file_constraints(files) if files is not None else ()))
     return replace(
         base,
         exec_of=target,
-        name=_exec_task_name(old, target.task),
-        origin=old.origin,  # The directory belongs to the system user for this origin.
-        queue=old.queue,
-        priority=old.priority,
-        limits=old.limits,
-        resources=old.resources,
-        exclusive=old.exclusive,
+        name=_exec_task_name(original, target.task),
+        origin=original.origin,  # The directory belongs to the system user for this origin.
+        queue=original.queue,
+        priority=original.priority,
+        limits=original.limits,
+        resources=original.resources,
+        exclusive=original.exclusive,
         constraints=tuple(dict.fromkeys(constraints)),
-        env=old.env | (old.array_task.variables() if old.array_task is not None else {}),
-        secrets=old.secrets,
-        software=old.software if old.software != SLURM_JOB else "",
-        umask=old.umask,
-        cwd=old.cwd,
-        submit_dir=old.submit_dir if location.shared_directory else None,
+        env=original.env | (original.array_task.variables() if original.array_task is not None else {}),
+        secrets=original.secrets,
+        software=original.software if original.software != SLURM_JOB else "",
+        umask=original.umask,
+        cwd=original.cwd,
+        submit_dir=original.submit_dir if location.shared_directory else None,
         files=files,
     )
 
@@ -153,7 +153,11 @@ def _exec_task_name(target: TaskSpec, target_id: bytes) -> str:
     return f"exec {short_id(target_id)}"
 
 
-async def _conditions_for_inputs(old: TaskSpec, service: Service) -> tuple[Condition, ...]:
+async def _conditions_for_inputs(original: TaskSpec, service: Service) -> tuple[Condition, ...]:
     """Return already-satisfied conditions that give the new task the same TASKD_INPUTS. Purged tasks are omitted."""
-    states = await service.tasks.states([condition.id for condition in old.after]) if old.after else {}
-    return tuple(replace(it, allows_failure=True, allows_success=True) for it in old.after if it.id in states)
+    states = await service.tasks.states([condition.id for condition in original.after]) if original.after else {}
+    return tuple(
+        replace(condition, allows_failure=True, allows_success=True)
+        for condition in original.after
+        if condition.id in states
+    )

@@ -13,7 +13,7 @@ from taskd.api.ids import parse_id
 from taskd.api.job_views import JobViews
 from taskd.api.selection import MATCHES_SHOWN, ROW_BATCH_SIZE, check_owner, find_owners, find_states, scan_pages
 from taskd.api.service import ApiRequest, ApiResponse, Service
-from taskd.core.tasks.arrays import array_id_prefix, array_index_of, array_task_id_prefix, is_array, is_array_task
+from taskd.core.tasks.arrays import array_id_prefix, array_task_id_prefix, array_task_index, is_array, is_array_task
 from taskd.core.tasks.job_numbers import JOB_LABEL
 from taskd.core.tasks.spec import decode_record, decode_spec
 from taskd.errors import Conflict, InvalidRequest
@@ -56,7 +56,7 @@ async def _view_batches(selection: JobSelection, views: JobViews, service: Servi
     pages = _jobs_by_number(selection, service) if selection.numbers else _jobs_by_filter(selection, service)
     async for page in pages:
         rows = [row for row in page if _should_list(row, finished_after_utc)]
-        yield await service.time_slicer.each(views.job_view, [row for row in rows if not is_array(row.id)])
+        yield await service.time_slicer.map(views.job_view, [row for row in rows if not is_array(row.id)])
         for array in (row for row in rows if is_array(row.id)):
             materialized_indexes: set[int] = set()
             only_unfinished = selection.ended_within == 0
@@ -65,9 +65,9 @@ async def _view_batches(selection: JobSelection, views: JobViews, service: Servi
             async for array_tasks in scan_pages(
                 Query(array=array.id, states=states, limit=ROW_BATCH_SIZE), service.tasks
             ):
-                materialized_indexes.update(array_index_of(task.id) for task in array_tasks)
+                materialized_indexes.update(array_task_index(task.id) for task in array_tasks)
                 listed = [task for task in array_tasks if _should_list(task, finished_after_utc)]
-                yield await service.time_slicer.each(views.job_view, listed)
+                yield await service.time_slicer.map(views.job_view, listed)
             yield views.unmaterialized_view(array, materialized_indexes)
 
 
@@ -145,21 +145,21 @@ async def _running_attempts(
     requested: JobAttempts, request: ApiRequest, service: Service
 ) -> list[tuple[bool, AttemptKey]]:
     """Return (may requeue, key) for each requested attempt that is still active. Raises Forbidden, InvalidRequest."""
-    numbers = {_parse_full_id(text): number for text, number in requested.attempts.items()}
+    attempt_numbers = {_parse_full_id(text): number for text, number in requested.attempts.items()}
 
-    def attempt_of(row: TaskRow) -> tuple[bool, AttemptKey] | None:
+    def find_running_attempt(row: TaskRow) -> tuple[bool, AttemptKey] | None:
         """Return whether the job may be requeued and the requested attempt's key, or None if it is not running."""
         check_owner(row, request)
         if not row.job_number:
             raise InvalidRequest(f"the task {id_text(row.id)} is not a Slurm job", field="attempts")
-        attempt = decode_record(row.record).open_attempt
-        if attempt is None or attempt.number != numbers[row.id]:
+        attempt = decode_record(row.record).active_attempt
+        if attempt is None or attempt.number != attempt_numbers[row.id]:
             return None
         return decode_spec(row.spec).on_lost == "retry", attempt.key(row.id)
 
     found: list[tuple[bool, AttemptKey]] = []
-    async for rows in _row_batches(list(numbers), service):
-        found += filter(None, await service.time_slicer.each(attempt_of, rows))
+    async for rows in _row_batches(list(attempt_numbers), service):
+        found += filter(None, await service.time_slicer.map(find_running_attempt, rows))
     return found
 
 

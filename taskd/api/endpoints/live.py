@@ -12,14 +12,14 @@ from taskd.api.bodies import json_response
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.streams import EVENTS_TYPE, server_sent_events
 from taskd.api.sweeps import Sweeps
-from taskd.api.task_views import parameters_of, task_view
+from taskd.api.task_views import task_parameters, task_view
 from taskd.api.visibility import visible_owner
 from taskd.core.tasks.arrays import is_array, is_array_task
 from taskd.core.tasks.spec import FAILED_STATES, decode_spec
 from taskd.schema.live import Failure, Failures, Me
 from taskd.schema.tasks import TaskView
 from taskd.store.base import DOCTOR_ID_START, Query
-from taskd.util.formats.causes import causes_of, placeholder_values
+from taskd.util.formats.causes import derive_causes, placeholder_values
 from taskd.util.formats.natural_order import natural_key
 
 FAILURES_MAX = 1000
@@ -28,7 +28,7 @@ FAILURES_AGE_S = 86_400.0
 CACHE_S = 3.0  # Requests for failures within this time share one response.
 
 
-_NUMBER = re.compile(r"0x[0-9a-f]+|[0-9]+|…|\{[#\w.]+\}")  # or a placeholder that `causes_of` substituted for one
+_NUMBER = re.compile(r"0x[0-9a-f]+|[0-9]+|…|\{[#\w.]+\}")  # or a placeholder that `derive_causes` substituted for one
 
 
 async def me(request: ApiRequest, service: Service) -> ApiResponse:
@@ -66,7 +66,7 @@ async def failures(request: ApiRequest, service: Service) -> ApiResponse:
 async def _grouped_failures(service: Service, owners: tuple[str, ...]) -> Failures:
     """Group the recently failed tasks that were not retried by cause, latest group first."""
     failed = await _read_failed_tasks(service, owners)
-    causes = await asyncio.to_thread(causes_of, list(failed.array_task_failures.values()))
+    causes = await asyncio.to_thread(derive_causes, list(failed.array_task_failures.values()))
     cause_by_id = dict(zip(failed.array_task_failures, causes, strict=True))
     groups: dict[tuple[str, ...], list[TaskView]] = {}
     for view in failed.views:
@@ -112,7 +112,7 @@ async def _read_failed_tasks(service: Service, owners: tuple[str, ...]) -> _Fail
                 if is_array_task(row.id):
                     array_task_failures[view.id] = (
                         view.reason,
-                        placeholder_values(parameters_of(decode_spec(row.spec)), view.index),
+                        placeholder_values(task_parameters(decode_spec(row.spec)), view.index),
                     )
                 await asyncio.sleep(0)
     return _FailedTasks(views, array_task_failures, has_more=cursor is not None)
@@ -127,17 +127,17 @@ def _group_key(view: TaskView) -> tuple[str, ...]:
 def _group_summary(views: list[TaskView]) -> Failure:
     """Summarize tasks that failed for the same cause, with the latest as the example."""
     views.sort(key=lambda view: view.finished or 0.0, reverse=True)
-    newest = views[0]
-    exit = f"exit {newest.exit_code}" if newest.exit_code else ""
+    latest = views[0]
+    exit = f"exit {latest.exit_code}" if latest.exit_code else ""
     return Failure(
         count=len(views),
-        type=newest.type,
-        name=newest.name,
-        command=newest.command,
-        reason=": ".join(filter(None, (exit, newest.reason))),
-        state=newest.state,
+        type=latest.type,
+        name=latest.name,
+        command=latest.command,
+        reason=": ".join(filter(None, (exit, latest.reason))),
+        state=latest.state,
         nodes=sorted({view.worker_name for view in views if view.worker_name}, key=natural_key),
-        owner=newest.owner,
-        newest=newest.finished or 0.0,
+        owner=latest.owner,
+        newest=latest.finished or 0.0,
         ids=[view.id for view in views],
     )

@@ -18,7 +18,7 @@ from msgspec import Struct
 
 from taskd.api.bodies import NDJSON, encode, error_line
 from taskd.api.directories import output_forbidden_reason
-from taskd.api.parameters import Choice, Flag, IntegerParameter
+from taskd.api.parameters import ChoiceParameter, Flag, IntegerParameter
 from taskd.api.selection import find_row
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.snapshot_output import read_snapshot_stream
@@ -48,7 +48,7 @@ _OUTCOMES_WITHOUT_OUTPUT = frozenset({Outcome.LOST, Outcome.PREEMPTED, Outcome.R
 # Parts of stdout and stderr combined that are buffered for a slow reader.
 BUFFERED_PARTS_MAX = 8
 
-STREAM = Choice("stream", "Which stream; `both` returns JSON lines", ("stdout", "stderr", "both"), "stdout")
+STREAM = ChoiceParameter("stream", "Which stream; `both` returns JSON lines", ("stdout", "stderr", "both"), "stdout")
 AS_LINES = Flag(
     "lines", "Return JSON lines for a single stream too. They report missing bytes separately from the data"
 )
@@ -68,7 +68,7 @@ class _OutputSelection(Struct, frozen=True):
 
     task_id: bytes
     stream: StreamName
-    number: int | None
+    attempt_number: int | None
     offset: int
 
 
@@ -78,7 +78,7 @@ async def output(request: ApiRequest, service: Service) -> ApiResponse:
     stream = STREAM.read(query)
     follow = FOLLOW.read(query)
     offset = OFFSET.read(query) or 0
-    number = ATTEMPT.read(query)
+    attempt_number = ATTEMPT.read(query)
     if stream == "both" and offset > 0:
         raise InvalidRequest(
             "an offset counts the bytes of one stream: pass `stream=stdout` or `stderr`", field="offset"
@@ -88,11 +88,13 @@ async def output(request: ApiRequest, service: Service) -> ApiResponse:
     if reason := output_forbidden_reason(row, request):
         raise Forbidden(reason)
     record = decode_record(row.record)
-    if number is not None and number not in {attempt.number for attempt in record.attempts}:
+    if attempt_number is not None and attempt_number not in {attempt.number for attempt in record.attempts}:
         last_number = max((attempt.number for attempt in record.attempts), default=0)
-        raise NotFound(f"the task has no attempt {number}; it has had {last_number}", field="attempt")
-    chosen_attempt = _find_attempt(record, number)
-    selections = [_OutputSelection(row.id, name, number, offset) for name in _STREAMS if stream in (name, "both")]
+        raise NotFound(f"the task has no attempt {attempt_number}; it has had {last_number}", field="attempt")
+    chosen_attempt = _find_attempt(record, attempt_number)
+    selections = [
+        _OutputSelection(row.id, name, attempt_number, offset) for name in _STREAMS if stream in (name, "both")
+    ]
     sources = [
         _follow(selection, service) if follow else _output_so_far(selection, chosen_attempt, offset, (), service)
         for selection in selections
@@ -262,7 +264,7 @@ class _Cursor:
         """
         keys = [attempt.key(self._selection.task_id) for attempt in record.attempts]
         if self._key is None:
-            attempt = _find_attempt(record, self._selection.number)
+            attempt = _find_attempt(record, self._selection.attempt_number)
         elif self._key not in keys:  # A record may drop attempts that were requeued.
             attempt = next((it for it in record.attempts if it.number > self._key.number), None)
         else:
@@ -312,7 +314,7 @@ async def _follow(selection: _OutputSelection, service: Service) -> _Parts:
                         async for part in parts:
                             cursor.advance(part)
                             yield part
-                if selection.number is not None:
+                if selection.attempt_number is not None:
                     return
                 cursor.leave_attempt()
                 has_sent_all = False
@@ -351,9 +353,9 @@ def _is_output_complete(attempt: Attempt, state: TaskState, record: Record) -> b
     return attempt.outcome is not None and not may_be_adopted
 
 
-def _find_attempt(record: Record, number: int | None) -> Attempt | None:
+def _find_attempt(record: Record, attempt_number: int | None) -> Attempt | None:
     """Return the attempt with this number, or the latest. If a partition produced two, return the survivor."""
-    return next((attempt for attempt in reversed(record.attempts) if number in (None, attempt.number)), None)
+    return next((attempt for attempt in reversed(record.attempts) if attempt_number in (None, attempt.number)), None)
 
 
 # -- Both streams ------------------------------------------------------------------------------------------------------

@@ -14,8 +14,8 @@ from taskd.api.selection import ROW_BATCH_SIZE, find_array_tasks, find_row, find
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.submit.arrays import parse_range
 from taskd.api.sweeps import Sweeps, state_without_row
-from taskd.api.task_views import parameters_by_index, result_of_row, result_with_metrics
-from taskd.core.tasks.arrays import ARRAY_INDEX_MAX, array_index_of, is_array, short_id
+from taskd.api.task_views import parameters_by_index, result_from_row, result_with_metrics
+from taskd.core.tasks.arrays import ARRAY_INDEX_MAX, array_task_index, is_array, short_id
 from taskd.core.tasks.sweeps import Sweep
 from taskd.errors import InvalidRequest, NotFound
 from taskd.protocol.messages import TaskRow, id_text
@@ -44,16 +44,16 @@ async def results(request: ApiRequest, service: Service) -> ApiResponse:
 
     For any other task, its result. This request does not wait: the state shows whether a task has finished.
     """
-    view = result_of_row if WITHOUT_METRICS.read(request.query) else result_with_metrics
-    result_of = partial(view, service=service, caller=request.caller)
+    view = result_from_row if WITHOUT_METRICS.read(request.query) else result_with_metrics
+    build_result = partial(view, service=service, caller=request.caller)
     selection = await find_selection(request, service)
     if isinstance(selection, TaskRow):
-        return ApiResponse(content_type=NDJSON, body=encode_lines([result_of(selection)]))
+        return ApiResponse(content_type=NDJSON, body=encode_lines([build_result(selection)]))
     first = []
     if selection.array is not None and WITH_ARRAY.read(request.query):
-        first = [result_of(await Sweeps(service).with_sweep_state(selection.array))]
+        first = [build_result(await Sweeps(service).with_sweep_state(selection.array))]
     pages = array_task_pages(selection, find_states(PREFER.read(request.query), PREFER.name), service)
-    return ApiResponse(content_type=NDJSON, stream=_result_lines(first, selection.sweep, pages, service, result_of))
+    return ApiResponse(content_type=NDJSON, stream=_result_lines(first, selection.sweep, pages, service, build_result))
 
 
 async def find_selection(request: ApiRequest, service: Service) -> SelectedArrayTasks | TaskRow:
@@ -113,7 +113,7 @@ async def _preferred_runs(
     if not runs:
         return {}
     states = await service.tasks.states(runs)
-    return {array_index_of(run): run for run in runs if states.get(run) in preferred}
+    return {array_task_index(run): run for run in runs if states.get(run) in preferred}
 
 
 async def _result_lines(
@@ -121,22 +121,22 @@ async def _result_lines(
     sweep: Sweep,
     pages: AsyncIterator[list[bytes]],
     service: Service,
-    result_of: Callable[[TaskRow], TaskResult],
+    build_result: Callable[[TaskRow], TaskResult],
 ) -> AsyncIterator[bytes]:
     """Yield JSON lines: the results in `first`, then one result per array task in `pages`."""
-    parameters_of = parameters_by_index(sweep)
+    parameters_for_index = parameters_by_index(sweep)
 
     def placeholder_result(task_id: bytes) -> TaskResult:
         """Return a result for an unmaterialized array task, which is either queued or cancelled."""
-        index = array_index_of(task_id)
+        index = array_task_index(task_id)
         array = sweep.array_with(index)
         state = state_without_row(array).display_name
         return TaskResult(
-            id_text(task_id), state, index=index, array=id_text(array.id), parameters=parameters_of(index)
+            id_text(task_id), state, index=index, array=id_text(array.id), parameters=parameters_for_index(index)
         )
 
     if first:
         yield encode_lines(first)
     async for task_ids in pages:
-        found = {row.id: result_of(row) for row in await service.tasks.rows(task_ids)}
+        found = {row.id: build_result(row) for row in await service.tasks.rows(task_ids)}
         yield encode_lines([found.get(task_id) or placeholder_result(task_id) for task_id in task_ids])

@@ -106,7 +106,7 @@ async def _submit_retries(
 ) -> ApiResponse:
     """Resubmit these tasks. Raises Conflict if they were selected by ID and nothing is left to run."""
     is_by_id = bool(retry_request.ids)
-    each = service.time_slicer.each
+    map_sliced = service.time_slicer.map
     earlier = await _already_created(request, service)
     builder = RetryBuilder(request, service, earlier, retry_request)
     skip_reason, not_retried = await _collect_retries(rows, builder, service, is_by_id=is_by_id)
@@ -115,7 +115,7 @@ async def _submit_retries(
     await builder.inherit_states()
     new = await builder.link_dependencies()
     if new:
-        tasks = await each(lambda pair: NewTask(*pair, encode(pair[1])), new)
+        tasks = await map_sliced(lambda pair: NewTask(*pair, encode(pair[1])), new)
         tasks += notifications_for(tasks, exclude=await builder.arrays_with_pending_notification())
         await protect_resume_directories(builder.new.values(), service)
         await submit_with_inputs(tasks, service, may_use_reserve=request.may_use_reserve)
@@ -124,15 +124,15 @@ async def _submit_retries(
         task_id for task_id, spec in retries if has_input_archives(spec) and spec.retry_of not in builder.replacements
     ]
     retried = RetriedTasks(
-        ids=await each(lambda pair: id_text(pair[0]), retries),
+        ids=await map_sliced(lambda pair: id_text(pair[0]), retries),
         cursor=id_text(cursor) if cursor is not None else None,
-        retry_of=await each(lambda pair: id_text(pair[1].retry_of), retries),
-        old_files=await each(id_text, with_original_files),
+        retry_of=await map_sliced(lambda pair: id_text(pair[1].retry_of), retries),
+        old_files=await map_sliced(id_text, with_original_files),
         without_state=builder.without_state,
         without_upstream=builder.without_upstream,
-        added=await each(id_text, [task_id for task_id, _ in retries if task_id not in builder.selected]),
+        added=await map_sliced(id_text, [task_id for task_id, _ in retries if task_id not in builder.selected]),
         not_retried=not_retried,
-        ongoing=await each(id_text, sorted(builder.ongoing)),
+        ongoing=await map_sliced(id_text, sorted(builder.ongoing)),
     )
     return json_response(retried, audit_note=f"made {summarize_ids(retried.ids)}")
 

@@ -14,7 +14,7 @@ from collections.abc import Callable
 import msgspec
 from msgspec.structs import replace
 
-from taskd.api.bodies import decode, encode, is_list, json_response, split_list
+from taskd.api.bodies import decode, encode, is_batch, json_response, split_list
 from taskd.api.ids import RequestIds, run_ids
 from taskd.api.parameters import TextParameter, parse_field
 from taskd.api.service import ApiRequest, ApiResponse, Caller, Service
@@ -172,7 +172,7 @@ def _stored_schedule(row: MetadataRow) -> Schedule:
     if b'"at_once"' not in body:
         return schedule
     tasks = [_migrated_task(task) for task in split_list(body)]
-    return replace(schedule, tasks=msgspec.Raw(encode(tasks)) if is_list(body) else tasks[0])
+    return replace(schedule, tasks=msgspec.Raw(encode(tasks)) if is_batch(body) else tasks[0])
 
 
 def _migrated_task(task: msgspec.Raw) -> msgspec.Raw:
@@ -378,7 +378,7 @@ async def _submit(run: ScheduledRun, row: MetadataRow, service: Service, origin:
     schedule = _stored_schedule(row)
     request = _submit_request(bytes(schedule.tasks), run.owner, _least_trusted(origin, schedule.origin))
     base_tasks = await build_new_tasks(request, service, _id_generators(row, run.at_utc, service)[0])
-    tasks = await service.time_slicer.each(_marked_as_scheduled, base_tasks)
+    tasks = await service.time_slicer.map(_marked_as_scheduled, base_tasks)
     notifications = notifications_for(tasks, only_failures=True)
     receipt = await submit_with_inputs(tasks + notifications, service, run)
     existing = sum(task.id in receipt.known for task in tasks)
@@ -413,10 +413,10 @@ async def _run_task_states(row: MetadataRow, schedule: Schedule, at_utc: float, 
     A run's IDs are not stored, so all possible IDs are recomputed, including those of arrays.
     """
     candidate_ids = []
-    for id_of in _id_generators(row, at_utc, service):
+    for task_id_for_index in _id_generators(row, at_utc, service):
         for index, task_json in enumerate(split_list(bytes(schedule.tasks))):
             candidate_ids += [
-                id_of(index),
-                *(array_ids(id_of(index), service) if b'"array"' in bytes(task_json) else ()),
+                task_id_for_index(index),
+                *(array_ids(task_id_for_index(index), service) if b'"array"' in bytes(task_json) else ()),
             ]
     return await service.tasks.states(candidate_ids)

@@ -20,7 +20,7 @@ async def open_stream(request: ApiRequest, service: Service) -> ApiResponse:
     row = await find_callers_command(request, service)
     if request.caller.is_remote or request.caller.token:  # A standby relays only the token's ID.
         raise Forbidden("a task cannot be entered over HTTPS: log in to a cluster machine, for example with ssh")
-    attempt = decode_record(row.record).open_attempt
+    attempt = decode_record(row.record).active_attempt
     if attempt is None:
         raise Conflict(f"the task is not running: its state is {TaskState(row.state).display_name}")
     worker = next((node for node in service.cluster.nodes() if node.node_id == attempt.worker), None)

@@ -10,7 +10,7 @@ from time import perf_counter
 import msgspec
 from msgspec.structs import replace
 
-from taskd.api.bodies import NDJSON, decode, encode, is_list, json_response, split_list
+from taskd.api.bodies import NDJSON, decode, encode, is_batch, json_response, split_list
 from taskd.api.directories import without_private_output
 from taskd.api.endpoints.wait import buffer_or_stream, collect_results, stream_results
 from taskd.api.ids import RequestIds
@@ -34,10 +34,10 @@ from taskd.api.submit.validate import build_new_tasks
 from taskd.api.sweeps import Sweeps
 from taskd.api.task_views import (
     attempt_views,
-    cause_of,
     command_text,
+    describe_outcome,
     dry_run_detail,
-    result_of_row,
+    result_from_row,
     task_detail,
     task_view,
 )
@@ -47,8 +47,8 @@ from taskd.api.visibility import check_visible, visible_owner
 from taskd.core.events import NewTask
 from taskd.core.tasks.arrays import (
     ArrayTaskBuilder,
-    array_index_of,
     array_size,
+    array_task_index,
     indexes_from,
     is_array,
     is_array_task,
@@ -131,17 +131,17 @@ async def submit(request: ApiRequest, service: Service) -> ApiResponse:
     size = len(request.body)
     async with (
         time_slicer.list_memory.hold(caller.user, size)
-        if size > SMALL_LIST_BYTES and is_list(request.body)
+        if size > SMALL_LIST_BYTES and is_batch(request.body)
         else nullcontext()
     ):
         request_ids = RequestIds(request.first_id, service.node.now_utc())
         key = KEY.read(request.query)
         if key:
-            id_of, may_exist = await ids_for_idempotency_key(caller.user, key, request.body, service)
+            task_id_for_index, may_exist = await ids_for_idempotency_key(caller.user, key, request.body, service)
         else:
-            id_of = request_ids.id
+            task_id_for_index = request_ids.id
             may_exist = b'"id"' in request.body
-        tasks = await build_new_tasks(request, service, id_of)
+        tasks = await build_new_tasks(request, service, task_id_for_index)
         count = len(tasks)
         tasks += notifications_for(tasks)
         # A list is accepted atomically, so check it for conflicts first. Resubmitting a single existing task is a
@@ -163,12 +163,12 @@ async def submit(request: ApiRequest, service: Service) -> ApiResponse:
                 return task_id not in array_ids(generated_id, service)
             return task_id != generated_id
 
-        existing = sum(await time_slicer.each(existed_before, range(len(tasks)))) if known else 0
+        existing = sum(await time_slicer.map(existed_before, range(len(tasks)))) if known else 0
         if existing > compared:  # A single task, or a concurrent request with the same IDs won the race.
             await count_existing(tasks, service)  # Raises Conflict if an existing task has different content.
         tasks.reverse()  # The next line frees the tasks one by one: freeing a long list in one go takes 40 ms.
-        ids = await time_slicer.each(lambda _: tasks.pop().id, range(len(tasks)))
-        accepted = Accepted(await time_slicer.each(id_text, ids), receipt.durability, existing)
+        ids = await time_slicer.map(lambda _: tasks.pop().id, range(len(tasks)))
+        accepted = Accepted(await time_slicer.map(id_text, ids), receipt.durability, existing)
     audit_note = f"submitted {summarize_ids(accepted.ids)}"
     if is_stream:
         parts = stream_results(ids, wait_s, service, caller, encode(accepted) + b"\n")
@@ -197,9 +197,9 @@ async def plan(request: ApiRequest, service: Service) -> ApiResponse:
     tasks = await build_new_tasks(request, service, lambda index: bytes(16))
     count = sum(array_size(task.spec.array) if task.spec.array is not None else 1 for task in tasks)
     commands = _first_commands(tasks[0]) if len(tasks) == 1 else []
-    examples = await service.time_slicer.each(_planned_example, tasks)
+    examples = await service.time_slicer.map(_planned_example, tasks)
     explanation = service.tasks.explain_spec(tasks[0].spec) if len(tasks) == 1 else None
-    details = await service.time_slicer.each(lambda task: dry_run_detail(task, service), tasks)
+    details = await service.time_slicer.map(lambda task: dry_run_detail(task, service), tasks)
     return json_response(Plan(details, count, commands, explanation, examples))
 
 
@@ -338,7 +338,7 @@ async def _with_sweep(detail: TaskDetail, row: TaskRow, sweeps: Sweeps, service:
         unfinished = [id_text(array.id) for array in reversed(sweep.unfinished)]
         time_left = await time_left_s(sweep, sweeps, service)
         return replace(detail, count=await sweeps.count(sweep), unfinished_arrays=unfinished, time_left=time_left)
-    history = [None, *map(id_text, sweep.history(array_index_of(row.id))), None]
+    history = [None, *map(id_text, sweep.history(array_task_index(row.id))), None]
     index = history.index(detail.id)
     return replace(detail, retried_as=history[index - 1], retry_of=history[index + 1])
 
@@ -363,8 +363,8 @@ async def explain(request: ApiRequest, service: Service) -> ApiResponse:
         explanation = await explain_unmaterialized(row.id, service)
     if explanation is None:
         row = await _reload_row(row, service)  # The task has finished, perhaps just now.
-        result = result_of_row(row, service, request.caller)
-        cause = cause_of(result)
+        result = result_from_row(row, service, request.caller)
+        cause = describe_outcome(result)
         text = f"it has finished: {result.state.replace('_', ' ')}" + (f" ({cause})" if cause else "")
         explanation = Explanation(id_text(row.id), result.state, "Ended", text, position=None, until=None, nodes=[])
     elif explanation.state != TaskState.RUNNING.display_name or is_array(row.id):
@@ -388,11 +388,13 @@ async def _explain_sweep(array_id: bytes, sweeps: Sweeps, service: Service) -> E
     found = [explanation for array in sweep.unfinished if (explanation := await service.tasks.explain(array.id))]
     if not found:
         return None
-    # "Entries" is only a count, so it comes last.
-    explanation = min(found, key=lambda explanation: explanation.reason == "Entries")
-    if len(found) > 1 and explanation.reason == "Entries":
+    # "ArrayTasks" is only a count, so it comes last.
+    explanation = min(found, key=lambda explanation: explanation.reason == "ArrayTasks")
+    if len(found) > 1 and explanation.reason == "ArrayTasks":
         count = await sweeps.count(sweep)
-        explanation = replace(explanation, text=progress_text(count["running"], count["queued"] + count["to_come"]))
+        explanation = replace(
+            explanation, text=progress_text(count["running"], count["queued"] + count["unmaterialized"])
+        )
     state = TaskState((await sweeps.with_sweep_state(sweep.root.row)).state)
     return replace(explanation, id=id_text(sweep.id), state=state.display_name)
 
@@ -455,12 +457,12 @@ async def _with_unmaterialized(selection: Selection, request: ApiRequest, servic
     """
     sweeps = Sweeps(service)
     sweep = await sweeps.of_array(await find_array(selection.within, request, service))
-    unmaterialized_count = (await sweeps.count(sweep))["to_come"]
+    unmaterialized_count = (await sweeps.count(sweep))["unmaterialized"]
     if not unmaterialized_count:
         return selection
     is_all = selection.states in ((), ("unfinished",)) and not (selection.names or selection.ids)
     if is_all and (selection.owners or sweep.first.row.owner == request.caller.user):
-        return replace(selection, ids=(id_text(sweep.newest.id),), within="", cursor="")
+        return replace(selection, ids=(id_text(sweep.latest.id),), within="", cursor="")
     raise Conflict(
         f"{unmaterialized_count:,} tasks of this sweep are not queued yet, and would still run. "
         f"Select them by index or value, or cancel the whole sweep: taskd cancel {short_id(sweep.id)}"
@@ -482,7 +484,7 @@ async def _cancel_rows(rows: list[TaskRow], request: ApiRequest, service: Servic
 
 
 async def _cancelled_response(service: Service, cancelled_ids: list[bytes], cursor: bytes | None = None) -> ApiResponse:
-    ids = await service.time_slicer.each(id_text, cancelled_ids)
+    ids = await service.time_slicer.map(id_text, cancelled_ids)
     return json_response(
         AffectedTasks(ids, id_text(cursor) if cursor is not None else None),
         audit_note=f"cancelled {summarize_ids(ids)}",

@@ -7,12 +7,12 @@ from functools import partial
 from typing import cast, get_args
 
 from taskd.api.bodies import encode
-from taskd.api.parameters import Choice, TextParameter, parse_field
+from taskd.api.parameters import ChoiceParameter, TextParameter, parse_field
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.visibility import visible_owner
 from taskd.errors import InvalidRequest
 from taskd.schema.usage import UsageReport, UsageRow
-from taskd.store.usage import GroupBy, UsageQuery, UsageSlice, UsageSums
+from taskd.store.usage import GroupBy, UsagePage, UsageQuery, UsageSums
 from taskd.util.formats.natural_order import natural_key
 from taskd.util.formats.values import format_duration, format_instant, parse_past_time_utc
 
@@ -20,7 +20,7 @@ SINCE = TextParameter(
     "since", "Start of the period: a duration before now such as 30d, or ISO 8601 with a time zone. Default: 7d", 64
 )
 UNTIL = TextParameter("until", "End of the period, in the same format. Default: now", 64)
-BY = Choice("by", "How to group the rows", get_args(GroupBy), "user")
+BY = ChoiceParameter("by", "How to group the rows", get_args(GroupBy), "user")
 
 SINCE_DEFAULT = "7d"
 ROWS_MAX = 10_000  # Users can create any number of queues. Names beyond this share the OTHERS row.
@@ -48,11 +48,11 @@ async def usage(request: ApiRequest, service: Service) -> ApiResponse:
 async def _report_chunks(query: UsageQuery, now_utc: float, service: Service) -> AsyncIterator[bytes]:
     """Yield an empty chunk once the store responds, then the report as JSON."""
     totals = _UsageTotals(service)
-    usage_slice = await service.tasks.usage(query, b"")
+    page = await service.tasks.usage(query, b"")
     yield b""
-    while usage_slice.last_id is not None:
-        totals.add(usage_slice)
-        usage_slice = await service.tasks.usage(query, usage_slice.last_id)
+    while page.last_id is not None:
+        totals.add(page)
+        page = await service.tasks.usage(query, page.last_id)
     yield encode(await totals.report(query, now_utc))
 
 
@@ -63,24 +63,22 @@ class _UsageTotals:
         self._service = service
         self._groups: dict[str, UsageSums] = {}
         self._total = UsageSums()
-        self._first_end_utc: float | None = None
+        self._first_finished_utc: float | None = None
 
-    def add(self, usage_slice: UsageSlice) -> None:
-        for key, sums in usage_slice.groups.items():
+    def add(self, page: UsagePage) -> None:
+        for key, sums in page.groups.items():
             name = key if isinstance(key, str) else self._service.cluster.node_name(key)
             if name not in self._groups and len(self._groups) >= ROWS_MAX:
                 name = OTHERS
             self._groups.setdefault(name, UsageSums()).add(sums)
             self._total.add(sums)
-        if usage_slice.first_finished_utc is not None:
-            self._first_end_utc = min(
-                usage_slice.first_finished_utc, self._first_end_utc or usage_slice.first_finished_utc
-            )
+        if page.first_finished_utc is not None:
+            self._first_finished_utc = min(page.first_finished_utc, self._first_finished_utc or page.first_finished_utc)
 
     async def report(self, query: UsageQuery, now_utc: float) -> UsageReport:
         """Build the report, sorted by reserved CPU hours (highest first), with warnings about what may be missing."""
         groups = self._groups
-        rows = await self._service.time_slicer.each(
+        rows = await self._service.time_slicer.map(
             lambda name: _usage_row(name, groups[name]), sorted(groups, key=natural_key)
         )
         rows.sort(key=lambda row: row.cpu_hours_reserved, reverse=True)
@@ -102,17 +100,17 @@ class _UsageTotals:
         age_max_s = self._service.cluster.finished_age_max_s()
         kept_since_utc = now_utc - age_max_s if age_max_s else 0.0
         # The retention may have been shorter in the past, which only the oldest task reveals.
-        first_end_utc = self._first_end_utc or now_utc
-        complete_since_utc = max(since_utc, kept_since_utc, first_end_utc)
+        first_finished_utc = self._first_finished_utc or now_utc
+        complete_since_utc = max(since_utc, kept_since_utc, first_finished_utc)
         if kept_since_utc > since_utc:
             return complete_since_utc, (
                 f"Short tasks and calls are kept for only {format_duration(age_max_s)}, so tasks that finished before "
                 f"{format_instant(kept_since_utc)} may be missing. To keep them longer, raise finished_age_max in the "
                 "section [scheduler]."
             )
-        if first_end_utc > since_utc:
+        if first_finished_utc > since_utc:
             return complete_since_utc, (
-                f"No task that finished before {format_instant(first_end_utc)} is kept. "
+                f"No task that finished before {format_instant(first_finished_utc)} is kept. "
                 "If there were earlier tasks, they were deleted and are missing here."
             )
         return complete_since_utc, ""

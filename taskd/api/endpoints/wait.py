@@ -20,7 +20,7 @@ from taskd.api.selection import ROW_BATCH_SIZE, find_ids, find_row
 from taskd.api.service import ApiRequest, ApiResponse, Caller, Service, Watch
 from taskd.api.sweep_watch import watch_all
 from taskd.api.sweeps import Sweeps
-from taskd.api.task_views import result_with_worker, results_of
+from taskd.api.task_views import build_results, result_with_worker
 from taskd.api.unmaterialized_tasks import rows_with_unmaterialized
 from taskd.core.batches import batches
 from taskd.core.effects import Change
@@ -63,7 +63,7 @@ async def _await_result(task_id: bytes, wait_s: float, service: Service, caller:
     with closing(await watch_all([task_id], service)) as watch:
         yield b""
         async for changes in _finished_batches(watch, wait_s):
-            yield encode((await results_of(changes[-1:], service, caller))[0])
+            yield encode((await build_results(changes[-1:], service, caller))[0])
             return
     rows = await rows_with_unmaterialized([task_id], service)
     if not rows:
@@ -153,7 +153,7 @@ async def collect_results(
     finished = [changes[task_id] for task_id in ids if task_id in changes]
     results: list[TaskResult] = []
     for start in range(0, len(finished), RESULTS_PER_CHUNK):
-        results += await results_of(finished[start : start + RESULTS_PER_CHUNK], service, caller)
+        results += await build_results(finished[start : start + RESULTS_PER_CHUNK], service, caller)
     pending = len(ids) - len(results)
     if accepted is None:
         yield encode(Waited(results, pending))
@@ -186,7 +186,7 @@ async def stream_results(
                 finished = {change.id for change in changes}
                 progress.watched = [task_id for task_id in progress.watched if task_id not in finished]
             for batch in batches(changes, attrgetter("report_bytes"), CHUNK_BYTES_MAX, RESULTS_PER_CHUNK):
-                yield encode_lines(await results_of(list(batch), service, caller))
+                yield encode_lines(await build_results(list(batch), service, caller))
                 await asyncio.sleep(0)
             if progress.watched and clock() >= progress_due_at:
                 for line in await progress.watched_updates():
@@ -260,7 +260,7 @@ async def _delayed_tasks(ids: list[bytes], watched: list[bytes], service: Servic
     sweeps = Sweeps(service)
     awaited = set(ids)
     for array in filter(is_array, watched):
-        awaited.update(part.id for part in (await sweeps.of_array(array)).arrays)
+        awaited.update(array_run.id for array_run in (await sweeps.of_array(array)).arrays)
     delayed = []
     for task_id, array in found.items():
         if task_id in awaited or array in awaited:

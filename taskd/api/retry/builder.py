@@ -28,9 +28,9 @@ from taskd.api.unmaterialized_tasks import rows_with_unmaterialized
 from taskd.core.tasks.archives import inherited_states
 from taskd.core.tasks.arrays import (
     BLOCK_ITEMS,
-    array_index_of,
     array_size,
     array_task_id,
+    array_task_index,
     has_index,
     indexes_from,
     is_array,
@@ -137,20 +137,20 @@ class RetryBuilder:
         If its latest retry has finished, that run is retried instead: it has the latest state, and dependents wait for
         it.
         """
-        newest = await self._newest_run(row) if row.retried_as else row
-        if newest.id in self.already_created:
-            self.selected.add(newest.id)
+        latest = await self._latest_run(row) if row.retried_as else row
+        if latest.id in self.already_created:
+            self.selected.add(latest.id)
             return ""
-        if newest.state not in FINAL:
-            newest_spec = decode_spec(newest.spec)
-            if with_retry_options(newest_spec, self._options) != newest_spec or self._options.previous_snapshot:
-                return f"the task is being retried as {short_id(newest.id)}: to change its options, cancel that first"
-            self.ongoing.add(newest.id)
+        if latest.state not in FINAL:
+            latest_spec = decode_spec(latest.spec)
+            if with_retry_options(latest_spec, self._options) != latest_spec or self._options.previous_snapshot:
+                return f"the task is being retried as {short_id(latest.id)}: to change its options, cancel that first"
+            self.ongoing.add(latest.id)
             return ""
         # A retry from a worker machine permanently lowered the origin; only the selected run still has the original.
-        is_demoted = spec.origin != "worker" and decode_spec(newest.spec).origin == "worker"
+        is_demoted = spec.origin != "worker" and decode_spec(latest.spec).origin == "worker"
         if not is_demoted or self._origin == "worker" or spec.resumes:
-            row = newest
+            row = latest
         if row.id not in self.retry_ids:
             self.add_task(row, is_selected=True)
         return ""
@@ -161,9 +161,9 @@ class RetryBuilder:
         if is_array(row.id):
             indexes_by_sweep[sweep.id] = None
         elif (indexes := indexes_by_sweep.setdefault(sweep.id, set())) is not None:
-            indexes.add(array_index_of(row.id))
+            indexes.add(array_task_index(row.id))
 
-    async def _newest_run(self, row: TaskRow) -> TaskRow:
+    async def _latest_run(self, row: TaskRow) -> TaskRow:
         rows = await self._service.tasks.rows([await self.sweeps.current_id(row)])
         return rows[0] if rows else row
 
@@ -216,7 +216,7 @@ class RetryBuilder:
                 run = sweep.array_with(index)
                 if run not in ranges_by_run:
                     keeps_options = not is_selected and was_cancelled_by_dependency(run.row)
-                    template = self._with_requested_changes(sweep.newest.id, _retry_template(run, sweep), keeps_options)
+                    template = self._with_requested_changes(sweep.latest.id, _retry_template(run, sweep), keeps_options)
                     ranges_by_run[run] = _ranges_for_spec(template, groups)
                 _append_index(ranges_by_run[run], index)
                 if state != SUCCEEDED:
@@ -230,7 +230,7 @@ class RetryBuilder:
     def _append_arrays(self, sweep: Sweep, groups: list[tuple[TaskSpec, Ranges]]) -> None:
         """Append an array to the sweep for each template and its indexes. Each array retries the previous one."""
         self._first_submitted_utc = min(self._first_submitted_utc, sweep.first.spec.submitted_s)
-        old = [sweep.newest.id, *self.new_arrays(sweep)][-1]
+        old = [sweep.latest.id, *self.new_arrays(sweep)][-1]
         for spec, ranges in groups:
             new = self._add_retry(old, _with_indexes(spec, ranges, sweep))
             if old in self.replacements:
@@ -240,7 +240,7 @@ class RetryBuilder:
     def new_arrays(self, sweep: Sweep) -> list[bytes]:
         """Return the arrays in `new` that extend this sweep, oldest first."""
         arrays = []
-        array = sweep.newest.id
+        array = sweep.latest.id
         while array := self.retry_ids.get(array, b""):
             arrays.append(array)
         return arrays
@@ -294,7 +294,7 @@ class RetryBuilder:
         resuming = {new: spec for new, spec in self.new.items() if spec.resumes}
         if owners := {spec.owner for spec in resuming.values()}:
             self._repairs = await find_repairs(owners, self._first_submitted_utc, self._service)
-        standalone_states = await self._resume_states_of(
+        standalone_states = await self._load_resume_states(
             [spec.retry_of for spec in resuming.values() if spec.array is None]
         )
         for new, spec in resuming.items():
@@ -346,9 +346,9 @@ class RetryBuilder:
 
         An unmaterialized task has never run, so it passes on what its array inherited for it.
         """
-        runs = await self._service.time_slicer.each(sweep.array_with, indexes)
+        runs = await self._service.time_slicer.map(sweep.array_with, indexes)
         ids = [array_task_id(run.id, index) for run, index in zip(runs, indexes, strict=True)]
-        states = await self._resume_states_of(ids)
+        states = await self._load_resume_states(ids)
         inherited_states_by_id = []
         origins = {}
         for run, index, task_id in zip(runs, indexes, ids, strict=True):
@@ -357,9 +357,9 @@ class RetryBuilder:
                 origins[task_id] = run.spec.origin
         for start in range(0, len(inherited_states_by_id), ROW_BATCH_SIZE):
             states |= await self._usable_states(dict(inherited_states_by_id[start : start + ROW_BATCH_SIZE]), origins)
-        return {array_index_of(task_id): state for task_id, state in states.items() if state is not None}
+        return {array_task_index(task_id): state for task_id, state in states.items() if state is not None}
 
-    async def _resume_states_of(self, ids: list[bytes]) -> dict[bytes, ResumeState | None]:
+    async def _load_resume_states(self, ids: list[bytes]) -> dict[bytes, ResumeState | None]:
         """Return the saved state that each task passes on to its retry, or None if it has none.
 
         Tasks without a row are omitted. Raises Forbidden.
@@ -410,10 +410,10 @@ class RetryBuilder:
         await self._drop_fulfilled_conditions()
         upstream_ids = {after.id for spec in self.new.values() for after in spec.after}
         await self.prefetch(list(upstream_ids))
-        newest = {old: await self.newest_retry(old) for old in upstream_ids}
+        latest = {old: await self.latest_retry(old) for old in upstream_ids}
         for task_id, spec in self.new.items():
             self.new[task_id] = replace(
-                spec, after=merge_conditions(replace(it, id=newest[it.id]) for it in spec.after)
+                spec, after=merge_conditions(replace(condition, id=latest[condition.id]) for condition in spec.after)
             )
         upstreams = {task_id: [condition.id for condition in spec.after] for task_id, spec in self.new.items()}
         order = TopologicalSorter(upstreams).static_order()
@@ -431,14 +431,14 @@ class RetryBuilder:
         purged = purgeable.difference(await self._service.tasks.states(list(purgeable))) if purgeable else purgeable
         for task_id, spec in self.new.items():
             remaining = tuple(after for after in spec.after if after.id not in purged)
-            if remaining == spec.after or not await self._was_released(spec):
+            if remaining == spec.after or not await self._had_passed_dependencies(spec):
                 continue
             if spec.files is not None and spec.files.after_files:
                 raise Conflict("a task whose files this task needs is no longer listed: submit both again")
             self.new[task_id] = replace(spec, after=remaining)
             self.without_upstream += 1
 
-    async def _was_released(self, retry: TaskSpec) -> bool:
+    async def _had_passed_dependencies(self, retry: TaskSpec) -> bool:
         """Whether the task that `retry` repeats had stopped waiting for its upstream tasks."""
         old_id = retry.retry_of if retry.array is None else retry.array.sweep
         rows = await self._service.tasks.rows([old_id])
@@ -467,19 +467,19 @@ class RetryBuilder:
             if row.state in FINAL and len(row.spec) + len(row.record) <= CACHED_ROW_BYTES_MAX:
                 self._finished_rows[row.id] = row
 
-    async def newest_retry(self, old: bytes) -> bytes:
+    async def latest_retry(self, old: bytes) -> bytes:
         """Return the ID of a task's latest retry, including this request's retries, or its own ID if there is none."""
         row = await self.row(old)
         if row is None:
             return old
         current = await self.sweeps.current_id(row)
         # Follow this request's retries. For an array task they are arrays, which count only if they include its index.
-        retry = (await self.sweeps.of_row(row)).newest.id if is_array_task(old) else current
+        retry = (await self.sweeps.of_row(row)).latest.id if is_array_task(old) else current
         while retry := self.retry_ids.get(retry, b""):
             if not is_array_task(old):
                 current = retry
-            elif retry in self.new and (array := self.new[retry].array) and has_index(array, array_index_of(old)):
-                current = array_task_id(retry, array_index_of(old))
+            elif retry in self.new and (array := self.new[retry].array) and has_index(array, array_task_index(old)):
+                current = array_task_id(retry, array_task_index(old))
         return current
 
 
@@ -498,7 +498,7 @@ def _retry_template(run: SweepArray, sweep: Sweep) -> TaskSpec:
     """
     run_spec = run.spec
     return replace(
-        sweep.newest.spec,
+        sweep.latest.spec,
         array=replace(run.array, index_ranges=(), items=(), sweep=sweep.first.id, inherited={}),
         files=run_spec.files,
         resources=run_spec.resources,

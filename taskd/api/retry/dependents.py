@@ -17,7 +17,7 @@ from msgspec import Struct
 from taskd.api.selection import ROW_BATCH_SIZE, scan_rows
 from taskd.api.service import Service
 from taskd.api.sweeps import Sweeps
-from taskd.core.tasks.arrays import array_index_of, array_task_id_prefix, has_index, is_array, is_array_task
+from taskd.core.tasks.arrays import array_task_id_prefix, array_task_index, has_index, is_array, is_array_task
 from taskd.core.tasks.spec import NOTIFY, ArraySpec, TaskSpec, decode_spec
 from taskd.errors import NotFound, TooLarge
 from taskd.store.base import Query
@@ -37,7 +37,7 @@ class _Node(Struct):
         """Whether the retry affects `upstream`, which is one of this node's runs, arrays or array tasks."""
         if not (self.arrays and is_array_task(upstream)):
             return True
-        return any(has_index(array, array_index_of(upstream)) for array in self.arrays)
+        return any(has_index(array, array_task_index(upstream)) for array in self.arrays)
 
 
 async def find_dependents(retries: Collection[TaskSpec], sweeps: Sweeps, service: Service) -> list[bytes]:

@@ -14,7 +14,7 @@ from taskd.api.retry.builder import IndexesBySweep, RetryBuilder, was_cancelled_
 from taskd.api.retry.dependents import find_dependents
 from taskd.api.service import Service
 from taskd.api.unmaterialized_tasks import rows_with_unmaterialized
-from taskd.core.tasks.arrays import array_index_of, array_task_id, is_array, is_array_task, short_id
+from taskd.core.tasks.arrays import array_task_id, array_task_index, is_array, is_array_task, short_id
 from taskd.core.tasks.spec import (
     CANCELLED,
     FINAL,
@@ -146,7 +146,7 @@ class RelatedTasks:
             return "other_owner", f"cancelled, and belongs to {row.owner}"
         for condition in spec.after:
             if await self._is_unsatisfiable(condition):
-                upstream = await self._builder.newest_retry(condition.id)
+                upstream = await self._builder.latest_retry(condition.id)
                 return "blocked", f"would be cancelled again because of {short_id(upstream)}"
         return None if owners else _CANCELLED_OTHERWISE
 
@@ -158,11 +158,11 @@ class RelatedTasks:
         runs = [array.row for array in (await self._sweeps.of_array(row.id)).arrays] if is_array(row.id) else [row]
         if all(run.state == SUCCEEDED for run in runs):
             return ""
-        retry = await self._builder.newest_retry(row.id)
+        retry = await self._builder.latest_retry(row.id)
         if is_array_task(retry):
             array_ids = [*self._builder.already_created, *self._builder.new_arrays(await self._sweeps.of_row(row))]
             is_retried = any(
-                array_task_id(array, array_index_of(retry)) == retry for array in filter(is_array, array_ids)
+                array_task_id(array, array_task_index(retry)) == retry for array in filter(is_array, array_ids)
             )
         else:
             is_retried = retry in self._builder.new or retry in self._builder.already_created
@@ -176,8 +176,8 @@ class RelatedTasks:
             return not condition.is_satisfied(False)
         if condition.allows_success:
             return False
-        newest = await self._builder.row(await self._builder.newest_retry(condition.id))
-        return newest is not None and (await self._sweeps.with_sweep_state(newest)).state == SUCCEEDED
+        latest = await self._builder.row(await self._builder.latest_retry(condition.id))
+        return latest is not None and (await self._sweeps.with_sweep_state(latest)).state == SUCCEEDED
 
     async def _failed_run(self, task_id: bytes) -> TaskRow | None:
         """Return a task's latest run if it finished unsuccessfully and this request does not retry it yet.
@@ -190,11 +190,11 @@ class RelatedTasks:
             sweep = await self._sweeps.of_array(task_id)
             count = await self._sweeps.count(sweep)
             has_failures = count["failed"] + count["cancelled"] > self._builder.retried_failures[sweep.id]
-            return sweep.newest.row if has_failures else None
-        newest = await self._builder.newest_retry(task_id)
-        if newest in self._builder.new or newest in self._builder.already_created:
+            return sweep.latest.row if has_failures else None
+        latest = await self._builder.latest_retry(task_id)
+        if latest in self._builder.new or latest in self._builder.already_created:
             return None
-        row = await self._builder.row(newest)
+        row = await self._builder.row(latest)
         return row if row is not None and row.state in FINAL and row.state != SUCCEEDED else None
 
     async def check_prerequisites(self) -> None:
@@ -218,7 +218,7 @@ class RelatedTasks:
         if row.state == WAITING:
             # It also waits for the retries of a sweep, so it is only stale if another prerequisite was replaced.
             runs = [after.id for after in decode_spec(row.spec).after if not is_array(after.id)]
-            if runs == [await self._builder.newest_retry(run) for run in runs]:
+            if runs == [await self._builder.latest_retry(run) for run in runs]:
                 return
         state = TaskState(row.state).display_name
         self._not_retried.append(SkippedDependent(id_text(task_id or row.id), row.name, state, reason, text))

@@ -152,7 +152,7 @@ class ApiServer:
                 response = await self._read_and_dispatch(request, reservations)
                 if response.stream is None:
                     return _buffered_response(response, request)
-                if self._service.node.leads:
+                if self._service.node.is_leader:
                     # Release the body's memory. A relayed request keeps it, because it may have to be resent.
                     await reservations.aclose()
                 self._streams.add(scope)
@@ -188,7 +188,7 @@ class ApiServer:
             caller, source = await self.http.authenticator.authenticate(_authorization(request), source)
             self.http.anonymous.remove(connection)
         # Administrators are exempt, so that they get through when others overload the server.
-        if not caller.is_admin and not self._user_limits.take(caller.user, time.monotonic()):
+        if not caller.is_admin and not self._user_limits.try_acquire(caller.user, time.monotonic()):
             raise RateLimited
         path, query = parse_target(request)
         if takes_archive(request.method, path):

@@ -32,7 +32,7 @@ class RateLimit:
         self._burst = max(1.0, burst)
         self._buckets: dict[str, TokenBucket] = {}  # by user or address, least recently used first
 
-    def take(self, user: str, now: float) -> bool:
+    def try_acquire(self, user: str, now: float) -> bool:
         """Consume one token from this user's bucket at the monotonic time `now`. Return False if it is empty."""
         if not self._per_s:
             return True
@@ -41,7 +41,7 @@ class RateLimit:
             # Drop the least recently used bucket, which is full or nearly full.
             del self._buckets[next(iter(self._buckets))]
         self._buckets[user] = bucket
-        return bucket.take(now)
+        return bucket.try_acquire(now)
 
 
 class UserLimits(RateLimit):

@@ -44,7 +44,7 @@ class TokenAuthenticator:
             may_change = token.role != "read-only"
             caller = Caller(token.user, token.role == "admin", may_change, is_remote=True, token=token.id)
             return caller, f"token {token.name} from {address}"
-        if not self._guess_limit.take(address, time.monotonic()):
+        if not self._guess_limit.try_acquire(address, time.monotonic()):
             self._warn(f"too many requests without a valid token: address={address}")
             raise Overloaded(
                 "too many requests without a valid token", advice="try again later", details={"owner": address}

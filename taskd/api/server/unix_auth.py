@@ -55,7 +55,7 @@ class UnixAuthenticator:
         try:
             groups = {gid, *_peer_groups(peer)}
         except OSError:  # The kernel is too old or numbers the option differently, or the process has too many groups.
-            groups = set(await self._users.groups_of(user, gid))
+            groups = set(await self._users.user_group_ids(user, gid))
         if await self._users.group_id(ADMIN_GROUP) in groups:
             return Caller(user, is_admin=True)
         if self._is_open_to_others or await self._users.group_id(self._group) in groups:

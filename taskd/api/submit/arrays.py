@@ -112,7 +112,7 @@ async def _check_first_params(
         if check is not None:
             check(params)
 
-    await service.time_slicer.each(check_task, list(islice(arrays.indexes_from(array, 0), CHECKED_PARAMS_MAX)))
+    await service.time_slicer.map(check_task, list(islice(arrays.indexes_from(array, 0), CHECKED_PARAMS_MAX)))
 
 
 def _check_no_shell_injection(spec: TaskSpec, requested: ArrayRequest) -> None:
@@ -187,15 +187,15 @@ def check_many_params(task: Submission, check: ParamsCheck | None) -> int:
         raise InvalidRequest("specify either `many` or `array`", field="many")
     field = "params"
     try:
-        parts = decode(_list_decoder, task.params)
-        for position, params in enumerate(parts):
+        calls = decode(_list_decoder, task.params)
+        for position, params in enumerate(calls):
             field = f"params[{position}]"
             if check is not None:
                 check(bytes(params))
     except InvalidRequest as error:
         error.field = field
         raise
-    return len(parts)
+    return len(calls)
 
 
 async def _parse_indexes(text: str, service: Service) -> ArraySpec:
@@ -203,7 +203,7 @@ async def _parse_indexes(text: str, service: Service) -> ArraySpec:
     if text.count(",") >= RANGES_MAX:
         raise TooLarge(f"at most {RANGES_MAX} ranges are allowed", field="array.numbers")
     ranges: list[tuple[int, int]] = []
-    await service.time_slicer.each(lambda part: _add_ranges(part, ranges), text.split(","))
+    await service.time_slicer.map(lambda part: _add_ranges(part, ranges), text.split(","))
     ranges.sort()
     if any(last >= first for (_, last), (first, _) in pairwise(ranges)):
         raise InvalidRequest("a number appears twice", field="array.numbers")
@@ -222,7 +222,7 @@ def _add_ranges(text: str, ranges: list[tuple[int, int]]) -> None:
     if step <= 1:
         ranges.append((first, last))
     elif len(ranges) + (last - first) // step < RANGES_MAX:
-        ranges += ((number, number) for number in range(first, last + 1, step))
+        ranges += ((index, index) for index in range(first, last + 1, step))
     else:
         raise TooLarge(f"at most {RANGES_MAX} numbers can be given with a step: use --each", field="array.numbers")
 
@@ -250,7 +250,7 @@ async def _pack_items(requested: ArrayRequest, spec: TaskSpec, repeats: int) -> 
     blocks: list[bytes] = []
     size = 0
     count = 0
-    for block, items in _blocks(requested):
+    for block, items in _iter_item_blocks(requested):
         size += len(block)
         follows_short_block = count % BLOCK_ITEMS != 0
         if follows_short_block or not 0 < len(items) <= BLOCK_ITEMS:
@@ -316,7 +316,7 @@ def _count_placeholders(spec: TaskSpec, submission: Submission) -> int:
     return repeats
 
 
-def _blocks(requested: ArrayRequest) -> Iterator[tuple[bytes, list[msgspec.Raw]]]:
+def _iter_item_blocks(requested: ArrayRequest) -> Iterator[tuple[bytes, list[msgspec.Raw]]]:
     """Yield each packed block together with its unpacked items."""
     for position, block in enumerate(requested.packed):
         yield block, parse_field(arrays.unpack_items, block, f"array.packed[{position}]")
@@ -324,12 +324,12 @@ def _blocks(requested: ArrayRequest) -> Iterator[tuple[bytes, list[msgspec.Raw]]
         return
     if bytes(requested.items).count(b",") >= COMMAS_MAX:
         raise TooLarge("this many items must be sent as `packed`", field="array.items")
-    found = decode(_list_decoder, requested.items)
-    if not found:
+    items = decode(_list_decoder, requested.items)
+    if not items:
         raise InvalidRequest("there are no items", field="array.items")
-    for start in range(0, len(found), BLOCK_ITEMS):
-        part = found[start : start + BLOCK_ITEMS]
-        text = msgspec.json.encode(part)
+    for start in range(0, len(items), BLOCK_ITEMS):
+        block_items = items[start : start + BLOCK_ITEMS]
+        text = msgspec.json.encode(block_items)
         if len(text) > BLOCK_BYTES_MAX:
             raise TooLarge(f"{BLOCK_ITEMS} items are limited to {BLOCK_BYTES_MAX} bytes", field="array.items")
-        yield zlib.compress(text, 1), part
+        yield zlib.compress(text, 1), block_items

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from taskd.api.bodies import is_list, prefix_error_field
+from taskd.api.bodies import is_batch, prefix_error_field
 from taskd.api.conditions import merge_conditions, parse_condition
 from taskd.api.ids import parse_id
 from taskd.api.selection import find_row
@@ -42,7 +42,7 @@ async def resolve_arrays_and_dependencies(
     stored_ids: dict[str, bytes] = {}  # by reference to a task outside this submission
     sweeps = Sweeps(service)
 
-    def index_of(name: str) -> int | None:
+    def find_index(name: str) -> int | None:
         """Return the index in this submission of the task with this "@name" or ID."""
         if name.startswith("@"):
             return index_by_name.get(name[1:])
@@ -51,7 +51,7 @@ async def resolve_arrays_and_dependencies(
 
     async def resolve(name: str, index: int, field: str) -> bytes:
         """Resolve a reference in the `after` field of the task at `index` to a task ID."""
-        earlier = index_of(name)
+        earlier = find_index(name)
         if earlier is not None and earlier < index:
             if len(tasks) > ATOMIC_TASKS_MAX:
                 raise TooLarge(f"at most {ATOMIC_TASKS_MAX} tasks can refer to each other", field=field)
@@ -66,15 +66,15 @@ async def resolve_arrays_and_dependencies(
 
     indexed_count = 0
     for index, (submission, check) in linked.items():
-        index_by_name.update((tasks[number].spec.name, number) for number in range(indexed_count, index))
+        index_by_name.update((tasks[position].spec.name, position) for position in range(indexed_count, index))
         indexed_count = index
         await asyncio.sleep(0)
         try:
             if submission.array is not None:
                 tasks[index] = await new_array(tasks[index], submission, check, service)
             upstreams = [
-                replace(condition, id=await resolve(name, index, f"after[{number}]"))
-                for number, (name, condition) in enumerate(map(parse_condition, submission.after))
+                replace(condition, id=await resolve(name, index, f"after[{position}]"))
+                for position, (name, condition) in enumerate(map(parse_condition, submission.after))
             ]
             if upstreams:
                 spec = replace(tasks[index].spec, after=merge_conditions(upstreams))
@@ -82,7 +82,7 @@ async def resolve_arrays_and_dependencies(
             if submission.after_files:
                 check_sources(tasks[index].spec.owner, await _upstream_specs(tasks[index].spec, tasks, service))
         except TaskdError as error:
-            if is_list(request.body):
+            if is_batch(request.body):
                 prefix_error_field(error, index)
             raise
 
@@ -92,4 +92,4 @@ async def _upstream_specs(spec: TaskSpec, submitted: list[NewTask], service: Ser
     ids = {condition.id for condition in spec.after}
     found = {task.id: task.spec for task in submitted[:ATOMIC_TASKS_MAX] if task.id in ids}
     rows = await rows_with_unmaterialized(list(ids - found.keys()), service)
-    return found | dict(await service.time_slicer.each(lambda row: (row.id, decode_spec(row.spec)), rows))
+    return found | dict(await service.time_slicer.map(lambda row: (row.id, decode_spec(row.spec)), rows))

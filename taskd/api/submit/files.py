@@ -16,7 +16,7 @@ from taskd.api.endpoints.cluster import TAR_TYPE
 from taskd.api.selection import find_row
 from taskd.api.service import ApiRequest, ApiResponse, LocalReads, Service
 from taskd.api.submit import per_task_files
-from taskd.api.task_views import result_of_row
+from taskd.api.task_views import result_from_row
 from taskd.core.tasks.constraints import FILES_LABEL, PYTHON_LABEL, SOFTWARE_LABEL, is_label_key
 from taskd.core.tasks.spec import FilesSpec, ProjectSpec, SubmitDir
 from taskd.errors import Forbidden, InvalidRequest, NotFound, TooLarge
@@ -63,9 +63,9 @@ async def file_store(request: ApiRequest, service: Service) -> ApiResponse:
 
 async def returned_files(request: ApiRequest, service: Service) -> ApiResponse:
     """The archive of the files that a task returned, from its record or the file store."""
-    if service.node.leads or await service.node.local_reads() is LocalReads.ALL:
+    if service.node.is_leader or await service.node.local_reads() is LocalReads.ALL:
         row = await find_row(request, service)
-        result: TaskResult | _ResultFiles = result_of_row(row, service, request.caller)
+        result: TaskResult | _ResultFiles = result_from_row(row, service, request.caller)
     else:
         # Relay only the lookup of the archive name. A large archive would delay all other messages between the two
         # nodes.

@@ -32,7 +32,7 @@ _NOT_COMPARED = {
     "parent",
     "submit_dir",
     "umask",
-    "entry",  # The leader sets these.
+    "array_task",  # The leader sets these.
     "job_number",
     "retry_of",
     "many",
@@ -73,7 +73,7 @@ async def count_existing(tasks: list[NewTask], service: Service) -> int:
             continue
         specs_by_id = {task.id: task.spec for task in submitted}
 
-        def compare(row: TaskRow, specs_by_id: dict[bytes, TaskSpec] = specs_by_id) -> None:
+        def check_same_task(row: TaskRow, specs_by_id: dict[bytes, TaskSpec] = specs_by_id) -> None:
             spec = specs_by_id[row.id]
             if row.owner != spec.owner or _compared_fields(decode_spec(row.spec)) != _compared_fields(spec):
                 raise Conflict(
@@ -81,7 +81,7 @@ async def count_existing(tasks: list[NewTask], service: Service) -> int:
                     "use a new Idempotency-Key or a new ID for each new task"
                 )
 
-        count += len(await service.time_slicer.each(compare, await service.tasks.rows(list(stored))))
+        count += len(await service.time_slicer.map(check_same_task, await service.tasks.rows(list(stored))))
     return count
 
 

@@ -58,6 +58,6 @@ async def check_complete(array: ArraySpec, array_tasks: ArrayTaskBuilder, time_s
     indexes = indexes_from(array, 0)
     while batch := list(islice(indexes, BLOCK_ITEMS)):
         try:
-            await time_slicer.each(array_tasks.per_task_archives, batch)
+            await time_slicer.map(array_tasks.per_task_archives, batch)
         except ValueError as error:
             raise InvalidRequest(str(error), field="per_task_archives") from None

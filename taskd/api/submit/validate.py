@@ -12,7 +12,7 @@ from collections.abc import Callable
 import msgspec
 from msgspec.structs import replace
 
-from taskd.api.bodies import decode, decode_item, is_list, prefix_error_field, split_list
+from taskd.api.bodies import decode, decode_item, is_batch, prefix_error_field, split_list
 from taskd.api.ids import parse_client_id, parse_id
 from taskd.api.parameters import parse_field
 from taskd.api.restrictions import check_submission, with_restrictions
@@ -57,7 +57,7 @@ from taskd.errors import InvalidRequest, TaskdError, TooLarge
 from taskd.protocol.messages import Role
 from taskd.schema.tasks import CONSTRAINTS_MAX, BackoffRequest, RetryRequest, Submission
 from taskd.util.formats.limits import DURATION_S_MAX
-from taskd.util.formats.notify_address import check_form
+from taskd.util.formats.notify_address import check_address_syntax
 from taskd.util.formats.sizes import parse_size_bytes
 from taskd.util.formats.urls import is_http_url, redact_password
 from taskd.util.formats.values import parse_duration_s, parse_time_utc, require_zone
@@ -128,18 +128,20 @@ def _with_constraints(spec: TaskSpec, added: tuple[str, ...]) -> TaskSpec:
     return replace(spec, constraints=tuple(dict.fromkeys([*kept, *added])))
 
 
-async def build_new_tasks(request: ApiRequest, service: Service, id_of: Callable[[int], bytes]) -> list[NewTask]:
+async def build_new_tasks(
+    request: ApiRequest, service: Service, task_id_for_index: Callable[[int], bytes]
+) -> list[NewTask]:
     """Validate and convert all tasks in a request.
 
     `task_id_for_index` generates the ID for the task at a given index, unless the client supplied one. Raises
     InvalidRequest or TooLarge, identifying the offending field.
     """
-    validator = SubmissionValidator(is_list(request.body), request, service, id_of)
-    tasks = await service.time_slicer.each(validator.new_task, split_list(request.body))
+    validator = SubmissionValidator(is_batch(request.body), request, service, task_id_for_index)
+    tasks = await service.time_slicer.map(validator.new_task, split_list(request.body))
     if validator.has_undeclared_type and await service.cluster.wait_for_offers():
         # Just after a failover, the tasks would otherwise miss the retries that their service declares.
-        validator = SubmissionValidator(is_list(request.body), request, service, id_of)
-        tasks = await service.time_slicer.each(validator.new_task, split_list(request.body))
+        validator = SubmissionValidator(is_batch(request.body), request, service, task_id_for_index)
+        tasks = await service.time_slicer.map(validator.new_task, split_list(request.body))
     check_fits_one_commit(tasks)
     if validator.linked:
         await resolve_arrays_and_dependencies(tasks, validator.linked, validator.client_ids, request, service)
@@ -149,14 +151,16 @@ async def build_new_tasks(request: ApiRequest, service: Service, id_of: Callable
 class SubmissionValidator:
     """Validates the tasks of one submission, in order."""
 
-    def __init__(self, is_list: bool, request: ApiRequest, service: Service, id_of: Callable[[int], bytes]) -> None:
-        self._is_list = is_list
+    def __init__(
+        self, is_batch: bool, request: ApiRequest, service: Service, task_id_for_index: Callable[[int], bytes]
+    ) -> None:
+        self._is_batch = is_batch
         self._owner = request.caller.user
         self._is_admin = request.caller.is_admin
         self._caller = with_restrictions(request.caller, service)  # A schedule's run has not passed `dispatch`.
         self._origin = request.origin
         self._service = service
-        self._id_of = id_of
+        self._task_id_for_index = task_id_for_index
         self._now_utc = service.node.now_utc()
         self._index = 0
         self.client_ids: dict[bytes, int] = {}
@@ -175,7 +179,7 @@ class SubmissionValidator:
         try:
             task = self._new_task(self._decode(raw_task))
         except TaskdError as error:
-            if self._is_list:
+            if self._is_batch:
                 prefix_error_field(error, self._index)
             raise
         self._index += 1
@@ -185,7 +189,7 @@ class SubmissionValidator:
         """Decode one task, adding a hint for the commonly mistaken field names `command` and `cmd`."""
         try:
             return (
-                decode_item(_submission_decoder, raw_task) if self._is_list else decode(_submission_decoder, raw_task)
+                decode_item(_submission_decoder, raw_task) if self._is_batch else decode(_submission_decoder, raw_task)
             )
         except InvalidRequest as error:
             if error.field not in ("command", "cmd"):
@@ -231,7 +235,7 @@ class SubmissionValidator:
             if first_index != self._index:
                 raise InvalidRequest(f"the task at [{first_index}] has the same ID", field="id")
         else:
-            task_id = self._id_of(self._index)
+            task_id = self._task_id_for_index(self._index)
         spec_bytes = encode(spec)
         check_spec_size(spec, spec_bytes)
         return NewTask(task_id, spec, spec_bytes)
@@ -339,7 +343,7 @@ def _notification(task: Submission) -> Notification:
     if not task.notify:
         raise InvalidRequest("this field requires an address in `notify`", field="notify_on")
     try:
-        check_form(task.notify)
+        check_address_syntax(task.notify)
     except ValueError as error:
         raise InvalidRequest(str(error), field="notify") from None
     return Notification(task.notify, only_failures=task.notify_on == "failure")

@@ -33,7 +33,7 @@ def check(argument: str | None, file: str | None, as_json: bool) -> None:
     path = Path(argument or file or paths.config_file())
     defaults = settings.Config()
     loaded = _load_settings(argument or file)
-    changed = {key: value for key, value in loaded.items() if value != settings.value_of(defaults, key)}
+    changed = {key: value for key, value in loaded.items() if value != settings.get_setting(defaults, key)}
     if as_json:
         print_json({"file": str(path), "exists": path.exists(), "changed": changed})
         return
@@ -68,7 +68,7 @@ def _load_settings(file: str | None) -> dict[str, Any]:
     from taskd.util.formats.urls import redact_password
 
     effective = settings.load(file or None)
-    values = {key: settings.value_of(effective, key) for key in settings.SETTINGS}
+    values = {key: settings.get_setting(effective, key) for key in settings.SETTINGS}
     services = {name: declaration.as_setting(name) for name, declaration in effective.worker.services.items()}
     return {**values, "store.url": redact_password(effective.store.url), "worker.services": services}
 

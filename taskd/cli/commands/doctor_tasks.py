@@ -20,8 +20,8 @@ from taskd.schema.cluster import NodeView
 
 # The size of the test file. A smaller file would be inlined in the task's report and bypass the file store.
 FILE_BYTES = 16 << 10
-SENT_FILE = "sent.bin"
-RETURNED_FILE = "returned.bin"
+INPUT_FILE = "sent.bin"
+RESULT_FILE = "returned.bin"
 
 
 def run_file_tests(session: Session, nodes: list[NodeView]) -> list[Finding]:
@@ -42,18 +42,18 @@ class _FileCheck:
 
     def build_tasks(self, workers: list[NodeView]) -> list[Json]:
         """Upload the test file, and return one task per worker that copies the file and returns the copy."""
-        (self._directory / SENT_FILE).write_bytes(self._content)
-        (archive,) = self._files.named({"send": [self._directory / SENT_FILE]})["send"]
+        (self._directory / INPUT_FILE).write_bytes(self._content)
+        (archive,) = self._files.named({"send": [self._directory / INPUT_FILE]})["send"]
         self._files.upload(archive)
-        task = {"shell": f"echo begin && cat {SENT_FILE} >{RETURNED_FILE}", "send": [archive], "fetch": [RETURNED_FILE]}
+        task = {"shell": f"echo begin && cat {INPUT_FILE} >{RESULT_FILE}", "send": [archive], "fetch": [RESULT_FILE]}
         return [task] * len(workers)
 
     def evaluate(self, result: Result, worker: NodeView) -> TaskVerdict:
         """Download the file that the task returned, and compare it with the one that was sent."""
         directory = self._directory / result.id
         try:
-            FetchedFiles(self._files, Destination([RETURNED_FILE], str(directory)), is_single=True).fetch_result(result)
-            content = (directory / RETURNED_FILE).read_bytes()
+            FetchedFiles(self._files, Destination([RESULT_FILE], str(directory)), is_single=True).fetch_result(result)
+            content = (directory / RESULT_FILE).read_bytes()
         except (TaskdError, OSError) as error:
             return TaskVerdict(FAIL, f"the result file cannot be fetched: {error}")
         if content != self._content:

@@ -141,7 +141,7 @@ def _print_event(event: EventView, node: str) -> None:
             text += f", {detail}"
     else:
         short_id = short(event.id) if event.id else ""
-        about = " on ".join(part for part in (short_id, node) if part)
-        text = "  ".join(part for part in (about, detail) if part)
+        target = " on ".join(part for part in (short_id, node) if part)
+        text = "  ".join(part for part in (target, detail) if part)
     time_text = click.style(clock_time, dim=True)
     click.echo(f"{time_text}  {subject:<{SUBJECT_CHARS}}  {state_text(state)}{padding}  {text}".rstrip())

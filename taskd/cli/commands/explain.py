@@ -15,7 +15,7 @@ from taskd.client.arrays import is_array
 from taskd.schema.tasks import Explanation, NodeFit
 from taskd.util.formats.natural_order import natural_key
 
-REASONS_WITH_POSITION = ("Entries", "Priority", "Resources")  # Their text already includes the queue position.
+REASONS_WITH_POSITION = ("ArrayTasks", "Priority", "Resources")  # Their text already includes the queue position.
 
 
 @click.command("explain", epilog="\b\nExample:\n  taskd explain last")
@@ -30,7 +30,7 @@ def explain(session: Session, task_id: str, as_json: bool) -> None:
         print_json(explanation)
         return
     is_unfinished_array = is_array(explanation.id) and explanation.state in ("queued", "running")
-    is_held_by_array = explanation.reason == "Entries"
+    is_held_by_array = explanation.reason == "ArrayTasks"
     text = sanitize(explanation.text)
     name = task_id if "." in task_id else short(explanation.id)
     kind = "sweep" if is_array(explanation.id) else "task"
@@ -47,13 +47,13 @@ def explain(session: Session, task_id: str, as_json: bool) -> None:
     if explanation.until is not None:
         click.echo(f"until {instant_text(explanation.until)}")
     if explanation.nodes:
-        _print_machines(explanation)
+        _print_workers(explanation)
     if problems := explanation.problems:
         click.echo("\nCluster problems:")
         print_problems(problems, time.time())
 
 
-def _print_machines(explanation: Explanation) -> None:
+def _print_workers(explanation: Explanation) -> None:
     """Print whether each worker could run the task, with advice if none can."""
     rows = [[fit.name, _fit_text(fit, explanation.reason), fit.reason] for fit in explanation.nodes]
     rows.sort(key=lambda row: natural_key(row[0]))

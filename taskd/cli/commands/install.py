@@ -84,7 +84,7 @@ def install(
     settings.load(os.devnull, {}, values)  # Validate the values before changing anything.
     keys = parse_keys(sys.stdin.read(1 << 16)) if reads_key else None
     steps = InstallSteps(Path(root), is_dry, click.echo, is_verbose=is_verbose or is_dry)
-    service = _service_for(steps)
+    service = _select_service(steps)
     request = InstallRequest(roles, program=(), is_now=is_now, keys=keys, settings=values)
     service.check(request)
     request = dataclasses.replace(request, program=_resolve_program(steps, service.programs, program, roles))
@@ -111,7 +111,7 @@ def uninstall(roles: tuple[Role, ...], is_purge: bool, is_dry: bool, root: str) 
     from taskd.install.steps import InstallSteps
 
     steps = InstallSteps(Path(root), is_dry, click.echo)
-    service = _service_for(steps, is_removal=True)
+    service = _select_service(steps, is_removal=True)
     roles_before = service.enabled_roles()
     service.remove(roles, is_purge)
     if not is_dry and not steps.is_image:
@@ -124,7 +124,7 @@ def _is_for_system(steps: InstallSteps) -> bool:
     return os.geteuid() == 0 or steps.is_image
 
 
-def _service_for(steps: InstallSteps, *, is_removal: bool = False) -> SystemService | UserService:
+def _select_service(steps: InstallSteps, *, is_removal: bool = False) -> SystemService | UserService:
     """Return the service to install or remove: the system service for root or with --root, else the user's service.
 
     Raises ConfigError for a non-root user on a machine that has the system service, unless the user is removing a
@@ -212,7 +212,7 @@ def _copy_running_program(steps: InstallSteps, roles: tuple[Role, ...]) -> str:
         _check_handlers(steps, program, roles)
     steps.report("copy", f"this taskd to {machine.programs_directory}/{program.name}")
     if steps.is_dry_run:
-        return machine.command_of(program)
+        return machine.executable_path(program)
     machine.check_disk_space(program)
     if sys.stderr.isatty():
         note(f"copying taskd to {machine.programs_directory}, which takes a few seconds")
@@ -224,7 +224,7 @@ def _check_handlers(steps: InstallSteps, program: Program, roles: tuple[Role, ..
     import shlex
 
     from taskd.config import settings
-    from taskd.install.deploy.handler_imports import modules_missing_from_copy, requirements_of
+    from taskd.install.deploy.handler_imports import modules_missing_from_copy, pip_requirements
     from taskd.util.system.subprograms import is_self_contained
 
     if is_self_contained():
@@ -235,7 +235,7 @@ def _check_handlers(steps: InstallSteps, program: Program, roles: tuple[Role, ..
         return
     install_arguments = f"install --role {','.join(roles)} --now"
     if _is_for_system(steps):
-        packages = shlex.join(requirements_of(["taskd", *missing_modules]))
+        packages = shlex.join(pip_requirements(["taskd", *missing_modules]))
         advice = (
             "The system service needs an environment owned by root:\n"
             f"  sudo python3 -m venv /opt/taskd && sudo /opt/taskd/bin/pip install {packages} && "

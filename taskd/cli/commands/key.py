@@ -29,7 +29,7 @@ def _key_path(key_file: str | None) -> Path:
     return Path(key_file) if key_file else settings.key_path(settings.load())
 
 
-_role_choice = click.Choice(["worker", "scheduler"])
+_ROLE_TYPE = click.Choice(["worker", "scheduler"])
 _key_file_option = click.option(
     "--key-file",
     "path",
@@ -57,7 +57,7 @@ Example, to add a worker from the scheduler's machine:
 )
 @click.option(
     "--role",
-    type=_role_choice,
+    type=_ROLE_TYPE,
     default="worker",
     show_default=True,
     help="The role of the machines that will use the key.",
@@ -113,7 +113,7 @@ Examples:
   taskd key import              # and paste it
   taskd key import < key.txt""",
 )
-@click.option("--role", type=_role_choice, help="Store only the key for this role.")
+@click.option("--role", type=_ROLE_TYPE, help="Store only the key for this role.")
 @_key_file_option
 @click.option("--force", is_flag=True, help="Replace an existing key.")
 @click.argument("words", nargs=-1, metavar="")

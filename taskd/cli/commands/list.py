@@ -87,7 +87,7 @@ def list_tasks(session: Session, *, filters: dict[str, Any], count: int, is_all:
         return
     shown = tasks[:shown_max]
     if shown:
-        named = _without_common_words(shown) if "array" in filters else shown
+        named = _strip_shared_name_words(shown) if "array" in filters else shown
         user = session.call(endpoints.me())["user"]
         _print_tasks(named, _stuck_reasons(session, shown), user)
     if unmaterialized_text:
@@ -105,7 +105,7 @@ def _is_listed(task: TaskView, filters: dict[str, Any]) -> bool:
 
 
 def _unmaterialized_text(session: Session, filters: dict[str, Any], tasks: list[TaskView], *, is_complete: bool) -> str:
-    """For --in: return a line such as "500 to come" that counts the sweep's unmaterialized tasks.
+    """For --in: return a line such as "500 not yet created" that counts the sweep's unmaterialized tasks.
 
     A large sweep materializes its tasks gradually, and a search finds only the materialized ones. The line is empty
     with any filter other than --state. `is_complete` is whether `tasks` contains all matches.
@@ -118,19 +118,19 @@ def _unmaterialized_text(session: Session, filters: dict[str, Any], tasks: list[
     states = set(filters.get("states", ("queued", "cancelled")))
     never_started = counts["cancelled"] - sum(task.state == "cancelled" for task in tasks)
     parts = []
-    if counts["to_come"] and states & {"queued", "unfinished"}:
-        parts.append(f"{counts['to_come']:,} to come")
+    if counts["unmaterialized"] and states & {"queued", "unfinished"}:
+        parts.append(f"{counts['unmaterialized']:,} not yet created")
     if never_started > 0 and is_complete and states & {"cancelled", "finished"}:
         parts.append(f"{never_started:,} never started")
     return ", ".join(parts)
 
 
-def _without_common_words(tasks: list[TaskView]) -> list[TaskView]:
+def _strip_shared_name_words(tasks: list[TaskView]) -> list[TaskView]:
     """Strip the words that all task names share, because a narrow terminal would otherwise show only those."""
     if not sys.stdout.isatty():
         return tasks
-    common = set.intersection(*(set(task.name.split()) for task in tasks))
-    names = (" ".join(word for word in task.name.split() if word not in common) for task in tasks)
+    shared_words = set.intersection(*(set(task.name.split()) for task in tasks))
+    names = (" ".join(word for word in task.name.split() if word not in shared_words) for task in tasks)
     return [replace(task, name=name or task.name) for task, name in zip(tasks, names, strict=True)]
 
 
@@ -149,10 +149,10 @@ def _stuck_reasons(session: Session, tasks: list[TaskView]) -> dict[str, str]:
     return reasons
 
 
-def _print_tasks(tasks: list[TaskView], stuck: dict[str, str], user: str) -> None:
+def _print_tasks(tasks: list[TaskView], stuck_reasons: dict[str, str], user: str) -> None:
     """Print the task table, omitting the OWNER column if all tasks belong to `user`, the caller."""
     now_utc = time.time()
-    rows = [_task_row(task, now_utc, stuck.get(task.id, "")) for task in tasks]
+    rows = [_task_row(task, now_utc, stuck_reasons.get(task.id, "")) for task in tasks]
     columns = list(rows[0])
     if all(task.owner == user for task in tasks):
         columns = [column for column in columns if column != "OWNER"]
@@ -160,7 +160,7 @@ def _print_tasks(tasks: list[TaskView], stuck: dict[str, str], user: str) -> Non
     print_table(columns, cells, flexible=[] if tasks[0].array else ["TASK"], optional=["TOOK", "MACHINE", "OWNER"])
 
 
-def _task_row(task: TaskView, now_utc: float, stuck: str) -> dict[str, str]:
+def _task_row(task: TaskView, now_utc: float, stuck_reason: str) -> dict[str, str]:
     return {
         "ID": short_reference(task),
         "STATE": state_text(task.state),
@@ -169,7 +169,7 @@ def _task_row(task: TaskView, now_utc: float, stuck: str) -> dict[str, str]:
         "MACHINE": sanitize(task.worker_name or "-"),
         "AGE": duration_text(now_utc - task.submitted),
         "TOOK": duration_text(elapsed_s(task, now_utc)),
-        "NOTE": stuck or _note_text(task, now_utc),
+        "NOTE": stuck_reason or _note_text(task, now_utc),
     }
 
 

@@ -54,8 +54,8 @@ def _queue_row(view: QueueView) -> list[str]:
     max_concurrent = view.max_concurrent
     paused = click.style("paused", fg="yellow") if view.paused else ""
     rate = format_rate(view.rate) if view.rate else "-"
-    numbers = [view.running, view.waiting, "-" if max_concurrent is None else max_concurrent, rate, view.priority]
-    return [sanitize(view.name), *map(str, numbers), paused]
+    values = [view.running, view.waiting, "-" if max_concurrent is None else max_concurrent, rate, view.priority]
+    return [sanitize(view.name), *map(str, values), paused]
 
 
 def _parse_rate(text: str) -> float:

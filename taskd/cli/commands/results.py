@@ -45,10 +45,10 @@ from taskd.client.result_table import (
     BUILT_IN_COLUMNS,
     METRIC_PREFIX,
     Row,
-    columns_of,
+    collect_columns,
     find_constant_columns,
     make_row,
-    sorted_by,
+    sort_rows,
     varies,
 )
 from taskd.errors import TaskdError
@@ -102,7 +102,7 @@ def results(session: Session, task_id: str, *, sort: str | None, watch: bool, as
     _print_task_warnings(task_results)
     metric_prefix = METRIC_PREFIX if as_csv or as_json else ""
     rows = [make_row(result, metric_prefix) for result in task_results]
-    columns = columns_of(rows)
+    columns = collect_columns(rows)
     if sort is not None and not watch and _sort_column(columns, sort) is None:
         raise click.UsageError(_unknown_column_message(columns, sort))
     if as_json:
@@ -207,7 +207,7 @@ def _sort_rows(rows: list[Row], columns: Sequence[str], sort: str | None) -> lis
     """Sort the rows as --sort specifies. They are unchanged without --sort, or if its column is unknown."""
     if sort is None or (column := _sort_column(columns, sort)) is None:
         return rows
-    return sorted_by(rows, column, is_descending=sort.startswith("-"))
+    return sort_rows(rows, column, is_descending=sort.startswith("-"))
 
 
 def _json_value(value: object) -> object:
@@ -228,7 +228,7 @@ def _render_table(task_results: Sequence[Result], rows: list[Row], sort: str | N
     A metric (a number parsed from a task's output) is shown with METRIC_MARK in the result column of the same name. In
     a terminal, values that are equal in all rows are printed once above the table.
     """
-    columns = columns_of(rows)
+    columns = collect_columns(rows)
     sort_column = None if sort is None else _sort_column(columns, sort)
     # In a pipe, a column's position must not depend on its values.
     constant_columns = []
@@ -244,7 +244,7 @@ def _render_table(task_results: Sequence[Result], rows: list[Row], sort: str | N
         "reason": lambda reason: truncate(sanitize(reason), REASON_CHARS_MAX),
     }
 
-    def cells(row: Row, selected_columns: Iterable[str]) -> list[str]:
+    def format_row(row: Row, selected_columns: Iterable[str]) -> list[str]:
         default_format = _format_metric_cell if row["index"] in with_metrics else _format_cell
         texts = []
         for column in selected_columns:
@@ -256,12 +256,12 @@ def _render_table(task_results: Sequence[Result], rows: list[Row], sort: str | N
     omittable = headings.keys() - {sort_column}
     optional = [headings[column] for column in _optional_columns(rows, shown) if column in omittable]
     names = list(headings.values())
-    body = (cells(row, headings) for row in _sort_rows(rows, columns, sort))
+    body = (format_row(row, headings) for row in _sort_rows(rows, columns, sort))
     lines, omitted = table_lines(names, body, flexible=names, optional=optional)
     if constant_columns:
         values = ", ".join(
-            f"{sanitize(it)}={text}"
-            for it, text in zip(constant_columns, cells(rows[0], constant_columns), strict=True)
+            f"{sanitize(column)}={text}"
+            for column, text in zip(constant_columns, format_row(rows[0], constant_columns), strict=True)
         )
         above = textwrap.wrap(f"in all rows: {values}", get_terminal_size().columns, break_on_hyphens=False)
         lines = above + lines

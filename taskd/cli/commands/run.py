@@ -13,7 +13,7 @@ from types import FrameType
 import click
 
 from taskd.cli.commands.submit import with_command
-from taskd.cli.exit_codes import OUTPUT_MISSING, exit_code_of, outcome_text, print_warnings
+from taskd.cli.exit_codes import OUTPUT_MISSING, exit_code_for_result, outcome_text, print_warnings
 from taskd.cli.files import is_redirected, report_fetched, report_leftover_files
 from taskd.cli.following import Printer, follow_task, raw_option
 from taskd.cli.grouped_help import GroupedCommand
@@ -197,7 +197,7 @@ class ForegroundRun:
         if self._received_signal:
             return 128 + self._received_signal
         self._report_failure(result)
-        return self._printer.exit_code(exit_code_of(result)) or (OUTPUT_MISSING if is_missing_files else 0)
+        return self._printer.exit_code(exit_code_for_result(result)) or (OUTPUT_MISSING if is_missing_files else 0)
 
     def _relay_until_finished(self) -> Json:
         """Relay the task's output or terminal, and its port, until the task finishes, and return its result."""

@@ -147,7 +147,7 @@ def add(
         warn_about_missing_files(prepared.missing)
         tasks = list(prepared.documents())
         zone = zone or default_zone(has_cron=cron is not None)
-        body = {"tasks": tasks if prepared.is_list else {"name": called, **tasks[0]}}
+        body = {"tasks": tasks if prepared.is_batch else {"name": called, **tasks[0]}}
         has_files = any(task.keys() & FILE_FIELDS for task in tasks)
     timing_fields = {"cron": cron or "", "every": every or 0.0, "zone": zone, "missed": missed, "overlap": overlap}
     body.update((field, value) for field, value in timing_fields.items() if value is not None)

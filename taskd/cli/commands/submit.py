@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from taskd.cli.arrays import array_from_options, grid_array
+from taskd.cli.arrays import array_from_options, build_grid_array
 from taskd.cli.files import has_unread_input, warn_about_missing_files
 from taskd.cli.grouped_help import GroupedCommand
 from taskd.cli.output import note, plural, print_json, sanitize, short, warn
@@ -122,11 +122,11 @@ def read_submission(
         steps = prepare_submission(
             session, tasks, to=to, directory=os.path.dirname(submission.from_toml), input_path=options.input
         )
-        return steps._replace(is_list=True, names=[str(step.name) for step in tasks], run=run)
+        return steps._replace(is_batch=True, names=[str(step.name) for step in tasks], run=run)
     prepared = prepare_submission(session, [task], to=to, input_path=options.input)
     if submission.from_json is None:
         return prepared
-    return prepared._replace(is_list=True, json_tasks=read_json_objects(submission.from_json, '{"argv": ["true"]}'))
+    return prepared._replace(is_batch=True, json_tasks=read_json_objects(submission.from_json, '{"argv": ["true"]}'))
 
 
 def _read_toml_tasks(toml: str, options: TaskDraft, *, is_scheduled: bool) -> tuple[list[TaskDraft], str]:
@@ -154,7 +154,7 @@ def _read_toml_tasks(toml: str, options: TaskDraft, *, is_scheduled: bool) -> tu
             send=merge_paths(step.task.send, options.send), data=merge_paths(step.task.data, options.data)
         )
         if step.each is not None:
-            grid = grid_array(task, step.each, directory, is_scheduled=is_scheduled)
+            grid = build_grid_array(task, step.each, directory, is_scheduled=is_scheduled)
             task = task._replace(array=grid if task.array is None else task.array | grid)
         tasks.append(task)
     return tasks, pipeline.run
@@ -222,7 +222,7 @@ def submit(
     session.transport.retry_timeout_s = RETRY_TIMEOUT_S
     if dry_run:
         return _show_plan(session, prepared, as_json=as_json)
-    if key is not None and prepared.is_list:
+    if key is not None and prepared.is_batch:
         raise click.UsageError("--idempotency-key is for one task; in a file, give each task a unique `id`")
     accepted = _submit_all(session, prepared, key)
     if not (as_json or quiet):
@@ -231,7 +231,7 @@ def submit(
     if wait:
         if not as_json:
             click.echo("\n".join(accepted["ids"]))
-        has_result = not prepared.is_list and prepared.task.type is not None
+        has_result = not prepared.is_batch and prepared.task.type is not None
         return wait_and_print(session, accepted["ids"], prepared, as_json=as_json, quiet=quiet, has_result=has_result)
     if as_json:
         print_json(accepted)
@@ -332,7 +332,7 @@ def _submit_all(session: Session, prepared: PreparedSubmission, key: str | None)
     """Submit all tasks in as few requests as possible. If one is rejected, report how many were already submitted."""
     accepted: Json = {"ids": [], "durability": "replicated", "existing": 0}
     encode_one = encode_task if key is None else encode_json  # With an idempotency key, the daemon generates the ID.
-    bodies = encode_batches(prepared.documents()) if prepared.is_list else [encode_one(prepared.task.to_json())]
+    bodies = encode_batches(prepared.documents()) if prepared.is_batch else [encode_one(prepared.task.to_json())]
     try:
         for body in bodies:
             try:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from taskd.client.files.parts import LARGE_BYTES, weight_of
+from taskd.client.files.parts import LARGE_BYTES, estimate_weight
 from taskd.client.user_cache import RecordCache
 from taskd.files.archive import HashingWriter, Member, WriteArchive, write
 from taskd.files.tar import NS_PER_S, name_bytes
@@ -69,7 +69,7 @@ class Archives:
         The digests of large archives are cached on disk, so that unchanged files are not reread on every submission.
         """
         pack = partial(write, members)
-        if weight_of(members) < LARGE_BYTES:
+        if estimate_weight(members) < LARGE_BYTES:
             return self.add(description, pack)
         fingerprint = _fingerprint(members)
         if cached := _NAME_CACHE.get(fingerprint):
@@ -102,6 +102,8 @@ class Archives:
 def _fingerprint(members: Sequence[Member]) -> str:
     """Return a hash that changes whenever one of these files does, even if its mtime is restored."""
     states = [
-        f"{it.name}\0{it.path}\0{it.mode} {it.inode} {it.size} {it.modified_ns} {it.changed_ns}\0" for it in members
+        f"{member.name}\0{member.path}\0{member.mode} {member.inode} {member.size} {member.modified_ns} "
+        f"{member.changed_ns}\0"
+        for member in members
     ]
     return hashlib.sha256(name_bytes("".join(states))).hexdigest()

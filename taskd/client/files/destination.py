@@ -80,7 +80,7 @@ class IncomingArchive:
             if member.is_directory:
                 self.directory_modes[member.name] = member.mode
             elif self.is_requested(member) and not self.unsafe_reason(member):
-                path = self.path_of(member.name)
+                path = self.local_path(member.name)
                 self.files[path] = member
                 if (status := _status_if_identical(path, member, file)) is not None:
                     self.identical[path] = status
@@ -109,7 +109,7 @@ class IncomingArchive:
             return f"{BACKUP_NAME} is reserved for backups"
         return invalid_name_reason(*self._split_name(member.name, conflict_dir)) if IS_WINDOWS else ""
 
-    def path_of(self, name: str, conflict_dir: str = "") -> str:
+    def local_path(self, name: str, conflict_dir: str = "") -> str:
         """Return the local path for an archive name: its destination, or its path under `conflict_dir` if given."""
         rest, base = self._split_name(name, conflict_dir)
         return os.path.join(base, *rest.split("/"))
@@ -119,7 +119,7 @@ class IncomingArchive:
         for ancestor in itertools.accumulate(name.split("/"), posixpath.join):
             if ancestor in self.directory_modes:
                 permissions = self.directory_modes[ancestor] & PERMISSIONS | stat.S_IRWXU
-                os.makedirs(self.path_of(ancestor, conflict_dir), permissions, exist_ok=True)
+                os.makedirs(self.local_path(ancestor, conflict_dir), permissions, exist_ok=True)
 
     def _split_name(self, name: str, conflict_dir: str) -> tuple[str, str]:
         """Split a name into the part after any leading `..` and the local directory that this part is relative to.
@@ -166,7 +166,7 @@ class DestinationWriter:
         self._conflict_directories: dict[tuple[str, str], str] = {}  # by (parent directory, task)
         self._written_states: set[State] = set()
         self._touched_inodes: set[int] = set()  # This writer changed their ctime, which their hard links share.
-        self._record_of = cache(records.load_one)
+        self._load_record = cache(records.load_one)
         self._fetch_history = records.FetchHistory()
         self._overlaid: dict[str, tuple[IncomingArchive, str]] = {}  # directories with replaced files, and their names
         self._unchanged_paths: set[str] = set()  # input files that are also part of the results
@@ -193,7 +193,7 @@ class DestinationWriter:
         """Yield the paths of files that remain next to replaced files but were not returned by these tasks."""
         for archive, directory in self._overlaid.values():
             submitted_ns, _ = self._submission_times_ns(archive.result)
-            for path in map(archive.path_of, matching_files(directory, archive.allowed, archive.path_of)):
+            for path in map(archive.local_path, matching_files(directory, archive.allowed, archive.local_path)):
                 if path in self.written or path in self._unchanged_paths:
                     continue
                 with suppress(OSError):
@@ -207,7 +207,7 @@ class DestinationWriter:
 
     def _submission_times_ns(self, result: Result) -> tuple[int, int]:
         """Return when a task was first submitted (which also identifies it) and last submitted or retried."""
-        record = self._record_of(result.array or result.id)
+        record = self._load_record(result.array or result.id)
         if record is None:
             return self._destination.submitted_ns, self._destination.submitted_ns
         return record.submitted_ns, record.retried_ns or record.submitted_ns
@@ -239,7 +239,7 @@ class DestinationWriter:
                 directories.add(member.name)
             if not archive.is_requested(member) or self._record_rejection(member, archive.unsafe_reason(member)):
                 continue
-            path = archive.path_of(member.name)
+            path = archive.local_path(member.name)
             blocker = _find_blocker(member, archive, directories)
             conflict_reason = (
                 divert_all_reason or conflicts.get(path) or self._conflict_reason(member, archive, blocker)
@@ -252,11 +252,11 @@ class DestinationWriter:
             )
             action = decide_action(conflict_reason, local, force=self._destination.force)
             if blocker and isinstance(action, FileAction):
-                self._clear_path(archive.path_of(blocker))
+                self._clear_path(archive.local_path(blocker))
             elif action is FileAction.REPLACE or (action is FileAction.SKIP and not archive.was_fetched(path)):
                 overwritten.add(posixpath.dirname(member.name))
             self._write_member(member, content, archive, action)
-        self._record_overlaid(archive, overwritten)
+        self._record_stale_candidates(archive, overwritten)
         if divert_all_reason is None:
             self._record_missing(archive)
 
@@ -267,9 +267,9 @@ class DestinationWriter:
             if archive.unsafe_reason(member) or self._pattern_conflict_reason(member, archive) is not None:
                 continue
             parents = list(PurePosixPath(file.name).parents)[:-1]
-            if any(os.path.islink(archive.path_of(str(parent))) for parent in parents):
+            if any(os.path.islink(archive.local_path(str(parent))) for parent in parents):
                 continue  # Run locally, the command might have removed only the symlink.
-            path = archive.path_of(member.name)
+            path = archive.local_path(member.name)
             if file.is_directory:
                 with suppress(OSError):  # The directory is not empty.
                     os.rmdir(path)
@@ -279,7 +279,7 @@ class DestinationWriter:
                     self._back_up(path)
                     self.removed.append(path)
 
-    def _record_overlaid(self, archive: IncomingArchive, overwritten: Collection[str]) -> None:
+    def _record_stale_candidates(self, archive: IncomingArchive, overwritten: Collection[str]) -> None:
         """Record the fetched directories in which local files were overwritten, so that `stale_files` can scan them.
 
         Such a directory now mixes new results with older files. `overwritten` holds the parent directories of the
@@ -287,10 +287,10 @@ class DestinationWriter:
         """
         if not overwritten:
             return
-        self._unchanged_paths.update(archive.path_of(file.name) for file in archive.manifest.unchanged_files())
+        self._unchanged_paths.update(archive.local_path(file.name) for file in archive.manifest.unchanged_files())
         for directory in literal_prefixes(archive.allowed):
             if any(f"{name}/".startswith(f"{directory}/") for name in overwritten):
-                self._overlaid.setdefault(archive.path_of(directory), (archive, directory))
+                self._overlaid.setdefault(archive.local_path(directory), (archive, directory))
 
     def _record_missing(self, archive: IncomingArchive) -> None:
         """Record the input files that are missing from a fetched directory, in order to warn the user.
@@ -301,11 +301,13 @@ class DestinationWriter:
         if not archive.manifest.unchanged:
             return
         directories = [f"{directory}/" for directory in literal_prefixes(archive.allowed)]
-        fetched = tuple(name for name in directories if any(it.name.startswith(name) for it in archive.files.values()))
+        fetched = tuple(
+            name for name in directories if any(header.name.startswith(name) for header in archive.files.values())
+        )
         for file in archive.manifest.unchanged_files():
             is_expected = file.name.startswith(fetched) and not posixpath.basename(file.name).startswith(".git")
             if is_expected and not archive.unsafe_reason(Header(file.name, stat.S_IFREG)):
-                path = archive.path_of(file.name)
+                path = archive.local_path(file.name)
                 if not os.path.lexists(path):
                     self.missing.append(path)
 
@@ -316,7 +318,7 @@ class DestinationWriter:
             if written is None or written.task_id != archive.result.id or not os.path.isfile(path):
                 continue
             conflict_dir = self._conflict_directory(archive)
-            new_path = archive.path_of(written.name, conflict_dir)
+            new_path = archive.local_path(written.name, conflict_dir)
             if not os.path.lexists(new_path):
                 archive.make_directories(written.name, conflict_dir)
                 os.makedirs(os.path.dirname(new_path), exist_ok=True)
@@ -332,7 +334,7 @@ class DestinationWriter:
         """
         if (reason := self._pattern_conflict_reason(member, archive)) is not None:
             return reason
-        path = archive.path_of(blocker or member.name)
+        path = archive.local_path(blocker or member.name)
         if not blocker and (member.is_directory or not os.path.lexists(path)):
             return None
         is_irreplaceable = not matches(blocker, archive.allowed) if blocker else os.path.isdir(path)
@@ -354,7 +356,7 @@ class DestinationWriter:
         The result shows whether it is identical to the member, changed after the submission, or came from an earlier
         fetch of this task. None means that there is nothing to protect.
         """
-        path = archive.path_of(name)
+        path = archive.local_path(name)
         if not os.path.lexists(path):
             return None
         status = os.stat(path) if os.path.isfile(path) else os.lstat(path)
@@ -410,7 +412,7 @@ class DestinationWriter:
         """
         reason = action if isinstance(action, ConflictReason) else None
         conflict_dir = self._conflict_directory(archive) if reason else ""
-        path = archive.path_of(member.name, conflict_dir)
+        path = archive.local_path(member.name, conflict_dir)
         if conflict_dir:
             clash = (
                 "another file has the same name: fetch it separately"
@@ -426,7 +428,7 @@ class DestinationWriter:
                 update_metadata(path, member)
             else:
                 replace_file(path, member, content, before_replace=partial(self._clear_path, path))
-            self.written[path] = WrittenFile(archive.result.id, member.name, reason, self._short_id_of(archive.result))
+            self.written[path] = WrittenFile(archive.result.id, member.name, reason, self._display_id(archive.result))
             status = os.stat(path)
             if action is not FileAction.SKIP:
                 self._written_states.add(file_state(status))
@@ -439,7 +441,7 @@ class DestinationWriter:
             self.rejection = f"{member.name} was not written, because {reason}"
         return bool(reason)
 
-    def _short_id_of(self, result: Result) -> str:
+    def _display_id(self, result: Result) -> str:
         """Return the ID used in messages and in task-ID: this writer's, or else the array's or the task's."""
         return short_id(self._task_id or result.array or result.id)
 
@@ -449,7 +451,7 @@ class DestinationWriter:
         The first call creates task-ID, or task-ID-2 and so on if that exists. An existing directory is never reused,
         because it could contain anything, including symlinks.
         """
-        task = re.sub(r"[^0-9a-z]", "", self._short_id_of(archive.result))  # The ID comes from the daemon.
+        task = re.sub(r"[^0-9a-z]", "", self._display_id(archive.result))  # The ID comes from the daemon.
         key = archive.directory, task
         if key not in self._conflict_directories:
             first = os.path.join(archive.directory, f"task-{task}")
@@ -492,7 +494,7 @@ def _find_blocker(member: Header, archive: IncomingArchive, directories: Collect
     components = member.name.split("/")
     for count in range(split_parents(member.name)[0] + 1, len(components) + member.is_directory):
         name = "/".join(components[:count])
-        path = archive.path_of(name)
+        path = archive.local_path(name)
         if not os.path.isdir(path):
             return name if os.path.lexists(path) else ""
         if name in directories and count < len(components) and os.path.islink(path):

@@ -295,7 +295,7 @@ class FetchedFiles:
         if self._should_defer(archive):
             self._spool_archive(archive, file)
         else:
-            self._writer.write(archive, file, self._conflicts_of(archive))
+            self._writer.write(archive, file, self._find_conflicts(archive))
 
     def fetch_command(self, task: str) -> str:
         """Return the command that fetches the same files of this task or sweep into the same directory."""
@@ -341,29 +341,31 @@ class FetchedFiles:
                 self._conflicting_paths.add(path)
                 conflicting[first] = None
         for other in conflicting:
-            self._writer.move_to_conflict_dir(other, self._conflicts_of(other))
-        could_compare = self._can_compare
+            self._writer.move_to_conflict_dir(other, self._find_conflicts(other))
+        had_two_successful_tasks = self._has_two_successful_tasks
         if result.index is not None:
             self._array_task_states[result.id] = result.state
             if result.is_success and archive.files:
                 self._compared_task_ids.add(result.id)
-        self._write_spooled(conflicting if could_compare == self._can_compare else list(self._spool_offsets))
+        self._write_spooled(
+            conflicting if had_two_successful_tasks == self._has_two_successful_tasks else list(self._spool_offsets)
+        )
 
     @property
-    def _can_compare(self) -> bool:
+    def _has_two_successful_tasks(self) -> bool:
         """Whether two array tasks succeeded with files, which shows whether the array's tasks return the same names."""
         return len(self._compared_task_ids) > 1
 
-    def _knows_all_names(self) -> bool:
+    def _are_conflicts_known(self) -> bool:
         """Whether all array tasks have finished, and enough succeeded to tell whether their file names conflict.
 
         If nearly all of them failed, only their retries will show whether the names differ.
         """
         states = set(self._array_task_states.values())
-        is_enough = self._can_compare or states == {"succeeded"} or len(self._array_task_states) == 1
+        is_enough = self._has_two_successful_tasks or states == {"succeeded"} or len(self._array_task_states) == 1
         return is_enough and states.isdisjoint(UNFINISHED)
 
-    def _conflicts_of(self, archive: IncomingArchive) -> dict[str, ConflictReason]:
+    def _find_conflicts(self, archive: IncomingArchive) -> dict[str, ConflictReason]:
         """Return the paths that an archive must not write, because another task has files for them too.
 
         If one file of an array task conflicts, all its files are diverted, because a checkpoint's files belong
@@ -383,9 +385,9 @@ class FetchedFiles:
             return False
         if self._writer.diverts_all(archive.result):
             return False
-        paths = archive.files.keys() - self._conflicts_of(archive).keys()
+        paths = archive.files.keys() - self._find_conflicts(archive).keys()
         is_first_array_task = archive.result.index is not None and not (
-            self._can_compare or _is_named_after_task(archive)
+            self._has_two_successful_tasks or _is_named_after_task(archive)
         )
         if is_first_array_task:
             return bool(paths)
@@ -405,10 +407,10 @@ class FetchedFiles:
         With `is_last`, no more tasks follow, so nothing waits. If conflicts are still possible, array tasks' files are
         diverted to their conflict directories.
         """
-        is_undecided = is_last and not (self.destination.force or self._knows_all_names())
+        is_undecided = is_last and not (self.destination.force or self._are_conflicts_known())
         for archive in archives:
             if archive in self._spool_offsets and (is_last or not self._should_defer(archive)):
-                conflicts = self._conflicts_of(archive)
+                conflicts = self._find_conflicts(archive)
                 if is_undecided and archive.result.index is not None:
                     conflicts = conflicts or dict.fromkeys(archive.files, ConflictReason.UNDECIDED)
                 assert self._spool is not None

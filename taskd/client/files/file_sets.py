@@ -110,7 +110,7 @@ class FileSet:
                 raise InvalidRequest(f"{member.path!r} is a symlink that points outside the directory: {advice}")
             self._add_member(member)
             if kind == stat.S_IFDIR:
-                inner_rules = rules.inside(member.path) if rules is not None else None
+                inner_rules = rules.for_subdirectory(member.path) if rules is not None else None
                 self._add_contents(member, source_prefix, inner_rules, skipped)
 
     def _advice_for_link(self, link: Member) -> str:
@@ -173,5 +173,5 @@ def is_never_sent(path: str, *, may_be_directory: bool = True) -> bool:
     )
 
 
-def size_of(members: Iterable[Member]) -> int:
+def total_size(members: Iterable[Member]) -> int:
     return sum(member.size for member in members)

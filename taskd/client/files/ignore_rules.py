@@ -72,7 +72,7 @@ class IgnoreRules(NamedTuple):
             rules = no_rules
         is_ignored = False  # whether .gitignore or .taskdignore excludes this directory or a parent
         for name in path.relative_to(root).parts:
-            rules = rules._with_patterns_of(str(root))
+            rules = rules._with_ignore_files(str(root))
             is_directory_excluded = rules.is_excluded(name, is_directory=True)
             is_ignored = is_ignored or is_directory_excluded or bool(rules.git_patterns.decide(name, is_directory=True))
             rules = no_rules if is_directory_excluded else rules._inherited_by(name)
@@ -82,19 +82,19 @@ class IgnoreRules(NamedTuple):
             rules = no_rules
         if repository is not None:
             rules = rules._with_git_listing(directory, lists_all=lists_untracked and not is_ignored)
-        return rules._with_patterns_of(directory)
+        return rules._with_ignore_files(directory)
 
-    def inside(self, directory: str) -> IgnoreRules:
+    def for_subdirectory(self, directory: str) -> IgnoreRules:
         """Return the rules for a non-excluded subdirectory, given its path. Raises OSError."""
         rules = self._inherited_by(os.path.basename(directory))
         if os.path.exists(os.path.join(directory, ".git")):
             # Git ignores rules from outside this repository, but they apply to its untracked files too.
             rules = rules._with_git_listing(directory, lists_all=not rules.git_patterns.levels)
-        return rules._with_patterns_of(directory)
+        return rules._with_ignore_files(directory)
 
     def is_excluded(self, name: str, *, is_directory: bool) -> bool:
         """Whether an entry of this directory is excluded. `.taskdignore` takes precedence over git."""
-        is_listed = self._key_of(name) in self.listed
+        is_listed = self._listing_key(name) in self.listed
         if self.is_ignored and not is_listed:
             return True  # As in git, `!` cannot re-include a file in an ignored directory.
         if (decision := self.taskd_patterns.decide(name, is_directory=is_directory)) is not None:
@@ -109,20 +109,20 @@ class IgnoreRules(NamedTuple):
         """Return the rules that the subdirectory `name` inherits, before its own ignore files are read."""
         is_ignored = self.is_ignored or bool(self.git_patterns.decide(name, is_directory=True))
         is_sent_anyway = is_ignored and self.taskd_patterns.decide(name, is_directory=True) is False
-        listed = self.listed.get(self._key_of(name))
+        listed = self.listed.get(self._listing_key(name))
         is_submodule = listed == {}  # Git lists it as if it were a file.
         return self._replace(
-            git_patterns=self.git_patterns.inside(name),
-            taskd_patterns=self.taskd_patterns.inside(name),
+            git_patterns=self.git_patterns.for_subdirectory(name),
+            taskd_patterns=self.taskd_patterns.for_subdirectory(name),
             listed=listed or {},
             lists_all=self.lists_all and not (is_sent_anyway or is_submodule),
             is_ignored=is_ignored and not is_sent_anyway,
         )
 
-    def _key_of(self, name: str) -> str:
+    def _listing_key(self, name: str) -> str:
         return fold_path(name) if self.ignores_case else name
 
-    def _with_patterns_of(self, directory: str) -> IgnoreRules:
+    def _with_ignore_files(self, directory: str) -> IgnoreRules:
         return self._replace(
             git_patterns=self.git_patterns.with_files([os.path.join(directory, GITIGNORE_NAME)]),
             taskd_patterns=self.taskd_patterns.with_files([os.path.join(directory, TASKDIGNORE_NAME)]),
@@ -159,7 +159,7 @@ class _Patterns(NamedTuple):
                 lines += filter(None, map(_to_exact_match_rule, file.read().splitlines()))
         return _Patterns((*self.levels, ("", GitIgnoreSpec.from_lines(lines)))) if lines else self
 
-    def inside(self, name: str) -> _Patterns:
+    def for_subdirectory(self, name: str) -> _Patterns:
         return _Patterns(tuple((f"{prefix}{name}/", spec) for prefix, spec in self.levels))
 
     def decide(self, name: str, *, is_directory: bool) -> bool | None:

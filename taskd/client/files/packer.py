@@ -61,17 +61,23 @@ class Packer:
         self.has_files = True
         return {"input_file": self._archives.add("the input", write_input)}
 
-    def gather(
+    def collect_inputs(
         self,
         task: TaskDraft,
         directory: str,
         command_args: Sequence[str],
-        choice: EnvironmentChoice = NO_CHOICE,
+        environment_choice: EnvironmentChoice = NO_CHOICE,
         retry: RetryInputs | None = None,
     ) -> TaskInputs:
         """Find a task's files and hash their archives. See `task_inputs.gather` for arguments and errors."""
-        return task_inputs.gather(
-            task, directory, command_args, self._archives, self._query_workers, choice=choice, retry=retry
+        return task_inputs.collect_inputs(
+            task,
+            directory,
+            command_args,
+            self._archives,
+            self._query_workers,
+            environment_choice=environment_choice,
+            retry=retry,
         )
 
     def _query_workers(self) -> WorkerSystems:

@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterator, Sequence
 from itertools import pairwise
 from operator import attrgetter
 
-from taskd.client.files.file_sets import size_of
+from taskd.client.files.file_sets import total_size
 from taskd.files.archive import Member
 from taskd.files.tar import name_bytes
 from taskd.schema.tasks import FILES_MAX, SEND_EACH_MAX
@@ -31,9 +31,9 @@ _MIXER = 2654435761  # Knuth's multiplier. The CRCs of similar names have a patt
 Members = Sequence[Member]
 
 
-def weight_of(members: Collection[Member]) -> int:
+def estimate_weight(members: Collection[Member]) -> int:
     """Return the approximate disk usage of these members in bytes. Transfer time scales the same way."""
-    return size_of(members) + MEMBER_OVERHEAD_BYTES * len(members)
+    return total_size(members) + MEMBER_OVERHEAD_BYTES * len(members)
 
 
 def split_into_parts(sent: Sequence[Members], data: Sequence[Members]) -> tuple[list[Members], list[list[Members]]]:
@@ -42,8 +42,10 @@ def split_into_parts(sent: Sequence[Members], data: Sequence[Members]) -> tuple[
     Returns one list of parts for all of `sent`, and one list for each source of `data`. The small sources of `sent`
     share its first part.
     """
-    by_weight = sorted(sent, key=weight_of, reverse=True)
-    large = [source for source in by_weight[: ARCHIVES_MAX - len(data) - 1] if weight_of(source) > UNSPLIT_BYTES_MAX]
+    by_weight = sorted(sent, key=estimate_weight, reverse=True)
+    large = [
+        source for source in by_weight[: ARCHIVES_MAX - len(data) - 1] if estimate_weight(source) > UNSPLIT_BYTES_MAX
+    ]
     small = by_weight[len(large) :]
     shared_parts: list[Members] = []
     if small:
@@ -64,7 +66,7 @@ class _SortedSource:
         by_name = sorted(members, key=attrgetter("name"))
         self._members = by_name
         self._cuts: list[int] = []  # positions in `_members`, the best first
-        if weight_of(members) > UNSPLIT_BYTES_MAX:
+        if estimate_weight(members) > UNSPLIT_BYTES_MAX:
             self._members = sorted(by_name, key=lambda member: member.size >= LARGE_BYTES)
             self._cuts = [position for _, position in heapq.nsmallest(PARTS_MAX - 1, self._candidate_cuts())]
 

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from taskd.client.draft import ArrayField
 from taskd.client.files.archives import Archives
-from taskd.client.files.file_sets import FileSet, Source, size_of
+from taskd.client.files.file_sets import FileSet, Source, total_size
 from taskd.client.files.parts import LARGE_BYTES
 from taskd.errors import InvalidRequest
 from taskd.files.archive import HashingWriter, Member, Sink, write
@@ -151,13 +151,13 @@ class PerTaskFiles:
     def files(self) -> list[Member]:
         return [member for file_set in self._sets.values() for member in file_set.files]
 
-    def exclude_common(self, common: FileSet, data_links: Collection[str]) -> None:
+    def exclude_shared(self, shared_files: FileSet, data_links: Collection[str]) -> None:
         """Drop files that every array task gets anyway, because they were also specified without a placeholder."""
         for file_set in self._sets.values():
             for member in file_set.files:
                 if any(f"{member.name}/".startswith(f"{link}/") for link in data_links):
                     raise InvalidRequest(f"{member.name} is in both --data and --send: specify it only once")
-                other = common.members.get(member.name)
+                other = shared_files.members.get(member.name)
                 if other is None:
                     continue
                 if other.path != member.path:
@@ -170,7 +170,7 @@ class PerTaskFiles:
         For each stored file's name, that field maps the paths in the file to the offsets of their archives.
         """
         members_by_path = {path: list(file_set.members.values()) for path, file_set in self._sets.items()}
-        sizes = {path: size_of(members) + HEADERS_BYTES for path, members in members_by_path.items()}
+        sizes = {path: total_size(members) + HEADERS_BYTES for path, members in members_by_path.items()}
         groups = list(_group_paths(sizes))
         archives.reserve(len(groups))
         offsets_by_archive: dict[str, dict[str, int]] = {}

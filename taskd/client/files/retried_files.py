@@ -19,9 +19,9 @@ class RetriedFiles:
         get_results: Returns the results of a task, or of an array's whole sweep.
     """
 
-    def __init__(self, writers: dict[str, FetchedFiles], results_of: Callable[[str], Iterable[Result]]) -> None:
+    def __init__(self, writers: dict[str, FetchedFiles], get_results: Callable[[str], Iterable[Result]]) -> None:
         self.writers = writers
-        self._results_of = results_of
+        self._get_results = get_results
         self._seen_ids: set[str] = set()
 
     def fetch_result(self, result: Result) -> None:
@@ -39,7 +39,7 @@ class RetriedFiles:
         Array tasks that were not retried are only checked for conflicts, so that a retry does not overwrite their
         files.
         """
-        results = {it.id: (it, writer) for task_id, writer in self.writers.items() for it in self._results_of(task_id)}
+        results = {it.id: (it, writer) for task_id, writer in self.writers.items() for it in self._get_results(task_id)}
         for result, _ in results.values():
             self.fetch_result(result)
         for result, writer in results.values():

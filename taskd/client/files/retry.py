@@ -216,7 +216,9 @@ class Retry:
             task = TaskDraft(send=record.send, data=record.data, project=record.project, fetch=record.fetch)
             find_fetched = partial(records.find_fetched, record.submitted_ns) if record.resume else None
             retry = RetryInputs(self._existing_per_task_paths(record), find_fetched)
-            inputs = self._files.packer.gather(task, record.directory, record.command_args, record.choice, retry)
+            inputs = self._files.packer.collect_inputs(
+                task, record.directory, record.command_args, record.choice, retry
+            )
             self._files_by_record[record] = _CurrentFiles(inputs.retry_fields, archives_key(inputs.fields))
         except (OSError, InvalidRequest) as error:
             problem = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) else error.message

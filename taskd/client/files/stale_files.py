@@ -25,13 +25,13 @@ def literal_prefixes(patterns: Iterable[str]) -> set[str]:
     return prefixes
 
 
-def matching_files(name: str, patterns: Sequence[str], path_of: Callable[[str], str]) -> Iterator[str]:
+def matching_files(name: str, patterns: Sequence[str], to_local_path: Callable[[str], str]) -> Iterator[str]:
     """Yield the names of the local files below the directory `name` that match the patterns, in order.
 
     Caches and git's files, such as `.gitkeep`, are skipped.
     """
     entries = []
-    with suppress(OSError), os.scandir(path_of(name)) as scan:
+    with suppress(OSError), os.scandir(to_local_path(name)) as scan:
         entries = sorted(scan, key=lambda entry: entry.name)
     for entry in entries:
         child = f"{name}/{entry.name}"
@@ -42,4 +42,4 @@ def matching_files(name: str, patterns: Sequence[str], path_of: Callable[[str], 
             if matches(child, patterns):
                 yield child
         elif matches(child, patterns) or may_contain_match(child, patterns):
-            yield from matching_files(child, patterns, path_of)
+            yield from matching_files(child, patterns, to_local_path)

@@ -27,7 +27,13 @@ from taskd.client.files.fetched_files import NOT_OWNER_MESSAGE, FetchedFiles
 from taskd.client.files.packer import Packer, references_files
 from taskd.client.files.records import SubmissionRecord
 from taskd.client.files.retried_files import RetriedFiles
-from taskd.client.files.transfer import FilesChanged, OnBytes, TransferProgress, UploadBody, upload_concurrently
+from taskd.client.files.transfer import (
+    FilesChanged,
+    TransferCallback,
+    TransferProgress,
+    UploadBody,
+    upload_concurrently,
+)
 from taskd.client.http1 import quote
 from taskd.client.project.choice import NO_CHOICE, EnvironmentChoice
 from taskd.client.request import HttpRequest, split_command
@@ -70,11 +76,11 @@ class TaskFiles:
         on_bytes: Called during a transfer with the number of bytes transferred so far and the total.
     """
 
-    def __init__(self, api: Transport, on_bytes: OnBytes = lambda moved, size: None) -> None:
+    def __init__(self, api: Transport, on_bytes: TransferCallback = lambda moved, size: None) -> None:
         self.api = api
         self.choice = NO_CHOICE  # decisions already made about a project's environment
         self.is_sending = False  # whether files are being uploaded for a task that has not been accepted yet
-        self._on_bytes = on_bytes
+        self._on_progress = on_bytes
         self._archives = Archives(self._check_size)
         self.packer = Packer(api, self._archives)
 
@@ -114,10 +120,10 @@ class TaskFiles:
         fields |= self.packer.input_fields(fields.pop("input", None), is_array=is_array)
         task = TaskDraft.from_options(options)
         if task.has_files:
-            words = split_command(command)
-            inputs = self.gather(options, directory, words)
+            command_args = split_command(command)
+            inputs = self.gather(options, directory, command_args)
             on_inputs(inputs)
-            self.packer.add_pending(task, inputs, words, directory, to)
+            self.packer.add_pending(task, inputs, command_args, directory, to)
             fields |= inputs.fields
         self.packer.has_files |= references_files(fields)
         return fields
@@ -139,7 +145,7 @@ class TaskFiles:
         Raises:
             OSError: A file cannot be read. The other errors of `named` are raised too.
         """
-        return self.packer.gather(TaskDraft.from_options(options), directory, words, choice or self.choice)
+        return self.packer.collect_inputs(TaskDraft.from_options(options), directory, words, choice or self.choice)
 
     def _check_size(self, size: int, codes: Sequence[str] = (TooLarge.code,)) -> None:
         """Raise ApiError if the file store would reject an upload of `size` bytes with one of these codes.
@@ -214,7 +220,7 @@ class TaskFiles:
                     raise
                 renamed[name] = new_name  # The task was not accepted yet, so it can use the new files.
 
-        with TransferProgress(total_bytes, self._on_bytes) as progress:
+        with TransferProgress(total_bytes, self._on_progress) as progress:
             upload_concurrently(upload_or_rehash, names)
         for old_name, new_name in renamed.items():
             call = call._replace(
@@ -234,7 +240,7 @@ class TaskFiles:
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon is responding.
         """
-        with TransferProgress(self._archives.known[name].size_bytes, self._on_bytes) as progress:
+        with TransferProgress(self._archives.known[name].size_bytes, self._on_progress) as progress:
             self._upload(name, progress)
 
     def _upload(self, name: str, progress: TransferProgress) -> None:
@@ -375,7 +381,7 @@ class TaskFiles:
             if patterns and detail.type == "command":
                 from taskd.client.files.worker_files import WorkerFileFetcher  # noqa: PLC0415  # Submissions do not need it.
 
-                WorkerFileFetcher(self.api, fetched, self._on_bytes, detail, attempt).fetch_results(results)
+                WorkerFileFetcher(self.api, fetched, self._on_progress, detail, attempt).fetch_results(results)
             else:
                 for result in results:
                     fetched.warnings.update(result.warnings)
@@ -502,7 +508,7 @@ class TaskFiles:
         with (
             self._files_transport() as transport,
             transport.open(request) as stream,
-            TransferProgress(size, self._on_bytes) as progress,
+            TransferProgress(size, self._on_progress) as progress,
         ):
             while block := stream.read():
                 received.write(block)

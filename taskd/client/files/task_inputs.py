@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from taskd.client.draft import TaskDraft
 from taskd.client.files.archives import Archives
-from taskd.client.files.file_sets import FileSet, Source, collect, size_of
+from taskd.client.files.file_sets import FileSet, Source, collect, total_size
 from taskd.client.files.parts import split_into_parts
 from taskd.client.files.per_task_files import PerTaskFiles, PerTaskPaths, find_paths
 from taskd.client.project.choice import NO_CHOICE, EnvironmentChoice, WorkerSystems
@@ -102,14 +102,14 @@ class RetryInputs(NamedTuple):
     find_fetched: Callable[[Collection[Member]], dict[str, bool]] | None  # only with `resume`; see records.py
 
 
-def gather(
+def collect_inputs(
     task: TaskDraft,
     directory: str,
     command_args: Sequence[str],
     archives: Archives,
     workers: Callable[[], WorkerSystems],
     *,
-    choice: EnvironmentChoice = NO_CHOICE,
+    environment_choice: EnvironmentChoice = NO_CHOICE,
     retry: RetryInputs | None = None,
 ) -> TaskInputs:
     """Find a task's files and hash their archives. Nothing is uploaded.
@@ -120,7 +120,7 @@ def gather(
         command_args: The task's command, which may run a script with inline dependencies.
         archives: Receives the archives.
         workers: Returns the workers' Python versions and architectures. Called only for a project.
-        choice: Decisions already made about the project's environment.
+        environment_choice: Decisions already made about the project's environment.
         retry: Set if the task is a retry.
 
     Raises:
@@ -132,7 +132,7 @@ def gather(
     data_paths = _validate_paths(task.data, "data")
     environment = None
     notes = ProjectNotes()
-    if _wants_project(task.project):
+    if _validate_project_flag(task.project):
         # Imported lazily, so that other tasks do not pay for loading the libraries that read projects.
         from taskd.client.project.sent_project import prepare_project  # noqa: PLC0415
 
@@ -140,7 +140,7 @@ def gather(
             layout.directory,
             command_args,
             workers(),
-            choice=choice,
+            environment_choice=environment_choice,
             paths=[*_validate_paths(task.send, "send"), *data_paths],
             fetch=task.fetch_patterns,
             variables=[*(task.env or ()), *(task.secrets or ())],
@@ -161,10 +161,10 @@ def gather(
         excluded_names={*data_sets, *per_task.reserved_names},
         root=layout.root or layout.directory,
     )
-    per_task.exclude_common(sent, data_sets)
+    per_task.exclude_shared(sent, data_sets)
     _add_result_directories(sent, layout, task.fetch_patterns, data_sets)
     all_sets = (sent, *data_sets.values())
-    archives.check_total(size_of(per_task.files) + sum(_packed_bytes(files) for files in all_sets))
+    archives.check_total(total_size(per_task.files) + sum(_packed_bytes(files) for files in all_sets))
 
     fields: dict[str, Any] = {}
     if per_task_paths.templates:
@@ -209,7 +209,7 @@ def warn_about_notes(inputs: TaskInputs) -> None:
 
     Ignored files inside Python packages get a warning too, because the Python API shows no list of excluded files.
     """
-    notes = inputs.notes.take_due()
+    notes = inputs.notes.select_and_mark_shown()
     packages = {posixpath.dirname(name) for name in inputs.sent.members if name.endswith("/__init__.py")}
     if names := [name for name in inputs.sent.ignored_names if posixpath.dirname(name.rstrip("/")) in packages]:
         listed = short_list(names, LISTED_MAX)
@@ -220,7 +220,7 @@ def warn_about_notes(inputs: TaskInputs) -> None:
 
 def _packed_bytes(files: FileSet) -> int:
     """Return a lower bound for the archived size of these files: their contents plus one tar header each."""
-    return size_of(files.members.values()) + BLOCK_BYTES * len(files.members)
+    return total_size(files.members.values()) + BLOCK_BYTES * len(files.members)
 
 
 def _add_result_directories(sent: FileSet, layout: _Layout, fetch: Sequence[str], data: Collection[str]) -> None:
@@ -254,16 +254,16 @@ def _shared_checkpoint_warning(inputs: TaskInputs, task: TaskDraft) -> str:
     # A pattern for the whole directory also matches the code, so it does not show what the checkpoint is.
     specific = [pattern for pattern in task.fetch_patterns if pattern.strip("./*")]
     patterns = [rebase_on_root(inputs.start, pattern) for pattern in expand_hidden_parents(specific)]
-    common = [inputs.relative_path(file.name) for file in inputs.sent.files if matches(file.name, patterns)]
-    if not common:
+    checkpoints = [inputs.relative_path(file.name) for file in inputs.sent.files if matches(file.name, patterns)]
+    if not checkpoints:
         return ""
     return (
-        f"all tasks of this sweep resume from one checkpoint, which is sent: {short_list(common, LISTED_MAX)}. "
+        f"all tasks of this sweep resume from one checkpoint, which is sent: {short_list(checkpoints, LISTED_MAX)}. "
         "To start them from the beginning, move it away or list it in .taskdignore"
     )
 
 
-def _wants_project(value: object) -> bool:
+def _validate_project_flag(value: object) -> bool:
     if value is None:
         return False
     if not isinstance(value, bool):

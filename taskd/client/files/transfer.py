@@ -12,7 +12,7 @@ from taskd.errors import InvalidRequest
 from taskd.files.archive import Sink
 
 # Called with the bytes transferred and the total size, and with (0, 0) once the transfer finishes or fails.
-OnBytes = Callable[[int, int], object]
+TransferCallback = Callable[[int, int], object]
 
 
 class _TransferAborted(Exception):
@@ -46,15 +46,15 @@ class UploadBody:
 class TransferProgress:
     """Reports the progress of one transfer, which may span several archives in several threads."""
 
-    def __init__(self, total_bytes: int, on_bytes: OnBytes) -> None:
+    def __init__(self, total_bytes: int, on_progress: TransferCallback) -> None:
         self._total_bytes = total_bytes
-        self._on_bytes = on_bytes
-        self._moved_bytes = 0
+        self._on_progress = on_progress
+        self._transferred_bytes = 0
         self._bytes_by_archive: dict[str, int] = {}
         self._is_closed = False
         self._lock = threading.Lock()
 
-    def update(self, name: str, moved_bytes: int) -> None:
+    def update(self, name: str, transferred_bytes: int) -> None:
         """Record the bytes transferred of one archive and report the total, which drops if an upload restarts.
 
         Raises _TransferAborted if the transfer is already closed. That stops an upload still running in another thread.
@@ -62,9 +62,9 @@ class TransferProgress:
         with self._lock:
             if self._is_closed:
                 raise _TransferAborted
-            self._moved_bytes += moved_bytes - self._bytes_by_archive.get(name, 0)
-            self._bytes_by_archive[name] = moved_bytes
-            self._on_bytes(self._moved_bytes, self._total_bytes)
+            self._transferred_bytes += transferred_bytes - self._bytes_by_archive.get(name, 0)
+            self._bytes_by_archive[name] = transferred_bytes
+            self._on_progress(self._transferred_bytes, self._total_bytes)
 
     def __enter__(self) -> TransferProgress:
         return self
@@ -72,7 +72,7 @@ class TransferProgress:
     def __exit__(self, *error: object) -> None:
         with self._lock:
             self._is_closed = True
-            self._on_bytes(0, 0)
+            self._on_progress(0, 0)
 
 
 def upload_concurrently(upload: Callable[[str], None], names: Sequence[str]) -> None:

@@ -19,7 +19,7 @@ from taskd.client.arrays import is_array
 from taskd.client.errors import ApiError, ConnectionLost
 from taskd.client.files.fetch_directory import directory_for, valid_names
 from taskd.client.files.fetched_files import FetchedFiles
-from taskd.client.files.transfer import OnBytes, TransferProgress
+from taskd.client.files.transfer import TransferCallback, TransferProgress
 from taskd.client.leftover_files import locate
 from taskd.client.responses import Result
 from taskd.client.transport import Transport
@@ -48,11 +48,16 @@ class WorkerFileFetcher:
     """
 
     def __init__(
-        self, api: Transport, fetched: FetchedFiles, on_bytes: OnBytes, task: TaskDetail, attempt: int | None = None
+        self,
+        api: Transport,
+        fetched: FetchedFiles,
+        on_progress: TransferCallback,
+        task: TaskDetail,
+        attempt: int | None = None,
     ) -> None:
         self._api = api
         self._fetched = fetched
-        self._on_bytes = on_bytes
+        self._on_progress = on_progress
         self._attempt = attempt
         self._is_sweep = is_array(task.id)
         self._patterns = fetched.destination.patterns
@@ -119,12 +124,12 @@ class WorkerFileFetcher:
 
         If requested files may still be missing, `reason` is reported to the user.
         """
-        has_returned = result.files is not None and self._attempt is None
+        has_result_files = result.files is not None and self._attempt is None
         has_no_leftovers = result.leftover is not None and not result.leftover.count
-        are_results_enough = has_returned and (self._wants_only_results or has_no_leftovers)
+        are_results_enough = has_result_files and (self._wants_only_results or has_no_leftovers)
         if not are_results_enough and not self._fetch_from_snapshot(result):
             self._fetched.unavailable[reason] += 1
-        if has_returned:
+        if has_result_files:
             self._fetched.fetch_result(result)
         else:
             self._fetched.register_for_conflicts(replace(result, files=None))
@@ -161,7 +166,7 @@ class WorkerFileFetcher:
         os.makedirs(directory, exist_ok=True)
         with tempfile.TemporaryFile(dir=directory) as file:
             request = endpoints.packed_stream(packed.stream)
-            with self._api.open(request) as stream, TransferProgress(packed.bytes, self._on_bytes) as progress:
+            with self._api.open(request) as stream, TransferProgress(packed.bytes, self._on_progress) as progress:
                 while block := stream.read():
                     file.write(block)
                     progress.update(packed.stream, file.tell())

@@ -38,7 +38,7 @@ class BlobCache:
         weakref.finalize(blob, self._unused.append, name).atexit = False
         return blob, True
 
-    def take_unused(self) -> Iterator[str]:
+    def pop_unused(self) -> Iterator[str]:
         """Yield the names of the blobs that were dropped since the last call."""
         while self._unused:
             if (name := self._unused.popleft()) not in self._in_use:

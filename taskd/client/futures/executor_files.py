@@ -30,9 +30,9 @@ def upload_files(files: TaskFiles, options: Mapping[str, Any], python: str) -> E
     Raises TaskdError, OSError.
     """
     files.choice = EnvironmentChoice(python)
-    gathered: list[TaskInputs] = []
-    task_options = files.named(options, command=sys.argv[:1], on_inputs=gathered.append)
-    for inputs in gathered:
+    collected_inputs: list[TaskInputs] = []
+    task_options = files.named(options, command=sys.argv[:1], on_inputs=collected_inputs.append)
+    for inputs in collected_inputs:
         warn_about_notes(inputs)
     send = task_options.pop("send", [])
     archives = [*send, *(name for parts in task_options.get("data", {}).values() for name in parts)]
@@ -47,7 +47,7 @@ def upload_files(files: TaskFiles, options: Mapping[str, Any], python: str) -> E
         archives.append(project["environment"])
     for name in archives:
         files.upload(name)
-    root = gathered[0].root if gathered else ""
+    root = collected_inputs[0].root if collected_inputs else ""
     import_paths = [os.path.abspath(import_path) for import_path in sys.path]
     project_paths = [import_path for import_path in import_paths if is_in_project(import_path, root)]
     return ExecutorFiles(

@@ -22,7 +22,7 @@ from taskd.client.endpoints import Chunk
 from taskd.client.errors import ApiError, TaskdError
 from taskd.client.futures.batches import CallBatch
 from taskd.client.futures.call_stderr import print_stderr
-from taskd.client.futures.outcomes import InitializerRaised, Outcomes, error_of_task
+from taskd.client.futures.outcomes import InitializerRaised, Outcomes, make_task_error
 from taskd.client.futures.task_codec import TaskCodec
 from taskd.client.ids import new_id
 from taskd.client.request import NO_DEADLINE, OVERLOADED_DELAY_S, Deadline
@@ -320,9 +320,9 @@ class ManagerThread:
             self._on_outcomes(batch, result)
         elif result.error is not None and result.error.type == "NoInputs":
             self._codec.on_files_lost(None)
-            self._resubmit(batch, error_of_task(result), is_new_task=True)
+            self._resubmit(batch, make_task_error(result), is_new_task=True)
         else:
-            self._on_task_error(batch, error_of_task(result))
+            self._on_task_error(batch, make_task_error(result))
 
     def _on_outcomes(self, batch: CallBatch, result: Result) -> None:
         """Finish a batch with the outcomes in its result. If their download fails, run it again where allowed."""

@@ -81,7 +81,7 @@ class UserModules:
         """
         outside = {}
         for name, changed_ns in loaded.items():
-            if not is_in_project(_path_of(name, sys.modules), self._project_root):
+            if not is_in_project(_find_module_path(name, sys.modules), self._project_root):
                 outside[name] = changed_ns
             elif changed_ns > self._sent_ns and name not in self._edited:
                 self._edited.add(name)
@@ -103,7 +103,7 @@ def user_module_mtimes(modules: Mapping[str, ModuleType]) -> dict[str, int]:
     mtimes = {}
     names = [*modules, *_IMPORT.findall("\n".join(cells))]
     for name in names:
-        path = _path_of(name, modules)
+        path = _find_module_path(name, modules)
         if os.path.isabs(path) and name not in mtimes and _is_user_module(name, path):
             with suppress(OSError):  # A module that was imported from an archive has no file.
                 mtimes[name] = os.stat(path).st_mtime_ns
@@ -111,7 +111,7 @@ def user_module_mtimes(modules: Mapping[str, ModuleType]) -> dict[str, int]:
     return {name: mtime_ns for name, mtime_ns in mtimes.items() if name not in MAIN_MODULES}
 
 
-def _path_of(name: str, modules: Mapping[str, ModuleType]) -> str:
+def _find_module_path(name: str, modules: Mapping[str, ModuleType]) -> str:
     """Return the file of a module, loaded or not, or the standard library directory if it has no file."""
     if name in modules:
         return getattr(modules[name], "__file__", None) or _STDLIB_DIRECTORY

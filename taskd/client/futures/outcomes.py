@@ -84,7 +84,7 @@ class Outcomes:
         return error
 
 
-def error_of_task(result: Result) -> Exception:
+def make_task_error(result: Result) -> Exception:
     """Return the error for all calls of a task that finished without outcomes."""
     error = result.exception()
     assert error is not None

@@ -45,7 +45,7 @@ class TaskCodec:
         files: TaskFiles,
         blobs: BlobCache,
         modules: UserModules,
-        common: ExecutorFiles,
+        executor_files: ExecutorFiles,
         params: dict[str, Any],
     ) -> None:
         """All tasks share `params`, and the options and archives in `executor_files`, which `files` has uploaded."""
@@ -53,9 +53,10 @@ class TaskCodec:
         self._files = files
         self._blobs = blobs
         self._modules = modules
-        self._executor_files = common
+        self._executor_files = executor_files
         self._params = params
-        self._uploaded_names: set[str] = set(common.archives)  # the names of the files that the cluster should have
+        # The names of the files that the cluster should have.
+        self._uploaded_names: set[str] = set(executor_files.archives)
 
     def encode(self, calls: list[PickledCall], task_id: str) -> tuple[bytes, list[Blob]]:
         """Upload the task's files that the cluster is missing, and return the task's JSON and its blobs.
@@ -132,11 +133,11 @@ class TaskCodec:
 
     def release_unused_files(self) -> None:
         """Let the cluster delete the files that no call still needs."""
-        self._release(self._blobs.take_unused())
+        self._release(self._blobs.pop_unused())
 
     def release_all_files(self) -> None:
         """Release the files of an Executor that has shut down. Its module archive is kept for the next run."""
-        self._release([*self._blobs.take_unused(), *self._blobs.in_use()])
+        self._release([*self._blobs.pop_unused(), *self._blobs.in_use()])
 
     def _release(self, names: Iterable[str]) -> None:
         with suppress(TaskdError):  # The cluster deletes the files later in any case.

@@ -177,7 +177,7 @@ class Current(msgspec.Struct, frozen=True):
             raise LookupError(f"the task has no secret {name!r}: add it to its `secrets`") from None
 
 
-def take_progress() -> Iterator[tuple[str, tuple[float | None, str]]]:
+def pop_progress_reports() -> Iterator[tuple[str, tuple[float | None, str]]]:
     """Remove and yield the new progress reports, each with its attempt's fence. For handler processes."""
     with contextlib.suppress(KeyError):
         while True:
@@ -271,7 +271,7 @@ class Handler:
         self.queue = _validate_queue(type, options["queue"]) if "queue" in options else ""
         self.concurrency = _validate_concurrency(type, options.get("concurrency", 1), is_async=self.is_async)
         self.summary = _summary(function)
-        self.version = _version_of(function)
+        self.version = _compute_version(function)
         # Whether one function created several handlers of this type. Tests do that, so only workers reject it.
         self.is_ambiguous = False
         self._takes_params = takes_params
@@ -367,7 +367,7 @@ def _summary(target: Any) -> str:
     return (target.__doc__ or "").strip().partition("\n")[0][:4096]
 
 
-def _version_of(function: Callable[..., Any]) -> str:
+def _compute_version(function: Callable[..., Any]) -> str:
     """Return the version of a handler's module or distribution, or ""."""
     module = inspect.getmodule(function)
     package = (module.__name__ if module is not None else "").partition(".")[0]
@@ -486,6 +486,7 @@ def around_calls(hook: Hook) -> Hook:
 
 
 def find_handler(type: str) -> Handler | None:
+    """Return the handler of this type declared in this process, if any."""
     return _registry.get(type)
 
 
@@ -542,8 +543,9 @@ def load(
 
 
 def _add_if_usable(handler: Handler, handlers: dict[str, Handler]) -> None:
-    """Add a handler to `handlers`. Raises HandlerError if its name is ambiguous, or UnusableHint for an unsupported
-    type hint.
+    """Add a handler to `handlers`.
+
+    Raises HandlerError if its name is ambiguous, or UnusableHint for an unsupported type hint.
     """
     if handler.is_ambiguous:
         raise HandlerError('a function creates several handlers with this name: name each with @task("NAME")')

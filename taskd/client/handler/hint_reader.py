@@ -33,7 +33,7 @@ class HintReader:
         """Choose pydantic or msgspec for this hint. Raises NameError, TypeError, and whatever pydantic raises."""
         self.msgspec_type: Any
         self.read: Callable[[Any], Any]  # Raises msgspec.DecodeError.
-        parts = list(_parts_of(hint, seen=[]))
+        parts = list(_walk_hint(hint, seen=[]))
         self.flag_names = {part.__name__ for part in parts if _is_subclass(part, enum.Flag)}
         hint = _rewrite_hint(hint, _list_for_iterable)
         if "pydantic" in sys.modules and any(map(_is_from_pydantic, parts)):
@@ -64,21 +64,21 @@ def is_pydantic_field(value: Any) -> bool:
 # -- Walking a hint ----------------------------------------------------------------------------------------------------
 
 
-def _parts_of(hint: Any, seen: list[Any]) -> Iterator[Any]:
+def _walk_hint(hint: Any, seen: list[Any]) -> Iterator[Any]:
     """Yield a hint and all its components recursively, including field hints. Raises NameError."""
     yield hint
     if any(hint is other for other in seen):  # A class or an alias can contain itself.
         return
     seen.append(hint)
-    for part in _direct_parts_of(hint):
-        yield from _parts_of(part, seen)
+    for part in _list_hint_children(hint):
+        yield from _walk_hint(part, seen)
 
 
-def _direct_parts_of(hint: Any) -> list[Any]:
+def _list_hint_children(hint: Any) -> list[Any]:
     if origin := typing.get_origin(hint):
         return [origin, *typing.get_args(hint)]
     if isinstance(hint, type):
-        return _fields_of(hint)
+        return _list_field_hints(hint)
     if isinstance(hint, typing.NewType):
         return [hint.__supertype__]
     if hasattr(hint, "__value__"):  # An alias from the `type` statement.
@@ -86,7 +86,7 @@ def _direct_parts_of(hint: Any) -> list[Any]:
     return []
 
 
-def _fields_of(kind: type) -> list[Any]:
+def _list_field_hints(kind: type) -> list[Any]:
     """Return the hints of a class's fields, and each `pydantic.Field` that a dataclass has as a default."""
     if _is_from_pydantic(kind):
         return [field.annotation for field in getattr(kind, "__pydantic_fields__", {}).values()]
@@ -182,7 +182,7 @@ def _is_path(kind: Any) -> bool:
 def _reject_unknown_classes(hint: Any) -> None:
     """Raise TypeError if the hint contains a class that `_decode_hook` cannot construct."""
     schema_for(hint)  # Building the schema raises for such a class.
-    for part in _parts_of(hint, seen=[]):  # A dict's schema ignores its keys.
+    for part in _walk_hint(hint, seen=[]):  # A dict's schema ignores its keys.
         arguments = typing.get_args(part)
         if arguments and typing.get_origin(part) in (dict, Mapping, MutableMapping):
             schema_for(arguments[0])

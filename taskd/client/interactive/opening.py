@@ -110,7 +110,7 @@ def _receive_first_frames(end: StreamEnd) -> list[tuple[int, bytes]]:
     """Send what is buffered, and wait for the shim's first frames. Raises StreamBroken if none arrive in time."""
     deadline = time.monotonic() + RESPONSE_TIMEOUT_S
     while not end.is_closed and (remaining_s := deadline - time.monotonic()) > 0:
-        wait_for([end.fileno()], [end.fileno()] if end.wants_to_write else [], remaining_s)
+        wait_for([end.fileno()], [end.fileno()] if end.has_data_to_flush else [], remaining_s)
         end.flush()
         if frames := end.receive():
             return frames

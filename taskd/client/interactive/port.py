@@ -160,7 +160,7 @@ class ForwardedConnection:
                 self._write_to_local()
                 if end.is_closed and self._is_receiving:
                     return
-                has_more_to_send = self._is_sending or end.wants_to_write
+                has_more_to_send = self._is_sending or end.has_data_to_flush
                 is_sending_done = end.is_closed or not has_more_to_send
                 if self._is_shut_down and is_sending_done:
                     return
@@ -205,6 +205,6 @@ class ForwardedConnection:
                 readers.append(local)
             if len(self._unwritten) < BUFFER_BYTES_MAX:
                 readers.append(end.fileno())
-            if end.wants_to_write:
+            if end.has_data_to_flush:
                 writers.append(end.fileno())
         return wait_for(readers, writers)

@@ -62,7 +62,7 @@ def relay_process(
             readers = [end.fileno(), *callbacks]
             if input_file is not None and not end.is_full:
                 readers.append(input_file)
-            writers = [end.fileno()] if end.wants_to_write else []
+            writers = [end.fileno()] if end.has_data_to_flush else []
             ready = wait_for(readers, writers, CHECK_INTERVAL_S)
             end.flush()
             if input_file is not None and input_file in ready:

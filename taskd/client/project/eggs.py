@@ -31,7 +31,7 @@ class EggSources:
     def __init__(self, root: Path) -> None:
         self._root = root
 
-    def source_of(self, name: str, egg: Path) -> Path | None:
+    def find_source(self, name: str, egg: Path) -> Path | None:
         """Return the directory from which the egg with this canonical name was built, or None if the project has none.
 
         Directories with identical modules are preferred. Among several, the most recently built one wins.

@@ -19,7 +19,7 @@ from taskd.client.project.local_packages import LocalDirectory, local_directorie
 from taskd.client.project.notes import ProjectNote
 from taskd.client.project.package_list import pytorch_indexes
 from taskd.client.project.pythons import preferred_python
-from taskd.client.project.requirements import Pin, options_in, with_hashes_of
+from taskd.client.project.requirements import Pin, options_in, with_declared_hashes
 from taskd.client.project.resolution import Resolution, resolve_project, versions_in_other_lists
 from taskd.errors import InvalidRequest
 from taskd.files import environment_archive
@@ -66,7 +66,7 @@ def describe_environment(
     variables: Collection[str] = (),
     *,
     sends_git: bool = False,
-    choice: EnvironmentChoice = NO_CHOICE,
+    environment_choice: EnvironmentChoice = NO_CHOICE,
 ) -> tuple[ProjectEnvironment | None, list[ProjectNote]]:
     """Return a project's environment (None if it has none), and notes on what does not reach the workers.
 
@@ -82,9 +82,9 @@ def describe_environment(
         InvalidRequest: Workers would be unable to build the environment, as far as can be determined locally.
         OSError: A file cannot be read, or uv cannot be started.
     """
-    if choice.activated and not os.path.isdir(choice.activated):
-        raise InvalidRequest(f"its environment {choice.activated} is gone")
-    activated = activated_path() if choice.activated is None else choice.activated
+    if environment_choice.activated and not os.path.isdir(environment_choice.activated):
+        raise InvalidRequest(f"its environment {environment_choice.activated} is gone")
+    activated = activated_path() if environment_choice.activated is None else environment_choice.activated
     local = find_environment(project, activated, workers.architectures)
     # A conda environment may have no Python at all, or Python 2, for which uv installs nothing.
     needs_uv = bool(local.python) or (project.manifest is not None and not local.includes_python)
@@ -94,23 +94,27 @@ def describe_environment(
     if project.manifest is None:
         return None, notes
 
-    _reject_other_targets(project)
+    _reject_pip_target_settings(project)
     options = _option_lines(project, has_wheelhouse=bool(wheelhouse))
     try:
-        resolution = resolve_project(project, wheelhouse, workers, local, choice.python) if needs_uv else Resolution()
+        resolution = (
+            resolve_project(project, wheelhouse, workers, local, environment_choice.python)
+            if needs_uv
+            else Resolution()
+        )
     except uv_commands.UvFailed as error:
         # An unresolvable list is as good as none, so use all packages of an environment outside the project.
         full_environment = find_environment(project, activated, workers.architectures, is_list_usable=False)
         if full_environment.provides_packages == local.provides_packages:
             raise with_notes(error, notes) from None
         local = full_environment
-        resolution = resolve_project(project, wheelhouse, workers, local, choice.python)
+        resolution = resolve_project(project, wheelhouse, workers, local, environment_choice.python)
 
     python = next(iter(resolution.pythons), "")
     all_pins = resolution.pins(project)
     pins = [pin for pin in all_pins if not pin.is_directory]
     if project.manifest.name == REQUIREMENTS and not resolution.resolution_error:
-        pins = with_hashes_of(project.manifest, pins, python)
+        pins = with_declared_hashes(project.manifest, pins, python)
     needed = [pin for pin in pins if pin.applies(python)]
     directories = local_directories(project, all_pins, python, local) if needs_uv else []
     if wheelhouse:
@@ -198,11 +202,11 @@ def with_notes(error: InvalidRequest, notes: list[ProjectNote]) -> InvalidReques
 
 def check_settings(project: Project) -> None:
     """Raise InvalidRequest if workers cannot follow uv's settings for a project that has a manifest."""
-    _reject_other_targets(project)
+    _reject_pip_target_settings(project)
     indexes.project_indexes(project, directories=())  # Raises for an index that is a local directory.
 
 
-def _reject_other_targets(project: Project) -> None:
+def _reject_pip_target_settings(project: Project) -> None:
     """Raise InvalidRequest if the project's settings make `uv pip` install elsewhere, or for another system.
 
     The user may not notice such settings, because `uv run` ignores them. But workers run `uv pip`.

@@ -123,8 +123,8 @@ def index_pins(pins: Iterable[Pin], indexes: Sequence[Index]) -> str:
 
 def _unused_name(index: Index, others: Iterable[Index]) -> str:
     """Return an index name that none of `others` has, preferably its own, by which uv looks up its credentials."""
-    taken = [other["name"] for other in others]
-    return str(index["name"]) if index.get("name") not in (None, *taken) else f"taskd-index-{len(taken)}"
+    used_names = [other["name"] for other in others]
+    return str(index["name"]) if index.get("name") not in (None, *used_names) else f"taskd-index-{len(used_names)}"
 
 
 def _to_toml(value: object) -> str:

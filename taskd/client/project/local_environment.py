@@ -187,25 +187,25 @@ def _read_environment(
     project: Project, path: Path, conda: CondaEnvironment | None, *, provides_packages: bool
 ) -> LocalEnvironment:
     """List the packages of the environment at `path`, grouped by origin: conda, the project, or anywhere else."""
-    python = _python_of(path)
+    python = _read_python_version(path)
     root = Path(project.sent_root if provides_packages or path.is_relative_to(project.root) else project.root)
     environment = LocalEnvironment(
         path, python, provides_packages, directories={}, packages={}, from_conda={}, conda=conda
     )
     egg_sources = eggs.EggSources(root)
-    newest: dict[str, InstalledPackage] = {}
+    latest: dict[str, InstalledPackage] = {}
     for site in _site_directories(path, python, is_conda=conda is not None):
         # An interrupted upgrade leaves the metadata of two versions, and so does `python setup.py install`.
         for package, info in sorted(_packages_in(site), key=lambda it: (it[0].name, _installed_ns(it[1]))):
             if conda is not None and conda.owns_package(info):
                 environment.from_conda[package.name] = package.version
             else:
-                newest[package.name] = package._replace(info=info)
+                latest[package.name] = package._replace(info=info)
 
-    for name, package in newest.items():
+    for name, package in latest.items():
         environment.from_conda.pop(name, None)
         if package.info is not None and package.is_egg:
-            source = egg_sources.source_of(name, package.info)
+            source = egg_sources.find_source(name, package.info)
         else:
             source = _directory_in_project(package.url, root, path)
         if source is None:
@@ -269,7 +269,7 @@ def _site_directories(environment: Path, python: str, *, is_conda: bool) -> list
     return sites
 
 
-def _python_of(environment: Path) -> str:
+def _read_python_version(environment: Path) -> str:
     """Return the environment's minor Python version, or "" if it has no Python 3."""
     if (settings := environment / "pyvenv.cfg").is_file():
         text = settings.read_text("utf-8", "replace")

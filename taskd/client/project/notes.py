@@ -30,7 +30,7 @@ class ProjectNotes(NamedTuple):
     project: str = ""  # path of the manifest or project; empty without a project
     notes: Sequence[ProjectNote] = ()
 
-    def take_due(self) -> list[str]:
+    def select_and_mark_shown(self) -> list[str]:
         """Return the notes that are new since the last submission or always repeated, and record all as shown."""
         if not self.project:
             return []

@@ -371,8 +371,8 @@ def _merge_pins(*lists: Sequence[Pin]) -> list[Pin]:
     """Merge the lists, sorted by name. If several lists have the same package, the first list wins."""
     merged: list[Pin] = []
     for pins in lists:
-        taken = {pin.name for pin in merged if pin.name}
-        merged += [pin for pin in pins if pin.name not in taken]
+        merged_names = {pin.name for pin in merged if pin.name}
+        merged += [pin for pin in pins if pin.name not in merged_names]
     return sorted(merged, key=lambda pin: pin.name)
 
 

@@ -81,7 +81,7 @@ def _is_included(root: Path, directory: Path, rules: IgnoreRules) -> bool:
         directory /= name
         if directory.is_symlink() or is_never_sent(str(directory)) or rules.is_excluded(name, is_directory=True):
             return False
-        rules = rules.inside(str(directory))
+        rules = rules.for_subdirectory(str(directory))
     return not rules.is_ignored
 
 
@@ -108,7 +108,7 @@ def _walk_sizes(directory: Path, repository_root: Path, rules: IgnoreRules, skip
         if not is_sent:
             continue
         if is_directory:
-            yield from _walk_sizes(path, repository_root, rules.inside(str(path)), skipped)
+            yield from _walk_sizes(path, repository_root, rules.for_subdirectory(str(path)), skipped)
         elif is_file:
             os.close(os.open(path, os.O_RDONLY))  # Raises if the file cannot be read.
         elif stat.S_ISLNK(status.st_mode) and link_may_escape(

@@ -131,7 +131,7 @@ def _expand_variables(location: str, directory: Path) -> str:
     return expanded if expanded == location else expanded.replace("file:////", "file:///")
 
 
-def with_hashes_of(path: Path, pins: Iterable[Pin], python: str) -> list[Pin]:
+def with_declared_hashes(path: Path, pins: Iterable[Pin], python: str) -> list[Pin]:
     """Return the pins with the hashes that a requirements file specifies.
 
     `uv pip compile` drops these, and writes the hashes of the files that the index has now.

@@ -115,12 +115,12 @@ def _resolve(
     pins = {pin.name: pin for pin in chosen.pins}
     installed = local.packages.values() if local.provides_packages else ()
     pinned_as_installed = [it for it in installed if it.name in pins and it.is_pinned_by(pins[it.name])]
-    has_lost_special_build = any(
+    is_special_build_dropped = any(
         _is_special_build(package) for package in installed if package not in pinned_as_installed
     )
     if any(_can_change(pin, project, local) for pin in chosen.pins):
         expires_utc = 0.0  # Expires immediately. The next resolution still prefers these versions.
-    elif resolver.resolution_error or has_lost_special_build:
+    elif resolver.resolution_error or is_special_build_dropped:
         expires_utc = time.time() + SUSPECT_TTL_S
     else:
         expires_utc = math.inf

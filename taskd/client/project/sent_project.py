@@ -32,7 +32,7 @@ def prepare_project(
     paths: Sequence[str],
     fetch: Sequence[str],
     variables: Collection[str],
-    choice: EnvironmentChoice = NO_CHOICE,
+    environment_choice: EnvironmentChoice = NO_CHOICE,
 ) -> SentProject:
     """Find the project of a directory, and resolve its packages. Raises InvalidRequest, OSError.
 
@@ -54,7 +54,12 @@ def prepare_project(
     sends_git = any(os.path.basename(os.path.normpath(path)) == ".git" for path in paths)
     try:
         environment, notes = describe_environment(
-            project, wheelhouse if has_wheelhouse else "", workers, variables, sends_git=sends_git, choice=choice
+            project,
+            wheelhouse if has_wheelhouse else "",
+            workers,
+            variables,
+            sends_git=sends_git,
+            environment_choice=environment_choice,
         )
     except InvalidRequest as error:
         raise with_notes(error, root_notes) from None

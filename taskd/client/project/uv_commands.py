@@ -26,7 +26,7 @@ from taskd.util.system.uv_program import find_uv, reject_untrusted_files, uv_var
 
 _PLAIN_OUTPUT = ("--no-header", "--no-annotate")
 _NOISE = re.compile(r"Resolved |Using |warning: .*(given\.txt|requested Python)")  # Lines to omit from error messages.
-_NEWEST_GLIBC = "manylinux_2_40"  # The client does not know the workers' glibc, so it accepts the wheels for any.
+_LATEST_GLIBC = "manylinux_2_40"  # The client does not know the workers' glibc, so it accepts the wheels for any.
 # Workers may have any patch version of their Python, and early ones need more backports. Debian's are at patch 2.
 _EARLY_PATCH = 2
 _LATE_PATCH = 99
@@ -213,7 +213,7 @@ def _options_for(target: Target) -> list[str]:
     options = ["--only-binary", ":all:"] if target.only_wheels else []
     options += ["--python", target.interpreter] if target.interpreter else []
     is_known = target.architecture in ("x86_64", "aarch64")
-    options += ["--python-platform", f"{target.architecture}-{_NEWEST_GLIBC}"] if is_known else ["--universal"]
+    options += ["--python-platform", f"{target.architecture}-{_LATEST_GLIBC}"] if is_known else ["--universal"]
     if target.wheelhouse:
         return [*options, "--offline", "--no-index", "--find-links", target.wheelhouse]
     # With hashes, a worker cannot install another package of the same name and version from another index.

@@ -11,7 +11,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-from taskd.core.tasks.checkpoints import newest_files, resume_state, snapshot_output_archive
+from taskd.core.tasks.checkpoints import latest_result_files, resume_state, snapshot_output_archive
 from taskd.core.tasks.spec import (
     SUCCEEDED,
     ResumeState,
@@ -19,7 +19,7 @@ from taskd.core.tasks.spec import (
     decode_record,
     decode_report,
     decode_spec,
-    sent_archives,
+    input_archives,
 )
 from taskd.protocol.messages import DirectorySnapshot, TaskRow
 from taskd.util.formats.limits import ARCHIVE_NAME_PATTERN
@@ -46,23 +46,23 @@ class ReferencedArchives:
     """The archives that one task references."""
 
     needed: set[str]  # its inputs, output and results
-    newest_snapshots: list[DirectorySnapshot] = field(default_factory=list)  # what its next attempt would start from
+    latest_snapshots: list[DirectorySnapshot] = field(default_factory=list)  # what its next attempt would start from
     # From all snapshots; older ones are evicted when the store is full.
     evictable: set[str] = field(default_factory=set)
     superseded: set[str] = field(default_factory=set)  # inherited by a retry, but no longer needed
 
     @property
-    def newest_snapshot_archives(self) -> set[str]:
+    def latest_snapshot_archives(self) -> set[str]:
         """The archives of the snapshots that the task's next attempt would start from."""
-        return {name for snapshot in self.newest_snapshots for name in snapshot.archives}
+        return {name for snapshot in self.latest_snapshots for name in snapshot.archives}
 
     @property
     def retained(self) -> set[str]:
         """All archives that are retained in the store because of this task."""
-        return self.needed | self.newest_snapshot_archives | self.evictable
+        return self.needed | self.latest_snapshot_archives | self.evictable
 
 
-def archives_of_task(row: TaskRow) -> ReferencedArchives:
+def referenced_archives(row: TaskRow) -> ReferencedArchives:
     """Return the archives that a task references, grouped by how much it needs them.
 
     A regular task needs every archive that its row mentions. The row of a `resume` task also mentions the archives of
@@ -71,15 +71,15 @@ def archives_of_task(row: TaskRow) -> ReferencedArchives:
     if b"resume" not in row.spec or not (spec := decode_spec(row.spec)).resumes:  # The first test is much faster.
         return ReferencedArchives(find_archive_names(row.spec, row.record))
     record = decode_record(row.record)
-    referenced = ReferencedArchives(set(sent_archives(spec)))
+    referenced = ReferencedArchives(set(input_archives(spec)))
     referenced.needed.update(filter(None, map(snapshot_output_archive, record.attempts)))
-    if (files := newest_files(record.attempts)) is not None:
+    if (files := latest_result_files(record.attempts)) is not None:
         referenced.needed.add(files.name)
     if row.state != SUCCEEDED:
         states = [resume_state(row.id, spec, record)] if spec.array is None else inherited_states(spec)
         for state in states:
             referenced.evictable |= state.archives
-            referenced.newest_snapshots += (
+            referenced.latest_snapshots += (
                 saved.snapshot for saved in (state.newest, state.fallback) if saved is not None
             )
     if row.state < SUCCEEDED:
@@ -87,15 +87,15 @@ def archives_of_task(row: TaskRow) -> ReferencedArchives:
             if attempt.is_presumed_lost and attempt.snapshots:  # An adoption would make this the latest snapshot again.
                 referenced.evictable.update(attempt.snapshots[-1].archives)
     if spec.files is not None and spec.files.inherited is not None:
-        referenced.superseded = spec.files.inherited.archives - referenced.newest_snapshot_archives
+        referenced.superseded = spec.files.inherited.archives - referenced.latest_snapshot_archives
     return referenced
 
 
 def output_archives(row: TaskRow) -> set[str]:
     """Return the archives that hold the result files and stored output of all of a task's attempts."""
     attempts = decode_record(row.record).attempts
-    returned = {files.name for attempt in attempts if (files := decode_report(attempt.report).files) is not None}
-    return returned | set(filter(None, map(snapshot_output_archive, attempts)))
+    results = {files.name for attempt in attempts if (files := decode_report(attempt.report).files) is not None}
+    return results | set(filter(None, map(snapshot_output_archive, attempts)))
 
 
 def inherited_states(spec: TaskSpec) -> list[ResumeState]:

@@ -78,7 +78,7 @@ def array_task_id(array: bytes, index: int) -> bytes:
     return array_task_id_prefix(array) + index.to_bytes(3)
 
 
-def array_index_of(task_id: bytes) -> int:
+def array_task_index(task_id: bytes) -> int:
     return int.from_bytes(task_id[ARRAY_PREFIX_BYTES:])
 
 

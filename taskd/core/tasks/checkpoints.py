@@ -23,8 +23,8 @@ from taskd.core.tasks.spec import (
     Attempt,
     Outcome,
     Record,
+    ResultFiles,
     ResumeState,
-    ReturnedFiles,
     SavedSnapshot,
     TaskSpec,
     UsedDirectory,
@@ -67,7 +67,7 @@ class SnapshotId(NamedTuple):
 
     @property
     def task_id(self) -> bytes:
-        return task_of_fence(self.fence)
+        return parse_fence_task_id(self.fence)
 
     @property
     def is_result(self) -> bool:
@@ -81,11 +81,11 @@ def dispatch_order(fence: str) -> tuple[int, ...]:
     return (*Term(epoch, node_id, boot).rank(), lsn)
 
 
-def attempt_of_fence(fence: str) -> int:
+def parse_fence_attempt_number(fence: str) -> int:
     return int(fence.split(".")[-2])
 
 
-def task_of_fence(fence: str) -> bytes:
+def parse_fence_task_id(fence: str) -> bytes:
     return bytes.fromhex(fence.rpartition(".")[2])
 
 
@@ -182,10 +182,10 @@ def after_repairs(state: ResumeState, repairs: Mapping[str, int]) -> ResumeState
     """
     if not state.directories or state.directories[-1].fence not in repairs:
         return state
-    *older, newest = state.directories
-    directories = (*older, replace(newest, is_repaired=True))
+    *older, latest = state.directories
+    directories = (*older, replace(latest, is_repaired=True))
     return replace(
-        state, directories=directories, required_worker=repairs[newest.fence], fallback=None, while_running=()
+        state, directories=directories, required_worker=repairs[latest.fence], fallback=None, while_running=()
     )
 
 
@@ -249,7 +249,9 @@ def _state_at_start(state: ResumeState, origin: AttemptOrigin) -> ResumeState:
     fallback = state.fallback
     state = replace(state, fallback=None)
     if origin.kind != "directory":  # Repairs exist only in a directory, so this attempt runs without them.
-        state = replace(state, directories=tuple(replace(it, is_repaired=False) for it in state.directories))
+        state = replace(
+            state, directories=tuple(replace(directory, is_repaired=False) for directory in state.directories)
+        )
     if origin.kind == "beginning":
         return replace(state, work_s=0.0)
     if fallback is not None and origin.index == fallback.snapshot.index:
@@ -292,7 +294,7 @@ def _with_directory(state: ResumeState, directory: UsedDirectory) -> ResumeState
 # -- Queries -----------------------------------------------------------------------------------------------------------
 
 
-def newest_files(attempts: Sequence[Attempt]) -> ReturnedFiles | None:
+def latest_result_files(attempts: Sequence[Attempt]) -> ResultFiles | None:
     """Return the latest attempt's result files, if any. Attempts whose command never started are skipped."""
     for attempt in reversed(attempts):
         files = decode_report(attempt.report).files

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from taskd.core.tasks.backlog import TIMED_ID_BYTES, pack_timed_id, unpack_timed_id
 from taskd.core.tasks.groups import GroupKey
-from taskd.core.tasks.packed_set import PackedSet, take_first
+from taskd.core.tasks.packed_set import PackedSet, pop_smallest_across
 from taskd.core.tasks.scheduling_class import Blocker, SchedulingClass
 from taskd.core.tasks.spec import TaskSpec
 from taskd.core.tasks.task import Task
@@ -137,7 +137,7 @@ class ClassQueue:
 
     def push(self, task: Task) -> None:
         """Add a task to the head, or spill it if it ranks after a task outside the head."""
-        rank = rank_of(task)
+        rank = task_rank(task)
         _, timed_id = rank
         if self._head_bound is not None and rank > self._head_bound:
             self._spilled[timed_id] = task
@@ -149,7 +149,7 @@ class ClassQueue:
 
     def remove(self, task: Task) -> None:
         """Remove a task that is in memory."""
-        _, timed_id = rank_of(task)
+        _, timed_id = task_rank(task)
         if self._spilled.pop(timed_id, None) is not None:
             return
         del self._head_tasks[timed_id]
@@ -215,7 +215,7 @@ class ClassQueue:
         move to the head immediately and the result is empty.
         """
         bound = self._first_spilled() if self._spilled else None
-        self._being_read = take_first(self._on_disk, min(max(1, self._window // 2), count_max), bound)
+        self._being_read = pop_smallest_across(self._on_disk, min(max(1, self._window // 2), count_max), bound)
         if not self._being_read:
             self._unspill()
             return []
@@ -230,7 +230,7 @@ class ClassQueue:
         """
         needed = []
         for task in tasks:
-            rank = rank_of(task)
+            rank = task_rank(task)
             _, timed_id = rank
             if self._being_read.pop(timed_id, None) is not None:
                 heappush(self._heap, rank)
@@ -248,7 +248,7 @@ class ClassQueue:
         return negated_priority, self._on_disk[negated_priority].first() or b""
 
     def _first_spilled(self) -> Rank:
-        return min(map(rank_of, self._spilled.values()))
+        return min(map(task_rank, self._spilled.values()))
 
     def _unspill(self) -> None:
         """Move spilled tasks back into the in-memory heap while they rank before all tasks on disk.
@@ -256,7 +256,7 @@ class ClassQueue:
         Also updates `_head_bound`. Must not be called while a page is being read.
         """
         bound = self._first_on_disk() if self._on_disk else None
-        ranks = nsmallest(max(1, self._window // 2), map(rank_of, self._spilled.values())) if self._spilled else []
+        ranks = nsmallest(max(1, self._window // 2), map(task_rank, self._spilled.values())) if self._spilled else []
         for rank in ranks:
             if bound is not None and rank > bound:
                 break
@@ -275,7 +275,7 @@ class ClassQueue:
         # The heap still has the ranks of removed tasks, and may have a rank twice.
         earlier = {other for other in self._heap if other < rank}
         count = sum(1 for _, timed_id in earlier if timed_id in self._head_tasks)
-        count += sum(1 for task in self._spilled.values() if rank_of(task) < rank)
+        count += sum(1 for task in self._spilled.values() if task_rank(task) < rank)
         count += sum(
             1 for timed_id, negated_priority in self._being_read.items() if (negated_priority, timed_id) < rank
         )
@@ -297,6 +297,6 @@ class ClassQueue:
         return min(times, default=None)
 
 
-def rank_of(task: Task) -> Rank:
+def task_rank(task: Task) -> Rank:
     """Return a task's sort key in its class queue."""
     return (-task.spec.priority, pack_timed_id(task.spec.submitted_s, task.id))

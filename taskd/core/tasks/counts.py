@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection
 
-from taskd.core.tasks.scheduling_class import SchedulingClassKey, class_key, weight_of
+from taskd.core.tasks.scheduling_class import SchedulingClassKey, class_key, class_weight
 from taskd.core.tasks.spec import TaskSpec, TaskState
 
 QUEUES_KEPT = 1024  # Empty queues are pruned only once there are this many queues.
@@ -39,7 +39,7 @@ class Counts:
 
     def add(self, state: TaskState, spec: TaskSpec, delta: int = 1) -> None:
         """Add `delta` tasks of one scheduling class. A negative delta removes tasks."""
-        self.of_queue(spec.queue)[state] += delta
+        self.counts_for_queue(spec.queue)[state] += delta
         self.total += delta
         owner = spec.owner
         key = class_key(spec)
@@ -48,12 +48,12 @@ class Counts:
         self._owners[owner] = self._owners.get(owner, 0) + delta
         if spec.array is not None:
             self.arrays[owner] += delta
-            self.items_bytes[owner] += delta * items_bytes_of(spec)
+            self.items_bytes[owner] += delta * count_items_bytes(spec)
         if spec.parent:
             self._add_children((owner, spec.parent), delta)
         if not before:
             self._classes_by_owner.setdefault(owner, set()).add(key)
-            self._add_weight(owner, weight_of(key))
+            self._add_weight(owner, class_weight(key))
         if not before + delta:
             self._remove_class(owner, key)
 
@@ -68,7 +68,7 @@ class Counts:
 
     def _remove_class(self, owner: str, key: SchedulingClassKey) -> None:
         """Remove a scheduling class that has no tasks left, and its owner if that was the owner's last class."""
-        self._add_weight(owner, -weight_of(key))
+        self._add_weight(owner, -class_weight(key))
         del self.scheduling_classes[key]
         self._classes_by_owner[owner].remove(key)
         if not self._classes_by_owner[owner]:
@@ -78,16 +78,16 @@ class Counts:
             self.arrays.pop(owner, None)
             self.items_bytes.pop(owner, None)
 
-    def of_owner(self, owner: str) -> int:
+    def count_for_owner(self, owner: str) -> int:
         return self._owners.get(owner, 0)
 
-    def classes_of(self, owner: str) -> Collection[SchedulingClassKey]:
+    def owner_classes(self, owner: str) -> Collection[SchedulingClassKey]:
         return self._classes_by_owner.get(owner, ())
 
-    def weight_of(self, owner: str) -> int:
+    def owner_weight(self, owner: str) -> int:
         return self._weights[owner]
 
-    def of_queue(self, queue: str) -> StateCounts:
+    def counts_for_queue(self, queue: str) -> StateCounts:
         """Return a queue's counts by state. Callers update the list in place when a task changes state."""
         state_counts = self._queues.get(queue)
         if state_counts is None:
@@ -107,7 +107,7 @@ class Counts:
         return dict(result)
 
 
-def items_bytes_of(spec: TaskSpec) -> int:
+def count_items_bytes(spec: TaskSpec) -> int:
     """Return the memory used by an array's items and per-task file paths, or 0 for other tasks."""
     if spec.array is None:
         return 0

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from taskd.core.tasks.arrays import array_size
-from taskd.core.tasks.counts import items_bytes_of
+from taskd.core.tasks.counts import count_items_bytes
 from taskd.core.tasks.job_numbers import SLURM_JOB
 from taskd.core.tasks.scheduling_class import SchedulingClassKey, class_key
 from taskd.core.tasks.spec import TaskSpec
@@ -52,7 +52,7 @@ class Demand(Struct, frozen=True):
         )
 
 
-def demand_of(owner: str, specs: Sequence[TaskSpec]) -> Demand:
+def measure_demand(owner: str, specs: Sequence[TaskSpec]) -> Demand:
     """Sum up how much of each limit these new tasks would use."""
     scheduling_classes = frozenset(map(class_key, specs))
     arrays = [spec for spec in specs if spec.array is not None]
@@ -60,4 +60,6 @@ def demand_of(owner: str, specs: Sequence[TaskSpec]) -> Demand:
         return Demand(owner, len(specs), scheduling_classes)
     job_arrays = [spec.array for spec in arrays if spec.software == SLURM_JOB]
     job_array_tasks = sum(array_size(array) for array in job_arrays if array is not None)
-    return Demand(owner, len(specs), scheduling_classes, len(arrays), sum(map(items_bytes_of, arrays)), job_array_tasks)
+    return Demand(
+        owner, len(specs), scheduling_classes, len(arrays), sum(map(count_items_bytes, arrays)), job_array_tasks
+    )

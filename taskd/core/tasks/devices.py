@@ -72,7 +72,7 @@ def device_variable_name(resource: str) -> str:
     return "TASKD_RESOURCE_" + re.sub(r"\W", "_", resource).upper()
 
 
-def devices_of(spec: TaskSpec) -> DeviceNames:
+def assigned_devices(spec: TaskSpec) -> DeviceNames:
     """Return the devices that the worker recorded in an attempt's environment."""
     listed = {resource: spec.env.get(device_variable_name(resource)) for resource in spec.resources}
     return {resource: tuple(names.split(",")) for resource, names in listed.items() if names}

@@ -10,7 +10,7 @@ GroupKey = bytes | tuple[str, str, str]
 FAILURE_THRESHOLD = 3  # consecutive failures
 
 
-def group_of(task_id: bytes, spec: TaskSpec) -> GroupKey:
+def task_group_key(task_id: bytes, spec: TaskSpec) -> GroupKey:
     """Return the key of a task's group. It equals `task_id` if no other task can belong to the group."""
     if spec.array_task is not None:
         return spec.array_task.array

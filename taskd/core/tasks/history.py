@@ -36,7 +36,7 @@ class RetainedRow(Struct, frozen=True, array_like=True, gc=False):
         return CommitId(Term(self.epoch, self.node_id, self.boot), self.lsn)
 
 
-def retention_mark_of(spec: TaskSpec, record: Record, finished_s: float) -> int:
+def compute_retention_mark(spec: TaskSpec, record: Record, finished_s: float) -> int:
     """Return HAS_FILES, WITHOUT_FILES or NOT_RETAINED for a task that finished at the UTC time `finished_s`.
 
     Only commands and arrays are retained: for producing files, running long, or having a name to fetch files by.
@@ -61,6 +61,6 @@ def _has_files(spec: TaskSpec, attempt: Attempt) -> bool:
     report = decode_report(attempt.report)
     if spec.exec_of is not None and spec.exec_of.fence:
         return not report.has_no_file_changes
-    has_returned = report.files is not None and report.files.count > 0
+    has_result_files = report.files is not None and report.files.count > 0
     has_leftover = report.leftover is not None and report.leftover.count > 0
-    return has_returned or has_leftover or bool(attempt.snapshots)
+    return has_result_files or has_leftover or bool(attempt.snapshots)

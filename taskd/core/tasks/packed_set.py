@@ -120,7 +120,7 @@ class PackedSet:
             start = 0
         return found
 
-    def take(self, count: int) -> list[bytes]:
+    def pop_smallest(self, count: int) -> list[bytes]:
         found = self.starting_with(b"", count)
         bytes_left = len(found) * self._width
         self._count -= len(found)
@@ -165,24 +165,26 @@ class PackedSet:
         return low * width
 
 
-def take_first(sets: dict[int, PackedSet], count_max: int, bound: tuple[int, bytes] | None) -> dict[bytes, int]:
+def pop_smallest_across(
+    sets: dict[int, PackedSet], count_max: int, bound: tuple[int, bytes] | None
+) -> dict[bytes, int]:
     """Remove up to `count_max` of the first elements before `bound`, ordered by set key and then by element.
 
     Returns them in order, each mapped to its set's key. Sets that become empty are removed.
     """
-    taken: dict[bytes, int] = {}
+    popped: dict[bytes, int] = {}
     for key in nsmallest(count_max, sets):  # No set is empty, and a user can create a million of them.
         packed = sets[key]
-        count = count_max - len(taken)
+        count = count_max - len(popped)
         if bound is not None:
             bound_key, bound_element = bound
             if key == bound_key:
                 count = min(count, packed.count_below(bound_element))
             elif key > bound_key:
                 count = 0
-        taken.update(dict.fromkeys(packed.take(count), key))
+        popped.update(dict.fromkeys(packed.pop_smallest(count), key))
         if not len(packed):
             del sets[key]
-        if key in sets or len(taken) == count_max:
+        if key in sets or len(popped) == count_max:
             break
-    return taken
+    return popped

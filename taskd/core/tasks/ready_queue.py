@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from math import inf
 
-from taskd.core.tasks.class_queue import ClassQueue, Restriction, rank_of
+from taskd.core.tasks.class_queue import ClassQueue, Restriction, task_rank
 from taskd.core.tasks.scheduling_class import NO_WORKER, Blocker, SchedulingClass, SchedulingClassKey, class_key
 from taskd.core.tasks.spec import TaskSpec
 from taskd.core.tasks.task import Task
@@ -261,7 +261,7 @@ class ReadyQueue:
             class_queue.parked_by = None
             self._update_sets(class_queue)
 
-    def is_held_back(self, scheduling_class: SchedulingClass) -> bool:
+    def is_on_hold(self, scheduling_class: SchedulingClass) -> bool:
         """Whether dispatch is paused for this class, because its tasks may have run already and must not run twice."""
         return self.held_until_utc is not None and scheduling_class.runs_once
 
@@ -283,7 +283,7 @@ class ReadyQueue:
         `compare` selects which tasks of a class are ahead: all (positive), those with a better rank (0), or none
         (negative).
         """
-        rank = rank_of(task)
+        rank = task_rank(task)
         count = 0
         for class_queue in self.class_queues():
             precedence = compare(class_queue.scheduling_class)
@@ -301,7 +301,7 @@ class ReadyQueue:
     def first_task(self, scheduling_class: SchedulingClass) -> Task | None:
         class_queues = [queue for queue in self._side_queues.values() if queue.scheduling_class is scheduling_class]
         class_queues.append(self._class_queues[scheduling_class])
-        return min(filter(None, map(ClassQueue.first, class_queues)), key=rank_of, default=None)
+        return min(filter(None, map(ClassQueue.first, class_queues)), key=task_rank, default=None)
 
     def waiting_counts(self) -> dict[SchedulingClass, int]:
         """Count the waiting tasks by scheduling class. Takes time linear in the number of classes."""

@@ -43,14 +43,14 @@ def class_key(spec: TaskSpec) -> SchedulingClassKey:
     return (spec.owner, limits, spec.type, spec.queue, spec.constraints, needs, (*flags, is_exec))
 
 
-def weight_of(key: SchedulingClassKey) -> int:
+def class_weight(key: SchedulingClassKey) -> int:
     """Return how much a scheduling class counts toward CLASSES_MAX. Complex classes cost more, so they count more."""
     _, limits, _, _, constraints, needs, _ = key
     terms = len(limits) + len(constraints) + len(needs)
     return 1 + terms // WEIGHT_TERMS + sum(map(len, constraints)) // WEIGHT_CHARS
 
 
-def limits_of(key: SchedulingClassKey) -> Limits:
+def class_limits(key: SchedulingClassKey) -> Limits:
     """Return the named limits (`--limit`) in a scheduling class key."""
     return key[1]
 

@@ -334,7 +334,7 @@ class FilesSpec(Struct, frozen=True, omit_defaults=True, gc=False):
         return (*self.send, *per_task_names, *data, *filter(None, (self.environment, self.input)))
 
 
-class ReturnedFiles(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+class ResultFiles(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     """The archive of a command's result files. Other users see neither its name nor its data."""
 
     name: str
@@ -532,7 +532,7 @@ class Report(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True
     stderr_bytes: int = 0
     memory_peak_bytes: int = 0
     cpu_s: Annotated[float, Meta(ge=0, le=1e12)] = 0.0
-    files: ReturnedFiles | None = None
+    files: ResultFiles | None = None
     snapshots: SnapshotStatus | None = msgspec.field(default=None, name="copies")
     # None if there was nothing to keep, or if the attempt lost its shim (then only its worker knows).
     leftover: LeftoverFiles | None = msgspec.field(default=None, name="left")
@@ -579,7 +579,7 @@ class Attempt(Struct, array_like=True, gc=False):
         return AttemptKey(task_id, self.number, self.term, self.lsn, self.signature)
 
     @classmethod
-    def of(cls, key: AttemptKey, worker: int, dispatched_utc: float) -> Attempt:
+    def from_key(cls, key: AttemptKey, worker: int, dispatched_utc: float) -> Attempt:
         """Build the record of an attempt that another leader created."""
         return cls(key.number, key.term, key.lsn, worker, dispatched_utc, signature=key.signature)
 
@@ -634,7 +634,7 @@ class Record(Struct, array_like=True, gc=False):
     memory_bytes: int = 0  # the memory reserved for the task after an OOM kill. It only grows.
 
     @property
-    def open_attempt(self) -> Attempt | None:
+    def active_attempt(self) -> Attempt | None:
         attempts = self.attempts
         return attempts[-1] if attempts and attempts[-1].outcome is None else None
 
@@ -697,7 +697,7 @@ def to_milli_units(amount: float) -> int:
     return round(amount * MILLI_PER_UNIT)
 
 
-def sent_archives(spec: TaskSpec) -> tuple[str, ...]:
+def input_archives(spec: TaskSpec) -> tuple[str, ...]:
     """Return the names of a task's input archives. For an array, this includes those of all its tasks."""
-    common = spec.files.required_archives if spec.files is not None else ()
-    return (*common, *spec.array.archives) if spec.array is not None else common
+    shared_archives = spec.files.required_archives if spec.files is not None else ()
+    return (*shared_archives, *spec.array.archives) if spec.array is not None else shared_archives

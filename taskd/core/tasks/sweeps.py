@@ -76,14 +76,15 @@ class Sweep:
     def __init__(self, array_id: bytes, rows: Mapping[bytes, TaskRow]) -> None:
         self.arrays = _sweep_arrays(array_id, rows)  # oldest first
         self.first = self.arrays[0]
-        self.newest = self.arrays[-1]
+        self.latest = self.arrays[-1]
         # If two leaders retried the same array, the retry that it does not reference needs a separate sweep ID.
         forks = [sweep_array for older, sweep_array in pairwise(self.arrays) if older.row.retried_as != sweep_array.id]
         self.root = forks[-1] if forks else self.first  # the array that gives the sweep its ID
         self.id = self.root.id
-        self.own_arrays = self.arrays[self.arrays.index(self.root) :]  # the arrays for which this is `Sweep(array)`
+        # The arrays for which this is `Sweep(array)`.
+        self.arrays_since_root = self.arrays[self.arrays.index(self.root) :]
         self.range_count = sum(len(sweep_array.array.index_ranges) for sweep_array in self.arrays)
-        self.has_all_arrays = not (self.first.spec.retry_of or self.newest.row.retried_as)
+        self.has_all_arrays = not (self.first.spec.retry_of or self.latest.row.retried_as)
         self.unfinished = [sweep_array for sweep_array in self.arrays if not sweep_array.is_finished]
 
     @cached_property
@@ -136,7 +137,7 @@ class Sweep:
             return max(
                 self.unfinished, key=lambda sweep_array: (sweep_array.row.state == OPEN, not sweep_array.was_cancelled)
             )
-        return max(unsuccessful, key=lambda sweep_array: sweep_array.row.finished_s, default=self.newest)
+        return max(unsuccessful, key=lambda sweep_array: sweep_array.row.finished_s, default=self.latest)
 
     @cached_property
     def _interval_map(self) -> tuple[list[int], list[SweepArray | None]]:

@@ -167,7 +167,7 @@ class Task:
         task.finished_s = row.finished_s
         task.retried_as = row.retried_as
         task.notability = row.notability
-        attempt = task.record.open_attempt
+        attempt = task.record.active_attempt
         if attempt is not None:
             task.key = attempt.key(row.id)
         return task

@@ -112,7 +112,7 @@ class TaskTimers:
         """Remove the disk-only (far) timer of a task that is loaded into memory. Returns whether the timer existed."""
         return self.finish_read(kind, task_id) or self._far[kind].discard(pack_timed_id(due_utc, task_id))
 
-    def take_far(self, now_utc: float) -> list[tuple[TimerKind, bytes]]:
+    def start_far_read(self, now_utc: float) -> list[tuple[TimerKind, bytes]]:
         """Return a page of due timers whose tasks are only on disk, so that the caller can load those tasks.
 
         The timers count as being read until `finish_read`. Returns nothing while the previous page is still being read.
@@ -122,7 +122,7 @@ class TaskTimers:
         upper_bound = pack_timed_id(now_utc, b"\xff" * ID_BYTES)  # Sorts after all timed IDs with the time `now_utc`.
         for kind, far in self._far.items():
             count = min(far.count_below(upper_bound), max(1, self._window // 2), PAGE_TASKS)
-            for _, task_id in map(unpack_timed_id, far.take(count)):
+            for _, task_id in map(unpack_timed_id, far.pop_smallest(count)):
                 self._being_read[kind, task_id] = None
         return list(self._being_read)
 

@@ -12,9 +12,9 @@ from pathlib import Path
 import msgspec
 
 from taskd.daemon.logs import log
-from taskd.errors import Conflict, DatabaseDamaged, DiskFull, StoreError
+from taskd.errors import Conflict, DatabaseCorrupt, DiskFull, StoreError
 from taskd.protocol.messages import NodeInfo
-from taskd.store.sqlite.online_backup import DAMAGED_STATUS, Snapshot, describe
+from taskd.store.sqlite.online_backup import CORRUPT_STATUS, Snapshot, describe
 from taskd.store.sqlite.store import SQLiteStore
 from taskd.util.formats.backup_file import FORMAT, READ_BYTES, Manifest, encode_prefix, encode_suffix
 from taskd.util.formats.values import format_instant
@@ -107,7 +107,7 @@ class Backups:
             finally:
                 process.kill()
         if process.returncode:
-            error_type = DatabaseDamaged if process.returncode == DAMAGED_STATUS else StoreError
+            error_type = DatabaseCorrupt if process.returncode == CORRUPT_STATUS else StoreError
             raise self._store.record_if_corrupt(error_type(f"backup failed: {output.decode(errors='replace').strip()}"))
         return msgspec.json.decode(output, type=Snapshot)
 

@@ -130,9 +130,9 @@ def _extract_database(source: BackupFile, directory: Path) -> Path:
 def retire_database(database: Path) -> Path:
     """Rename a database and its write-ahead log so that it is not opened by mistake. Return the new path."""
     checkpoint(database)
-    number = 1
-    while _has_files(target := database.with_name(f"{database.name}.before-restore-{number}")):
-        number += 1
+    counter = 1
+    while _has_files(target := database.with_name(f"{database.name}.before-restore-{counter}")):
+        counter += 1
     for suffix in reversed(_SUFFIXES):
         with contextlib.suppress(FileNotFoundError):
             os.rename(f"{database}{suffix}", f"{target}{suffix}")

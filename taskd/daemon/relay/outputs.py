@@ -12,7 +12,7 @@ from taskd.api.failed_requests import FailedRequests
 from taskd.api.service import ApiRequest, ApiResponse, Caller
 from taskd.api.streams import close_stream
 from taskd.errors import InvalidRequest, NotFound, TaskdError, Unavailable
-from taskd.util.ipc.frames import encode_frame, take_frames
+from taskd.util.ipc.frames import encode_frame, pop_frames
 
 PREFIX = "/internal/output/"
 ReadOutput = Callable[[bytes, int, str, int, bool], AsyncIterator[tuple[int, bytes]]]
@@ -69,7 +69,7 @@ async def read_output_response(response: ApiResponse) -> AsyncIterator[tuple[int
         while part is not None:
             for start in range(0, len(part), STEP_BYTES):
                 received += part[start : start + STEP_BYTES]
-                frames = take_frames(received)
+                frames = pop_frames(received)
                 for frame in frames:
                     yield int.from_bytes(frame[:_OFFSET_BYTES]), frame[_OFFSET_BYTES:]
                 if frames:

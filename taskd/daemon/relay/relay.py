@@ -156,7 +156,7 @@ async def _stream_across_leaders(relayed: _RelayedRequest, response: ApiResponse
         while True:
             try:
                 async for part in source:
-                    unsent = part if results is None else results.take_new_lines(part)
+                    unsent = part if results is None else results.filter_new_lines(part)
                     if unsent:
                         has_started = True
                         yield unsent
@@ -209,7 +209,7 @@ class _ResultDeduplicator:
         self.has_ended_early = False
         self._partial_line = b""
 
-    def take_new_lines(self, part: bytes) -> bytes:
+    def filter_new_lines(self, part: bytes) -> bytes:
         """Consume the next part of the stream, and return the complete lines that the client has not received yet.
 
         An Unavailable error is not forwarded. It sets `has_ended_early`, so that the request is retried.

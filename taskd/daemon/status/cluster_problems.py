@@ -62,18 +62,18 @@ class ClusterProblems:
         self._views = views
         self._peers = peers
         self._files_problems = files_problems
-        self._leads_since: float | None = None  # monotonic
+        self._leader_since: float | None = None  # monotonic
 
     def find_expensive(self) -> list[NodeProblem]:
         """Find task and schedule problems, which are costly to compute. Call this every few seconds."""
         scheduler = self._shell.node.scheduler
         if scheduler is not None:
             self._views.record_peers_seen()
-        if scheduler is None or scheduler.leader is None or not self._shell.leads:
-            self._leads_since = None
+        if scheduler is None or scheduler.leader is None or not self._shell.is_leader:
+            self._leader_since = None
             return []
-        if self._leads_since is None:
-            self._leads_since = monotonic()
+        if self._leader_since is None:
+            self._leader_since = monotonic()
         leader = scheduler.leader
         now_utc = self._shell.utc()
         return [
@@ -84,7 +84,7 @@ class ClusterProblems:
             *_deferred_failures(leader),
             *_overdue_snapshots(leader),
             *_states_on_drained_workers(leader),
-            *(_unknown_tasks(leader) if monotonic() >= self._leads_since + RECONNECT_S else ()),
+            *(_unknown_tasks(leader) if monotonic() >= self._leader_since + RECONNECT_S else ()),
             *_stuck_schedules(leader, now_utc),
         ]
 
@@ -93,8 +93,8 @@ class ClusterProblems:
         scheduler = self._shell.node.scheduler
         if self._shell.leader is None:
             yield None, self._no_leader(scheduler)
-        elif scheduler is not None and self._shell.leads:
-            if (rejection := self._views.refusal()) is not None:
+        elif scheduler is not None and self._shell.is_leader:
+            if (rejection := self._views.rejection_problem()) is not None:
                 yield None, rejection
             yield from self._no_usable_worker(scheduler)
             yield from self._missing_replicas(scheduler)
@@ -125,7 +125,7 @@ class ClusterProblems:
         if others and scheduler.durability == "local" and not scheduler.outbox.is_shared:
             stages = ", ".join(f"{it.name} is {STAGES.get(it.replication or '', 'away')}" for it in others)
             # While tasks are rejected, it would be wrong to report that they are on one disk.
-            summary = SINGLE_DISK_MESSAGE if self._views.refusal() is None else "no standby is in sync"
+            summary = SINGLE_DISK_MESSAGE if self._views.rejection_problem() is None else "no standby is in sync"
             yield None, Problem("single_replica", f"{summary} ({stages})", "taskd cluster status")
         for node_id, text in self._files_problems().items():
             yield node_id, Problem("file_replication", text, "run `taskd doctor` on each scheduler")
@@ -135,7 +135,7 @@ class ClusterProblems:
 
         Stopped and drained workers are excluded. A new leader first gives all nodes that long to find it.
         """
-        if self._leads_since is None or monotonic() < self._leads_since + RECONNECT_S:
+        if self._leader_since is None or monotonic() < self._leader_since + RECONNECT_S:
             return
         seen_utc_by_id = {
             worker.node_id: self._views.seen_utc(worker)
@@ -156,7 +156,7 @@ class ClusterProblems:
 
     def _stopped_workers(self, scheduler: Scheduler) -> Iterator[NodeProblem]:
         """Report workers that were stopped cleanly and have not come back."""
-        if self._leads_since is None or monotonic() < self._leads_since + RECONNECT_S:
+        if self._leader_since is None or monotonic() < self._leader_since + RECONNECT_S:
             return
         # A machine whose roles changed has a new node ID. Its old ID remains as a stopped worker.
         present = {worker.name for worker in scheduler.registry if worker.is_connected}

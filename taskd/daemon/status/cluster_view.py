@@ -213,9 +213,9 @@ class ClusterViews:
         lag: tuple[int | None, float | None] = (0, 0.0) if stage == "leading" else (None, None)
         if stage != "leading" and standby is not None and standby.stage in ("in_sync", "stalled"):
             lag = standby.lag_commits, standby.lag_s
-        away_seen_utc = seen_utc if stage == "away" else None
+        offline_seen_utc = seen_utc if stage == "away" else None
         replicated = standby.sent_tasks if standby is not None and standby.stage == "catching_up" else None
-        return SchedulerView(node_id, name, stage, *lag, self._may_lead(node_id), away_seen_utc, replicated)
+        return SchedulerView(node_id, name, stage, *lag, self._may_lead(node_id), offline_seen_utc, replicated)
 
     def _replication(self, node_id: int, is_connected: bool, standby: StandbyView | None) -> Replication | None:
         """Return a scheduler's replication stage, or None if this node cannot know it."""
@@ -232,7 +232,7 @@ class ClusterViews:
             return "in_sync" if scheduler.is_in_sync else "catching_up"
         if not is_connected:
             return "away"
-        return "catching_up" if self._shell.leads else None
+        return "catching_up" if self._shell.is_leader else None
 
     def _may_lead(self, node_id: int) -> bool:
         """Whether a scheduler is eligible to lead. A worker-only node knows this only about the leader."""
@@ -248,7 +248,7 @@ class ClusterViews:
     def is_offline(self, node_id: int) -> bool:
         """Whether a worker is known to be disconnected. Only the leader knows that."""
         worker = self._scheduler.registry.get(node_id)
-        return self._shell.leads and (worker is None or not worker.is_connected)
+        return self._shell.is_leader and (worker is None or not worker.is_connected)
 
     def record_peers_seen(self) -> None:
         """Record which nodes are connected now. Call this every few seconds, on standbys too.
@@ -282,7 +282,7 @@ class ClusterViews:
 
     def worker_sizes(self) -> dict[int, WorkerSize]:
         """Return each worker's CPUs and GPUs for usage reports, omitting workers never seen with slots."""
-        return {worker.node_id: _size_of(worker) for worker in self._scheduler.registry if worker.slot_cpus}
+        return {worker.node_id: _build_worker_size(worker) for worker in self._scheduler.registry if worker.slot_cpus}
 
     async def drain(self, node_id: int, reason: str | None) -> None:
         await self._shell.call(lambda call: ev.DrainRequested(call, node_id, reason))
@@ -364,7 +364,7 @@ class ClusterViews:
                 fingerprint=self._shell.mesh.fingerprint,
             )
         if peer is not None:
-            return _Link(peer.address, peer.clock_offset_s, peer.round_trip_s, peer.files_port, peer.newest_fingerprint)
+            return _Link(peer.address, peer.clock_offset_s, peer.round_trip_s, peer.files_port, peer.latest_fingerprint)
         return _Link(address="", clock_offset_s=None, round_trip_s=None, files_port=0, fingerprint="")
 
     # -- Queues and limits ---------------------------------------------------------------------------------------------
@@ -448,13 +448,13 @@ class ClusterViews:
         scheduler = self._node.scheduler
         tasks: dict[str, int] = {}
         connected: list[KnownWorker] = []
-        if self._shell.leads and scheduler is not None:
+        if self._shell.is_leader and scheduler is not None:
             for (state, _queue), count in scheduler.counts().items():
                 tasks[state] = tasks.get(state, 0) + count
             connected = [worker for worker in scheduler.registry if worker.is_connected]
         drained = [worker for worker in connected if worker.drain_reason is not None]
         replicas = self.schedulers()
-        rejection = self.refusal()
+        rejection = self.rejection_problem()
         return ClusterView(
             cluster=self._cluster,
             node_id=info.node_id,
@@ -473,7 +473,7 @@ class ClusterViews:
             tasks=tasks,
             version=VERSION,
             replicas=replicas,
-            by_leader=self._shell.leads,
+            by_leader=self._shell.is_leader,
             refuses=rejection.text if rejection else "",
             workers_drained=len(drained),
             slots_drained=sum(worker.offer.slots for worker in drained),
@@ -487,14 +487,14 @@ class ClusterViews:
         scheduler = self._node.scheduler
         if scheduler is None:
             return False
-        if self._shell.leads or scheduler.outbox.is_shared:
+        if self._shell.is_leader or scheduler.outbox.is_shared:
             return scheduler.durability == "replicated"
         return scheduler.is_in_sync
 
-    def refusal(self) -> Problem | None:
+    def rejection_problem(self) -> Problem | None:
         """Return the problem that makes this leader reject new tasks, if any."""
         scheduler = self._node.scheduler
-        if not self._shell.leads or scheduler is None:
+        if not self._shell.is_leader or scheduler is None:
             return None
         if scheduler.is_below_min_replicas and scheduler.outbox.is_shared:
             return Problem("no_standby", NO_SYNC_STANDBY, "set it in postgresql.conf, or set min_replicas = 0")
@@ -510,7 +510,7 @@ class ClusterViews:
 
     def problems(self) -> list[Problem]:
         """Report a full disk if this node is a standby. For the leader, see `rejection_problem`."""
-        if self._shell.leads or not self.disk_full:
+        if self._shell.is_leader or not self.disk_full:
             return []
         return [Problem("disk", self.disk_full, self._disk_advice, subject="database")]
 
@@ -521,9 +521,9 @@ class ClusterViews:
     def check_free_space(self, free_bytes: int, required_bytes: int) -> None:
         """Record whether the scheduler's disk has enough space for new tasks."""
         is_full = self._shell.is_waiting_for_space or free_bytes < required_bytes
-        where = f"the disk of {self._state_dir} on {self._node.info.name}"
+        disk = f"the disk of {self._state_dir} on {self._node.info.name}"
         sizes = f"{format_size(free_bytes)} free, {format_size(required_bytes)} needed"
-        self.disk_full = f"{where} is nearly full: {sizes}" if is_full else ""
+        self.disk_full = f"{disk} is nearly full: {sizes}" if is_full else ""
 
     def no_leader_reason(self) -> str:
         """Explain why this node has no leader. Only valid while it has none."""
@@ -586,7 +586,7 @@ def _supervisor_view(supervisor: SupervisorClient) -> SupervisorView:
     return SupervisorView(supervisor.version, supervisor.no_cgroups_reason, supervisor.shared_user)
 
 
-def _size_of(worker: KnownWorker) -> WorkerSize:
+def _build_worker_size(worker: KnownWorker) -> WorkerSize:
     """Return a worker's CPUs and GPUs in whole units, and how many calls of each handler share a slot."""
     capacity = worker.offer.full_capacity
     concurrency = {type: SLOT_PARTS // parts for type, parts in worker.slot_parts.items()}

@@ -43,10 +43,10 @@ class _FinishedCounts(NamedTuple):
 class LiveFeed:
     """Builds the cluster summary and broadcasts it to readers."""
 
-    def __init__(self, shell: Shell, cluster: Callable[[], ClusterView], *, reads_own: bool) -> None:
+    def __init__(self, shell: Shell, cluster: Callable[[], ClusterView], *, reads_only_own_tasks: bool) -> None:
         self._shell = shell
         self._cluster = cluster
-        self._reads_own = reads_own
+        self._reads_only_own_tasks = reads_only_own_tasks
         self._summary_requested = asyncio.Event()  # set by a new reader to get a summary immediately
         self._summary_ready = asyncio.Event()  # replaced with each summary
         self._readers = 0
@@ -109,7 +109,7 @@ class LiveFeed:
         self._refreshed_at = now
         cluster = self._cluster()
         if now >= self._waits_due_at:
-            self._waits = summarize_waits(scheduler, cluster.tasks, hides_types=self._reads_own)
+            self._waits = summarize_waits(scheduler, cluster.tasks, hides_types=self._reads_only_own_tasks)
             self._waits_due_at = now + WAITS_BACKOFF_FACTOR * (time.monotonic() - now)
         self._update_rates(scheduler, now)
         live = summarize(scheduler, cluster, self._shell.utc(), self._rates, self._waits, self._curves)

@@ -52,7 +52,7 @@ class NodeCollector(Collector):
         build = InfoMetricFamily("taskd_build", "Build information.")
         build.add_metric([], {"version": VERSION, "roles": ",".join(info.roles), "node": str(info.node_id)})
         yield build
-        is_leader = shell.leads
+        is_leader = shell.is_leader
         yield GaugeMetricFamily("taskd_is_leader", "Whether this node leads.", value=is_leader)
         epoch = shell.term.epoch if shell.term is not None else 0
         yield GaugeMetricFamily("taskd_leader_epoch", "Epoch of the leader that this node follows.", value=epoch)

@@ -78,7 +78,7 @@ class ProblemList:
             report(local)
             found = self._merge(cluster_wide, local)
             self._first_seen_utc = {key: since_utc for key, since_utc in self._first_seen_utc.items() if key in found}
-            if self._shell.leads:
+            if self._shell.is_leader:
                 self._announce(found)
             else:
                 self._announced = {}
@@ -102,7 +102,7 @@ class ProblemList:
             yield node_id, self._with_first_seen(node_id, problem)
         for problem in local:
             yield self._shell.node.info.node_id, problem
-        if self._shell.leads:
+        if self._shell.is_leader:
             yield from self._reported_by_peers()
 
     def _reported_by_peers(self) -> Iterator[tuple[int, Problem]]:
@@ -115,7 +115,7 @@ class ProblemList:
 
     def _cluster_wide_problems(self) -> list[NodeProblem]:
         found = self._run_guarded(self._cluster_problems.find)
-        if self._shell.leads:
+        if self._shell.is_leader:
             found += self._task_problems
         return found
 

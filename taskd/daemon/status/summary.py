@@ -21,7 +21,7 @@ from taskd.util.formats.natural_order import natural_key
 
 CLASSES_MAX = 50  # Wait reasons are computed for at most this many scheduling classes.
 OWNERS_MAX = 100
-AWAY_S = 86_400.0  # Disconnected machines are shown for a day.
+OFFLINE_SHOWN_S = 86_400.0  # Disconnected machines are shown for a day.
 # This text reveals no task types or constraints.
 UNFIT_MESSAGE = "no worker can run it now: `taskd explain` shows its owner why"
 NOT_READY = {
@@ -29,7 +29,7 @@ NOT_READY = {
     "scheduled": ("BeginTime", "their start time has not come yet"),
     "retrying": ("Backoff", "they will be retried after a delay"),
     "deferred": ("MayStillRun", "their commands may still run on an unreachable worker"),
-    "to_come": ("Entries", "their sweep runs only some of its tasks at a time"),
+    "unmaterialized": ("ArrayTasks", "their sweep runs only some of its tasks at a time"),
 }
 
 
@@ -58,7 +58,7 @@ def summarize(
         # A machine whose role changed has a new node ID. Its old ID remains as a stopped worker.
         if worker.has_stopped and worker.name in connected:
             return False
-        return utc - worker.seen_utc < AWAY_S
+        return utc - worker.seen_utc < OFFLINE_SHOWN_S
 
     workers = list(filter(is_shown, registry))
     nodes = sorted(map(_live_node, workers), key=lambda node: (natural_key(node.name), node.node_id))
@@ -147,8 +147,8 @@ def _live_owners(scheduler: Scheduler, running: int) -> list[LiveOwner]:
         waiting[scheduling_class.owner] += count
     for _, array in scheduler.task_cache.array_counts.open_arrays():
         progress = scheduler.progress(array.id)
-        if progress is not None and progress.to_come:
-            waiting[array.spec.owner] += progress.to_come
+        if progress is not None and progress.unmaterialized:
+            waiting[array.spec.owner] += progress.unmaterialized
     # Workers prefetch short tasks. Assume that the same fraction of each owner's assigned tasks is running.
     running_fraction = min(1.0, running / max(1, sum(used["slots"] for used in policy.usage_by_owner.values())))
     owners = []
@@ -167,8 +167,13 @@ def _unmaterialized_counts(scheduler: Scheduler) -> Counter[tuple[str, str, str]
         progress = scheduler.progress(array.id)
         spec = array.spec
         # If an array limits its concurrency, its later tasks are waiting for that limit instead.
-        if progress is not None and progress.to_come and spec.array is not None and not spec.array.max_concurrent:
-            counts[spec.type, spec.queue, spec.owner] += progress.to_come
+        if (
+            progress is not None
+            and progress.unmaterialized
+            and spec.array is not None
+            and not spec.array.max_concurrent
+        ):
+            counts[spec.type, spec.queue, spec.owner] += progress.unmaterialized
     return counts
 
 
@@ -187,9 +192,9 @@ def summarize_waits(scheduler: Scheduler, tasks: dict[str, int], *, hides_types:
         # Unmaterialized array tasks wait for the same reason as the queued ones.
         extra_count = unmaterialized.pop((scheduling_class.type, scheduling_class.queue, scheduling_class.owner), 0)
         waiting[scheduling_class] += extra_count
-        unready["to_come"] -= extra_count
+        unready["unmaterialized"] -= extra_count
     waits = [
-        _wait_of_class(scheduler, examined, waiting[examined], hides_types=hides_types)
+        _explain_class_wait(scheduler, examined, waiting[examined], hides_types=hides_types)
         for examined in scheduling_classes
     ]
     waits += [_general_wait(count, *NOT_READY[state]) for state, count in unready.items() if count]
@@ -198,7 +203,7 @@ def summarize_waits(scheduler: Scheduler, tasks: dict[str, int], *, hides_types:
     return sorted(_merge_by_reason(waits), key=lambda wait: (not wait.never, -wait.count))
 
 
-def _wait_of_class(
+def _explain_class_wait(
     scheduler: Scheduler, scheduling_class: SchedulingClass, count: int, *, hides_types: bool
 ) -> LiveWait:
     """Explain why a scheduling class's `count` ready tasks wait. `hides_types` omits the type and task ID."""

@@ -13,8 +13,8 @@ from typing import BinaryIO
 
 import msgspec
 
-from taskd.core.tasks.spec import ReturnedFiles
-from taskd.daemon.archive_access import ArchiveAccess, OnBytes
+from taskd.core.tasks.spec import ResultFiles
+from taskd.daemon.archive_access import ArchiveAccess, OnProgress
 from taskd.errors import Forbidden, NotFound, ProtocolError, TooLarge
 from taskd.files.after_files import append, input_directory_name
 from taskd.files.archive import decompress
@@ -33,14 +33,14 @@ class _EarlierResult(msgspec.Struct):
     id: str
     name: str = ""
     index: int | None = None
-    files: ReturnedFiles | None = None
+    files: ResultFiles | None = None
     snapshot: SnapshotFilesView | None = None
 
 
 _decode = msgspec.json.Decoder(_EarlierResult).decode
 
 
-async def open_after_files(results_path: str, archives: ArchiveAccess, on_bytes: OnBytes) -> int:
+async def open_after_files(results_path: str, archives: ArchiveAccess, on_progress: OnProgress) -> int:
     """Concatenate the dependencies' files into one temporary file, and return its descriptor.
 
     `results_path` has one result per line. A task's files are inline in its result, in a stored archive or, if it
@@ -52,14 +52,14 @@ async def open_after_files(results_path: str, archives: ArchiveAccess, on_bytes:
     ):
         while lines := await asyncio.to_thread(results.readlines, READ_BATCH_BYTES):
             for directory, source in await asyncio.to_thread(_append_inline, lines, joined):
-                if isinstance(source, ReturnedFiles):
-                    await _append_result(joined, directory, source, archives, on_bytes)
-                elif (matches := await _search_snapshot(source, archives, on_bytes)).members:
+                if isinstance(source, ResultFiles):
+                    await _append_result(joined, directory, source, archives, on_progress)
+                elif (matches := await _search_snapshot(source, archives, on_progress)).members:
                     _check_total_size(joined, matches.size_bytes, archives.store.bytes_max)
                     with tempfile.TemporaryFile(dir=os.path.dirname(results_path)) as archive:
-                        await _pack_snapshot_files(matches, archive, archives, on_bytes)
-                        await asyncio.to_thread(append, joined, directory, archive, on_bytes)
-            on_bytes(sum(map(len, lines)))
+                        await _pack_snapshot_files(matches, archive, archives, on_progress)
+                        await asyncio.to_thread(append, joined, directory, archive, on_progress)
+            on_progress(sum(map(len, lines)))
             _check_total_size(joined, 0, archives.store.bytes_max)
         joined.flush()
         descriptor = os.dup(joined.fileno())
@@ -68,7 +68,7 @@ async def open_after_files(results_path: str, archives: ArchiveAccess, on_bytes:
 
 
 async def _append_result(
-    joined: BinaryIO, directory: str, files: ReturnedFiles, archives: ArchiveAccess, on_bytes: OnBytes
+    joined: BinaryIO, directory: str, files: ResultFiles, archives: ArchiveAccess, on_progress: OnProgress
 ) -> None:
     """Append the result files of one dependency to `joined`, the combined input for an `after_files` task.
 
@@ -78,26 +78,28 @@ async def _append_result(
     with (
         io.BytesIO(decompress(files.data))
         if files.data
-        else await _open_archive(files.name, archives, on_bytes) as result
+        else await _open_archive(files.name, archives, on_progress) as result
     ):
         manifest = await asyncio.to_thread(read_manifest, result)
         _check_total_size(joined, result.seek(0, os.SEEK_END), archives.store.bytes_max)
-        await asyncio.to_thread(append, joined, directory, result, on_bytes)
+        await asyncio.to_thread(append, joined, directory, result, on_progress)
     for name in islice(manifest.unchanged, FILES_MAX):
         if not re.fullmatch(ARCHIVE_NAME_PATTERN, name):
             continue
-        with contextlib.suppress(NotFound, TooLarge), await _open_archive(name, archives, on_bytes) as sent:
-            _check_total_size(joined, os.fstat(sent.fileno()).st_size, archives.store.bytes_max)
-            await asyncio.to_thread(append, joined, directory, sent, on_bytes, name)
+        with contextlib.suppress(NotFound, TooLarge), await _open_archive(name, archives, on_progress) as input_archive:
+            _check_total_size(joined, os.fstat(input_archive.fileno()).st_size, archives.store.bytes_max)
+            await asyncio.to_thread(append, joined, directory, input_archive, on_progress, name)
 
 
-async def _open_archive(name: str, archives: ArchiveAccess, on_bytes: OnBytes) -> BinaryIO:
-    return os.fdopen(await archives.open(name, on_bytes, should_verify=True), "rb")
+async def _open_archive(name: str, archives: ArchiveAccess, on_progress: OnProgress) -> BinaryIO:
+    return os.fdopen(await archives.open(name, on_progress, should_verify=True), "rb")
 
 
-async def _search_snapshot(snapshot: SnapshotFilesView, archives: ArchiveAccess, on_bytes: OnBytes) -> SnapshotResults:
+async def _search_snapshot(
+    snapshot: SnapshotFilesView, archives: ArchiveAccess, on_progress: OnProgress
+) -> SnapshotResults:
     """Read a snapshot's index, and find the files that match the task's `fetch` patterns."""
-    with await _open_archive(snapshot.index, archives, on_bytes) as index:
+    with await _open_archive(snapshot.index, archives, on_progress) as index:
         if os.fstat(index.fileno()).st_size > SNAPSHOT_INDEX_BYTES_MAX:
             raise TooLarge(
                 "a task did not return its files, and its snapshot has too many: use `taskd fetch` and --send"
@@ -106,12 +108,12 @@ async def _search_snapshot(snapshot: SnapshotFilesView, archives: ArchiveAccess,
 
 
 async def _pack_snapshot_files(
-    matches: SnapshotResults, archive: BinaryIO, archives: ArchiveAccess, on_bytes: OnBytes
+    matches: SnapshotResults, archive: BinaryIO, archives: ArchiveAccess, on_progress: OnProgress
 ) -> None:
     """Write the matching files of a snapshot to `archive`, reading their contents from the snapshot's packs."""
     await asyncio.to_thread(matches.write_skeleton, archive)
     for name in matches.packs:
-        with await _open_archive(name, archives, on_bytes) as pack:
+        with await _open_archive(name, archives, on_progress) as pack:
             await asyncio.to_thread(matches.fill, archive, name, pack)
 
 
@@ -124,12 +126,12 @@ def _check_total_size(joined: BinaryIO, extra_bytes: int, bytes_max: int) -> Non
         raise TooLarge(f"their total size exceeds [node] files_max, which is {bytes_max >> 20} MiB on this worker")
 
 
-def _append_inline(lines: list[bytes], joined: BinaryIO) -> list[tuple[str, ReturnedFiles | SnapshotFilesView]]:
+def _append_inline(lines: list[bytes], joined: BinaryIO) -> list[tuple[str, ResultFiles | SnapshotFilesView]]:
     """Append the inline archives of array tasks, which need no download and can be numerous.
 
     For every other task, return its directory along with its archive, or else the snapshot that may have its files.
     """
-    stored: list[tuple[str, ReturnedFiles | SnapshotFilesView]] = []
+    stored: list[tuple[str, ResultFiles | SnapshotFilesView]] = []
     try:
         results = [_decode(line) for line in lines]
     except msgspec.DecodeError as error:

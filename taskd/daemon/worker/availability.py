@@ -107,13 +107,13 @@ class Availability:
                 shell.post_event(ev.OfferChanged(offer()))
 
     async def set_pause(
-        self, shell: Shell, offer: Callable[[], Offer], user: str, wanted: PauseRequest | None
+        self, shell: Shell, offer: Callable[[], Offer], user: str, request: PauseRequest | None
     ) -> OwnWorker:
         """Pause the worker for the requested duration, or resume it if the request is None."""
-        self._pause = _Pause(user, time.time() + wanted.duration) if wanted is not None else None
+        self._pause = _Pause(user, time.time() + request.duration) if request is not None else None
         node = shell.node
         assert node.worker is not None
-        shell.post_event(ev.OfferChanged(offer(), stops_running=wanted is not None and wanted.stop))
+        shell.post_event(ev.OfferChanged(offer(), stops_running=request is not None and request.stop))
         response = OwnWorker(node.info.name, self._offered_reason, node.worker.running_count)
         async with self._save_lock:
             try:

@@ -14,9 +14,9 @@ from msgspec.structs import replace
 
 from taskd.api.service import ApiRequest, Caller
 from taskd.core.tasks.arrays import short_id
-from taskd.core.tasks.checkpoints import RECENT_S, attempt_of_fence, dispatch_order, task_of_fence
+from taskd.core.tasks.checkpoints import RECENT_S, dispatch_order, parse_fence_attempt_number, parse_fence_task_id
 from taskd.core.tasks.spec import ORIGIN_TEXT_PREFIX, ResumePlan, TaskSpec
-from taskd.daemon.archive_access import ArchiveAccess, OnBytes
+from taskd.daemon.archive_access import ArchiveAccess, OnProgress
 from taskd.daemon.relay.calls import RequestHandler
 from taskd.daemon.relay.outputs import error_from_response
 from taskd.daemon.worker.directories import STATES_S_MAX
@@ -45,10 +45,10 @@ class _ListedTask(msgspec.Struct):
 class ResumePlanner:
     """Plans where one attempt resumes from. Methods raise OSError and TaskdError."""
 
-    def __init__(self, archives: ArchiveAccess, supervisor: SupervisorClient, on_bytes: OnBytes) -> None:
+    def __init__(self, archives: ArchiveAccess, supervisor: SupervisorClient, on_progress: OnProgress) -> None:
         self._archives = archives
         self._supervisor = supervisor
-        self._on_bytes = on_bytes
+        self._on_progress = on_progress
 
     async def plan(self, task_id: bytes, spec: TaskSpec, api: RequestHandler) -> OpenedPlan:
         """Choose where the attempt resumes from, and open the archives that it needs.
@@ -82,7 +82,7 @@ class ResumePlanner:
                         checkpoint, checkpoint.fallback, is_local=directory in checkpoint.directories[-1:]
                     )
                 no_fallback_reason = "it is gone"
-        plan, descriptors = await self._from_newest_state(checkpoint, directory, last_use)
+        plan, descriptors = await self._from_latest_state(checkpoint, directory, last_use)
         if no_fallback_reason:
             plan = replace(plan, text=f"{plan.text}. Its previous snapshot is not used, because {no_fallback_reason}")
         if plan.kind != "directory" and last_use is not None and last_use.is_unsaved and last_use.fence:
@@ -98,7 +98,7 @@ class ResumePlanner:
         remarks = (_displaced_text(directory.fence, is_local=is_local) for directory in checkpoint.directories[-1:])
         return replace(plan, text=". ".join([plan.text, *remarks]), is_fallback=True), descriptors
 
-    async def _from_newest_state(
+    async def _from_latest_state(
         self, checkpoint: Checkpoint, directory: UsedDirectoryView | None, last_use: LastUse | None
     ) -> OpenedPlan:
         """Plan to resume from the task's latest state: its directory on this worker, else a snapshot, else the
@@ -119,9 +119,9 @@ class ResumePlanner:
             return _from_beginning(
                 checkpoint, ", because there is no snapshot of its directory" if checkpoint.directories else ""
             )
-        return await self._from_newest_available_snapshot(checkpoint)
+        return await self._from_latest_available_snapshot(checkpoint)
 
-    async def _from_newest_available_snapshot(self, checkpoint: Checkpoint) -> OpenedPlan:
+    async def _from_latest_available_snapshot(self, checkpoint: Checkpoint) -> OpenedPlan:
         """Resume from the latest snapshot that a scheduler still has. Raises NotFound if all are gone."""
         reason = _describe_missing_changes(checkpoint)
         errors = []
@@ -184,7 +184,7 @@ class ResumePlanner:
         descriptors = []
         with contextlib.ExitStack() as on_error:
             for name in names:
-                descriptors.append(await self._archives.open(name, self._on_bytes, should_verify=True))
+                descriptors.append(await self._archives.open(name, self._on_progress, should_verify=True))
                 on_error.callback(os.close, descriptors[-1])
             on_error.pop_all()
         return descriptors
@@ -214,17 +214,19 @@ def _no_fallback_reason(
     assert checkpoint.fallback is not None
     if not _has_space_for(checkpoint.fallback, last_use):
         return "it does not fit on this disk"
-    for newest in checkpoint.directories[-1:]:
-        is_automatic = task_of_fence(newest.fence) == task_id
-        if is_automatic and directory != newest:
+    for latest in checkpoint.directories[-1:]:
+        is_automatic = parse_fence_task_id(latest.fence) == task_id
+        if is_automatic and directory != latest:
             return "this worker cannot keep the newer state"
     return ""
 
 
 def _displaced_text(fence: str, *, is_local: bool = True) -> str:
     """Return a message that explains how to fetch the directory of attempt `fence`, which a snapshot is replacing."""
-    attempt_number = attempt_of_fence(fence)
-    command = f"taskd fetch {short_id(task_of_fence(fence))} . --attempt {attempt_number} --to attempt-{attempt_number}"
+    attempt_number = parse_fence_attempt_number(fence)
+    command = (
+        f"taskd fetch {short_id(parse_fence_task_id(fence))} . --attempt {attempt_number} --to attempt-{attempt_number}"
+    )
     if is_local:
         return f"The displaced directory is kept: `{command}`"
     return f"The newer state is dropped, unless another worker still has its directory: `{command}`"
@@ -242,7 +244,7 @@ async def _is_ahead_of_leader(last_use: LastUse, checkpoint: Checkpoint, owner: 
         return False
     try:
         task = msgspec.json.decode(
-            await _get_from_leader(id_text(task_of_fence(last_use.fence)), owner, api), type=_ListedTask
+            await _get_from_leader(id_text(parse_fence_task_id(last_use.fence)), owner, api), type=_ListedTask
         )
     except NotFound:
         return all(it.fence != last_use.fence for it in checkpoint.directories)  # Otherwise the task was purged.
@@ -258,12 +260,12 @@ def _describe_missing_changes(checkpoint: Checkpoint) -> str:
     if any(directory.repaired for directory in checkpoint.directories):
         return ", without the changes of `taskd exec`, whose directory is not available"
     snapshot = checkpoint.snapshots[0]
-    is_newest_state = not checkpoint.directories or (
+    is_latest_state = not checkpoint.directories or (
         snapshot.final and snapshot.taken == checkpoint.directories[-1].snapshotted
     )
     return (
         ""
-        if is_newest_state and not checkpoint.snapshot_pending
+        if is_latest_state and not checkpoint.snapshot_pending
         else ", without the later changes in its last directory"
     )
 

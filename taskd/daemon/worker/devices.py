@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from taskd.config.settings import WorkerSection
 from taskd.core.effects import LaunchRequest
-from taskd.core.tasks.devices import WHOLE_DEVICE, device_variable_name, devices_of, per_device_share
+from taskd.core.tasks.devices import WHOLE_DEVICE, assigned_devices, device_variable_name, per_device_share
 from taskd.core.tasks.spec import ErrorInfo, TaskSpec, error_info
 from taskd.protocol.messages import AttemptKey, Offer
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR
@@ -51,7 +51,7 @@ class GpuSet(Struct, frozen=True):
         """The GPUs that new attempts can get."""
         return tuple(name for name in self.names if name not in self.excluded)
 
-    def uuids_of(self, names: tuple[str, ...]) -> tuple[str, ...]:
+    def lookup_uuids(self, names: tuple[str, ...]) -> tuple[str, ...]:
         """The UUIDs of these GPUs. Empty unless all are known."""
         if any(name not in self.uuids for name in names):
             return ()
@@ -130,10 +130,10 @@ class Devices:
         spec = request.spec
         if spec.http is not None or not (spec.resources or self._gpus.variables):
             return request
-        names = devices_of(spec).get("gpus", ())
+        names = assigned_devices(spec).get("gpus", ())
         uuid_variables: dict[str, str] = {}
         if amount := spec.resources.get("gpus"):
-            allocation = GpuAllocation(names, per_device_share(amount), spec.owner, self._gpus.uuids_of(names))
+            allocation = GpuAllocation(names, per_device_share(amount), spec.owner, self._gpus.lookup_uuids(names))
             if request.key not in self.held and not self._fits(allocation):
                 return _GPU_GONE
             if uuids := self.held.setdefault(request.key, allocation).uuids:
@@ -155,12 +155,12 @@ class Devices:
         has_same_names = ",".join(allocation.names) == request.spec.env[GPUS_VARIABLE]
         return None if has_same_names and self._gpus.excluded.isdisjoint(allocation.names) else _GPU_GONE
 
-    def hold(self, key: AttemptKey, spec: TaskSpec) -> None:
+    def recover_allocation(self, key: AttemptKey, spec: TaskSpec) -> None:
         """Recover the GPU allocation of an attempt that outlived the previous daemon, from its environment.
 
         The GPUs count as taken even if they have not been detected yet.
         """
-        if names := devices_of(spec).get("gpus"):
+        if names := assigned_devices(spec).get("gpus"):
             uuids = tuple(spec.env[UUIDS_VARIABLE].split(",")) if UUIDS_VARIABLE in spec.env else ()
             self.held[key] = self._renumbered(
                 GpuAllocation(names, per_device_share(spec.resources["gpus"]), spec.owner, uuids)

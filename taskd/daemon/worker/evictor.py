@@ -189,10 +189,10 @@ class Evictor:
     ) -> tuple[list[StoredItem], str]:
         """Select the items to delete next from one disk, with a reason for the log."""
         items = content.items
-        if chosen := select_surplus([item for item in items if item.kind == "output"], self._output_bytes_max):
-            return chosen, "the worker has too much output"
-        if chosen := select_surplus([item for item in items if item.kind == "directory"]):
-            return chosen, "the worker has too many directories"
+        if victims := select_surplus([item for item in items if item.kind == "output"], self._output_bytes_max):
+            return victims, "the worker has too much output"
+        if victims := select_surplus([item for item in items if item.kind == "directory"]):
+            return victims, "the worker has too many directories"
         if not is_complete:  # The supervisor may have caches, which must be evicted before any output.
             items = [item for item in items if item.rank is Rank.CACHE]
         if self._stays_full(content.disk):
@@ -231,7 +231,7 @@ class Evictor:
         supervisor_disks: list[DiskContent] = []
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LISTING_S_MAX):
-                needs = {_needs_of(key, spec) for key, spec in assigned().items()}
+                needs = {_required_storage(key, spec) for key, spec in assigned().items()}
                 supervisor_disks = await self._supervisor.list_stored(list(needs))
         in_use = {
             name for spec in assigned().values() if spec.files is not None for name in spec.files.required_archives
@@ -275,7 +275,7 @@ class Evictor:
         return [measure_disk(path if os.path.exists(path) else path.parent) for path in directories]
 
 
-def _needs_of(key: AttemptKey, spec: TaskSpec) -> TaskNeeds:
+def _required_storage(key: AttemptKey, spec: TaskSpec) -> TaskNeeds:
     """Return the kept directory and cached data that an assigned attempt will use, to protect them from eviction."""
     files = spec.files
     directory = ""

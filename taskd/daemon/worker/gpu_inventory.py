@@ -119,7 +119,7 @@ class GpuInventory:
             excluded=frozenset(names) - available,
             excluded_reason=", or ".join(reasons),
             variables=self._variables(),
-            uuids={name: uuid for name in names if (uuid := self._uuid_of(name))},
+            uuids={name: uuid for name in names if (uuid := self._lookup_uuid(name))},
         )
 
     def listed(self) -> dict[str, FoundGpu]:
@@ -214,7 +214,7 @@ class GpuInventory:
             return True
         return name in self._expected_numbers and name not in self._numbers
 
-    def _uuid_of(self, name: str) -> str:
+    def _lookup_uuid(self, name: str) -> str:
         """Return the UUID of the GPU with this name, or "" if unknown."""
         return next((uuid for number, uuid in self._uuids.items() if _matches_gpu(name, number, uuid)), "")
 
@@ -239,8 +239,8 @@ class GpuInventory:
 
 def model_slug(gpu: FoundGpu) -> str:
     """Return the GPU model as a shell-safe slug such as "GeForce-RTX-4090", or "" if unknown."""
-    words = re.findall(r"[A-Za-z0-9.]+", gpu.model.removeprefix("NVIDIA "))
-    return "-".join(words)[:MODEL_CHARS_MAX]
+    parts = re.findall(r"[A-Za-z0-9.]+", gpu.model.removeprefix("NVIDIA "))
+    return "-".join(parts)[:MODEL_CHARS_MAX]
 
 
 def _find_gpu(name: str, gpus: tuple[FoundGpu, ...]) -> FoundGpu | None:

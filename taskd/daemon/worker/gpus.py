@@ -95,10 +95,10 @@ class GpuMonitor:
 
     def _on_report(self, report: GpusChecked) -> None:
         """Update the inventory and the devices from the supervisor's report, and log new problems."""
-        known = {problem.subject for problem in self.inventory.problems()}
+        known_subjects = {problem.subject for problem in self.inventory.problems()}
         self.inventory.update(report)
         for problem in self.inventory.problems():
-            if problem.subject not in known:
+            if problem.subject not in known_subjects:
                 log("warning", "a problem with GPUs", problem=problem.text, advice=problem.advice)
         if self.inventory.is_checked and not self.inventory.usable:
             self._are_handlers_stale = True

@@ -106,7 +106,7 @@ class WorkerHealth:
             self._is_pressure_suspected = True
             self._check_requested.set()
 
-    def hold_back(self, ended: list[AttemptEnded]) -> list[AttemptEnded]:
+    def defer_start_failures(self, ended: list[AttemptEnded]) -> list[AttemptEnded]:
         """Return the finished attempts that can be reported now, and defer the rest until the next health check.
 
         An attempt is deferred if this worker could not start it and no problem is known yet. It keeps its slot
@@ -139,9 +139,9 @@ class WorkerHealth:
                 self._check_requested.clear()
                 margin = RECOVERY_MARGIN if self._problems else 1
                 checks = [worker_check.run(margin)]
-                has_cause = self._held_attempts or self._problems or self._is_pressure_suspected
+                needs_supervisor_check = self._held_attempts or self._problems or self._is_pressure_suspected
                 self._is_pressure_suspected = False
-                if has_cause or supervisor_check.age_s > SUPERVISOR_CHECK_S:
+                if needs_supervisor_check or supervisor_check.age_s > SUPERVISOR_CHECK_S:
                     checks.append(supervisor_check.run(margin))
                 await asyncio.wait(checks, timeout=CHECK_WAIT_S)
                 previous_reason = self.unavailable_reason
@@ -166,8 +166,8 @@ class WorkerHealth:
         if problem := self._supervisor.problem():
             found.append(problem)
         # A supervisor started by the worker shares its disk and limits, so report each cause only once.
-        known = set() if self._supervisor.is_service else {problem.kind for problem in found}
-        return found + [problem for problem in supervisor_check.problems if problem.kind not in known]
+        reported_kinds = set() if self._supervisor.is_service else {problem.kind for problem in found}
+        return found + [problem for problem in supervisor_check.problems if problem.kind not in reported_kinds]
 
     def _update(self, found: list[Problem]) -> None:
         """Record and log the problems that make this worker unavailable, and drop those not seen for RECOVERY_S."""

@@ -79,14 +79,14 @@ class InputFetcher:
         # A file is removed when the last reference to its download is dropped. `downloads_in_use` holds the attempts'
         # references, and `_latest_download` keeps the last file for an array's next task.
         self.downloads_in_use: dict[AttemptKey, asyncio.Task[str]] = {}
-        self._newest_download: asyncio.Task[str] | None = None
+        self._latest_download: asyncio.Task[str] | None = None
         self._downloads = weakref.WeakValueDictionary[tuple[str, tuple[Condition, ...], bool], asyncio.Task[str]]()
         self._waiting: dict[AttemptKey, asyncio.Task[None]] = {}
         self._directory = directory
         self._archives = files
         self.task_archives = TaskArchives(files, unpacked_data)
         self._on_progress = on_progress
-        self._end_buffer = OutcomeBuffer(on_progress)
+        self._outcome_buffer = OutcomeBuffer(on_progress)
 
     async def open(self) -> None:
         """Create the directory and remove a previous daemon's files, which its commands have copied. Raises OSError."""
@@ -111,14 +111,14 @@ class InputFetcher:
                 )
                 weakref.finalize(download, _unlink, path)
             if download is not None:
-                self._newest_download = self.downloads_in_use[request.key] = download
+                self._latest_download = self.downloads_in_use[request.key] = download
             self._waiting[request.key] = asyncio.create_task(self._start_when_ready(request, download))
 
     def terminate(self, key: AttemptKey) -> None:
         """Requeue an attempt that is waiting for its files. Other attempts are ignored."""
         if (waiting := self._waiting.pop(key, None)) is not None:
             waiting.cancel()
-            self._end_buffer.add(attempt_ended(key, Outcome.PREEMPTED, Report()))
+            self._outcome_buffer.add(attempt_ended(key, Outcome.PREEMPTED, Report()))
 
     kill = terminate
 
@@ -129,7 +129,7 @@ class InputFetcher:
     async def close(self) -> None:
         """Requeue the attempts that have not started, and cancel all downloads."""
         self.requeue_waiting()
-        self._end_buffer.close()
+        self._outcome_buffer.close()
         for download in (downloads := tuple(self._downloads.values())):
             download.cancel()
         await asyncio.gather(*downloads, return_exceptions=True)
@@ -170,12 +170,12 @@ class InputFetcher:
             progress.subject = "its secrets"
             spec = await self._secrets.resolve(spec)
         except SecretRefused as error:
-            self._end_buffer.add(spawn_failed(key, error_info(SECRET_REFUSED, str(error))))
+            self._outcome_buffer.add(spawn_failed(key, error_info(SECRET_REFUSED, str(error))))
         except OSError as error:
-            self._end_buffer.add_file_error(key, error)
+            self._outcome_buffer.add_file_error(key, error)
         except TaskdError as error:
             error_type = _error_type(error)
-            self._end_buffer.add(
+            self._outcome_buffer.add(
                 spawn_failed(key, error_info(error_type, f"{progress.subject} are not available: {error.message}"))
             )
         else:
@@ -209,11 +209,11 @@ class InputFetcher:
         return path
 
 
-def _must_fetch(earlier_fetch: asyncio.Task[str] | None) -> bool:
+def _must_fetch(previous_download: asyncio.Task[str] | None) -> bool:
     """Whether a file was never fetched, or its last fetch failed."""
-    if earlier_fetch is None:
+    if previous_download is None:
         return True
-    return earlier_fetch.done() and earlier_fetch.exception() is not None
+    return previous_download.done() and previous_download.exception() is not None
 
 
 class _FetchProgress:
@@ -269,13 +269,13 @@ async def _write_body(response: ApiResponse, file: BinaryIO) -> None:
         error = error_from_response(response)
         # Other statuses are permanent: a retry would fail too.
         raise error if response.status in (429, 503) else NotFound(error.message)
-    part: bytes | None = response.body
+    chunk: bytes | None = response.body
     try:
-        while part is not None:
-            await asyncio.to_thread(file.write, part)
+        while chunk is not None:
+            await asyncio.to_thread(file.write, chunk)
             if file.tell() > BYTES_MAX:
                 raise TooLarge(f"the results exceed the limit of {BYTES_MAX} bytes")
-            part = await anext(response.stream, None) if response.stream is not None else None
+            chunk = await anext(response.stream, None) if response.stream is not None else None
     finally:
         if response.stream is not None:
             await close_stream(response.stream)

@@ -149,7 +149,7 @@ class Registrations:
                 for other, it in self._registrations_without(name).items()
                 if other not in self._suspended
             }
-            self._check_usable(name, registration, self._type_holders(others))
+            self._check_usable(name, registration, self._type_providers(others))
             old = self._registered.get(name)
             # An administrator who repeats a registration does not take over its ownership.
             if old is None or old.declaration != registration.declaration or name in self._suspended:
@@ -187,38 +187,38 @@ class Registrations:
                 advice="choose another name, or ask an administrator to deregister it",
             )
 
-    def _type_holders(self, registered: Mapping[str, ServiceDeclaration]) -> dict[str, str]:
+    def _type_providers(self, registered: Mapping[str, ServiceDeclaration]) -> dict[str, str]:
         """Map each type that is in use to a description of what serves it."""
-        holders = dict.fromkeys(self._handler_types, "a Python handler")
+        providers = dict.fromkeys(self._handler_types, "a Python handler")
         for name, declaration in self._configured.items():
-            holders |= dict.fromkeys(declaration.types, f"the service {name!r} in [worker.services]")
+            providers |= dict.fromkeys(declaration.types, f"the service {name!r} in [worker.services]")
         for name, declaration in registered.items():
-            holders |= dict.fromkeys(declaration.types, f"the registered service {name!r}")
-        return holders
+            providers |= dict.fromkeys(declaration.types, f"the registered service {name!r}")
+        return providers
 
-    def _check_usable(self, name: str, registration: _Registration, type_holders: Mapping[str, str]) -> None:
+    def _check_usable(self, name: str, registration: _Registration, type_providers: Mapping[str, str]) -> None:
         """Raise Forbidden if the owner may not register the service, or Conflict if its name or a type is in use."""
         if registration.owner:
             check_registration(registration.owner, registration.declaration, self._restricted_users)
         if name in self._configured:
             raise Conflict(f"[worker.services] has a service with the name {name!r}", field="name")
         for type in registration.declaration.types:
-            if type in type_holders:
-                raise Conflict(f"on this worker, the type {type!r} belongs to {type_holders[type]}", field="types")
+            if type in type_providers:
+                raise Conflict(f"on this worker, the type {type!r} belongs to {type_providers[type]}", field="types")
 
     def _apply(self) -> None:
         """Activate the configured services and all usable registrations, and suspend the other registrations."""
         active = dict(self._configured)
-        type_holders = self._type_holders({})
+        type_providers = self._type_providers({})
         self._suspended = {}
         for name, registration in self._registered.items():
             try:
-                self._check_usable(name, registration, type_holders)
+                self._check_usable(name, registration, type_providers)
             except (Forbidden, Conflict) as error:
                 self._suspended[name] = error.problem
             else:
                 active[name] = registration.declaration
-                type_holders |= dict.fromkeys(registration.declaration.types, f"the registered service {name!r}")
+                type_providers |= dict.fromkeys(registration.declaration.types, f"the registered service {name!r}")
         self._services.set_declarations(active)
 
     def _warnings(self, instance: ServiceInstance) -> list[str]:

@@ -191,7 +191,7 @@ class WorkerRunners:
     def _on_progress(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
         """Report the attempts that started or finished, except for start failures that await a health check."""
         self.inputs.task_archives.on_ended(ended)
-        self._release_and_report(started, self.health.hold_back(ended))
+        self._release_and_report(started, self.health.defer_start_failures(ended))
 
     def _release_and_report(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
         """Free the inputs and devices that attempts no longer need, and post their progress to the node."""
@@ -239,7 +239,7 @@ class WorkerRunners:
         if held:
             log("info", "tasks continue", tasks=len(held))
         for attempt in held:
-            self._devices.hold(attempt.key, attempt.spec)
+            self._devices.recover_allocation(attempt.key, attempt.spec)
         return replace(self.journal.load(), held=held)
 
     def apply_settings(self, settings: WorkerSection, restricted_users: RestrictedUsers) -> None:

@@ -157,10 +157,10 @@ class Software:
 def _job_environment(spec: TaskSpec, node_name: str) -> dict[str, str]:
     """Return the environment for a Slurm job's first process, including its job IDs and allocated CPUs."""
     cpus = max(1, spec.resources.get("cpus", 0) // MILLI_PER_UNIT)
-    numbers = {"SLURM_JOB_ID": str(spec.job_number), "SLURM_CPUS_ON_NODE": str(cpus)}
+    job_variables = {"SLURM_JOB_ID": str(spec.job_number), "SLURM_CPUS_ON_NODE": str(cpus)}
     if spec.array_task is not None:
-        numbers["SLURM_ARRAY_JOB_ID"] = str(spec.array_task.array_job_number)
-    return subprograms.environment(spec.env) | numbers | {"SLURMD_NODENAME": node_name}
+        job_variables["SLURM_ARRAY_JOB_ID"] = str(spec.array_task.array_job_number)
+    return subprograms.environment(spec.env) | job_variables | {"SLURMD_NODENAME": node_name}
 
 
 def _inspect(definition: SoftwareDefinition, path: str) -> _CheckResult:

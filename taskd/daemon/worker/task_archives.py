@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from time import monotonic
 
 from taskd.core.tasks.spec import Outcome, TaskSpec, decode_report
-from taskd.daemon.archive_access import ArchiveAccess, OnBytes
+from taskd.daemon.archive_access import ArchiveAccess, OnProgress
 from taskd.daemon.worker.unpacked_data import UnpackedData
 from taskd.protocol.messages import AttemptEnded, AttemptKey
 from taskd.util.ipc.frames import close_all
@@ -37,10 +37,10 @@ class TaskArchives:
         self._opened: dict[AttemptKey, list[str]] = {}  # for unfinished attempts
         self._prefetch_queue = asyncio.Queue[str](PREFETCH_MAX)
         self._prefetched_at: dict[str, float] = {}  # monotonic
-        self._maybe_damaged: set[str] = set()
+        self._maybe_corrupt: set[str] = set()
         self._verified_at: dict[str, float] = {}  # for large archives of function tasks; monotonic
 
-    async def open(self, names: Sequence[str], key: AttemptKey, spec: TaskSpec, on_bytes: OnBytes) -> list[int]:
+    async def open(self, names: Sequence[str], key: AttemptKey, spec: TaskSpec, on_progress: OnProgress) -> list[int]:
         """Open an attempt's archives and return their descriptors in order. Raises like `ArchiveAccess.open`.
 
         /dev/null stands in for a data part that exists here only in unpacked form. If the shim finds that form corrupt,
@@ -59,7 +59,7 @@ class TaskArchives:
                 if name in unpacked:
                     opened[index] = os.open(os.devnull, os.O_RDONLY)
                 else:
-                    opened[index] = await self._open(name, spec, on_bytes)
+                    opened[index] = await self._open(name, spec, on_progress)
 
         try:
             async with asyncio.TaskGroup() as group:
@@ -72,14 +72,14 @@ class TaskArchives:
         self._unpacked_data.on_opened(key, spec)
         return [opened[index] for index in range(len(names))]
 
-    async def _open(self, name: str, spec: TaskSpec, on_bytes: OnBytes) -> int:
+    async def _open(self, name: str, spec: TaskSpec, on_progress: OnProgress) -> int:
         """Open one archive, verifying it if it may be corrupt, or is for a function and was not verified recently."""
         self._verified_at = {known: at for known, at in self._verified_at.items() if monotonic() - at < VERIFY_S}
         is_for_functions = spec.type == "python" and spec.files is not None and name in spec.files.send
-        should_verify = name in self._maybe_damaged or (is_for_functions and name not in self._verified_at)
-        descriptor = await self._access.open(name, on_bytes, should_verify=should_verify)
+        should_verify = name in self._maybe_corrupt or (is_for_functions and name not in self._verified_at)
+        descriptor = await self._access.open(name, on_progress, should_verify=should_verify)
         if should_verify:
-            self._maybe_damaged.discard(name)
+            self._maybe_corrupt.discard(name)
             if os.fstat(descriptor).st_size > ALWAYS_VERIFY_BYTES_MAX:
                 self._verified_at[name] = monotonic()
         return descriptor
@@ -116,13 +116,13 @@ class TaskArchives:
         """Release the archives of finished attempts. After a machine error at start, mark them for verification."""
         if not self._opened:
             return
-        if len(self._maybe_damaged) > SUSPECTED_MAX:
-            self._maybe_damaged.clear()  # Shims will detect the corrupt archives again.
+        if len(self._maybe_corrupt) > SUSPECTED_MAX:
+            self._maybe_corrupt.clear()  # Shims will detect the corrupt archives again.
         for attempt in attempts:
             self._unpacked_data.on_ended(attempt.key)
             names = self._opened.pop(attempt.key, ())
             if names and attempt.outcome == Outcome.SPAWN_FAILED:
                 error = decode_report(attempt.report).error
                 if error is not None and error.type == MACHINE_ERROR:
-                    self._maybe_damaged.update(names)
+                    self._maybe_corrupt.update(names)
                     self._unpacked_data.keep_archives(names)

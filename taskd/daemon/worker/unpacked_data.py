@@ -39,13 +39,13 @@ class UnpackedData:
 
     async def unpacked_only_parts(self, spec: TaskSpec) -> Collection[str]:
         """Return the task's data parts that are already unpacked, so that their missing archives are not needed."""
-        missing = tuple(name for name in self._parts_of(spec) if not self._files.access.stored_bytes(name))
+        missing = tuple(name for name in self._removable_archives(spec) if not self._files.access.stored_bytes(name))
         return await self._query_unpacked(DataParts(spec.owner, spec.origin, missing)) if missing else ()
 
     def on_opened(self, key: AttemptKey, spec: TaskSpec) -> None:
         """Record the large archives that an attempt is about to unpack, so that they are removed afterwards."""
         if large := tuple(
-            name for name in self._parts_of(spec) if self._files.access.stored_bytes(name) > KEPT_BYTES_MAX
+            name for name in self._removable_archives(spec) if self._files.access.stored_bytes(name) > KEPT_BYTES_MAX
         ):
             self._unpacking[key] = DataParts(spec.owner, spec.origin, large)
             self._has_work.set()
@@ -77,7 +77,7 @@ class UnpackedData:
             if not (self._unpacking or self._awaiting_last_check):
                 self._has_work.clear()
 
-    def _parts_of(self, spec: TaskSpec) -> list[str]:
+    def _removable_archives(self, spec: TaskSpec) -> list[str]:
         """Return the archives that a task needs only as data, which the worker can delete once they are unpacked."""
         files = spec.files
         if files is None or not files.data:

@@ -110,5 +110,5 @@ def _differs(old: float | None, new: float | None, step: float) -> bool:
 
 
 def _meminfo_bytes(meminfo: str, name: str) -> int:
-    found = re.search(rf"^{name}:\s+(\d+) kB$", meminfo, re.MULTILINE)
-    return int(found[1]) * 1024 if found is not None else 0
+    match = re.search(rf"^{name}:\s+(\d+) kB$", meminfo, re.MULTILINE)
+    return int(match[1]) * 1024 if match is not None else 0

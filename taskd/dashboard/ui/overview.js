@@ -103,7 +103,7 @@ function machines({ nodes, schedulers, tasks }) {
     ${nodes.length ? "" : html`<p>No workers yet. Add one: <code>taskd node add HOST</code></p>`}</section>`;
 }
 
-const waitingCount = (tasks) => [...PENDING, "assigned", "to_come"].reduce((sum, state) => sum + (tasks[state] ?? 0), 0);
+const waitingCount = (tasks) => [...PENDING, "assigned", "unmaterialized"].reduce((sum, state) => sum + (tasks[state] ?? 0), 0);
 
 function machine({ name, roles, state, running, note, used, gpus_outside: gpus }) {
   const busy = running ? html`<span class="busy">${number(running)} running</span>` : html`<span class="calm">idle</span>`;

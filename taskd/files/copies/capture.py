@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from taskd.errors import TaskdError
 from taskd.files.copies.chunks import ChunkSet, SnapshotStore, SpoolFull
-from taskd.files.copies.index import CHUNK_BYTES, HOLE, INDEX_BYTES_MAX, SentFile, SnapshotIndex, TreeNode
+from taskd.files.copies.index import CHUNK_BYTES, HOLE, INDEX_BYTES_MAX, InputFileRecord, SnapshotIndex, TreeNode
 from taskd.files.copies.tree import content_signature, read_chunks, walk
 from taskd.files.leftover_files import WORK
 from taskd.files.results import State, file_state
@@ -70,14 +70,14 @@ class DirectoryCapture:
         chunks: ChunkSet,
         installed: Mapping[bytes, State],
         find_open_inodes: FindOpenInodes,
-        on_bytes: OnBytes,
+        on_progress: OnBytes,
     ) -> None:
         self._sandbox_root = os.fsencode(sandbox_root)
         self._index = index
         self._chunks = chunks
         self._installed = installed
         self._find_open_inodes = find_open_inodes
-        self._on_bytes = on_bytes
+        self._on_progress = on_progress
         self._checksum = 0  # of all names and states at the last `capture`
         self._has_reliable_times = mounts.file_system_type(os.stat(sandbox_root).st_dev) not in _FILE_SYSTEMS_IN_MEMORY
 
@@ -119,7 +119,7 @@ class DirectoryCapture:
                 raise TaskdError(f"{os.fsdecode(name)!r} is a device")
             if not stat.S_ISREG(status.st_mode):
                 nodes[name] = TreeNode.from_stat(
-                    status, content_signature(self._path_of(name), status, on_bytes=lambda _: None)
+                    status, content_signature(self._sandbox_path(name), status, on_progress=lambda _: None)
                 )
             elif previous is not None and status.st_ino not in open_inodes and self._is_current(previous, status):
                 nodes[name] = previous
@@ -165,7 +165,7 @@ class DirectoryCapture:
             if hole_bytes > HOLE_BYTES_MAX:
                 name_text = os.fsdecode(os.path.basename(name))
                 raise TaskdError(f"its sparse files, such as {name_text!r}, have more than 4 TiB of holes in total")
-            self._on_bytes(0)
+            self._on_progress(0)
             if name not in self._installed or self._installed[name] != file_state(status):
                 yield name, status
 
@@ -190,12 +190,12 @@ class DirectoryCapture:
 
         If its timestamps are unreliable, the node gets `changed_ns=0`, which makes the next pass reread the file.
         """
-        path = self._path_of(name)
+        path = self._sandbox_path(name)
         sent = self._index.history.sent.get(name)
         if (
             sent is not None
             and _may_be_unmodified(sent, status)
-            and content_signature(path, status, self._on_bytes) == sent.content
+            and content_signature(path, status, self._on_progress) == sent.content
         ):
             node = TreeNode.from_stat(status, sent.content, is_sent=True)
         else:
@@ -212,9 +212,9 @@ class DirectoryCapture:
         if size > FILE_BYTES_MAX:
             raise TaskdError(f"{os.fsdecode(os.path.basename(name))!r} is larger than 1 TiB")
         digests = []
-        for digest, data in read_chunks(self._path_of(name), size, start):
+        for digest, data in read_chunks(self._sandbox_path(name), size, start):
             digests.append(digest)
-            self._on_bytes(len(data))
+            self._on_progress(len(data))
             if digest == HOLE:
                 continue
             try:
@@ -226,7 +226,7 @@ class DirectoryCapture:
                 self._chunks.add(digest, data, name, size)
         return b"".join(digests)
 
-    def _path_of(self, name: bytes) -> bytes:
+    def _sandbox_path(self, name: bytes) -> bytes:
         return self._sandbox_root + b"/" + name
 
     def largest_entry(self) -> tuple[str, int]:
@@ -245,7 +245,7 @@ class DirectoryCapture:
         return name.decode(errors="replace"), size_bytes
 
 
-def _may_be_unmodified(sent: SentFile, status: os.stat_result) -> bool:
+def _may_be_unmodified(sent: InputFileRecord, status: os.stat_result) -> bool:
     """Whether a file's type and mtime match the input file, so that comparing contents is worthwhile.
 
     A file that the task has hard-linked counts as modified.

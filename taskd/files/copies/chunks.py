@@ -87,7 +87,7 @@ class ChunkSet:
         if self._spool is None:
             self._spool = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o600)
         os.lseek(self._spool, self._spool_bytes, os.SEEK_SET)  # A failed write may have left trailing bytes.
-        write_content(self._spool, [data], on_bytes=lambda _: None)
+        write_content(self._spool, [data], on_progress=lambda _: None)
         group = name if file_bytes >= DEDICATED_PACK_BYTES_MIN else NEW_CHUNKS_GROUP
         self._spooled_chunks[REPACKED_CHUNKS_GROUP if digest in self._digests_to_repack else group][digest] = (
             ChunkLocation(self._spool_bytes, len(data))
@@ -136,7 +136,9 @@ class ChunkSet:
         another, so that chunks that become obsolete together are packed together. All other chunks go into one shared
         pack.
         """
-        sizes = {group: sum(it.size for it in chunks.values()) for group, chunks in self._spooled_chunks.items()}
+        sizes = {
+            group: sum(location.size for location in chunks.values()) for group, chunks in self._spooled_chunks.items()
+        }
         if any(sizes.values()):
             store.check_space(sum(sizes.values()))
         large = sorted((group for group in sizes if sizes[group] >= DEDICATED_PACK_BYTES_MIN), key=sizes.__getitem__)
@@ -152,7 +154,7 @@ class ChunkSet:
         # The salt makes each pack's name unique, so a pack that is no longer referenced is never needed again.
         salt = os.urandom(16)
 
-        def write(file: Sink) -> None:
+        def write_pack(file: Sink) -> None:
             assert self._spool is not None
             file.write(salt)
             for chunk in chunks.values():
@@ -162,7 +164,7 @@ class ChunkSet:
         for digest, chunk in chunks.items():
             pack.chunks[digest] = ChunkLocation(pack.size, chunk.size)
             pack.size += chunk.size
-        name = store.put(pack.size, write)
+        name = store.put(pack.size, write_pack)
         self.packs[name] = pack
         self._unreferenced_packs.add(name)
 

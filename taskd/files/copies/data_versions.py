@@ -20,12 +20,12 @@ from taskd.files.writing import OnBytes
 SIGNATURE_BYTES = 8
 
 
-def next_version(
+def build_data_version(
     previous: DataVersion | None,
     parts: Sequence[str],
     unpacked: str,
-    newest_output_ns: Callable[[], int],
-    on_bytes: OnBytes,
+    latest_output_ns: Callable[[], int],
+    on_progress: OnBytes,
 ) -> DataVersion:
     """Record a new version of one `--data` path, and choose which of its files get a new mtime. Raises OSError.
 
@@ -42,12 +42,12 @@ def next_version(
     signatures = []
     touched = {}
     for name, status in _regular_files(os.fsencode(unpacked)):
-        on_bytes(0)
+        on_progress(0)
         signature = blake3(b"%s\0%d %d" % (name, status.st_size, status.st_mtime_ns)).digest(SIGNATURE_BYTES)
         signatures.append(signature)
         if previous is None or not previous_signatures:
             continue
-        if signature not in previous_signatures and status.st_mtime_ns <= newest_output_ns():
+        if signature not in previous_signatures and status.st_mtime_ns <= latest_output_ns():
             touched[name] = now_ns
         elif signature in previous_signatures and name in previous.touched:
             touched[name] = previous.touched[name]

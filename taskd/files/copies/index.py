@@ -80,7 +80,7 @@ class Pack(Struct, array_like=True):
         return sum(chunk.size for chunk in self.chunks.values())
 
 
-class SentFile(Struct, array_like=True, frozen=True, gc=False):
+class InputFileRecord(Struct, array_like=True, frozen=True, gc=False):
     """A file, directory or symlink as taskd installed it in the directory."""
 
     mode: int
@@ -106,9 +106,9 @@ class DataVersion(Struct, array_like=True, frozen=True):
 class DirectoryHistory(Struct, array_like=True):
     """State that later attempts need but cannot derive from the directory itself."""
 
-    sent: dict[bytes, SentFile] = {}
+    sent: dict[bytes, InputFileRecord] = {}
     # Input files that were not installed because the task's version took precedence.
-    declined: dict[bytes, SentFile] = {}
+    declined: dict[bytes, InputFileRecord] = {}
     sandbox_roots: list[bytes] = []  # every path that the sandbox root has had, on any worker
     data: dict[str, DataVersion] = {}  # by the name of its symlink
 
@@ -121,7 +121,7 @@ class SnapshotIndex(Struct, array_like=True):
     nodes: dict[bytes, TreeNode]
     packs: dict[str, Pack]  # by archive name
 
-    def chunks_of(self, node: TreeNode) -> Iterator[tuple[int, str, ChunkLocation]]:
+    def locate_chunks(self, node: TreeNode) -> Iterator[tuple[int, str, ChunkLocation]]:
         """Yield (file offset, pack name, location) for each stored chunk of a file. Raises ProtocolError."""
         for chunk_index, digest in enumerate(split_digests(node.content)):
             if digest != HOLE:

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 
 from taskd.errors import ProtocolError
 from taskd.files.copies.index import CHUNK_BYTES, CHUNK_MISSING_MESSAGE, SnapshotIndex, TreeNode
-from taskd.files.copies.sent_files import SentFiles
+from taskd.files.copies.sent_files import InputFileOverlay
 from taskd.files.tar import PERMISSIONS
 from taskd.files.writing import OnBytes, write_content
 
@@ -29,7 +29,11 @@ def restored_bytes(index: SnapshotIndex) -> int:
 
 
 def restore(
-    sandbox_root: str, index: SnapshotIndex, packs: Mapping[str, int], sent: SentFiles, on_bytes: OnBytes
+    sandbox_root: str,
+    index: SnapshotIndex,
+    packs: Mapping[str, int],
+    input_files: InputFileOverlay,
+    on_progress: OnBytes,
 ) -> None:
     """Create all nodes of an index, and update the index with their new inodes and timestamps.
 
@@ -44,7 +48,7 @@ def restore(
     first_paths: dict[tuple[int, bytes], bytes] = {}  # by inode and content
     for name, node in index.nodes.items():
         path = prefix + name
-        on_bytes(0)
+        on_progress(0)
         if stat.S_ISDIR(node.mode):
             os.mkdir(path, 0o700)
         elif stat.S_ISLNK(node.mode) and b"\0" not in node.content:
@@ -54,11 +58,11 @@ def restore(
         elif not node.is_file:
             raise ProtocolError(f"the snapshot has {os.fsdecode(name)!r}, which is not a file, a directory or a link")
         elif node.is_sent:
-            sent.restore(name)
+            input_files.restore(name)
         elif (first := first_paths.setdefault((node.inode, node.content), path)) != path:
             os.link(first, path, follow_symlinks=False)
         else:
-            _write_file(path, node, index, packs, on_bytes)
+            _write_file(path, node, index, packs, on_progress)
     for name, node in reversed(index.nodes.items()):  # Children first, because a directory may be read-only.
         _set_mtime(prefix + name, node)
         if not stat.S_ISLNK(node.mode):
@@ -69,16 +73,18 @@ def restore(
     time.sleep(2 * TICK_S)  # Ensure that any later change gives a file a different timestamp.
 
 
-def _write_file(path: bytes, node: TreeNode, index: SnapshotIndex, packs: Mapping[str, int], on_bytes: OnBytes) -> None:
+def _write_file(
+    path: bytes, node: TreeNode, index: SnapshotIndex, packs: Mapping[str, int], on_progress: OnBytes
+) -> None:
     """Create a file from its chunks in the open packs. All-zero chunks become holes."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
-        for offset, pack, chunk in index.chunks_of(node):
+        for offset, pack, chunk in index.locate_chunks(node):
             data = os.pread(packs[pack], chunk.size, chunk.offset) if pack in packs else b""
             if len(data) != chunk.size:
                 raise ProtocolError(CHUNK_MISSING_MESSAGE)
             os.lseek(descriptor, offset, os.SEEK_SET)
-            write_content(descriptor, [data], on_bytes)
+            write_content(descriptor, [data], on_progress)
         os.ftruncate(descriptor, node.size)
     finally:
         os.close(descriptor)

@@ -19,7 +19,7 @@ from functools import cache
 from msgspec.structs import replace
 
 from taskd.files.archive import FETCHED_LIST, OPEN_REGULAR
-from taskd.files.copies.index import DirectoryHistory, SentFile, is_normalized_name
+from taskd.files.copies.index import DirectoryHistory, InputFileRecord, is_normalized_name
 from taskd.files.copies.tree import PYTHON_CACHE, content_signature, walk
 from taskd.files.leftover_files import NON_RESULT_NAMES, WORK
 from taskd.files.writing import OnBytes
@@ -27,7 +27,7 @@ from taskd.files.writing import OnBytes
 IsResult = Callable[[bytes], bool]  # Whether a name matches the patterns of `fetch`.
 
 
-class SentFiles:
+class InputFileOverlay:
     """The files that the user sent with one attempt. Methods raise OSError.
 
     Names are relative to `sandbox_root`.
@@ -37,18 +37,18 @@ class SentFiles:
         history: What was sent to earlier attempts. This object keeps it up to date.
     """
 
-    def __init__(self, sandbox_root: str, unpacked: str, history: DirectoryHistory, on_bytes: OnBytes) -> None:
+    def __init__(self, sandbox_root: str, unpacked: str, history: DirectoryHistory, on_progress: OnBytes) -> None:
         self.updated: list[bytes] = []  # files that `overlay` added, replaced or removed
-        self.withheld: list[bytes] = []  # new or changed files that `overlay` did not apply
+        self.skipped: list[bytes] = []  # new or changed files that `overlay` did not apply
         self._sandbox_root = os.fsencode(os.path.realpath(sandbox_root))
         self._unpack_directory = os.fsencode(unpacked)
         self._history = history
-        self._on_bytes = on_bytes
+        self._on_progress = on_progress
         self._moved_names: set[bytes] = set()  # known to have the content recorded in the history
-        self._fetched_list = _take_fetched_list(unpacked)
+        self._fetched_list = _pop_fetched_list(unpacked)
         self._files = {
-            name: SentFile(
-                status.st_mode, content_signature(self._source_of(name), status, on_bytes), status.st_mtime_ns
+            name: InputFileRecord(
+                status.st_mode, content_signature(self._unpacked_path(name), status, on_progress), status.st_mtime_ns
             )
             for name, status in walk(self._unpack_directory, with_caches=True)
         }
@@ -58,15 +58,15 @@ class SentFiles:
 
         If the user has since changed or removed the file, it stays empty until `overlay` runs.
         """
-        os.close(os.open(self._path_of(name), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
+        os.close(os.open(self._sandbox_path(name), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
         if self._is_same_as_before(name) and stat.S_ISREG(self._files[name].mode):
-            os.rename(self._source_of(name), self._path_of(name))
+            os.rename(self._unpacked_path(name), self._sandbox_path(name))
         self._moved_names.add(name)
 
     def move_all(self) -> None:
         """Move all input files into an empty sandbox root, preserving their mtimes."""
         for basename in os.listdir(self._unpack_directory):
-            os.rename(self._source_of(basename), self._path_of(basename))
+            os.rename(self._unpacked_path(basename), self._sandbox_path(basename))
         self._history.sent.update(self._files)
         self._moved_names.update(self._files)
 
@@ -110,7 +110,7 @@ class SentFiles:
         if stat.S_ISDIR(sent.mode):
             return not is_result(name) and not outputs.would_receive(name)
         is_excluded = name in self._fetched_list or self._history.declined.get(name) == sent
-        if is_excluded or os.path.lexists(self._path_of(name)) or outputs.would_receive(name):
+        if is_excluded or os.path.lexists(self._sandbox_path(name)) or outputs.would_receive(name):
             self._decline(name)
             return False
         return True
@@ -121,7 +121,7 @@ class SentFiles:
         """
         self._history.declined[name] = self._files[name]
         if not self._has_content(name, self._files[name]):
-            self.withheld.append(name)
+            self.skipped.append(name)
 
     def unchanged(self) -> dict[bytes, os.stat_result]:
         """Return the stat results of all input files that are still unmodified."""
@@ -148,7 +148,7 @@ class SentFiles:
     def _remove_if_unmodified(self, name: bytes) -> bool:
         """Remove a previously input file unless the task modified it. Return whether it was removed."""
         previous = self._history.sent[name]
-        path = self._path_of(name)
+        path = self._sandbox_path(name)
         if name not in self._moved_names and not self._has_content(name, previous):
             return False
         with _writable(os.path.dirname(path)):
@@ -163,7 +163,7 @@ class SentFiles:
         symlink.
         """
         sent = self._files[name]
-        path = self._path_of(name)
+        path = self._sandbox_path(name)
         if stat.S_ISDIR(sent.mode):
             self._make_directories(name)
             return
@@ -171,7 +171,7 @@ class SentFiles:
             self._decline(name)
             return
         with _writable(os.path.dirname(path)):
-            os.rename(self._source_of(name), path)
+            os.rename(self._unpacked_path(name), path)
         os.utime(path, ns=(now_ns, now_ns), follow_symlinks=False)
         self._history.sent[name] = replace(sent, installed_ns=os.lstat(path).st_mtime_ns)
         self._history.declined.pop(name, None)
@@ -184,7 +184,7 @@ class SentFiles:
             return True
         if not self._make_directories(os.path.dirname(name)):
             return False
-        path = self._path_of(name)
+        path = self._sandbox_path(name)
         if not os.path.lexists(path):
             with _writable(os.path.dirname(path)):
                 os.mkdir(path)
@@ -192,35 +192,35 @@ class SentFiles:
             self._history.sent[name] = self._files[name]
         return stat.S_ISDIR(os.lstat(path).st_mode)
 
-    def _has_content(self, name: bytes, sent: SentFile) -> bool:
+    def _has_content(self, name: bytes, sent: InputFileRecord) -> bool:
         """Whether the file `name` in the sandbox has the same type and content as `sent`."""
         status = self._safe_lstat(name)
         if status is None or stat.S_IFMT(status.st_mode) != stat.S_IFMT(sent.mode):
             return False
-        return content_signature(self._path_of(name), status, self._on_bytes) == sent.content
+        return content_signature(self._sandbox_path(name), status, self._on_progress) == sent.content
 
     def _safe_lstat(self, name: bytes) -> os.stat_result | None:
         """Return `lstat` for a name in the sandbox, or None if it does not exist or traverses a symlink."""
-        self._on_bytes(0)
-        parent = os.path.dirname(self._path_of(name))
+        self._on_progress(0)
+        parent = os.path.dirname(self._sandbox_path(name))
         if name not in self._moved_names:
             is_inside_root = is_normalized_name(name) and os.path.realpath(parent) == parent
             if not is_inside_root:
                 return None
         try:
-            return os.lstat(self._path_of(name))
+            return os.lstat(self._sandbox_path(name))
         except (FileNotFoundError, NotADirectoryError):
             return None
 
-    def _path_of(self, name: bytes) -> bytes:
+    def _sandbox_path(self, name: bytes) -> bytes:
         return self._sandbox_root + b"/" + name
 
-    def _source_of(self, name: bytes) -> bytes:
+    def _unpacked_path(self, name: bytes) -> bytes:
         return self._unpack_directory + b"/" + name
 
 
 class _OutputDirectories:
-    """The subdirectories in which the task has created files. See `SentFiles.overlay` for the arguments."""
+    """The subdirectories in which the task has created files. See `InputFileOverlay.overlay` for the arguments."""
 
     def __init__(self, sandbox_root: bytes, start: bytes, provided: Collection[bytes]) -> None:
         self._sandbox_root = sandbox_root
@@ -256,7 +256,7 @@ def _is_cache(path: bytes) -> bool:
     return basename in NON_RESULT_NAMES or basename.endswith(".egg-info") or os.path.exists(path + b"/CACHEDIR.TAG")
 
 
-def _take_fetched_list(unpacked: str) -> dict[bytes, bool]:
+def _pop_fetched_list(unpacked: str) -> dict[bytes, bool]:
     """Read and delete FETCHED_LIST, which the client adds to a retry's input files.
 
     It lists the local files that an earlier fetch wrote, so that results are not sent back into the task's directory as

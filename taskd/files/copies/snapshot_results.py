@@ -27,7 +27,7 @@ from taskd.files.copies.index import (
 )
 from taskd.files.leftover_files import WORK
 from taskd.files.patterns import matches
-from taskd.files.results import ResultSearch, SentTree, file_state, result_name
+from taskd.files.results import InputTree, ResultSearch, file_state, result_name
 from taskd.util.formats.limits import ARCHIVE_NAME_PATTERN
 
 LINKS_MAX = 40  # per path resolution, as in Linux
@@ -86,7 +86,7 @@ class SnapshotResults:
     def _reserve(self, node: TreeNode, archive: BinaryIO) -> None:
         """Leave a gap in the archive for a file's content, and record where `fill` must write each of its chunks."""
         start = archive.tell()
-        for offset, pack, chunk in self._index.chunks_of(node):
+        for offset, pack, chunk in self._index.locate_chunks(node):
             if chunk.size > node.size - offset or not re.fullmatch(ARCHIVE_NAME_PATTERN, pack):
                 raise ProtocolError("the snapshot is corrupt: a chunk of a file is invalid")
             self._chunks_by_pack[pack].append((start + offset, chunk))
@@ -111,7 +111,7 @@ class _SnapshotTree:
     """
 
     def __init__(self, index: SnapshotIndex) -> None:
-        self.nodes = {_path_of(name): node for name, node in index.nodes.items()}
+        self.nodes = {_tree_path(name): node for name, node in index.nodes.items()}
         self._history = index.history
         self._basenames: defaultdict[str, list[str]] = defaultdict(list)
         for path in self.nodes:
@@ -120,27 +120,27 @@ class _SnapshotTree:
         self.nodes[""] = TreeNode(stat.S_IFDIR | 0o700, 0, 0, 0, 0)
         self._lookups_remaining = LOOKUPS_MIN + LOOKUPS_PER_NODE * len(self.nodes)
 
-    def sent(self) -> SentTree:
+    def sent(self) -> InputTree:
         """Return the links that the user sent, and the input files and directories that the task left unchanged."""
         states = {}
         links = {}
         for name, sent in self._history.sent.items():
             text = tar.name_text(name)
-            node = self.nodes.get(_path_of(name))
+            node = self.nodes.get(_tree_path(name))
             if stat.S_ISLNK(sent.mode):
                 links[text] = tar.Header(text, sent.mode, target=tar.name_text(sent.content))
             elif node is not None:
                 is_still_directory = stat.S_ISDIR(sent.mode) and stat.S_ISDIR(node.mode)
                 if node.is_sent or is_still_directory:
-                    states[text] = file_state(self.status(_path_of(name)))
-        return SentTree(states, links)
+                    states[text] = file_state(self.status(_tree_path(name)))
+        return InputTree(states, links)
 
     def basenames(self, path: str) -> list[str]:
         return self._basenames[path]
 
     def status(self, path: str) -> os.stat_result:
         """Build the result that `os.lstat` would give for a node of the index."""
-        node = self._look_up(path.removesuffix("/"))
+        node = self._get_node(path.removesuffix("/"))
         times = {"st_mtime_ns": node.modified_ns, "st_ctime_ns": node.changed_ns}
         # Fields: mode, inode, device, link count, uid, gid, size, and three times in integer seconds.
         return os.stat_result((node.mode, node.inode, 0, 1, 0, 0, node.size, 0, 0, 0), times)
@@ -161,7 +161,7 @@ class _SnapshotTree:
                 next_path = resolved.rpartition("/")[0]
             else:
                 next_path = resolved if component in ("", ".") else f"{resolved}/{component}"
-            node = self._look_up(next_path)
+            node = self._get_node(next_path)
             if not stat.S_ISLNK(node.mode):
                 resolved = next_path
                 continue
@@ -182,7 +182,7 @@ class _SnapshotTree:
                 return target.removeprefix(sandbox_root)
         raise OSError(errno.ENOENT, "the link points outside the snapshot")
 
-    def _look_up(self, path: str) -> TreeNode:
+    def _get_node(self, path: str) -> TreeNode:
         """Return the node at a path. Lookups are limited, because a few symlinks can produce billions of paths."""
         self._lookups_remaining -= 1
         if self._lookups_remaining < 0:
@@ -192,6 +192,6 @@ class _SnapshotTree:
         return self.nodes[path]
 
 
-def _path_of(name: bytes) -> str:
+def _tree_path(name: bytes) -> str:
     """Convert a name in the index to its path in a _SnapshotTree."""
     return f"/{tar.name_text(name)}"

@@ -92,7 +92,7 @@ def _next_data_offset(descriptor: int, offset: int) -> int:
         return os.fstat(descriptor).st_size if error.errno == errno.ENXIO else offset
 
 
-def content_signature(path: bytes, status: os.stat_result, on_bytes: OnBytes) -> bytes:
+def content_signature(path: bytes, status: os.stat_result, on_progress: OnBytes) -> bytes:
     """Return a symlink's target, a regular file's concatenated chunk digests, or b"" for anything else."""
     if stat.S_ISLNK(status.st_mode):
         return os.readlink(path)
@@ -100,5 +100,5 @@ def content_signature(path: bytes, status: os.stat_result, on_bytes: OnBytes) ->
     if stat.S_ISREG(status.st_mode):
         for digest, data in read_chunks(path, status.st_size):
             digests.append(digest)
-            on_bytes(len(data))
+            on_progress(len(data))
     return b"".join(digests)

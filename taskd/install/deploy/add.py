@@ -82,7 +82,7 @@ class AddOperation:
         fleet.connect(destinations, avoids_sudo=avoids_sudo)
         surveyed = list(fleet.machines)
         names = Counter(machine.node_name for machine in (self._local_machine, *surveyed))
-        names.update(it.name for destination, it in self._inventory.items() if destination not in destinations)
+        names.update(added.name for destination, added in self._inventory.items() if destination not in destinations)
         fleet.run_on_each(lambda machine: self._check_and_plan(machine, names))
         if surveyed:
             self._console.table(_COLUMNS, map(self._plan_row, surveyed))
@@ -94,7 +94,10 @@ class AddOperation:
             self._keys[role] = self._local_machine.taskd("key", "show", "--role", role)
         # Record each machine before it gets the key, so that a key rotation cannot miss it.
         update_inventory(
-            {it.label: AddedMachine(it.node_name, self._key_role(it) == "scheduler", it.scope) for it in fleet.machines}
+            {
+                added.label: AddedMachine(added.node_name, self._key_role(added) == "scheduler", added.scope)
+                for added in fleet.machines
+            }
         )
         started = list(fleet.machines)
         fleet.run_on_each(self._install)
@@ -103,18 +106,20 @@ class AddOperation:
         self._roll_back([machine for machine in started if machine not in fleet.machines])
         if without_sudo := [machine.label for machine in fleet.machines if machine.scope == "user"]:
             self._console.info(f"without sudo on {', '.join(without_sudo)}: {USER_SERVICE_LIMITATIONS}")
-        self._advise_on_colleagues()
+        self._advise_on_group_members()
 
-    def _advise_on_colleagues(self) -> None:
+    def _advise_on_group_members(self) -> None:
         """Print the command that lets the other members of this machine's group `taskd` submit on the new machines.
 
         Each machine has its own group, and the installation added only the user who logged in.
         """
-        shared = [machine.label for machine in self._fleet.machines if machine.scope == "system"]
-        colleagues = [user for user in socket_group.members() if user != getpass.getuser()]
-        if shared and colleagues:
-            command = socket_group.add_to_group_command(colleagues)
-            self._console.info(f"to let your colleagues submit on {', '.join(shared)} too, run there: {command}")
+        system_machines = [machine.label for machine in self._fleet.machines if machine.scope == "system"]
+        other_members = [user for user in socket_group.members() if user != getpass.getuser()]
+        if system_machines and other_members:
+            command = socket_group.add_to_group_command(other_members)
+            self._console.info(
+                f"to let your colleagues submit on {', '.join(system_machines)} too, run there: {command}"
+            )
 
     # -- Planning ------------------------------------------------------------------------------------------------------
 
@@ -297,7 +302,7 @@ def _read_local_settings(local_machine: ManagedMachine) -> dict[str, Any]:
         return values
     path = Path(paths.base_directories().config, paths.CONFIG_NAME)
     config = settings.load(path if path.exists() else None, {})
-    return {key: settings.value_of(config, key) for key in settings.SETTINGS}
+    return {key: settings.get_setting(config, key) for key in settings.SETTINGS}
 
 
 def _local_address(ssh_connection: str) -> str:

@@ -31,7 +31,7 @@ def modules_missing_from_copy(modules: Iterable[str], path: Sequence[str], copie
     return sorted(name for name in missing if importlib.util.find_spec(name) is not None)
 
 
-def requirements_of(modules: Iterable[str]) -> list[str]:
+def pip_requirements(modules: Iterable[str]) -> list[str]:
     """Return the `pip install` arguments (versions or directories) that reproduce these top-level modules."""
     # An editable installation may list no modules.
     by_module = {**importlib.metadata.packages_distributions(), "taskd": ["taskd-cluster"]}
@@ -63,7 +63,7 @@ def _external_imports(modules: list[str], path: Sequence[str]) -> set[str]:
         stems = [Path(directory, *module.split(".")) for directory in path]
         files = [file for stem in stems for file in (stem / "__init__.py", stem.with_suffix(".py"))]
         if (file := next(filter(_is_readable_file, files), None)) is not None:
-            modules += _imports_of(file, module if file.name == "__init__.py" else package)
+            modules += _parse_imports(file, module if file.name == "__init__.py" else package)
         elif not package:
             external.add(module)
     return external
@@ -76,7 +76,7 @@ def _is_readable_file(path: Path) -> bool:
         return False
 
 
-def _imports_of(file: Path, package: str) -> Iterator[str]:
+def _parse_imports(file: Path, package: str) -> Iterator[str]:
     """Yield the absolute names that a file imports anywhere, including in functions. Some are not modules."""
     try:
         tree = ast.parse(file.read_bytes())

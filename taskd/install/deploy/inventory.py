@@ -45,5 +45,5 @@ def read_inventory() -> dict[str, AddedMachine]:
 
 def update_inventory(added: Mapping[str, AddedMachine], removed: Collection[str] = ()) -> None:
     """Add or replace the `added` machines in the file, and drop the `removed` destinations. Raises ConfigError."""
-    kept = {destination: it for destination, it in read_inventory().items() if destination not in removed}
+    kept = {destination: machine for destination, machine in read_inventory().items() if destination not in removed}
     save_private(inventory_path(), msgspec.json.format(msgspec.json.encode({**kept, **added})).decode(), force=True)

@@ -140,15 +140,15 @@ class ManagedMachine:
         """Raise MachineFailed if an installation of the program would not fit on the disk, or would not run."""
         if self._has_installation(program):
             return
-        needed = program.size_bytes(program.bundle_for(self.facts, self.python)) + FREE_BYTES_MIN
-        if self.free_bytes < needed:
+        required_bytes = program.size_bytes(program.bundle_for(self.facts, self.python)) + FREE_BYTES_MIN
+        if self.free_bytes < required_bytes:
             raise MachineFailed(
-                f"the machine's disk is full: {self.programs_directory} needs {format_size(needed >> 20 << 20)}"
+                f"the machine's disk is full: {self.programs_directory} needs {format_size(required_bytes >> 20 << 20)}"
             )
 
     # -- Steps ---------------------------------------------------------------------------------------------------------
 
-    def command_of(self, program: Program) -> str:
+    def executable_path(self, program: Program) -> str:
         """Return the path of the executable in the program's managed installation."""
         return f"{self.programs_directory}/{program.name}/taskd"
 
@@ -158,7 +158,7 @@ class ManagedMachine:
             architecture = program.bundle_for(self.facts, self.python)
             script = program.unpack_script(self.programs_directory, self.python, is_bundle=bool(architecture))
             self.run(script, program.archive(architecture))
-        return self.command_of(program)
+        return self.executable_path(program)
 
     def ensure_program(self, program: Program) -> list[str]:
         """Copy taskd to the machine unless it has a preexisting installation, and return the command that starts it."""
@@ -192,7 +192,7 @@ class ManagedMachine:
 
     def _has_installation(self, program: Program) -> bool:
         """Whether the program is already installed and starts. An OS upgrade may have removed its Python."""
-        checks = f"{shlex.quote(self.command_of(program))} --version >/dev/null 2>&1 && echo taskd-is-there; true"
+        checks = f"{shlex.quote(self.executable_path(program))} --version >/dev/null 2>&1 && echo taskd-is-there; true"
         if self.scope == "user" and self.facts.is_home_shared:
             checks = f"directory={shlex.quote(self.facts.user_directory)}{_CHECK_DIRECTORY_OWNER}{checks}"
         return "taskd-is-there" in self.shell.run(checks)

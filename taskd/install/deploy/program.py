@@ -169,7 +169,9 @@ class Program:
 
 def pinned_dependencies() -> list[str]:
     """Return pins for the installed packages that taskd needs, such as "click==8.1.7". Raises ConfigError."""
-    return [f"{name}=={it.version}" for name, it in _distributions().items() if name != DISTRIBUTION]
+    return [
+        f"{name}=={distribution.version}" for name, distribution in _distributions().items() if name != DISTRIBUTION
+    ]
 
 
 def _pack(paths: Mapping[str, Path], *, should_keep_links: bool) -> bytes:

@@ -20,7 +20,8 @@ def relocate(directory: str) -> None:
         variables = runpy.run_path(str(file))["build_time_vars"]
         old_prefix = variables["prefix"]
         relocated = {
-            name: it.replace(old_prefix, directory) if isinstance(it, str) else it for name, it in variables.items()
+            name: value.replace(old_prefix, directory) if isinstance(value, str) else value
+            for name, value in variables.items()
         }
         file.write_text(f"build_time_vars = {relocated!a}\n")
 

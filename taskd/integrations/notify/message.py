@@ -63,7 +63,7 @@ def compose_message(subject: MessageSubject, results: Iterable[Result], *, only_
     # A sweep remains cancelled after a partial retry, but the outcome of that retry is still worth reporting.
     reportable: list[Result] = []
     for task in causes:
-        retried = _uncancelled_retry(task, array_tasks.get(task.id, ()))
+        retried = _reportable_retry_tasks(task, array_tasks.get(task.id, ()))
         reportable += retried or [task]
     if _is_cancelled_by_owner(reportable) or (only_failures and not any(map(_is_unexpected, reportable))):
         return None
@@ -90,16 +90,16 @@ def _overall_verdict(tasks: Sequence[Result], array_tasks: dict[str, list[Result
     return "succeeded" if states == {"succeeded"} else "cancelled"
 
 
-def _uncancelled_retry(array: Result, array_tasks: Sequence[Result]) -> list[Result]:
+def _reportable_retry_tasks(array: Result, array_tasks: Sequence[Result]) -> list[Result]:
     """Return the tasks of a sweep's latest retry, so that their outcome is reported instead of the sweep's state.
 
     A cancelled sweep remains "cancelled" after a partial retry, which would suppress the notification for that retry.
     Returns [] if `array` is not the latest retry, or if any of its tasks was cancelled too.
     """
     retry_tasks = [task for task in array_tasks if task.array == array.id]
-    is_newest_retry = not array.retried_as and len(retry_tasks) < len(array_tasks)
+    is_latest_retry = not array.retried_as and len(retry_tasks) < len(array_tasks)
     was_cancelled = any(task.state == "cancelled" for task in retry_tasks)
-    return retry_tasks if is_newest_retry and not was_cancelled else []
+    return retry_tasks if is_latest_retry and not was_cancelled else []
 
 
 def _is_cancelled_by_owner(tasks: Sequence[Result]) -> bool:

@@ -91,16 +91,16 @@ def _try_to_acquire(directory: str, allocation: JobAllocation, demand: StepDeman
     """
     with _locked(f"{directory}/step-count") as counter:
         running = list(_running_shares(f"{directory}/shares"))
-        taken_gpus = {gpu for share in running for gpu in share.gpus}
-        free_gpus = [gpu for gpu in allocation.gpus if gpu not in taken_gpus]
+        used_gpus = {gpu for share in running for gpu in share.gpus}
+        free_gpus = [gpu for gpu in allocation.gpus if gpu not in used_gpus]
         free_cpus = allocation.cpus - sum(share.cpus for share in running)
         free_bytes = allocation.memory_bytes - sum(share.memory_bytes for share in running)
         if demand.cpus > free_cpus or demand.gpus > len(free_gpus) or demand.memory_bytes > free_bytes:
             return None
-        number = int(os.pread(counter, 20, 0) or 0)
-        os.pwrite(counter, b"%d" % (number + 1), 0)
-        share = StepShare(number, demand.cpus, free_gpus[: demand.gpus], demand.memory_bytes)
-        lock_fd = os.open(f"{directory}/shares/{number}", os.O_WRONLY | os.O_CREAT, 0o600)  # Never closed.
+        step_number = int(os.pread(counter, 20, 0) or 0)
+        os.pwrite(counter, b"%d" % (step_number + 1), 0)
+        share = StepShare(step_number, demand.cpus, free_gpus[: demand.gpus], demand.memory_bytes)
+        lock_fd = os.open(f"{directory}/shares/{step_number}", os.O_WRONLY | os.O_CREAT, 0o600)  # Never closed.
         fcntl.flock(lock_fd, fcntl.LOCK_EX)
         os.write(lock_fd, json.dumps(share).encode())
         return share

@@ -29,7 +29,7 @@ _WAIT_REASONS = {
     "Reservation": "Resources",
     "Backoff": "BeginTime",
     "Limit": "Dependency",  # Only --dependency=singleton gives a job a limit.
-    "Entries": "JobArrayTaskLimit",
+    "ArrayTasks": "JobArrayTaskLimit",
     "WorkerClosed": "ReqNodeNotAvail",
     "CannotStart": "ReqNodeNotAvail",
     "Setup": "None",

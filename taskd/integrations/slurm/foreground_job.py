@@ -49,7 +49,7 @@ def run_as_job(cli_options: OptionValues, arguments: Sequence[str], command: Seq
         signal.signal(signal_number, _interrupt)
     with connect() as transport:
         task = job_submission.add_singleton_dependencies(transport, task, options)
-        job_submission.check_machines(transport, task, "srun")
+        job_submission.check_schedulable(transport, task, "srun")
         if immediate_s := options.get(opt.IMMEDIATE):
             task["deadline"] = immediate_s
         task_id, job_number = job_submission.submit(transport, task | notification_fields(options, "srun"), job)
@@ -87,7 +87,7 @@ def _build_task(options: OptionValues, command: Sequence[str], *, has_terminal: 
     return task
 
 
-def _interrupt(number: int, frame: FrameType | None) -> None:
+def _interrupt(signal_number: int, frame: FrameType | None) -> None:
     """Treat SIGTERM and SIGHUP like Ctrl-C, so that the job is cancelled."""
     raise KeyboardInterrupt
 

@@ -143,7 +143,7 @@ def _script_environment(
     if re.match(r"#!.*bash.*[ \t](-[a-z]*l|--login)", job.script):
         variables["BASH_ENV"] = _write_bash_env(commands_directory, variables.get("BASH_ENV", ""))
     variables["PWD"] = os.environ["PWD"]
-    return variables | task_variables | _machine_variables(allocation)
+    return variables | task_variables | _node_variables(allocation)
 
 
 def _write_bash_env(commands_directory: str, previous_bash_env: str) -> str:
@@ -158,7 +158,7 @@ def _write_bash_env(commands_directory: str, previous_bash_env: str) -> str:
     return file.name
 
 
-def _machine_variables(allocation: JobAllocation) -> dict[str, str]:
+def _node_variables(allocation: JobAllocation) -> dict[str, str]:
     """Return the variables that depend on where the job runs."""
     environ = os.environ
     host = allocation.host

@@ -48,7 +48,7 @@ _GPU_PARTITION = re.compile(
 def build_task(options: OptionValues, name: str, argv: Sequence[str]) -> Json:
     """Build the API submission, without its input. `argv` is for display only. Raises InvalidRequest."""
     resources = requested_resources(options)
-    _check_one_machine(options)
+    _check_single_node(options)
     queue = options.text(opt.PARTITION).partition(",")[0] or "default"
     priority = (options.get(opt.PRIORITY) or 0) - (options.get(opt.NICE) or 0)
     task = {
@@ -82,7 +82,7 @@ def build_task(options: OptionValues, name: str, argv: Sequence[str]) -> Json:
     return task
 
 
-def _check_one_machine(options: OptionValues) -> None:
+def _check_single_node(options: OptionValues) -> None:
     """Raise InvalidRequest if Slurm would spread a job with these options over several nodes."""
     tasks = options.get(opt.NTASKS) or 1
     if tasks > (options.get(opt.NTASKS_PER_NODE) or tasks):
@@ -201,7 +201,7 @@ def _soft_limits(names: Iterable[str]) -> dict[str, int]:
     return limits
 
 
-def check_machines(
+def check_schedulable(
     transport: Transport, task: Json, command: str, alternative_advice: Callable[[], str] | None = None
 ) -> None:
     """Reject a job that no known worker could ever run, and warn if it must wait for an offline worker.

@@ -29,7 +29,7 @@ DRAINED = NodeState("drain", "drained")
 DOWN = NodeState("down", "down")
 
 
-class Machine(NamedTuple):
+class SlurmNode(NamedTuple):
     """A worker. Memory is in MiB. `reason` is why it accepts no jobs, or empty if it does."""
 
     name: str
@@ -53,10 +53,10 @@ class Partition(NamedTuple):
     is_up: bool
 
 
-def list_machines(transport: Transport) -> list[Machine]:
+def list_slurm_nodes(transport: Transport) -> list[SlurmNode]:
     nodes = json.loads(transport.request(endpoints.nodes()))["nodes"]
-    workers = [_machine_from_node(node) for node in nodes if "worker" in node["roles"]]
-    return sorted(workers, key=lambda machine: natural_key(machine.name))
+    workers = [_to_slurm_node(node) for node in nodes if "worker" in node["roles"]]
+    return sorted(workers, key=lambda node: natural_key(node.name))
 
 
 def list_partitions(transport: Transport) -> list[Partition]:
@@ -66,13 +66,13 @@ def list_partitions(transport: Transport) -> list[Partition]:
     return [Partition(name, not paused) for name, paused in is_paused.items() if name != "notify"]
 
 
-def _machine_from_node(node: Json) -> Machine:
+def _to_slurm_node(node: Json) -> SlurmNode:
     """Convert a worker node from the API to Slurm's terms and units."""
     capacity = node["capacity"]
     reserved = {name: min(amount, capacity.get(name, 0)) for name, amount in node["reserved"].items()}
     usage = node["usage"]
     is_down = node["state"] in ("lost", "stopped")
-    return Machine(
+    return SlurmNode(
         name=node["name"],
         state=DOWN if is_down else _slurm_state(node),
         reason=node["state"] if is_down else _unavailable_reason(node),

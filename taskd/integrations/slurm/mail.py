@@ -41,10 +41,10 @@ def _address_error(address: str) -> str:
 
     Only the syntax is checked, because importing Apprise (which sends the messages) would take a second.
     """
-    from taskd.util.formats.notify_address import check_form
+    from taskd.util.formats.notify_address import check_address_syntax
 
     try:
-        check_form(address)
+        check_address_syntax(address)
     except ValueError as error:
         return str(error)
     return ""

@@ -216,11 +216,11 @@ class Command(NamedTuple):
         by_name = {known: option for option in self._all_options() for known in (option.name, *option.aliases)}
         if name in by_name:
             return by_name[name]
-        found = {option.name: option for known, option in by_name.items() if name and known.startswith(name)}
-        if len(found) == 1:
-            return found.popitem()[1]
-        if found:
-            raise InvalidRequest(f"option '--{name}' is ambiguous: pass --{' or --'.join(sorted(found))}")
+        matches = {option.name: option for known, option in by_name.items() if name and known.startswith(name)}
+        if len(matches) == 1:
+            return matches.popitem()[1]
+        if matches:
+            raise InvalidRequest(f"option '--{name}' is ambiguous: pass --{' or --'.join(sorted(matches))}")
         from difflib import get_close_matches
 
         suggestions = get_close_matches(name, by_name, n=1, cutoff=0.7)

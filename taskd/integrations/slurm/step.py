@@ -79,8 +79,10 @@ def _task_environments(
     """Return the environment of each task in a step, including its rank and GPUs."""
     # A step without dedicated GPUs shares the visible ones: as many as it requests, or all.
     gpus = share.gpus or _visible_gpus(allocation)[: plan.gpus]
-    common = _step_variables(options, plan, share, allocation)
-    environments = [common | {"SLURM_PROCID": str(task), "SLURM_LOCALID": str(task)} for task in range(plan.tasks)]
+    step_variables = _step_variables(options, plan, share, allocation)
+    environments = [
+        step_variables | {"SLURM_PROCID": str(task), "SLURM_LOCALID": str(task)} for task in range(plan.tasks)
+    ]
     if allocation.gpus:
         for task, environment in enumerate(environments):
             environment.update(_gpu_variables(allocation, gpus, plan.binding.devices_for_task(task, gpus)))

@@ -217,11 +217,11 @@ def format_time(seconds: float | None, missing: str = "Unknown") -> str:
     return time.strftime(time_format, time.localtime(seconds))
 
 
-def _relative_format(instant: float, now_utc: float) -> str:
+def _relative_format(timestamp: float, now_utc: float) -> str:
     """Return the strftime format for SLURM_TIME_FORMAT=relative: the nearer the day, the less of the date is shown."""
     from datetime import date
 
-    day = date(*time.localtime(instant)[:3])
+    day = date(*time.localtime(timestamp)[:3])
     today = date(*time.localtime(now_utc)[:3])
     days_ahead = (day - today).days
     if day.year != today.year:

@@ -217,10 +217,10 @@ def _merge_row(
         return None if theirs(local.created) else local
     if local.kind != "mark" and ours(remote.created) != theirs(local.created):
         return local if ours(remote.created) else remote  # One side replaced the other's row with a new row.
-    return remote if _wins(remote, local) else local
+    return remote if _supersedes(remote, local) else local
 
 
-def _wins(row: MetadataRow, other: MetadataRow) -> bool:
+def _supersedes(row: MetadataRow, other: MetadataRow) -> bool:
     """Whether `row` beats another version of itself: the higher number wins, and then the later commit."""
     return (row.number, row.commit_id.rank()) > (other.number, other.commit_id.rank())  # Only watermarks have a number.
 

@@ -16,8 +16,8 @@ from taskd.scheduler.disk.version_vector import VersionVector
 
 OUT_OF_SYNC_S_MAX = 7 * 86_400.0  # A scheduler that has been out of sync for this long is no longer waited for.
 # Tombstones of removed nodes are kept for this long, and for this many nodes.
-FORGOTTEN_S = HISTORY_S
-FORGOTTEN_MAX = 1000
+TOMBSTONE_AGE_S_MAX = HISTORY_S
+TOMBSTONES_MAX = 1000
 TERMS_MAX = 1000  # The latest terms in the row of a scheduler. This keeps the row below METADATA_BYTES_MAX.
 
 
@@ -53,7 +53,7 @@ class KnownNodes(Mapping[int, NodeRow]):
             self.write(NodeRow(node_id, existing.name if existing is not None else str(node_id), (), None, now_utc))
         newest_first = sorted((row for row in self._rows.values() if not row.roles), key=lambda row: -row.seen_utc)
         for index, row in enumerate(newest_first):
-            if index >= FORGOTTEN_MAX or row.seen_utc < now_utc - FORGOTTEN_S:
+            if index >= TOMBSTONES_MAX or row.seen_utc < now_utc - TOMBSTONE_AGE_S_MAX:
                 self._metadata.change("node", "", str(row.node_id), b"", now_utc)
 
     def write_worker(self, row: NodeRow, *, is_connected: bool) -> None:

@@ -75,7 +75,7 @@ class Outbox:
         self.last_purge = last_purge
         self.has_unreplicated = self._has_old_unreplicated = has_unreplicated
 
-    def begin_term(self, term: Term) -> None:
+    def start_term(self, term: Term) -> None:
         """Write under a new term from now on, and make it durable with the next commit."""
         self.term = term
         self.lsn = 1
@@ -192,7 +192,7 @@ class Outbox:
         """Release these effects without waiting. They must not depend on anything that is not yet durable."""
         self._immediate_effects += effects
 
-    def take_immediate(self) -> list[Effect]:
+    def pop_immediate(self) -> list[Effect]:
         """Return the effects that do not wait. They must be executed before the effects from `release`."""
         effects = self._immediate_effects
         self._immediate_effects = []
@@ -292,19 +292,19 @@ class Outbox:
                 return []
             return batch.effects
         self._awaiting_replication.append(batch)
-        return self._take_released()
+        return self._pop_released()
 
     def on_replicated(self, lsn: int) -> list[Effect]:
         """Record that a standby acknowledged our term up to `lsn`. Return the effects that waited for those commits."""
         self._replicated_lsn = max(self._replicated_lsn, lsn)
-        return self._take_released()
+        return self._pop_released()
 
     def stop_awaiting_replication(self) -> list[Effect]:
         """Stop waiting for standbys, because none is in sync. Return the effects that were waiting for one."""
         self.needs_replication = False
-        return self._take_released()
+        return self._pop_released()
 
-    def _take_released(self) -> list[Effect]:
+    def _pop_released(self) -> list[Effect]:
         """Remove the durable batches that no longer wait for a standby, oldest first, and return their effects."""
         released: list[Effect] = []
         waiting = self._awaiting_replication
@@ -376,7 +376,7 @@ class Outbox:
         assert self.lsn or not changed, "only a leader may write tasks"
         inserted = [task.row(commit_id) for task in batch.inserted.values()]
         updated = [task.row(commit_id) for task in batch.updated.values()]
-        changes = [change_of(task, commit_id) for task in changed if task.id not in batch.amended]
+        changes = [build_change(task, commit_id) for task in changed if task.id not in batch.amended]
 
         self.recent_changes.record(commit_id, [*batch.inserted, *batch.updated])
         # A page's version vector may be older than the commits that have arrived since the page was read.
@@ -470,7 +470,7 @@ class _Batch:
         return [CommitId(term, lsn) for term, lsn in self.version_vector.items()]
 
 
-def change_of(task: Task, commit_id: CommitId) -> Change:
+def build_change(task: Task, commit_id: CommitId) -> Change:
     """Build the state-change event for waiting clients and event streams."""
     record = task.record
     spec = task.spec

@@ -44,5 +44,5 @@ class Reads:
         while self._waiting and len(self._in_progress) < CONCURRENT_READS_MAX:
             make_effect, callback = self._waiting.popleft()
             self._last_call += 1
-            self._in_progress[self._last_call] = callback, self._outbox.recent_changes.begin_read()
+            self._in_progress[self._last_call] = callback, self._outbox.recent_changes.start_read()
             self._outbox.emit_now(make_effect(self._last_call))

@@ -33,30 +33,30 @@ class RecentChanges:
         # oldest item.
         self._last_changes: OrderedDict[bytes, _LastChange] = OrderedDict()
         self._read_count = 0
-        self._open_reads: dict[int, None] = {}  # the numbers of the reads in progress, oldest first
+        self._active_reads: dict[int, None] = {}  # the numbers of the reads in progress, oldest first
 
-    def begin_read(self) -> int:
+    def start_read(self) -> int:
         """Retain all changes from now on, so that stale results of a database read can be detected.
 
         Returns an ID to pass to `end_read`.
         """
         self._read_count += 1
-        self._open_reads[self._read_count] = None
+        self._active_reads[self._read_count] = None
         return self._read_count
 
-    def end_read(self, number: int) -> None:
-        del self._open_reads[number]
+    def end_read(self, read_id: int) -> None:
+        del self._active_reads[read_id]
 
     @contextmanager
     def reading(self) -> Iterator[None]:
         """Retain all changes made during the `with` block, so that rows read in it can be checked with
         `is_outdated`.
         """
-        number = self.begin_read()
+        read_id = self.start_read()
         try:
             yield
         finally:
-            self.end_read(number)
+            self.end_read(read_id)
 
     def record(self, commit_id: CommitId, ids: Iterable[bytes]) -> None:
         """Record that the commit `commit_id`, ours or another scheduler's, has changed these tasks."""
@@ -65,7 +65,7 @@ class RecentChanges:
         for task_id in ids:
             last[task_id] = change
             last.move_to_end(task_id)
-        oldest_read = next(iter(self._open_reads), self._read_count + 1)
+        oldest_read = next(iter(self._active_reads), self._read_count + 1)
         while len(last) > self.ids_max:
             task_id, change = last.popitem(last=False)
             if change.reads_before >= oldest_read:  # A read in progress still needs this change, so put it back.

@@ -42,7 +42,7 @@ class Candidate:
     def start(self, others: list[int]) -> None:
         """Make the term durable, and send the leadership claim to the other schedulers."""
         self._had_unreplicated = self._outbox.has_unreplicated
-        self._outbox.begin_term(self.term)
+        self._outbox.start_term(self.term)
         self._context.after_commit(partial(self._stop_waiting_for, self.term.node_id))
         if self._outbox.is_shared:
             return
@@ -82,10 +82,10 @@ class Candidate:
 
     def _on_reloaded(self, event: Reloaded, now: float) -> None:
         """Load what other schedulers have written to the shared database since our last read."""
-        common = self._context.common
+        scheduler = self._context.scheduler
         loaded = event.loaded
         self._outbox.reload(loaded.version_vector)
-        common.metadata.load(loaded.metadata)
+        scheduler.metadata.load(loaded.metadata)
         self._leader = Leader(self._context)
         self._read_backlog(after=b"")
 

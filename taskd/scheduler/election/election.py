@@ -64,7 +64,7 @@ class Election:
         """
         self._joined_at = now + wait_s
 
-    def end_search(self, now: float) -> None:
+    def end_discovery(self, now: float) -> None:
         """End discovery early, because we are in sync and therefore have the cluster's tasks."""
         self._joined_at = now if self._joined_at is None else min(self._joined_at, now)
         self.is_dialing = False

@@ -41,20 +41,20 @@ class _LostLeader(NamedTuple):
 class Leadership:
     """Whether this scheduler leads, claims or follows, and the transitions between these states."""
 
-    def __init__(self, common: SchedulerContext, standby: Standby, files_port: int) -> None:
-        self.election = Election(common.node)
+    def __init__(self, context: SchedulerContext, standby: Standby, files_port: int) -> None:
+        self.election = Election(context.node)
         self.leader: Leader | None = None  # set while we lead
         self.claim: Candidate | None = None  # set while we claim
         self.quiesce = Quiesce()
         self.is_stopping = False
         self.files_port = files_port  # of our file server; 0 if we have none
-        self._common = common
-        self._node = common.node
-        self._connected = common.connected
-        self._outbox = common.outbox
-        self._nodes = common.nodes
-        self._signer = common.signer
-        self._page_sender = common.sender
+        self._context = context
+        self._node = context.node
+        self._connected = context.connected
+        self._outbox = context.outbox
+        self._nodes = context.nodes
+        self._signer = context.signer
+        self._page_sender = context.sender
         self._standby = standby
         self._pending_claim: _ReceivedClaim | None = None  # responded to once all our rows are durable
         self._last_leader: _LostLeader | None = None
@@ -81,7 +81,7 @@ class Leadership:
         if "scheduler" in node.roles and node.node_id != self._node.node_id:
             if self.leader is not None:
                 known = self._nodes.get(node.node_id)
-                seen_utc = known.seen_utc if known is not None and known.roles else self._common.utc(now)
+                seen_utc = known.seen_utc if known is not None and known.roles else self._context.utc(now)
                 self._nodes.write_scheduler(node, seen_utc)
             if self.claim is not None:
                 self.claim.request_rows(node.node_id)
@@ -102,7 +102,7 @@ class Leadership:
             self._pending_claim = None
         is_scheduler = node is not None and "scheduler" in node.roles
         if node is not None and not event.is_orderly:
-            self._common.flaps.record_disconnect(node_id, now)
+            self._context.flaps.record_disconnect(node_id, now)
         if term_before is not None and self.election.followed_term is None:
             if term_before.node_id == node_id:
                 self._remember_lost_leader(node, now)
@@ -119,7 +119,7 @@ class Leadership:
     def _remember_lost_leader(self, node: msg.NodeInfo | None, now: float) -> None:
         """Remember the commits of the leader that we stop following, so that we can store them if we lead next."""
         if node is not None and self._standby.stage is Stage.IN_SYNC:
-            self._last_leader = _LostLeader(node, self._common.utc(now), self._standby.leader_commits())
+            self._last_leader = _LostLeader(node, self._context.utc(now), self._standby.leader_commits())
 
     def on_node_id_collided(self, event: ev.NodeIdCollided, now: float) -> None:
         """Handle another live node that has our node ID.
@@ -135,7 +135,7 @@ class Leadership:
     # -- Schedulers with other protocol versions -----------------------------------------------------------------------
 
     @property
-    def leads_or_claims(self) -> bool:
+    def is_leader_or_candidate(self) -> bool:
         return self.leader is not None or self.claim is not None
 
     def on_version_rejected(self, event: ev.VersionRejected, now: float) -> None:
@@ -271,14 +271,14 @@ class Leadership:
     def _start_claim(self) -> None:
         self.election.followed_term = None
         self._standby.unfollow()
-        self.claim = Candidate(LeaderContext(self.election.next_term(), self._common), self._on_won)
+        self.claim = Candidate(LeaderContext(self.election.next_term(), self._context), self._on_won)
         self.claim.start([node.node_id for node in self.election.schedulers()])
 
     def _on_won(self, leader: Leader, now: float) -> None:
         """Start leading, because our leadership claim is complete."""
         self.claim = None
         self.leader = leader
-        self._common.stats.leader_changes += 1
+        self._context.stats.leader_changes += 1
         self._log("info", "leading", epoch=leader.term.epoch, tasks=len(leader.task_cache))
         self._outbox.emit_now(AnnounceNode("leader.changed", self._node.node_id, f"term {leader.term.epoch}"))
         if self._last_leader is not None and self._nodes.is_scheduler(self._last_leader.node.node_id):
@@ -288,11 +288,11 @@ class Leadership:
 
     def _may_be_missing_commits(self, now: float) -> bool:
         """Whether an earlier leader may have commits that we are missing. If so, at-most-once tasks must wait."""
-        if self._common.is_shared:
+        if self._context.is_shared:
             return False  # All schedulers use the same database.
         # Being in sync only briefly is not enough: a leader that just started may itself be missing commits.
         in_sync_since = self._standby.in_sync_since
-        return in_sync_since is None or now < in_sync_since + self._common.settings.restart_grace_s
+        return in_sync_since is None or now < in_sync_since + self._context.settings.restart_grace_s
 
     def _drop_claim(self) -> None:
         """Abandon our leadership claim, if we have one."""
@@ -307,7 +307,7 @@ class Leadership:
     def _resign(self) -> None:
         """Discard our uncommitted changes. Waiting clients get NoLeader; log lines and node events still go out."""
         dropped = self._outbox.resign()
-        self._common.metadata.roll_back()
+        self._context.metadata.roll_back()
         for effect in dropped:
             if isinstance(effect, Reply):
                 self._outbox.emit_now(Reply(effect.call, NoLeader()))
@@ -378,9 +378,9 @@ class Leadership:
         if not is_leader:
             self._drop_claim()  # The schedulers that we contacted may have restarted and lost our claim.
             self.election.join(now)
-        elif self._nodes.absent_schedulers(self._common.utc(now), (self._node.node_id,)):
+        elif self._nodes.absent_schedulers(self._context.utc(now), (self._node.node_id,)):
             # A leader that is handing over also waits this long, because its successor may lead by now.
-            self.quiesce.begin(self.quiesce.reason or QuiesceReason.CHECKING_FOR_LEADER, now + JOIN_S)
+            self.quiesce.start(self.quiesce.reason or QuiesceReason.CHECKING_FOR_LEADER, now + JOIN_S)
 
     def on_stop_requested(self, event: ev.StopRequested, now: float) -> None:
         """Start nothing new, and hand over to another scheduler."""
@@ -389,12 +389,12 @@ class Leadership:
         if self.leader is not None:
             self.leader.is_stopping = True
             if not self.quiesce and any(self.election.schedulers()):
-                self.quiesce.begin(QuiesceReason.AWAITING_SUCCESSOR, now + SUCCESSOR_WAIT_S)
+                self.quiesce.start(QuiesceReason.AWAITING_SUCCESSOR, now + SUCCESSOR_WAIT_S)
 
     def _hand_over(self, successor: int, now: float) -> None:
         """Start a handover: make no new decisions, and notify the successor once it has all commits."""
         self._log("info", "handing over", to=successor)
-        self.quiesce.begin(QuiesceReason.FINISHING, now + HAND_OVER_S, successor)
+        self.quiesce.start(QuiesceReason.FINISHING, now + HAND_OVER_S, successor)
 
     def end_turn(self, effects: list[Effect], now: float) -> None:
         """As the last step of a tick, advance any handover and report a leader change to the other nodes.
@@ -421,7 +421,7 @@ class Leadership:
         successor = self.quiesce.successor
         if successor is not None and self._outbox.is_idle and leader.standbys.is_caught_up(successor):
             self._outbox.send(successor, msg.HandOver(leader.term, leader.standbys.last_lsn))
-            self.quiesce.begin(QuiesceReason.HANDING_OVER, now + HAND_OVER_S)
+            self.quiesce.start(QuiesceReason.HANDING_OVER, now + HAND_OVER_S)
 
     def on_hand_over(self, sender: int, message: msg.HandOver, now: float) -> None:
         """Claim leadership at our leader's request, once all of its commits are durable here."""
@@ -430,7 +430,7 @@ class Leadership:
             return
 
         def claim(now: float) -> None:
-            has_all = self._common.is_shared or self._outbox.version_vector.lsn_of(term) >= message.lsn
+            has_all = self._context.is_shared or self._outbox.version_vector.lsn_of(term) >= message.lsn
             if self._standby.term == term and has_all:
                 self._standby.on_leader_idle()
                 self._remember_lost_leader(self._connected.get(sender), now)

@@ -36,7 +36,7 @@ class Quiesce:
     def __bool__(self) -> bool:
         return self.reason is not None
 
-    def begin(self, reason: QuiesceReason, until: float, successor: int | None = None) -> None:
+    def start(self, reason: QuiesceReason, until: float, successor: int | None = None) -> None:
         """Pause the leader's decisions for `reason` until the deadline, or move to the next step of a handover."""
         self.reason = reason
         self.until = until

@@ -14,8 +14,8 @@ from collections.abc import Iterable
 
 from taskd.core.events import Submitted
 from taskd.core.tasks.counts import Counts
-from taskd.core.tasks.demand import Demand, demand_of
-from taskd.core.tasks.scheduling_class import CLASSES_MAX, SchedulingClassKey, limits_of, weight_of
+from taskd.core.tasks.demand import Demand, measure_demand
+from taskd.core.tasks.scheduling_class import CLASSES_MAX, SchedulingClassKey, class_limits, class_weight
 from taskd.errors import Overloaded
 from taskd.scheduler.context import LeaderContext
 from taskd.scheduler.quotas import owner_quota
@@ -57,19 +57,19 @@ class Admission:
                 self._job_array_tasks[demand.owner] += demand.job_array_tasks
                 self._job_array_tasks_total += demand.job_array_tasks
         if event.remaining_demand is None:
-            self.end_list(event.list_id)
+            self.end_batch(event.list_id)
         else:
             self.reserved["list", event.list_id] = event.remaining_demand
         return None
 
-    def end_list(self, list_id: int) -> None:
+    def end_batch(self, list_id: int) -> None:
         """Release the quota reserved for the remaining parts of a batch submission."""
         self.reserved.pop(("list", list_id), None)
 
     def reserve(self, event: Submitted) -> None:
         """Reserve quota for admitted tasks that must wait for a disk read, so that other submissions cannot use it."""
         specs = [task.spec for task in event.tasks]
-        self.reserved["call", event.call] = demand_of(specs[0].owner, specs)
+        self.reserved["call", event.call] = measure_demand(specs[0].owner, specs)
 
     def release(self, event: Submitted) -> None:
         """Undo `reserve`, because the tasks of this submission are accepted in this step."""
@@ -96,7 +96,7 @@ class Admission:
 
     def _owner_and_other_tasks(self, owner: str) -> tuple[int, int]:
         """Count the unfinished tasks of this owner and of all others, including admitted tasks not yet stored."""
-        owner_usage = self._counts.of_owner(owner)
+        owner_usage = self._counts.count_for_owner(owner)
         total = self._counts.total
         for reservation in self.reserved.values():
             total += reservation.tasks
@@ -126,9 +126,11 @@ class Admission:
             for key in reservation.scheduling_classes.difference(counts.scheduling_classes)
         }
         owner_reserved = reserved_classes & self._reserved_for(owner).scheduling_classes
-        others_usage = counts.weight - counts.weight_of(owner) + sum(map(weight_of, reserved_classes - owner_reserved))
+        others_usage = (
+            counts.weight - counts.owner_weight(owner) + sum(map(class_weight, reserved_classes - owner_reserved))
+        )
         quota = owner_quota(CLASSES_MAX, others_usage, may_use_reserve=may_use_reserve)
-        if counts.weight_of(owner) + sum(map(weight_of, owner_reserved | new_classes)) > quota:
+        if counts.owner_weight(owner) + sum(map(class_weight, owner_reserved | new_classes)) > quota:
             return (
                 f"the unfinished tasks of {owner} may have {quota:,} different combinations of type, queue, resources, "
                 "constraints and limits at the moment, and long ones count several times; use fewer (for example, "
@@ -137,7 +139,7 @@ class Admission:
         new_names = _limit_names(new_classes)
         if not new_names:
             return None
-        owner_names = _limit_names(counts.classes_of(owner)) | _limit_names(owner_reserved)
+        owner_names = _limit_names(counts.owner_classes(owner)) | _limit_names(owner_reserved)
         all_names = _limit_names(counts.scheduling_classes) | _limit_names(reserved_classes)
         quota = owner_quota(LIMITS_MAX, len(all_names - owner_names), may_use_reserve=may_use_reserve)
         if new_names <= owner_names or len(owner_names | new_names) <= quota:
@@ -191,9 +193,9 @@ def _total_demand(event: Submitted) -> Demand:
     """Return the demand of these tasks plus that of the remaining parts of their batch."""
     specs = [task.spec for task in event.tasks]
     if event.remaining_demand is None:
-        return demand_of(specs[0].owner, specs)
-    return demand_of(event.remaining_demand.owner, specs) + event.remaining_demand
+        return measure_demand(specs[0].owner, specs)
+    return measure_demand(event.remaining_demand.owner, specs) + event.remaining_demand
 
 
 def _limit_names(scheduling_classes: Iterable[SchedulingClassKey]) -> set[str]:
-    return {name for key in scheduling_classes for name, _ in limits_of(key)}
+    return {name for key in scheduling_classes for name, _ in class_limits(key)}

@@ -73,10 +73,10 @@ class Adoption:
 
     def _is_outcome_pending(self, task: Task) -> bool:
         """Whether the active attempt may be about to be lost, or has exited and may be about to succeed."""
-        current = task.record.open_attempt
+        current = task.record.active_attempt
         if current is None:
             return False
-        worker = self._worker_of(current)
+        worker = self._worker_for(current)
         has_exited = current.started_utc > 0 and worker.commands.get(current.key(task.id)) is None
         return has_exited or not worker.is_connected
 
@@ -101,7 +101,7 @@ class Adoption:
         That is the work of the active attempt, or of a later attempt's snapshot. Returns -inf if the active attempt is
         not running and no such snapshot exists, and None if there is neither.
         """
-        current = task.record.open_attempt
+        current = task.record.active_attempt
         if current is not None and (work_s := self._work_s(task, current, now)) > -inf:
             return work_s
         attempts = task.record.attempts
@@ -111,23 +111,23 @@ class Adoption:
 
     def _work_s(self, task: Task, attempt: Attempt, now: float) -> float:
         """Return an attempt's run time plus the work in its starting snapshot, or -inf if it is not running."""
-        started_at = self._worker_of(attempt).commands.get(attempt.key(task.id))
+        started_at = self._worker_for(attempt).commands.get(attempt.key(task.id))
         if started_at is None:
             return -inf
-        return attempt.initial_work_s + self._context.common.awake(now) - started_at
+        return attempt.initial_work_s + self._context.scheduler.awake(now) - started_at
 
     def _adopt(self, task: Task, orphan: Attempt, now: float) -> None:
         """Make an attempt that was presumed lost the task's active attempt again, and stop its replacement."""
         now_utc = self._context.utc(now)
-        worker = self._worker_of(orphan)
+        worker = self._worker_for(orphan)
         key = orphan.key(task.id)
-        if (loser := task.record.open_attempt) is not None:
-            self._worker_of(loser).release(task)
+        if (loser := task.record.active_attempt) is not None:
+            self._worker_for(loser).release(task)
             self._lifecycle.supersede(task, f"attempt {orphan.number} on {worker.name} has done more work", now_utc)
             self._stop(task, loser)
         started_at = worker.commands[key]
         if started_at is not None and not orphan.started_utc:  # Its start report may have been ignored.
-            orphan.started_utc = max(orphan.dispatched_utc, now_utc - (self._context.common.awake(now) - started_at))
+            orphan.started_utc = max(orphan.dispatched_utc, now_utc - (self._context.scheduler.awake(now) - started_at))
         self._lifecycle.reopen(task, orphan, now_utc)
         worker.assign(task)
         fields: dict[str, object] = {"task": key.task_text, "attempt": key.number, "worker": worker.name}
@@ -135,8 +135,8 @@ class Adoption:
 
     def _stop(self, task: Task, attempt: Attempt) -> None:
         key = attempt.key(task.id)
-        self._worker_of(attempt).on_cancel_sent(key)
+        self._worker_for(attempt).on_cancel_sent(key)
         self._context.outbox.send(attempt.worker, Cancel(self._context.term, (key,), is_abandoned=True))
 
-    def _worker_of(self, attempt: Attempt) -> KnownWorker:
+    def _worker_for(self, attempt: Attempt) -> KnownWorker:
         return self._registry.get_or_add(attempt.worker)

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 from msgspec import Struct
 
-from taskd.core.tasks.arrays import ARRAY_PREFIX_BYTES, ArrayTaskBuilder, array_index_of, array_task_id_prefix
+from taskd.core.tasks.arrays import ARRAY_PREFIX_BYTES, ArrayTaskBuilder, array_task_id_prefix, array_task_index
 from taskd.core.tasks.spec import DEFERRED, SUCCEEDED, TaskState
 from taskd.core.tasks.task import Task
 
@@ -111,14 +111,14 @@ class ArrayCounts:
         if not sharing:
             self._by_limited_sweep.pop(array_count.limited_sweep, None)
 
-    def forget(self, array_count: ArrayCount) -> None:
+    def remove(self, array_count: ArrayCount) -> None:
         """Drop counters that have no open array and no unfinished task."""
         del self._by_prefix[array_count.prefix]
 
     def add_task(self, task_id: bytes, state: TaskState) -> None:
         """Count an array task in this state, because it was materialized or changed state."""
         array_count = self.mark_dirty(task_id[:ARRAY_PREFIX_BYTES])
-        index = array_index_of(task_id)
+        index = array_task_index(task_id)
         array_count.counts[state] += 1
         if state < SUCCEEDED:
             array_count.unfinished.add(index)
@@ -129,7 +129,7 @@ class ArrayCounts:
         """Stop counting an array task in this state, because it is changing state or was purged."""
         array_count = self.mark_dirty(task_id[:ARRAY_PREFIX_BYTES])
         array_count.counts[state] -= 1
-        array_count.unfinished.discard(array_index_of(task_id))
+        array_count.unfinished.discard(array_task_index(task_id))
 
     def move(self, task_id: bytes, before: TaskState, state: TaskState) -> None:
         """Count an array task's state change.
@@ -140,7 +140,7 @@ class ArrayCounts:
         array_count.counts[before] -= 1
         array_count.counts[state] += 1
         if state >= SUCCEEDED:
-            array_count.unfinished.discard(array_index_of(task_id))
+            array_count.unfinished.discard(array_task_index(task_id))
             self.dirty[array_count] = None
         elif state is DEFERRED:
             self.dirty[array_count] = None

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from taskd.core.effects import Log, ReadArrayTaskCounts, ReadIds
 from taskd.core.events import ArrayTaskCountsRead, IdsRead, NewTask
-from taskd.core.tasks.arrays import array_index_of, array_size, array_task_id, has_index, indexes_from, is_array_task
+from taskd.core.tasks.arrays import array_size, array_task_id, array_task_index, has_index, indexes_from, is_array_task
 from taskd.core.tasks.spec import (
     CANCELLED,
     CANCELLING,
@@ -40,10 +40,10 @@ BATCH = 1000  # Array tasks materialized or cancelled per tick.
 
 
 class Progress(Struct, frozen=True):
-    """An array's progress. `to_come` counts the unmaterialized tasks."""
+    """An array's progress. `unmaterialized` counts the unmaterialized tasks."""
 
     total: int
-    to_come: int
+    unmaterialized: int
     queued: int
     running: int
     succeeded: int
@@ -78,13 +78,13 @@ class Arrays:
         array_count = self._array_counts.get(array)
         if array_count is None or array_count.array is None:
             return None
-        return progress_of(array_count.array.spec, array_count.counts)
+        return compute_progress(array_count.array.spec, array_count.counts)
 
     def progress_text(self, array: bytes) -> str:
         progress = self.progress(array)
         if progress is None:
             return "its tasks are being counted"
-        text = progress_text(progress.running, progress.to_come + progress.queued)
+        text = progress_text(progress.running, progress.unmaterialized + progress.queued)
         if names := self._failing_workers.ejected_names(array):
             text += f"; excluded because its last tasks failed there: {names}"
         return text
@@ -176,7 +176,7 @@ class Arrays:
             elif array is None:
                 del dirty[array_count]
                 if not array_count.unfinished:
-                    self._array_counts.forget(array_count)
+                    self._array_counts.remove(array_count)
             elif array.record.cancel_requested or self._has_too_many_failures(array_count, array):
                 del dirty[array_count]
                 self._abort(array_count, array, now)
@@ -242,7 +242,7 @@ class Arrays:
             array = array_count.array if array_count is not None else None
             if array_count is None or array is None or array.spec.array is None:
                 continue
-            index = array_index_of(task_id)
+            index = array_task_index(task_id)
             if has_index(array.spec.array, index):
                 self._materialize(array_count, array, index, now)
 
@@ -277,7 +277,7 @@ class Arrays:
             for task_id in event.ids:
                 if not task_id.startswith(array_count.prefix):
                     break
-                missing.extend(takewhile(array_index_of(task_id).__ne__, expected))
+                missing.extend(takewhile(array_task_index(task_id).__ne__, expected))
             else:
                 if event.after is not None:
                     read_ids(event.after)
@@ -319,7 +319,7 @@ class Arrays:
 
     def _finish(self, array_count: ArrayCount, array: Task, now: float) -> None:
         """Finish an array, deriving its state from its tasks and using their counts as the reason."""
-        progress = progress_of(array.spec, array_count.counts)
+        progress = compute_progress(array.spec, array_count.counts)
         if progress.succeeded == progress.total:
             state = SUCCEEDED
         else:
@@ -332,7 +332,7 @@ class Arrays:
             "succeeded": progress.succeeded,
             "failed": progress.failed,
             "cancelled": progress.cancelled,
-            "never started": progress.to_come,
+            "never started": progress.unmaterialized,
         }
         parts = {label: f"{count} {label}" for label, count in counts.items() if count}
         if failed_workers_text := self._failing_workers.describe_failure_location(
@@ -349,7 +349,7 @@ def _failed_count(counts: Sequence[int]) -> int:
     return sum(counts[state] for state in FAILED_STATES)
 
 
-def progress_of(spec: TaskSpec, counts: Sequence[int]) -> Progress:
+def compute_progress(spec: TaskSpec, counts: Sequence[int]) -> Progress:
     assert spec.array is not None
     total = array_size(spec.array)
     written = sum(counts)

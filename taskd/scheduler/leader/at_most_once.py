@@ -22,17 +22,17 @@ class AtMostOnceGuard:
         self._context = context
         self._queue = queue
         self._standbys = standbys
-        self._held_until = 0.0
+        self._paused_until = 0.0
 
-    def begin(self, until: float, *, is_behind: bool) -> None:
+    def start(self, until: float, *, is_behind: bool) -> None:
         """At the start of a term, set the deadline for pausing tasks that must not run twice.
 
         If `is_behind`, this scheduler may be missing the previous leader's last commits, so the pause starts
         immediately.
         """
-        self._held_until = until
+        self._paused_until = until
         if is_behind:
-            self._hold_back()
+            self._pause_dispatch()
 
     def on_attempts_reported(self, keys: Iterable[AttemptKey], now: float) -> None:
         """Pause the dispatch of at-most-once tasks if a worker reports an attempt from a commit that we do not have.
@@ -40,23 +40,25 @@ class AtMostOnceGuard:
         Such an attempt proves that an earlier leader made decisions that we are missing, so tasks that look queued here
         may have run already. Only validly signed keys count, and only early in the term.
         """
-        if now >= self._held_until:
+        if now >= self._paused_until:
             return
         covers = self._context.outbox.version_vector.covers
         unknown_keys = (key for key in keys if not covers(key.commit_id))
-        if any(self._context.common.signer.verified_keys(unknown_keys)):
-            self._hold_back()
+        if any(self._context.scheduler.signer.verified_keys(unknown_keys)):
+            self._pause_dispatch()
 
-    def _hold_back(self) -> None:
-        self._queue.held_until_utc = self._context.utc(self._held_until)
+    def _pause_dispatch(self) -> None:
+        self._queue.held_until_utc = self._context.utc(self._paused_until)
 
     @property
     def next_deadline(self) -> float | None:
         """The monotonic time at which dispatch resumes, or None if it is not paused."""
-        return self._held_until if self._queue.held_until_utc is not None else None
+        return self._paused_until if self._queue.held_until_utc is not None else None
 
     def end_turn(self, now: float) -> None:
         """Resume dispatching at-most-once tasks once the pause has expired or we have every scheduler's commits."""
-        if self._queue.held_until_utc is not None and (now >= self._held_until or self._standbys.has_all_commits(now)):
+        if self._queue.held_until_utc is not None and (
+            now >= self._paused_until or self._standbys.has_all_commits(now)
+        ):
             self._queue.held_until_utc = None
             self._queue.mark_all_fresh()

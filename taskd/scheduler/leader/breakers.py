@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from math import inf
 
-from taskd.core.tasks.groups import FAILURE_THRESHOLD, GroupKey, group_of
+from taskd.core.tasks.groups import FAILURE_THRESHOLD, GroupKey, task_group_key
 from taskd.core.tasks.spec import NO_ATTEMPT
 from taskd.core.tasks.task import Task
 from taskd.scheduler.leader.departures import Departures
@@ -98,12 +98,14 @@ class Breakers:
 
     def ejected(self, task: Task) -> frozenset[int]:
         """Return the workers that must not receive this task now. A half-open worker may receive it as a probe."""
-        group = self.tripped.get(group_of(task.id, task.spec)) if self.tripped else None
+        group = self.tripped.get(task_group_key(task.id, task.spec)) if self.tripped else None
         if group is None:
             return NO_WORKERS
         limit = self.baseline(group, task) + FAILURE_THRESHOLD
         return frozenset(
-            node_id for node_id, it in group.suspects.items() if it.failures >= limit and not it.is_half_open
+            node_id
+            for node_id, breaker in group.suspects.items()
+            if breaker.failures >= limit and not breaker.is_half_open
         )
 
     def baseline(self, group: BreakerGroup, task: Task) -> float:
@@ -141,7 +143,7 @@ class Breakers:
         A sweep has a slow start, as in TCP. Otherwise the first worker with a success would get all of a small sweep.
         The window counts all tasks on the worker, because the sweep's tasks would wait behind them.
         """
-        group = self._groups.get(group_of(task.id, task.spec))
+        group = self._groups.get(task_group_key(task.id, task.spec))
         breaker = group.breakers.get(worker.node_id) if group is not None else None
         if breaker is None:
             return task.spec.array_task is None
@@ -154,7 +156,7 @@ class Breakers:
         """Record a placement. On a worker ejected for repeated failures, the task is a probe, and starts the next
         backoff.
         """
-        group = self.tripped.get(group_of(task.id, task.spec))
+        group = self.tripped.get(task_group_key(task.id, task.spec))
         breaker = group.suspects.get(worker.node_id) if group is not None else None
         if group is None or breaker is None or not breaker.is_half_open:
             return
@@ -167,7 +169,7 @@ class Breakers:
 
     def on_success(self, task: Task, now: float) -> None:
         """Record that the task's last attempt succeeded, which closes the breaker of its worker."""
-        key = group_of(task.id, task.spec)
+        key = task_group_key(task.id, task.spec)
         if task.spec.array_task is None and key not in self._groups:
             return
         attempt = task.record.attempts[-1]
@@ -200,7 +202,7 @@ class Breakers:
 
     def on_failure(self, task: Task, now: float) -> bool:
         """Record that the task's last attempt failed. Returns whether its worker just became suspect."""
-        key = group_of(task.id, task.spec)
+        key = task_group_key(task.id, task.spec)
         if key == task.id:
             return False  # Retry avoidance covers a single command.
         attempt = task.record.attempts[-1]
@@ -243,7 +245,7 @@ class Breakers:
 
     def on_no_result(self, task: Task) -> None:
         """Record that the task's last attempt neither succeeded nor failed. If it was a probe, another is due."""
-        group = self.tripped.get(group_of(task.id, task.spec))
+        group = self.tripped.get(task_group_key(task.id, task.spec))
         breaker = group.suspects.get(task.record.attempts[-1].worker) if group is not None else None
         if breaker is not None and task.id in breaker.probes:
             breaker.probes.remove(task.id)
@@ -274,12 +276,17 @@ class Breakers:
     def has_waiting_tasks(self, group: BreakerGroup) -> bool:
         """Return whether tasks with the group's owner and type wait for a worker."""
         spec = group.last_task.spec
-        return any((it.owner, it.type) == (spec.owner, spec.type) for it in self._task_cache.queue.waiting_counts())
+        return any(
+            (waiting.owner, waiting.type) == (spec.owner, spec.type)
+            for waiting in self._task_cache.queue.waiting_counts()
+        )
 
     def _is_finished(self, group: BreakerGroup) -> bool:
         if isinstance(group.key, bytes):
             return self._task_cache.array_counts.get(group.key) is None
-        return self.now >= group.used_at + CALLS_KEPT_S or not any(it.failures for it in group.breakers.values())
+        return self.now >= group.used_at + CALLS_KEPT_S or not any(
+            breaker.failures for breaker in group.breakers.values()
+        )
 
     def _get_or_create(self, key: GroupKey, task: Task, now: float) -> tuple[BreakerGroup, Breaker]:
         group = self._groups.get(key)
@@ -295,7 +302,7 @@ class Breakers:
     def _update_suspects(self, group: BreakerGroup) -> None:
         """Recompute which workers have reached FAILURE_THRESHOLD in this group, and whether the group is tripped."""
         self.has_changed |= bool(group.suspects)
-        group.suspects = {node_id: it for node_id, it in group.breakers.items() if it.is_suspect}
+        group.suspects = {node_id: breaker for node_id, breaker in group.breakers.items() if breaker.is_suspect}
         if group.suspects:
             self.tripped[group.key] = group
         else:

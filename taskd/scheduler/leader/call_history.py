@@ -71,23 +71,23 @@ class CallHistory:
         """Add the latency and outcome of finished calls to the statistics, skipping unstarted, interrupted and
         cancelled ones.
         """
-        number = self._step_number(now)
+        step_index = self._step_index(now)
         series_by_type: dict[str, list[_Series]] = {}
         for task, ended in calls:
             if not ended.started_utc or ended.outcome in _INTERRUPTED or task.record.cancel_requested:
                 continue
             type = task.spec.type
             if type not in series_by_type:
-                series_by_type[type] = self._current_series(type, worker, number)
+                series_by_type[type] = self._current_series(type, worker, step_index)
             latency_bin = round(log(max(ended.ended_utc - ended.started_utc, LATENCY_S_MIN)) * _BINS_PER_LOG)
             for series in series_by_type[type]:
                 step = series.steps[-1]
                 step.latencies[latency_bin] = step.latencies.get(latency_bin, 0) + 1
                 if ended.outcome != _OK:
                     step.failures += 1
-                    series.failed_tasks.append((number, task.id))
+                    series.failed_tasks.append((step_index, task.id))
 
-    def _current_series(self, type: str, worker: KnownWorker, number: int) -> list[_Series]:
+    def _current_series(self, type: str, worker: KnownWorker, step_index: int) -> list[_Series]:
         """Return the statistics series in which to count a call: one for its type, and one for the instance that ran
         it.
 
@@ -95,28 +95,32 @@ class CallHistory:
         """
         service = worker.services.get(type)
         if service is None and type not in worker.types:  # Its instance is draining, or just finished draining.
-            service = self._registry.declaration_of(type)
+            service = self._registry.latest_declaration(type)
         tracked = []
         for key in (type, (worker.node_id, "" if service is None else service.name)):
-            series = self._series.get(key) or self._add_series(key, number)
+            series = self._series.get(key) or self._add_series(key, step_index)
             if series is not None:
-                if series.steps[-1].number != number:
-                    series.steps.append(_Step(number))
+                if series.steps[-1].number != step_index:
+                    series.steps.append(_Step(step_index))
                 tracked.append(series)
         return tracked
 
-    def _add_series(self, key: SeriesKey, number: int) -> _Series | None:
+    def _add_series(self, key: SeriesKey, step_index: int) -> _Series | None:
         """Start tracking call statistics for `key` at the time step `step_index`, first dropping expired series.
 
         Returns None if SERIES_MAX series are still in use, which bounds memory.
         """
-        if self._last_gc_step != number:
-            self._last_gc_step = number
-            self._series = {key: it for key, it in self._series.items() if it.steps[-1].number > number - STEPS}
+        if self._last_gc_step != step_index:
+            self._last_gc_step = step_index
+            self._series = {
+                key: existing
+                for key, existing in self._series.items()
+                if existing.steps[-1].number > step_index - STEPS
+            }
         if len(self._series) >= SERIES_MAX:
-            self._last_overflow_step = number
+            self._last_overflow_step = step_index
             return None
-        series = self._series[key] = _Series(number)
+        series = self._series[key] = _Series(step_index)
         return series
 
     def window_s(self, now: float) -> float:
@@ -126,7 +130,9 @@ class CallHistory:
     def types(self, now: float) -> list[str]:
         """Return the types that have calls in the window."""
         first = self._window(now).start
-        return [key for key, it in self._series.items() if isinstance(key, str) and it.steps[-1].number >= first]
+        return [
+            key for key, series in self._series.items() if isinstance(key, str) and series.steps[-1].number >= first
+        ]
 
     def summary(self, key: SeriesKey, now: float) -> CallSummary | None:
         """Summarize the calls of a type or an instance. None if it may have had calls that were not tracked."""
@@ -135,7 +141,7 @@ class CallHistory:
         if series is None and self._last_overflow_step >= window.start:
             return None
         recorded = {} if series is None else {step.number: step for step in series.steps}
-        steps = [recorded.get(number) or _Step(number) for number in window]
+        steps = [recorded.get(step_index) or _Step(step_index) for step_index in window]
         latencies = Counter[int]()
         for step in steps:
             latencies.update(step.latencies)
@@ -146,14 +152,14 @@ class CallHistory:
             p95_by_step_s=[_quantile_s(step.latencies, 0.95) for step in steps],
             median_s=_quantile_s(latencies, 0.5),
             p95_s=_quantile_s(latencies, 0.95),
-            failed_tasks=list(dict.fromkeys(task_id for number, task_id in failed if number in window)),
+            failed_tasks=list(dict.fromkeys(task_id for step_index, task_id in failed if step_index in window)),
         )
 
-    def _step_number(self, now: float) -> int:
+    def _step_index(self, now: float) -> int:
         return int((now - self.started_at) / STEP_S)
 
     def _window(self, now: float) -> range:
-        current = self._step_number(now)
+        current = self._step_index(now)
         return range(max(0, current - STEPS + 1), current + 1)
 
 

@@ -55,7 +55,7 @@ class DeferredFailures:
 
     def review_new(self, now: float) -> None:
         """Check whether the tasks whose failure was deferred in this tick need to wait at all."""
-        self._review(self._task_cache.take_newly_deferred(), now)
+        self._review(self._task_cache.pop_newly_deferred(), now)
 
     def _review(self, tasks: Iterable[Task], now: float) -> None:
         """Fail or retry each deferred task, unless its command may still be running on a partitioned or returning
@@ -72,7 +72,7 @@ class DeferredFailures:
 
     def _may_be_partitioned(self, now: float) -> bool:
         """Whether a scheduler is missing, or has returned so recently that its workers may still be reconnecting."""
-        if self._context.common.is_shared:
+        if self._context.scheduler.is_shared:
             return False  # Only one scheduler can commit.
         has_just_returned = now < self._standbys.last_synced_at + self._context.settings.restart_grace_s
         return has_just_returned or not self._standbys.has_all_commits(now)

@@ -25,7 +25,7 @@ class Departures:
 
     def tick(self, now: float) -> None:
         self._now = now
-        self._availabilities = {worker.node_id: self._availability_of(worker) for worker in self._registry}
+        self._availabilities = {worker.node_id: self._current_availability(worker) for worker in self._registry}
 
     def recent(self, type: str) -> Iterator[KnownWorker]:
         """Yield the workers that do not accept this task type now, but changed recently and so may be about to return.
@@ -33,11 +33,11 @@ class Departures:
         A change is a new set of accepted types, a disconnect or a drain, within RETURN_WINDOW_S.
         """
         for worker in self._registry:
-            availability = self._availability_of(worker)
+            availability = self._current_availability(worker)
             if type not in availability.types and self._now < availability.since + RETURN_WINDOW_S:
                 yield worker
 
-    def _availability_of(self, worker: KnownWorker) -> _Availability:
+    def _current_availability(self, worker: KnownWorker) -> _Availability:
         """Return the types that a worker accepts now, and since when that set has been unchanged."""
         types = worker.types if worker.is_available else frozenset()
         known = self._availabilities.get(worker.node_id)

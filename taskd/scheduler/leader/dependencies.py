@@ -19,8 +19,8 @@ from taskd.core.effects import ReadStates
 from taskd.core.events import StatesRead
 from taskd.core.tasks.arrays import (
     array_id_prefix,
-    array_index_of,
     array_task_id_prefix,
+    array_task_index,
     is_array,
     is_array_task,
     short_id,
@@ -267,7 +267,7 @@ def _unpack(key: bytes) -> tuple[Condition, bytes]:
 
 def task_label(task_id: bytes) -> str:
     """Return how messages refer to a task."""
-    return f"task {array_index_of(task_id)} of a sweep" if is_array_task(task_id) else short_id(task_id)
+    return f"task {array_task_index(task_id)} of a sweep" if is_array_task(task_id) else short_id(task_id)
 
 
 def _label_for_user(user: str, task_id: bytes, spec: TaskSpec | None) -> str:

@@ -42,7 +42,7 @@ class DeviceLayout:
             else:
                 self._add(task, picked)
 
-    def loads_of(self, tasks: Iterable[Task]) -> DeviceLoads:
+    def loads_for(self, tasks: Iterable[Task]) -> DeviceLoads:
         """Return the load if only these tasks remained, each on its current devices."""
         loads = DeviceLoads(self._offered)
         for task in tasks:
@@ -52,7 +52,7 @@ class DeviceLayout:
 
     def loads_with(self, scheduling_class: SchedulingClass) -> DeviceLoads:
         """Return the load with one more task of this class, or the current load if that task does not fit."""
-        loads = self.loads_of(self.devices)
+        loads = self.loads_for(self.devices)
         amounts = dict(scheduling_class.needs)
         loads.add(amounts, loads.pick(amounts) or {})
         return loads

@@ -37,7 +37,7 @@ class Dispatch:
         """Run one round of placement, and recall the unstarted tasks that should no longer wait at their workers."""
         rules = self._rules
         rules.review(now_utc)
-        for worker, tasks in rules.take_tasks_to_recall():
+        for worker, tasks in rules.pop_tasks_to_recall():
             self.recall(worker, tasks)
         self._place(now_utc)
         rules.review(now_utc)
@@ -85,26 +85,26 @@ class Dispatch:
         """Create an attempt for each task that placement chooses, and send the attempts to their workers in batches."""
         runs: dict[int, list[Assignment]] = {}
         sizes: dict[int, int] = {}
-        begin_attempt = self._lifecycle.create_attempt
+        create_attempt = self._lifecycle.create_attempt
         settings = self._context.settings
         placed = place(self._lifecycle.queue, self._registry, self._rules, settings.prefetch_s, settings.prefetch_max)
         for task, worker in placed:
             node_id = worker.node_id
-            key = begin_attempt(task, node_id, now_utc)
+            key = create_attempt(task, node_id, now_utc)
             batch = runs.get(node_id)
             if batch is None:
                 batch = []
                 runs[node_id] = batch
                 sizes[node_id] = 0
             task.run_number = worker.runs_sent + 1
-            batch.append(Assignment(key, _spec_of_attempt(task)))
+            batch.append(Assignment(key, _encode_attempt_spec(task)))
             sizes[node_id] += len(task.spec_bytes)
             if sizes[node_id] > RUN_BYTES_MAX:
                 self._send_run(worker, runs.pop(node_id))
         for node_id, batch in runs.items():
             self._send_run(self._registry.get_or_add(node_id), batch)
         rates = self._registry.policy.rates
-        if queues := rates.take_placed():
+        if queues := rates.pop_placed():
             self._context.after_commit(lambda now: rates.on_sent(queues, now))
 
     def _send_run(self, worker: KnownWorker, batch: list[Assignment]) -> None:
@@ -121,7 +121,7 @@ class Dispatch:
         self._context.outbox.send(worker.node_id, Recall(self._context.term, keys))
 
 
-def _spec_of_attempt(task: Task) -> bytes:
+def _encode_attempt_spec(task: Task) -> bytes:
     """Return the encoded spec for the latest attempt: the stored spec, adjusted for earlier attempts."""
     spec = task.spec
     # The worker cannot count restarts, because attempt numbers also count attempts that never started.

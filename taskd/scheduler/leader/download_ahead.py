@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from taskd.core.tasks.arrays import ARRAY_INDEX_MAX, array_index_of, array_task_id
+from taskd.core.tasks.arrays import ARRAY_INDEX_MAX, array_task_id, array_task_index
 from taskd.core.tasks.spec import QUEUED
 from taskd.core.tasks.task import Task
 from taskd.scheduler.leader.task_cache import TaskCache
@@ -64,7 +64,7 @@ class DownloadsAhead:
                 break
         return None
 
-    def take_task_for(self, first: Task, worker: KnownWorker) -> Task:
+    def pick_task_for(self, first: Task, worker: KnownWorker) -> Task:
         """Return the task that this worker should get when `first` is at the head of the queue.
 
         If another worker has downloaded the input of `first`, this worker gets a nearby array task whose input it has
@@ -74,11 +74,13 @@ class DownloadsAhead:
         if sweep is None or first.id not in sweep.workers:
             return first
         downloaded_here = (
-            it for it, node_id in sweep.workers.items() if node_id == worker.node_id and self._is_waiting(it)
+            task_id
+            for task_id, node_id in sweep.workers.items()
+            if node_id == worker.node_id and self._is_waiting(task_id)
         )
         chosen = self._task_cache.tasks[next(downloaded_here, first.id)]
         queue = self._task_cache.queue
-        is_near = array_index_of(chosen.id) - array_index_of(first.id) <= ROUNDS_MAX * len(sweep.workers)
+        is_near = array_task_index(chosen.id) - array_task_index(first.id) <= ROUNDS_MAX * len(sweep.workers)
         if not is_near or queue.class_queue_of(chosen) is not queue.class_queue_of(first):
             chosen = first
         del sweep.workers[chosen.id]
@@ -95,7 +97,9 @@ class DownloadsAhead:
     def tick(self) -> None:
         """Drop finished arrays and cancelled tasks."""
         for array, sweep in list(self.sweeps.items()):
-            sweep.workers = {it: node_id for it, node_id in sweep.workers.items() if self._is_waiting(it)}
+            sweep.workers = {
+                task_id: node_id for task_id, node_id in sweep.workers.items() if self._is_waiting(task_id)
+            }
             if self._task_cache.array_counts.get(array) is None:
                 del self.sweeps[array]
 

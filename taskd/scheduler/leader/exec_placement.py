@@ -43,7 +43,7 @@ def _may_start_first(
     """Whether the first task in `class_queue` may start on this worker now."""
     scheduling_class = class_queue.scheduling_class
     task = class_queue.first()
-    if task is None or queue.is_held_back(scheduling_class) or registry.policy.blocking_limit(scheduling_class):
+    if task is None or queue.is_on_hold(scheduling_class) or registry.policy.blocking_limit(scheduling_class):
         return False
     return _has_capacity(worker, scheduling_class) and rules.blocking_rule(task, worker) is None
 
@@ -55,4 +55,4 @@ def _has_capacity(worker: KnownWorker, scheduling_class: SchedulingClass) -> boo
         return False
     if sum(spec.exec_of is not None for spec in specs) >= EXEC_TASKS_MAX:
         return False
-    return all(worker.shortfall(name, amount) <= 0 for name, amount in worker.needs_of(scheduling_class))
+    return all(worker.shortfall(name, amount) <= 0 for name, amount in worker.effective_needs(scheduling_class))

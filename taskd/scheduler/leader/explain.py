@@ -15,7 +15,7 @@ from itertools import takewhile
 from msgspec import Struct
 from msgspec.structs import replace
 
-from taskd.core.tasks.arrays import array_index_of
+from taskd.core.tasks.arrays import array_task_index
 from taskd.core.tasks.constraints import FILES_LABEL, PYTHON_LABEL, Constraint, matches, mixes_size_and_number
 from taskd.core.tasks.devices import WHOLE_DEVICE
 from taskd.core.tasks.privilege_guards import REJECTION_REASONS, SUBMITTERS_LABEL
@@ -30,7 +30,7 @@ from taskd.scheduler.leader.leader import Leader
 from taskd.scheduler.leader.memory_estimates import MemoryEstimator
 from taskd.scheduler.leader.placement_rules import REBOOT_S_MAX, PlacementRule, PlacementRules
 from taskd.scheduler.leader.rejections import LISTED_NAMES_MAX
-from taskd.scheduler.leader.stalls import deadlock_of
+from taskd.scheduler.leader.stalls import find_deadlock_for
 from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
 from taskd.scheduler.scheduler import Scheduler
 
@@ -106,7 +106,7 @@ def explain(scheduler: Scheduler, task: Task) -> WaitReason:
             "Backoff", f"attempt {last.number} {outcome_text}; it will be tried again", until_utc=task.record.due_utc
         )
     if task.record.attempts and task.key is not None:
-        wait_reason = _explain_open_attempt(scheduler, task)
+        wait_reason = _explain_active_attempt(scheduler, task)
     else:
         assert task.scheduling_class is not None
         wait_reason = explain_ready(scheduler, task.scheduling_class, task)
@@ -156,15 +156,15 @@ def _explain_array(scheduler: Scheduler, arrays: Arrays, array: Task) -> WaitRea
     text = arrays.progress_text(array.id)
     first = arrays.first_waiting(array.id)
     if first is None:
-        return WaitReason("Entries", text)
+        return WaitReason("ArrayTasks", text)
     if (array_task := scheduler.task_cache.tasks.get(first)) is not None:
         wait_reason = explain(scheduler, array_task)
     else:  # It has no row yet, or is only on disk, behind many other tasks.
         wait_reason = explain_ready(scheduler, scheduler.task_cache.queue.class_of(array.spec))
-    return replace(wait_reason, text=f"{text}; number {array_index_of(first)}: {wait_reason.text}")
+    return replace(wait_reason, text=f"{text}; number {array_task_index(first)}: {wait_reason.text}")
 
 
-def _explain_open_attempt(scheduler: Scheduler, task: Task) -> WaitReason:
+def _explain_active_attempt(scheduler: Scheduler, task: Task) -> WaitReason:
     """Explain what a task that was dispatched to a worker is doing or waiting for."""
     attempt = task.record.attempts[-1]
     worker = scheduler.registry.get(attempt.worker)
@@ -217,7 +217,7 @@ def _deadlock_text(scheduler: Scheduler, task: Task | None) -> str:
     """Describe the deadlock that a task is in; empty if there is none."""
     if scheduler.leader is None or task is None:
         return ""
-    deadlock = deadlock_of(scheduler.leader, task)
+    deadlock = find_deadlock_for(scheduler.leader, task)
     if deadlock is None:
         return ""
     if deadlock.cap is not None:
@@ -249,7 +249,7 @@ def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task:
     capable = [worker for worker in connected if worker.could_run(scheduling_class)]
     if (wait_reason := _explain_no_worker(scheduling_class, connected, capable, fits, no_files_text)) is not None:
         return replace(wait_reason, position=position, fits=fits)
-    if queue.is_held_back(scheduling_class):
+    if queue.is_on_hold(scheduling_class):
         text = "another scheduler is offline and may know that it has run, and on_lost is fail"
         return WaitReason("MayHaveRun", text, position, queue.held_until_utc, fits)
     wait_reason = _explain_queued(
@@ -519,7 +519,7 @@ def _deliveries_text(owner: str, workers: list[KnownWorker]) -> str:
         )
     return (
         f"earlier results of {owner} are still being uploaded from "
-        f"{short_list([it.name for it in workers], LISTED_NAMES_MAX)}"
+        f"{short_list([worker.name for worker in workers], LISTED_NAMES_MAX)}"
     )
 
 
@@ -534,7 +534,7 @@ def _memory_text(memory: MemoryEstimator, task: Task, full: list[KnownWorker]) -
     if task.spec.array_task is None or estimate == task.record.memory_bytes:
         return f"it was killed for lack of memory, and waits for {size}, or for a whole machine"
     capacities = [
-        f"{worker.name} has capacity for {len(worker.array_tasks_of(task.spec.array_task.array))}" for worker in full
+        f"{worker.name} has capacity for {len(worker.tasks_in_array(task.spec.array_task.array))}" for worker in full
     ]
     return f"tasks of this sweep need about {size}; {short_list(capacities, LISTED_NAMES_MAX)}"
 
@@ -667,7 +667,7 @@ def _scarce_resources_text(worker: KnownWorker, scheduling_class: SchedulingClas
     def free(name: str) -> int:
         return worker.offer.capacity.get(name, 0) - worker.used.get(name, 0)
 
-    scarce = [name for name, amount in worker.needs_of(scheduling_class) if amount > free(name)]
+    scarce = [name for name, amount in worker.effective_needs(scheduling_class) if amount > free(name)]
     if not scarce and (fragmented := _fragmentation_text(worker, scheduling_class)):
         return fragmented
     if not scarce:

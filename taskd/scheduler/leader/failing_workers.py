@@ -61,7 +61,11 @@ class FailingWorkers:
         group = self._breakers.tripped.get(array)
         if group is None or not succeeded or not failed:
             return ""
-        broken = {node_id: it for node_id, it in group.suspects.items() if it.failed_tasks and not it.successes}
+        broken = {
+            node_id: breaker
+            for node_id, breaker in group.suspects.items()
+            if breaker.failed_tasks and not breaker.successes
+        }
         seen_successes = sum(breaker.successes for breaker in group.breakers.values())
         failed_on_broken = sum(breaker.failed_tasks for breaker in broken.values())
         if (seen_successes, failed_on_broken) != (succeeded, failed):

@@ -11,23 +11,23 @@ from taskd.core.tasks.spec import encode
 from taskd.scheduler.context import SchedulerContext
 
 
-def with_job_number(new: NewTask, common: SchedulerContext, now_utc: float) -> NewTask:
+def with_job_number(new: NewTask, scheduler: SchedulerContext, now_utc: float) -> NewTask:
     """Return the task with the next job number if it is a Slurm job, otherwise unchanged.
 
     An array consumes one counter value for itself and one per array task.
     """
     if new.spec.software != SLURM_JOB:
         return new
-    count = int(common.metadata.watermark("", JOB_COUNTER_NAME))
+    count = int(scheduler.metadata.watermark("", JOB_COUNTER_NAME))
     array_task_count = array_size(new.spec.array) if new.spec.array is not None else 0
-    common.metadata.raise_watermark("", JOB_COUNTER_NAME, float(count + 1 + array_task_count), now_utc)
-    spec = replace(new.spec, job_number=job_number(count, _scheduler_index(common)))
+    scheduler.metadata.raise_watermark("", JOB_COUNTER_NAME, float(count + 1 + array_task_count), now_utc)
+    spec = replace(new.spec, job_number=job_number(count, _scheduler_index(scheduler)))
     return NewTask(new.id, spec, encode(spec))
 
 
-def _scheduler_index(common: SchedulerContext) -> int:
+def _scheduler_index(scheduler: SchedulerContext) -> int:
     """Return this scheduler's index among all known schedulers (connected or not), ordered by node ID.
 
     The index is the last digit of a job number, so partitioned leaders never assign the same number.
     """
-    return sum("scheduler" in row.roles and row.node_id < common.node.node_id for row in common.nodes.values())
+    return sum("scheduler" in row.roles and row.node_id < scheduler.node.node_id for row in scheduler.nodes.values())

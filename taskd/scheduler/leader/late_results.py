@@ -46,7 +46,7 @@ class LateResults:
         self._outbox = context.outbox
         self._lifecycle = lifecycle
         self._registry = registry
-        self._stats = context.common.stats
+        self._stats = context.scheduler.stats
         self._ensure_loaded = ensure_loaded
         self._standbys = standbys
         self._retention = retention
@@ -60,7 +60,7 @@ class LateResults:
         attempt is known; until then the worker resends them. A result with an invalid signature is ignored but not
         acknowledged, because another scheduler may know an older secret.
         """
-        verified = set(self._context.common.signer.verified_keys(dict.fromkeys(result.key for result in results)))
+        verified = set(self._context.scheduler.signer.verified_keys(dict.fromkeys(result.key for result in results)))
         if forged := [result.key for result in results if result.key not in verified]:
             self._outbox.after_durable(ReportForgery(sender, "Finished", forged[0], len(forged)))
         has_all_commits = self._standbys.has_all_commits(now)
@@ -74,7 +74,7 @@ class LateResults:
                 not_in_memory[result] = is_commit_known
             elif result.outcome == Outcome.OK:
                 if task.key is not None:
-                    self._cancel_open_attempt(task, task.key)
+                    self._cancel_active_attempt(task, task.key)
                 self._lifecycle.on_late_success(task, result, sender, self._context.utc(now))
                 self._acknowledge(sender, key)
             elif is_commit_known:
@@ -90,7 +90,7 @@ class LateResults:
         if (worker := self._registry.get(sender)) is not None:
             worker.foreign_attempts.pop(key, None)
 
-    def _cancel_open_attempt(self, task: Task, key: AttemptKey) -> None:
+    def _cancel_active_attempt(self, task: Task, key: AttemptKey) -> None:
         """Cancel a task's active attempt because another attempt succeeded."""
         worker = self._registry.get_or_add(task.record.attempts[-1].worker)
         worker.release(task)

@@ -39,7 +39,7 @@ from taskd.scheduler.leader.job_counter import with_job_number
 from taskd.scheduler.leader.late_results import LateResults
 from taskd.scheduler.leader.lifecycle import TaskLifecycle
 from taskd.scheduler.leader.missing_inputs import classify_missing_inputs
-from taskd.scheduler.leader.outages import OUTAGE_SPREAD_S, take_outage_peers
+from taskd.scheduler.leader.outages import OUTAGE_SPREAD_S, pop_outage_peers
 from taskd.scheduler.leader.placement_rules import PlacementRules
 from taskd.scheduler.leader.policy import SchedulingPolicy
 from taskd.scheduler.leader.preemption import Preemption
@@ -71,7 +71,7 @@ class Leader:
         self.policy = SchedulingPolicy()
         self.policy.configure(context.settings)
         self.registry = WorkerRegistry(self.policy, trusts_workers=context.settings.trust_workers_about_users)
-        for row in context.common.nodes.workers():
+        for row in context.scheduler.nodes.workers():
             self.registry.load_row(row)
         self.task_cache = TaskCache(context)
         self.lifecycle = TaskLifecycle(context, self.task_cache)
@@ -79,9 +79,9 @@ class Leader:
         self.call_history = CallHistory(self.registry)
         self.is_dispatching = False  # whether dispatch was allowed in the last iteration
         self.admission = Admission(context, self.task_cache.counts)
-        self._node = context.common.node
-        self._connected = context.common.connected
-        self._nodes = context.common.nodes
+        self._node = context.scheduler.node
+        self._connected = context.scheduler.connected
+        self._nodes = context.scheduler.nodes
         # Replication.
         self.worker_expiry = WorkerExpiry(context, self.registry)
         self._adoption = Adoption(context, self.lifecycle, self.registry)
@@ -165,7 +165,7 @@ class Leader:
         commits, so tasks that must not run twice wait (at_most_once.py).
         """
         self._record_scheduler_sync(now)
-        self.worker_expiry.drop_former_workers([self.context.common.node, *others])
+        self.worker_expiry.drop_former_workers([self.context.scheduler.node, *others])
         for node in others:
             if not self._nodes.is_scheduler(node.node_id):
                 self._nodes.write_scheduler(node, self.context.utc(now))
@@ -173,7 +173,7 @@ class Leader:
             self.standbys.expect_standbys([node.node_id for node in others], now)
         elif self.standbys.unsynced_schedulers(now):
             self.standbys.expect_no_standbys(now)
-        self._at_most_once.begin(now + self.context.settings.restart_grace_s, is_behind=is_behind)
+        self._at_most_once.start(now + self.context.settings.restart_grace_s, is_behind=is_behind)
         for worker in self.registry:
             worker.lost_at = now
             if worker.assigned:
@@ -260,14 +260,14 @@ class Leader:
         If those commands were declared lost, their tasks may exist only on disk. They must be loaded first, because the
         worker reports starts, snapshots and results as soon as it is registered.
         """
-        received_at = self.context.common.awake(now)
+        received_at = self.context.scheduler.awake(now)
         if self._connected_worker(sender) is not None:
             self._register(sender, message, received_at, now)  # The worker never disconnected.
             return
 
         def on_loaded(rows: dict[bytes, msg.TaskRow], now: float) -> None:
-            newest = self._registering.get(sender)  # The worker may have left or reconnected during the read.
-            if newest is not None and newest.adoptable == message.adoptable:
+            latest = self._registering.get(sender)  # The worker may have left or reconnected during the read.
+            if latest is not None and latest.adoptable == message.adoptable:
                 self._register(sender, self._registering.pop(sender), received_at, now)
 
         self._registering[sender] = message
@@ -297,7 +297,7 @@ class Leader:
         if message.unacknowledged:
             # The results will follow immediately. Do not redispatch their tasks until they arrive.
             self._pause_placement_for(sender, now)
-        for other in take_outage_peers(worker, self.registry):
+        for other in pop_outage_peers(worker, self.registry):
             self._awaited_workers[other.node_id] = None
             self._timers.set("await", now + OUTAGE_SPREAD_S)
         held = set(message.held)
@@ -373,11 +373,11 @@ class Leader:
         now_utc = self.context.utc(now)
         reporter = self._connected_worker(sender)
         for started in message.attempts:
-            task = self.lifecycle.task_of_open_attempt(started.key)
+            task = self.lifecycle.task_for_active_attempt(started.key)
             is_new = task is not None and task.state is TaskState.ASSIGNED and started.started_utc > 0
             is_new_command = is_new and task is not None and task.spec.type == "command"
             if reporter is not None and (is_new_command or started.key in reporter.commands):
-                reporter.on_command_progressed(started, self.context.common.awake(now))
+                reporter.on_command_progressed(started, self.context.scheduler.awake(now))
             self.lifecycle.on_started(started, now_utc)
             if task is None:
                 continue
@@ -385,7 +385,7 @@ class Leader:
             if started.memory_bytes:
                 self.rules.memory.on_measured(task, started.memory_bytes)
             if started.progress is not None and started.progress.is_delivery:
-                worker.begin_delivery(task)
+                worker.start_delivery(task)
             elif is_new and (archives := self.rules.downloads.choose(task, worker)):
                 self.outbox.send(worker.node_id, msg.DownloadAhead(self.term, archives))
 
@@ -407,7 +407,7 @@ class Leader:
             if worker.commands or worker.pending_results:
                 worker.commands.pop(result.key, None)
                 worker.pending_results.discard(result.key)
-            task = self.lifecycle.task_of_open_attempt(result.key)
+            task = self.lifecycle.task_for_active_attempt(result.key)
             if task is None:
                 late.append(result)
                 continue
@@ -507,7 +507,7 @@ class Leader:
         Those were submitted earlier by an identical request and have since finished.
         """
         now_utc = self.context.utc(now)
-        tasks = [with_job_number(new, self.context.common, now_utc) for new in event.tasks]
+        tasks = [with_job_number(new, self.context.scheduler, now_utc) for new in event.tasks]
         duplicate_ids = []
         for new in tasks:
             is_accepted = new.id not in rows and self.lifecycle.accept(new, now_utc)
@@ -550,7 +550,7 @@ class Leader:
         for task in cancelled:
             targets = [task]
             if task.spec.array is not None:
-                targets = [array_task for worker in self.registry for array_task in worker.array_tasks_of(task.id)]
+                targets = [array_task for worker in self.registry for array_task in worker.tasks_in_array(task.id)]
             for target in targets:
                 # The first cancel may still await a read.
                 if target.key is not None and target.record.cancel_requested:
@@ -604,7 +604,7 @@ class Leader:
         """Send each message to the worker of its attempt, if the attempt is active and the worker is connected."""
         reached = []
         for message in messages:
-            task = self.lifecycle.task_of_open_attempt(message.key)
+            task = self.lifecycle.task_for_active_attempt(message.key)
             worker = self._connected_worker(task.record.attempts[-1].worker) if task is not None else None
             if worker is not None:
                 self.outbox.send(worker.node_id, message)
@@ -636,7 +636,7 @@ class Leader:
 
     def on_metadata_change_requested(self, event: ev.MetadataChangeRequested, now: float) -> None:
         """Store a change to a queue's settings or to a schedule."""
-        metadata = self.context.common.metadata
+        metadata = self.context.scheduler.metadata
         now_utc = self.context.utc(now)
         try:
             metadata.change(
@@ -652,7 +652,7 @@ class Leader:
 
         Prefetched tasks in paused or limited queues are recalled.
         """
-        metadata = self.context.common.metadata
+        metadata = self.context.scheduler.metadata
         if self._metadata_version == metadata.version:
             return
         self._metadata_version = metadata.version
@@ -722,7 +722,7 @@ class Leader:
         self._at_most_once.end_turn(now)
         self._apply_queue_settings(now)
         if self.policy.queues:
-            self.lifecycle.queue.unpark([("rate", queue) for queue in self.policy.rates.take_due(now)])
+            self.lifecycle.queue.unpark([("rate", queue) for queue in self.policy.rates.unthrottle_due(now)])
         self.schedules.end_turn(now)
         # A reservation's holder may have been cancelled, or its worker lost.
         self.rules.reservations.release_outdated()

@@ -13,7 +13,7 @@ from taskd.core.tasks import retry
 from taskd.core.tasks.arrays import array_task_id_prefix, is_array_task
 from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.checkpoints import record_snapshots, snapshot_work_s
-from taskd.core.tasks.history import retention_mark_of
+from taskd.core.tasks.history import compute_retention_mark
 from taskd.core.tasks.spec import (
     ASSIGNED,
     CANCELLED,
@@ -68,9 +68,9 @@ class TaskLifecycle:
         self.queue = task_cache.queue
         self._timers = task_cache.timers
         self._outbox = context.outbox
-        self._signer = context.common.signer
-        self._stats = context.common.stats
-        self._random = context.common.random
+        self._signer = context.scheduler.signer
+        self._stats = context.scheduler.stats
+        self._random = context.scheduler.random
         self._crash_limit = context.settings.crash_limit
         self._snapshot_problems: dict[AttemptKey, str] = {}  # see SnapshotStatus
         # For dependencies.py: new tasks with dependencies and, while any exist, every task that finishes.
@@ -219,14 +219,14 @@ class TaskLifecycle:
         outbox.update(task)
         return key
 
-    def task_of_open_attempt(self, key: AttemptKey) -> Task | None:
+    def task_for_active_attempt(self, key: AttemptKey) -> Task | None:
         """Return the task whose active attempt is `key`, or None if that attempt has finished or is unknown."""
         task = self.tasks.get(key.task_id)
         return task if task is not None and task.key == key else None
 
     def on_started(self, started: AttemptStarted, now_utc: float) -> None:
         """Record the snapshots, progress and start time that a worker reports for an active attempt."""
-        task = self.task_of_open_attempt(started.key)
+        task = self.task_for_active_attempt(started.key)
         if task is not None and started.snapshots is not None and task.spec.resumes:
             self._record_snapshots(task, started.key, started.snapshots)
         if task is not None and started.progress not in (None, task.progress):
@@ -255,7 +255,7 @@ class TaskLifecycle:
         return self._snapshot_problems.get(task.key, "") if task.key is not None else ""
 
     def tasks_with_snapshot_problems(self) -> list[Task]:
-        return [task for key in self._snapshot_problems if (task := self.task_of_open_attempt(key)) is not None]
+        return [task for key in self._snapshot_problems if (task := self.task_for_active_attempt(key)) is not None]
 
     def on_ended(self, task: Task, result: AttemptEnded, now_utc: float) -> None:
         """Record the result of a task's active attempt, then finish, retry or requeue the task."""
@@ -345,7 +345,7 @@ class TaskLifecycle:
         Another leader dispatched the attempt, and its row has not been merged yet.
         """
         self.queue.remove(task)
-        _make_current(task.record, Attempt.of(key, worker, now_utc))
+        _make_current(task.record, Attempt.from_key(key, worker, now_utc))
         task.key = key
         self.task_cache.move(task, ASSIGNED, now_utc)
         self._outbox.update(task)
@@ -382,12 +382,12 @@ class TaskLifecycle:
 
     def on_late_success(self, task: Task, result: AttemptEnded, worker: int, now_utc: float) -> None:
         """Finish a task because an abandoned or unknown attempt succeeded."""
-        attempt = task.record.open_attempt
+        attempt = task.record.active_attempt
         if attempt is not None:
             attempt.reason = "another attempt succeeded first"
             attempt.ended_utc = now_utc
             self._close_attempt(task, attempt, _LOST)
-        late = task.attempt(result.key) or Attempt.of(result.key, worker, 0.0)
+        late = task.attempt(result.key) or Attempt.from_key(result.key, worker, 0.0)
         _apply_late_result(late, result)
         # The last attempt in the list is the task's result.
         task.record.attempts = [other for other in task.record.attempts if other is not late] + [late]
@@ -399,7 +399,7 @@ class TaskLifecycle:
         attempts = task.record.attempts
         late = task.attempt(result.key)
         if late is None:
-            late = Attempt.of(result.key, worker, result.started_utc)
+            late = Attempt.from_key(result.key, worker, result.started_utc)
             attempts.insert(max(0, len(attempts) - 1), late)  # The last attempt stays the task's result.
         is_final_attempt = task.state >= SUCCEEDED and late is attempts[-1]
         is_success = result.outcome == _OK  # Always record a success, or its output and files would be deleted.
@@ -474,12 +474,12 @@ class TaskLifecycle:
         else:
             self.task_cache.array_counts.close(task)
         self._outbox.update(task)
-        if notability := retention_mark_of(spec, task.record, now_utc):
-            self._mark_retained(task, notability)
+        if retention_mark := compute_retention_mark(spec, task.record, now_utc):
+            self._mark_retained(task, retention_mark)
         if self.has_dependents:
             self.dependency_changes.append(task)
 
-    def _mark_retained(self, task: Task, notability: int) -> None:
+    def _mark_retained(self, task: Task, retention_mark: int) -> None:
         """Raise a task's retention mark so that it stays listed longer.
 
         For an array task, the array is marked instead.
@@ -488,8 +488,8 @@ class TaskLifecycle:
         if is_array_task(task.id):
             counters = self.task_cache.array_counts.get(task.id)
             marked = counters.array if counters is not None else None
-        if marked is not None and marked.notability < notability:
-            marked.notability = notability
+        if marked is not None and marked.notability < retention_mark:
+            marked.notability = retention_mark
             self._outbox.amend(marked)
 
     def tick(self, now_utc: float) -> bool:

@@ -54,7 +54,7 @@ class SweepMemoryUsage(Struct):
         """
         self.killed_bytes = 0
         self.succeeded_bytes = max(self.succeeded_bytes, peak)
-        sizes = [it.measured_bytes for it in self.measured_tasks.values()]
+        sizes = [task.measured_bytes for task in self.measured_tasks.values()]
         self.recent_peaks.append(heapq.nlargest(2, [*sizes, 0, 0])[1])
 
     def covers(self, size: int) -> bool:
@@ -76,7 +76,7 @@ class MemoryEstimator:
     def estimate(self, task: Task) -> int:
         """Return the expected memory use of a task without `--memory`, or 0 if it is small or unknown."""
         task_estimate = max(self._bytes_after_oom(task), task.measured_bytes)
-        sweep = self._sweep_of(task)
+        sweep = self._sweep_usage(task)
         return task_estimate if sweep is None else max(task_estimate, sweep.killed_bytes, *sweep.recent_peaks)
 
     def _bytes_after_oom(self, task: Task) -> int:
@@ -87,7 +87,7 @@ class MemoryEstimator:
         required_bytes = task.record.memory_bytes
         if not required_bytes or task.needs_whole_machine:
             return required_bytes
-        sweep = self._sweep_of(task)
+        sweep = self._sweep_usage(task)
         if sweep is None:
             return required_bytes
         peak = max((decode_report(attempt.report).memory_peak_bytes for attempt in task.record.attempts), default=0)
@@ -144,7 +144,7 @@ class MemoryEstimator:
     def _largest_worker_bytes(self, task: Task) -> int:
         return max((worker.memory_bytes for worker in self._eligible_workers(task)), default=0)
 
-    def _sweep_of(self, task: Task) -> SweepMemoryUsage | None:
+    def _sweep_usage(self, task: Task) -> SweepMemoryUsage | None:
         return self.sweeps.get(task.spec.array_task.array) if task.spec.array_task is not None else None
 
     def _eligible_workers(self, task: Task) -> list[KnownWorker]:
@@ -179,7 +179,7 @@ class MemoryEstimator:
         report = decode_report(result.report)
         peak_bytes = report.memory_peak_bytes
         self._record_size(task, peak_bytes)
-        sweep = self._sweep_of(task)
+        sweep = self._sweep_usage(task)
         if sweep is not None:
             sweep.measured_tasks.pop(task.id, None)
             if result.outcome == Outcome.OK:

@@ -33,7 +33,7 @@ def classify_missing_inputs(
     message = report.error.message
     attempt = task.record.attempts[-1]
     # Even with a shared database, each scheduler has its own files.
-    offline = context.common.nodes.recently_seen(context.utc(now), exclude=(context.term.node_id, *standbys.in_sync))
+    offline = context.scheduler.nodes.recently_seen(context.utc(now), exclude=(context.term.node_id, *standbys.in_sync))
     if offline:
         names = short_list([row.name for row in offline], LISTED_NAMES_MAX)
         explanation = (

@@ -11,7 +11,7 @@ from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
 OUTAGE_SPREAD_S = 5.0  # an outage drops and restores connections within this window (a redial takes up to 4 s)
 
 
-def take_outage_peers(reconnected: KnownWorker, registry: WorkerRegistry) -> list[KnownWorker]:
+def pop_outage_peers(reconnected: KnownWorker, registry: WorkerRegistry) -> list[KnownWorker]:
     """Return the workers that lost commands in the same network outage as `reconnected`, and so may be back soon.
 
     Placement briefly waits for them, to avoid duplicating their commands. Each is returned only once, so a dead worker

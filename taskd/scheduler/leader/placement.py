@@ -59,13 +59,13 @@ def place(
 ) -> Iterator[tuple[Task, KnownWorker]]:
     """Dequeue and assign tasks until nothing more fits, yielding each task with its worker."""
     registry.count_totals()
-    queue.unpark(registry.policy.take_freed_limits())
+    queue.unpark(registry.policy.pop_freed_limits())
     _unpark_for_new_offers(queue, registry)
-    rules.reservations.begin_round()
+    rules.reservations.start_round()
     yield from place_notifications(queue, registry, rules.now_utc)
     if registry.under_disk_pressure:
         yield from place_exec_tasks(queue, registry, rules)
-    with_new_capacity = [worker for worker in registry.take_with_new_capacity() if worker.is_available]
+    with_new_capacity = [worker for worker in registry.pop_with_new_capacity() if worker.is_available]
     if with_new_capacity:
         queue.prefetch_load_max = inf  # Reconsider all class queues.
     if queue.fresh or (queue.stuck and with_new_capacity):
@@ -99,7 +99,7 @@ class _Candidate(Struct, order=True):
     worker: KnownWorker
 
     @classmethod
-    def of(cls, worker: KnownWorker, scheduling_class: SchedulingClass, load: float) -> _Candidate:
+    def for_worker(cls, worker: KnownWorker, scheduling_class: SchedulingClass, load: float) -> _Candidate:
         """Rank a worker for a task of this class. `load` is the worker's load including that task."""
         is_busy = load > FULL_LOAD
         wastes_gpus = not is_busy and "gpus" in worker.offer.capacity and not scheduling_class.needs_gpus
@@ -150,7 +150,7 @@ class _Round:
         while self._heap:
             item = self._heap[0]
             scheduling_class = item.class_queue.scheduling_class
-            if (share := self._share_of(scheduling_class)) > item.owner_share:
+            if (share := self._owner_share(scheduling_class)) > item.owner_share:
                 heapreplace(self._heap, replace(item, owner_share=share))  # The owner's share has grown.
             elif limit := self._policy.blocking_limit(scheduling_class):
                 self._park(item, limit)
@@ -168,17 +168,17 @@ class _Round:
         rank = class_queue.head()
         assert rank is not None
         priority = self._policy.priority(class_queue.scheduling_class)
-        share = self._share_of(class_queue.scheduling_class)
-        return _RoundItem(-priority, share, rank, class_queue, self._load_limit_of(class_queue), group)
+        share = self._owner_share(class_queue.scheduling_class)
+        return _RoundItem(-priority, share, rank, class_queue, self._compute_load_limit(class_queue), group)
 
-    def _share_of(self, scheduling_class: SchedulingClass) -> float:
+    def _owner_share(self, scheduling_class: SchedulingClass) -> float:
         """Return the cluster share of this class's owner, or 0 if no owners compete for fair share in this round."""
         return self._policy.share(scheduling_class.owner) if self._has_competing_owners else 0.0
 
-    def _load_limit_of(self, class_queue: ClassQueue) -> float:
+    def _compute_load_limit(self, class_queue: ClassQueue) -> float:
         """Return the maximum load at which a worker may get this class queue's tasks. Above 1 means prefetching."""
         scheduling_class = class_queue.scheduling_class
-        if self._queue.is_held_back(scheduling_class):
+        if self._queue.is_on_hold(scheduling_class):
             return NO_LOAD_ALLOWED
         if class_queue.has_estimate or scheduling_class.has_deadline or self._policy.is_limited(scheduling_class):
             return FULL_LOAD  # Never prefetch: workers are unaware of estimates, deadlines and limits.
@@ -244,7 +244,7 @@ class _Round:
             best = candidates[0]
             load = best.worker.load_with(scheduling_class)
             if load > best.load:
-                heapreplace(candidates, _Candidate.of(best.worker, scheduling_class, load))
+                heapreplace(candidates, _Candidate.for_worker(best.worker, scheduling_class, load))
                 continue
             would_delay_earlier_task = load > self._queue.prefetch_load_max and best.worker not in self._unclaimed
             if best.worker.has_capacity(load, item.load_limit) and not would_delay_earlier_task:
@@ -278,7 +278,7 @@ class _Round:
     def _assign(self, first: Task, item: _RoundItem, best: _Candidate) -> Task:
         """Assign the class queue's first task, or a task from the same sweep whose input the worker already has."""
         worker = best.worker
-        task = self._rules.downloads.take_task_for(first, worker)
+        task = self._rules.downloads.pick_task_for(first, worker)
         if task is first:
             self._queue.pop(item.class_queue)
         else:
@@ -316,7 +316,7 @@ class _Round:
 
         This avoids head-of-line blocking. Returns whether the task moved.
         """
-        restriction = self._rules.restriction_of(task)
+        restriction = self._rules.compute_restriction(task)
         if restriction is None or restriction == item.class_queue.restriction:
             return False
         side_queue = self._queue.move(task, restriction)
@@ -344,13 +344,15 @@ class _WorkerGroup:
 
     def __init__(self, workers: list[KnownWorker]) -> None:
         self.workers = workers
-        self._bounds = [_LoadBound(it.load_lower_bound, it.node_id, it) for it in workers if it.offer.slots]
+        self._bounds = [
+            _LoadBound(worker.load_lower_bound, worker.node_id, worker) for worker in workers if worker.offer.slots
+        ]
         heapify(self._bounds)
 
     def candidates(self, scheduling_class: SchedulingClass) -> list[_Candidate]:
         """Return a heap of the workers that could run tasks of this class."""
         candidates = [
-            _Candidate.of(worker, scheduling_class, worker.load_with(scheduling_class))
+            _Candidate.for_worker(worker, scheduling_class, worker.load_with(scheduling_class))
             for worker in self.workers
             if worker.could_run(scheduling_class)
         ]

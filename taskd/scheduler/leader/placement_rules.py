@@ -14,7 +14,7 @@ from math import inf
 
 from taskd.core.tasks.checkpoints import resume_state
 from taskd.core.tasks.class_queue import PlacementHistory, Restriction
-from taskd.core.tasks.groups import GroupKey, group_of
+from taskd.core.tasks.groups import GroupKey, task_group_key
 from taskd.core.tasks.retry import is_failure
 from taskd.core.tasks.spec import SUCCEEDED, Outcome
 from taskd.core.tasks.task import Task
@@ -170,24 +170,24 @@ class PlacementRules:
 
     # -- Side queues ---------------------------------------------------------------------------------------------------
 
-    def restriction_of(self, task: Task) -> Restriction | None:
+    def compute_restriction(self, task: Task) -> Restriction | None:
         """Return what makes this task harder to place than others of its scheduling class, or None if nothing does.
 
         Examples are a memory estimate, or workers on which it failed. Tasks with equal restrictions share a side queue,
         so that they do not block the rest.
         """
         estimate = self.memory.estimate(task)
-        key = group_of(task.id, task.spec)
+        key = task_group_key(task.id, task.spec)
         shares_class = task.spec.array_task is not None or task.spec.type == "python"  # with other groups
         is_restricted = estimate or key in self.breakers.tripped or key in self.backoff.pauses
         group = key if shares_class and is_restricted else b""
-        history = self._history_of(task)
+        history = self._placement_history(task)
         if not (group or history or estimate or task.spec.parent):
             return None
         ancestor_workers = frozenset(ancestor.record.attempts[-1].worker for ancestor in self.parents.ancestors(task))
         return Restriction(group, history, ancestor_workers, estimate > 0, task.record.memory_bytes.bit_length())
 
-    def _history_of(self, task: Task) -> PlacementHistory | None:
+    def _placement_history(self, task: Task) -> PlacementHistory | None:
         """Return the workers that a task avoids or waits for because of its earlier attempts, or None."""
         if (awaited := self.awaited_worker(task)) is not None:
             return PlacementHistory(
@@ -223,7 +223,7 @@ class PlacementRules:
             self.breakers.on_success(task, now)
             return
         attempt = task.record.attempts[-1]
-        key = group_of(task.id, task.spec)
+        key = task_group_key(task.id, task.spec)
         if is_failure(attempt.outcome) and not task.record.cancel_requested:
             if self.breakers.on_failure(task, now):
                 self._to_recall[attempt.worker, key] = None
@@ -234,7 +234,7 @@ class PlacementRules:
         elif attempt.worker in self.backoff.pauses.get(key, ()):
             self._to_recall[attempt.worker, key] = None
 
-    def take_tasks_to_recall(self) -> Iterator[tuple[KnownWorker, list[Task]]]:
+    def pop_tasks_to_recall(self) -> Iterator[tuple[KnownWorker, list[Task]]]:
         """Yield (worker, tasks) pairs: unstarted tasks to recall, because their task group has started failing
         there.
         """
@@ -243,7 +243,11 @@ class PlacementRules:
             if (worker := self._registry.get(node_id)) is not None:
                 yield (
                     worker,
-                    [it for it in worker.unstarted_tasks if group_of(it.id, it.spec) == key and not it.is_recalled],
+                    [
+                        task
+                        for task in worker.unstarted_tasks
+                        if task_group_key(task.id, task.spec) == key and not task.is_recalled
+                    ],
                 )
 
     def review(self, now_utc: float) -> None:
@@ -273,7 +277,7 @@ class PlacementRules:
         for side_queue in self._queue.side_queues():
             if side_queue.restriction is not None and side_queue.restriction.history is not None:
                 for task in side_queue.in_memory():
-                    if self._history_of(task) != side_queue.restriction.history:
+                    if self._placement_history(task) != side_queue.restriction.history:
                         self._queue.move(task, None)
         self._retry_blocked_workers()
 

@@ -32,7 +32,7 @@ class SchedulingPolicy:
         self.is_fair = True  # whether the owner with the lowest usage goes first
         self.user_max: dict[str, int] = {}  # by resource, in milli-units
         self._has_preemption = False
-        self._open_attempts: dict[str, Counter[SchedulingClass]] = {}  # by owner
+        self._active_attempts: dict[str, Counter[SchedulingClass]] = {}  # by owner
         self.queues: dict[str, QueueSettings] = {}
         self._queues_changed_utc: dict[str, float] = {}
         self.rates = RateLimits()
@@ -84,7 +84,7 @@ class SchedulingPolicy:
             if not self._in_use[limit]:
                 del self._in_use[limit]
 
-    def take_freed_limits(self) -> set[Blocker]:
+    def pop_freed_limits(self) -> set[Blocker]:
         """Return the queues and limits that released an attempt since the last call."""
         freed = {limit for scheduling_class in self._released_classes for limit in scheduling_class.blockers}
         if self.user_max:
@@ -108,14 +108,14 @@ class SchedulingPolicy:
             self._count_limits(scheduling_class, count)
             used = self._usage_by_owner.setdefault(scheduling_class.owner, Counter())
             _add_usage(used, scheduling_class, count)
-            classes = self._open_attempts.setdefault(scheduling_class.owner, Counter())
+            classes = self._active_attempts.setdefault(scheduling_class.owner, Counter())
             classes[scheduling_class] += count
             if not classes[scheduling_class]:
                 del classes[scheduling_class]
             if scheduling_class.is_exclusive:
                 self._exclusive_attempts[scheduling_class.owner] += count
             if not classes:
-                del self._open_attempts[scheduling_class.owner]
+                del self._active_attempts[scheduling_class.owner]
                 del self._usage_by_owner[scheduling_class.owner]
                 del self._exclusive_attempts[scheduling_class.owner]
 
@@ -207,7 +207,7 @@ class SchedulingPolicy:
     def exceeded_user_max(self, scheduling_class: SchedulingClass, *, ignore_held: bool = False) -> str:
         """Return the resource whose `user_max` the owner would exceed with one more task of this class, or ""."""
         self._apply_pending_counts()
-        held = () if ignore_held else self._open_attempts.get(scheduling_class.owner, Counter()).items()
+        held = () if ignore_held else self._active_attempts.get(scheduling_class.owner, Counter()).items()
         for name, maximum in self.user_max.items():
             requested = self._amount_for_user_max(scheduling_class, name)
             if (

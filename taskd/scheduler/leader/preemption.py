@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from math import ceil, inf
 
 from taskd.core.effects import Log
-from taskd.core.tasks.class_queue import ClassQueue, Rank, rank_of
+from taskd.core.tasks.class_queue import ClassQueue, Rank, task_rank
 from taskd.core.tasks.devices import WHOLE_DEVICE, per_device_share
 from taskd.core.tasks.ready_queue import ReadyQueue
 from taskd.core.tasks.scheduling_class import SchedulingClass
@@ -50,7 +50,8 @@ class Preemption:
         self._stopping = [task for tasks in preemptible.values() for task in tasks if task.preemption_reason]
         self._rules.reservations.unpin_idle()
         stoppable = {
-            worker: [it for it in tasks if self._can_preempt(it, now_utc)] for worker, tasks in preemptible.items()
+            worker: [task for task in tasks if self._can_preempt(task, now_utc)]
+            for worker, tasks in preemptible.items()
         }
         for worker, tasks in stoppable.items():
             if worker.offer.unavailable_code == "hours":
@@ -83,9 +84,9 @@ class Preemption:
         if not self._policy.is_fair or task.scheduling_class is None or task.needs_whole_machine:
             return ""
         self._registry.count_totals()
-        preemptible = [it for it in holders if _class_of(it).is_preemptible][:SEARCHED_TASKS_MAX]
-        allowed = [it for it in preemptible if self._is_fair(task, [it])]
-        if not allowed or any(it.preemption_reason for it in allowed):
+        preemptible = [holder for holder in holders if _class_of(holder).is_preemptible][:SEARCHED_TASKS_MAX]
+        allowed = [holder for holder in preemptible if self._is_fair(task, [holder])]
+        if not allowed or any(holder.preemption_reason for holder in allowed):
             return ""
         if not self._context.settings.preemption:
             return "their tasks are not preempted because [scheduler] preemption is off"
@@ -138,8 +139,8 @@ class Preemption:
             return
         reservations = self._rules.reservations
         workers = list(reservations.pinnable_workers(task, stoppable))
-        self._context.common.random.shuffle(workers)
-        choices: dict[KnownWorker, list[Task]] = {}
+        self._context.scheduler.random.shuffle(workers)
+        victims_by_worker: dict[KnownWorker, list[Task]] = {}
         searched = 0
         # Workers with a preemption in progress sort last, so they are popped first.
         workers.sort(key=lambda worker: any(other.preemption_reason for other in worker.active_tasks))
@@ -147,11 +148,11 @@ class Preemption:
             worker = workers.pop()
             searched += worker.slots_taken
             if (victims := self._choose_victims(task, worker, stoppable[worker])) is not None:
-                choices[worker] = victims
-        if choices:
-            best = min(choices, key=lambda worker: (len(choices[worker]), worker.node_id))
+                victims_by_worker[worker] = victims
+        if victims_by_worker:
+            best = min(victims_by_worker, key=lambda worker: (len(victims_by_worker[worker]), worker.node_id))
             reservations.pin(class_queue, best)
-            self._mark_preempted(choices[best], f"it was preempted by a task owned by {task.spec.owner}")
+            self._mark_preempted(victims_by_worker[best], f"it was preempted by a task owned by {task.spec.owner}")
 
     def _next_to_search(self, now_utc: float) -> ClassQueue | None:
         """Pick the next starved class queue to preempt for: round-robin over owners, then over their queues."""
@@ -165,7 +166,7 @@ class Preemption:
             return (
                 last_search[class_queue.scheduling_class.owner],
                 last_search[class_queue],
-                rank_of(starved[class_queue]),
+                task_rank(starved[class_queue]),
             )
 
         chosen = min(starved, key=search_order, default=None)
@@ -282,9 +283,9 @@ class _DeviceNeed:
     def __init__(self, task: Task, worker: KnownWorker, remaining: list[Task], stoppable: list[Task]) -> None:
         self.amounts = {name: amount for name, amount in _class_of(task).needs if name in worker.offer.devices}
         self._devices = worker.device_layout.devices
-        self._loads = worker.device_layout.loads_of(remaining)
+        self._loads = worker.device_layout.loads_for(remaining)
         # Ignore each device on which the task would not fit even after all possible preemptions.
-        unavoidable = worker.device_layout.loads_of(set(remaining).difference(stoppable))
+        unavoidable = worker.device_layout.loads_for(set(remaining).difference(stoppable))
         for resource, amount in self.amounts.items():
             for name, used in unavoidable.used[resource].items():
                 if used + per_device_share(amount) > WHOLE_DEVICE:

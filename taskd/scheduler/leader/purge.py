@@ -84,7 +84,7 @@ class Purger:
         self._is_review_reading = True
         review.step(on_step, now)
 
-    def _begin_pass(self, before_utc: float, now: float) -> bytes:
+    def _start_pass(self, before_utc: float, now: float) -> bytes:
         """Start a purge pass, and return the ID to read after. IDs sort by creation time.
 
         A pass normally starts one day before the cutoff `before_utc`. Once a day it starts from the first ID.
@@ -100,7 +100,7 @@ class Purger:
         before_utc = self._context.utc(now) - self._context.settings.finished_age_max_s
         old_commits = self._retention.old_commits()
         if self._purged_up_to is None:
-            self._purged_up_to = self._begin_pass(before_utc, now)
+            self._purged_up_to = self._start_pass(before_utc, now)
 
         def on_old_ids(event: IdsRead, now: float) -> None:
             """Read the sweeps that these IDs belong to. The page is truncated after ARRAYS_MAX arrays."""
@@ -147,7 +147,7 @@ class Purger:
             if (not is_old or self._is_in_use(row.id)) and row.id not in visited:
                 sweep = Sweep(row.id, arrays)
                 kept.update(array_task_id_prefix(part.id) for part in sweep.arrays)
-                visited.update(part.id for part in sweep.own_arrays)
+                visited.update(part.id for part in sweep.arrays_since_root)
         return kept
 
 

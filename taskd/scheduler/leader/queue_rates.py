@@ -39,7 +39,7 @@ class RateLimits:
     def is_throttled(self, queue: str) -> bool:
         return queue in self._throttled_queues
 
-    def take_due(self, now: float) -> list[str]:
+    def unthrottle_due(self, now: float) -> list[str]:
         """Unthrottle and return the queues that may now dispatch a task. Call before each placement round."""
         self._now = now
         due = [queue for queue in self._throttled_queues if self._can_dispatch(queue)]
@@ -60,7 +60,7 @@ class RateLimits:
             if not self._can_dispatch(queue):
                 self._throttled_queues[queue] = None
 
-    def take_placed(self) -> list[str]:
+    def pop_placed(self) -> list[str]:
         """Return the queue name of each task placed since the last call. Pass the list to `on_sent` later."""
         placed = self._placed
         self._placed = []

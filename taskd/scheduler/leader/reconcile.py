@@ -45,12 +45,12 @@ class Reconciler:
         orphans = self._resolve_orphans(worker, held, now)
         keys = dict.fromkeys(key for key in held if key not in orphans)
         verified = set(
-            self._context.common.signer.verified_keys(
-                key for key in keys if self._lifecycle.task_of_open_attempt(key) is None
+            self._context.scheduler.signer.verified_keys(
+                key for key in keys if self._lifecycle.task_for_active_attempt(key) is None
             )
         )
         for key in keys:
-            if self._lifecycle.task_of_open_attempt(key) is not None:
+            if self._lifecycle.task_for_active_attempt(key) is not None:
                 if self.tasks[key.task_id].state is TaskState.CANCELLING:
                     unwanted.append(key)
             elif key not in verified:
@@ -88,10 +88,10 @@ class Reconciler:
         for key in keys:
             worker.on_cancel_sent(key)
         term = self._context.term
-        cancelled = tuple(key for key in keys if self._lifecycle.task_of_open_attempt(key) is not None)
+        cancelled = tuple(key for key in keys if self._lifecycle.task_for_active_attempt(key) is not None)
         if cancelled:
             self._outbox.send(worker.node_id, Cancel(term, cancelled))
-        abandoned = tuple(key for key in keys if self._lifecycle.task_of_open_attempt(key) is None)
+        abandoned = tuple(key for key in keys if self._lifecycle.task_for_active_attempt(key) is None)
         if abandoned:
             self._outbox.send(worker.node_id, Cancel(term, abandoned, is_abandoned=True))
 
@@ -115,13 +115,13 @@ class Reconciler:
             if local_row.finished_s and is_array_task(local_row.id):
                 self._lifecycle.task_cache.array_counts.remove_task(local_row.id, TaskState(local_row.state))
         previous = self._release_from_worker(row.id)
-        local_attempt = previous.record.open_attempt if previous is not None else None
+        local_attempt = previous.record.active_attempt if previous is not None else None
         progress = previous.progress if previous is not None else None
         task = self._lifecycle.adopt(row, is_new=local_row is None, now_utc=now_utc)
         task.progress = None
         if task.key is not None:
-            was_open_here = local_attempt is not None and local_attempt.key(task.id) == task.key
-            self._assign_or_lose(task, task.key, now_utc, was_open_here=was_open_here)
+            was_active_here = local_attempt is not None and local_attempt.key(task.id) == task.key
+            self._assign_or_lose(task, task.key, now_utc, was_active_here=was_active_here)
         if local_attempt is None:
             self._adoption.decide(task, now)
         else:
@@ -140,11 +140,11 @@ class Reconciler:
         if task.key == key:
             task.progress = progress
             if progress is not None and progress.is_delivery:
-                worker.begin_delivery(task)
+                worker.start_delivery(task)
         if not is_orphan and _is_superseded(task, key):
             self._cancel_on_worker(worker, [key])
 
-    def forget_purged(self, row: TaskRow) -> None:
+    def drop_purged(self, row: TaskRow) -> None:
         """Drop a task that another scheduler purged after our last change to it."""
         self._lifecycle.task_cache.load_back(row)
         task = self._release_from_worker(row.id)
@@ -159,19 +159,20 @@ class Reconciler:
             self._registry.get_or_add(task.record.attempts[-1].worker).release(task)
         return task
 
-    def _assign_or_lose(self, task: Task, key: AttemptKey, now_utc: float, *, was_open_here: bool) -> None:
+    def _assign_or_lose(self, task: Task, key: AttemptKey, now_utc: float, *, was_active_here: bool) -> None:
         """Assign a merged task's active attempt to its worker, or declare it lost if the worker does not have it.
 
-        An attempt that `was_open_here` before the merge is not lost, because it may still be in transit to the worker.
+        An attempt that `was_active_here` before the merge is not lost, because it may still be in transit to the
+        worker.
         """
         worker = self._registry.get_or_add(task.record.attempts[-1].worker)
         worker.assign(task)
         is_held = key in worker.foreign_attempts or key in worker.commands or key in worker.pending_results
-        if worker.is_connected and not is_held and not was_open_here:
+        if worker.is_connected and not is_held and not was_active_here:
             # The worker has reported all its attempts, and this attempt was not among them.
             worker.release(task)
             self._lifecycle.lose_attempt(task, "its worker no longer has it", "worker_forgot", now_utc)
-        elif task.state is TaskState.CANCELLING and not was_open_here:
+        elif task.state is TaskState.CANCELLING and not was_active_here:
             self._cancel_on_worker(worker, [key])
 
 

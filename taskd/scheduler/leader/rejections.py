@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from msgspec import Struct
 from msgspec.structs import replace
 
-from taskd.core.tasks.groups import GroupKey, group_of
+from taskd.core.tasks.groups import GroupKey, task_group_key
 from taskd.core.tasks.retry import is_failure
 from taskd.core.tasks.spec import (
     INPUTS_MISSING,
@@ -137,7 +137,7 @@ class RejectionTracker:
         After that the task is backed off separately: its input may be the cause, so its later attempts must not use up
         the group's probes.
         """
-        if self._backoff.key_of(task) != task.id:
+        if self._backoff.backoff_key(task) != task.id:
             self._backoff.on_start_failure(task, now)
             self._extend_streak(task, task.record.attempts[-1].worker, error, now, now_utc)
             self._backoff.isolate(task, now)
@@ -148,7 +148,7 @@ class RejectionTracker:
         node_id = task.record.attempts[-1].worker
         if task.spec.array_task is None:
             self._backoff.isolate(task, now)
-        key = self._backoff.key_of(task)
+        key = self._backoff.backoff_key(task)
         search = self._searches.setdefault(key, _PrerequisiteSearch(now))
         search.used_at = now
         search.misses[node_id] = error
@@ -199,7 +199,7 @@ class RejectionTracker:
 
         Returns "" unless all other workers are missing them.
         """
-        search = self._search_of(task)
+        search = self._search_for(task)
         if search is None or not search.misses:
             return ""
         workers = list(self._untried_workers(task, search))
@@ -216,7 +216,7 @@ class RejectionTracker:
         if not is_missing_everywhere and len(search.misses) < MISSES_MAX:
             return False
         others = (worker for worker in self._registry if worker.node_id not in search.misses)
-        return not any(self._search_of(other) is search for worker in others for other in worker.assigned.values())
+        return not any(self._search_for(other) is search for worker in others for other in worker.assigned.values())
 
     def _is_found(self, task: Task, search: _PrerequisiteSearch) -> bool:
         """Whether some worker had all of this task's prerequisites, or a similar task in its array succeeded."""
@@ -235,7 +235,7 @@ class RejectionTracker:
         self._on_started(task)
         if self._gateway_errors:
             self._gateway_errors.pop(_worker_group_key(task), None)
-        search = self._search_of(task)
+        search = self._search_for(task)
         if search is None:
             return
         if not search.is_found:
@@ -252,7 +252,7 @@ class RejectionTracker:
         if self._backoff.on_started(task):
             node_id = task.record.attempts[-1].worker
             self.streaks.pop((node_id, task.spec.owner), None)
-            if (search := self._search_of(task)) is not None:
+            if (search := self._search_for(task)) is not None:
                 search.misses.pop(node_id, None)
 
     def tick(self, now: float, now_utc: float) -> None:
@@ -298,23 +298,23 @@ class RejectionTracker:
 
     def workers_missing_prerequisite(self, task: Task) -> frozenset[int]:
         """Return the workers that are missing a prerequisite of this task and are not due for a probe."""
-        search = self._search_of(task)
+        search = self._search_for(task)
         if search is None:
             return NO_WORKERS
         return self.workers_missing_program(task) | self._backoff.paused_workers(task).intersection(search.misses)
 
     def workers_missing_program(self, task: Task) -> frozenset[int]:
-        search = self._search_of(task)
+        search = self._search_for(task)
         if search is None:
             return NO_WORKERS
         return frozenset(node_id for node_id, error in search.misses.items() if error.type == PROGRAM_NOT_FOUND)
 
-    def _search_of(self, task: Task) -> _PrerequisiteSearch | None:
-        return self._searches.get(self._backoff.key_of(task)) if self._searches else None
+    def _search_for(self, task: Task) -> _PrerequisiteSearch | None:
+        return self._searches.get(self._backoff.backoff_key(task)) if self._searches else None
 
 
 def _worker_group_key(task: Task) -> tuple[int, GroupKey]:
-    return task.record.attempts[-1].worker, group_of(task.id, task.spec)
+    return task.record.attempts[-1].worker, task_group_key(task.id, task.spec)
 
 
 def _has_run_for_a_while(task: Task, now_utc: float) -> bool:

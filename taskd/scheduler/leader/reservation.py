@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Iterator
 
-from taskd.core.tasks.class_queue import ClassQueue, rank_of
+from taskd.core.tasks.class_queue import ClassQueue, task_rank
 from taskd.core.tasks.ready_queue import ReadyQueue
 from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.task import Task
@@ -131,7 +131,7 @@ class Reservations:
             return difference > 0
         if policy.is_fair and task.spec.owner != holder.spec.owner:
             return False
-        return rank_of(task) < rank_of(holder)
+        return task_rank(task) < task_rank(holder)
 
     def release(self, class_queue: ClassQueue) -> None:
         reservation = self.by_class_queue.pop(class_queue, None)
@@ -153,7 +153,7 @@ class Reservations:
         """Whether this queue's tasks could start if there were capacity."""
         scheduling_class = class_queue.scheduling_class
         is_blocked = self._registry.policy.blocking_limit(scheduling_class) is not None
-        return not is_blocked and not self._queue.is_held_back(scheduling_class)
+        return not is_blocked and not self._queue.is_on_hold(scheduling_class)
 
     # -- Preemption support --------------------------------------------------------------------------------------------
 
@@ -163,10 +163,11 @@ class Reservations:
         False if a preemption is already in progress for this queue, or for a task that may exhaust a limit they share.
         """
         scheduling_class = class_queue.scheduling_class
-        pinned_queues = (it.class_queue for it in self.by_worker.values() if it.is_pinned)
+        pinned_queues = (pinned_queue.class_queue for pinned_queue in self.by_worker.values() if pinned_queue.is_pinned)
         if any(
-            it is class_queue or self._registry.policy.share_a_limit(scheduling_class, it.scheduling_class)
-            for it in pinned_queues
+            pinned_queue is class_queue
+            or self._registry.policy.share_a_limit(scheduling_class, pinned_queue.scheduling_class)
+            for pinned_queue in pinned_queues
         ):
             return False
         return not scheduling_class.is_notify and self._can_start(class_queue)
@@ -221,7 +222,7 @@ class Reservations:
 
     # -- Placement rounds ----------------------------------------------------------------------------------------------
 
-    def begin_round(self) -> None:
+    def start_round(self) -> None:
         self._skipped_classes.clear()
         self._claimed_workers.clear()
 

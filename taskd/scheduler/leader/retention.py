@@ -23,7 +23,7 @@ class Retention:
 
     def __init__(self, context: LeaderContext) -> None:
         self._context = context
-        self._ages = context.common.ages
+        self._ages = context.scheduler.ages
         self._leader_time_s = 0.0  # as of the monotonic time `_counted_at`
         self._counted_at = 0.0
         self._released = VersionVector()  # all commits that `old_commits` has returned
@@ -47,7 +47,7 @@ class Retention:
         self._leader_time_s += now - self._counted_at
         self._counted_at = now
         stamps = Stamps(self._commit_stamps(), self._scheduler_stamps())
-        self._context.common.metadata.raise_watermark(
+        self._context.scheduler.metadata.raise_watermark(
             "", LEADER_TIME_WATERMARK, self._leader_time_s, self._context.utc(now), encode(stamps)
         )
 
@@ -105,7 +105,7 @@ class Retention:
         """
         known = self._ages.stamps.schedulers
         stamps = {}
-        for row in self._context.common.nodes.values():
+        for row in self._context.scheduler.nodes.values():
             if "scheduler" in row.roles:
                 stamp = known.get(row.node_id)
                 is_unchanged = stamp is not None and stamp[0] == row.seen_utc

@@ -43,8 +43,8 @@ class Schedules:
 
     def __init__(self, context: LeaderContext) -> None:
         self._context = context
-        self._metadata = context.common.metadata
-        self._next_cron_time = context.common.next_after
+        self._metadata = context.scheduler.metadata
+        self._next_cron_time = context.scheduler.next_after
         self._by_key: dict[Key, tuple[MetadataRow, Schedule]] = {}
         self._version = -1  # metadata version that the schedules were loaded from
         self._due: Deadlines[Key] = Deadlines()  # when each schedule is due next, UTC
@@ -162,7 +162,7 @@ class Schedules:
         """Record and announce that a run was skipped or could not be submitted, unless the run is outdated."""
         if self.should_start(run):
             self._mark_handled(run, now, reason)
-            node_id = self._context.common.node.node_id
+            node_id = self._context.scheduler.node.node_id
             text = f"{run.name} of {run.owner}: {reason}"
             self._context.outbox.after_durable(AnnounceNode(f"schedule.{kind}", node_id, text, owner=run.owner))
 

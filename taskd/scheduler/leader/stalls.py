@@ -101,7 +101,7 @@ def _waiting_children(leader: Leader, parents: dict[bytes, Task]) -> dict[Schedu
     return children
 
 
-def deadlock_of(leader: Leader, task: Task) -> Deadlock | None:
+def find_deadlock_for(leader: Leader, task: Task) -> Deadlock | None:
     """Return the deadlock that prevents this ready or assigned task from starting, if any."""
     return _detect_deadlock(leader, task, _waiting_parents(leader)) if task.spec.parent else None
 
@@ -260,7 +260,7 @@ def _overdue_heads(leader: Leader, now_utc: float) -> Iterator[_QueueHead]:
         scheduling_class = head.class_queue.scheduling_class
         if now_utc - head.task.changed_s < STALLED_S or head.class_queue in queue.fresh:
             continue
-        if queue.is_held_back(scheduling_class) or leader.policy.blocking_limit(scheduling_class) is not None:
+        if queue.is_on_hold(scheduling_class) or leader.policy.blocking_limit(scheduling_class) is not None:
             continue
         if head.class_queue.parked_by is not None and leader.registry.with_new_capacity:
             continue  # An attempt just finished, or a worker just joined.

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from taskd.core.tasks.groups import GroupKey, group_of
+from taskd.core.tasks.groups import GroupKey, task_group_key
 from taskd.core.tasks.task import Task
 from taskd.scheduler.leader.breakers import NO_WORKERS
 from taskd.scheduler.leader.task_cache import TaskCache
@@ -37,14 +37,14 @@ class StartBackoff:
         self.has_changed = False  # A pause has ended. Placement resets this.
         self._now = 0.0  # the time of the last tick
 
-    def key_of(self, task: Task) -> GroupKey:
+    def backoff_key(self, task: Task) -> GroupKey:
         """Return the key under which this task's start failures are backed off.
 
         That is its task group, or its own ID if it was isolated or has different prerequisites than the group.
         """
         if task.id in self._used_at or self.has_distinct_prerequisites(task):
             return task.id
-        return group_of(task.id, task.spec)
+        return task_group_key(task.id, task.spec)
 
     def has_distinct_prerequisites(self, task: Task) -> bool:
         """Whether a task's prerequisites may differ from those of the rest of its group."""
@@ -62,7 +62,7 @@ class StartBackoff:
 
     def paused_workers(self, task: Task) -> frozenset[int]:
         """Return the workers that must not receive this task now, because they recently could not start one like it."""
-        pauses = self.pauses.get(self.key_of(task)) if self.pauses else None
+        pauses = self.pauses.get(self.backoff_key(task)) if self.pauses else None
         if pauses is None:
             return NO_WORKERS
         return frozenset(node_id for node_id, pause in pauses.items() if not pause.is_half_open)
@@ -71,7 +71,7 @@ class StartBackoff:
         """Record a placement. If the worker was paused and due for a probe, this task is the probe, and the pause
         doubles.
         """
-        pause = self._pause_of(task, worker.node_id)
+        pause = self._find_pause(task, worker.node_id)
         if pause is not None and pause.is_half_open:
             pause.probes.add(task.id)
             pause.is_half_open = False
@@ -80,7 +80,7 @@ class StartBackoff:
 
     def on_start_failure(self, task: Task, now: float) -> None:
         """Stop sending tasks like this one to the worker that could not start it, until a probe succeeds there."""
-        key = self.key_of(task)
+        key = self.backoff_key(task)
         self._used_at[key] = now
         pause = self.pauses.setdefault(key, {}).setdefault(task.record.attempts[-1].worker, _Backoff(now))
         pause.probe_at = max(pause.probe_at, now + FIRST_PAUSE_S)
@@ -90,10 +90,10 @@ class StartBackoff:
     def on_started(self, task: Task) -> bool:
         """Record that the task's last attempt could start. Returns whether it was a probe, which ends the pause."""
         node_id = task.record.attempts[-1].worker
-        pause = self._pause_of(task, node_id)
+        pause = self._find_pause(task, node_id)
         if pause is None or task.id not in pause.probes:
             return False
-        key = self.key_of(task)
+        key = self.backoff_key(task)
         del self.pauses[key][node_id]
         if not self.pauses[key]:
             del self.pauses[key]
@@ -102,7 +102,7 @@ class StartBackoff:
 
     def on_recalled(self, task: Task) -> None:
         """Record that the task's last attempt was requeued without a result. If it was a probe, another is due."""
-        pause = self._pause_of(task, task.record.attempts[-1].worker)
+        pause = self._find_pause(task, task.record.attempts[-1].worker)
         if pause is not None and task.id in pause.probes:
             pause.probes.remove(task.id)
             pause.pause_s /= 2
@@ -111,7 +111,7 @@ class StartBackoff:
 
     def clear(self, task: Task) -> None:
         """End the pauses for this task on all workers, because the task itself is at fault."""
-        self.has_changed |= self.pauses.pop(self.key_of(task), None) is not None
+        self.has_changed |= self.pauses.pop(self.backoff_key(task), None) is not None
 
     def tick(self, now: float) -> None:
         """Garbage-collect unused pauses, and allow the probes that are due."""
@@ -124,5 +124,5 @@ class StartBackoff:
             for pause in pauses.values():
                 pause.is_half_open |= pause.probe_at <= now
 
-    def _pause_of(self, task: Task, node_id: int) -> _Backoff | None:
-        return self.pauses.get(self.key_of(task), {}).get(node_id) if self.pauses else None
+    def _find_pause(self, task: Task, node_id: int) -> _Backoff | None:
+        return self.pauses.get(self.backoff_key(task), {}).get(node_id) if self.pauses else None

@@ -163,7 +163,7 @@ class TaskCache:
             self._unindex(task)
         task.move(state, now_utc)
         if state < SUCCEEDED:
-            counts = self.counts.of_queue(task.spec.queue)
+            counts = self.counts.counts_for_queue(task.spec.queue)
             counts[previous_state] -= 1
             counts[state] += 1
         else:
@@ -174,7 +174,7 @@ class TaskCache:
         if state in _WAITING_STATES:
             self._index(task)
 
-    def take_newly_deferred(self) -> list[Task]:
+    def pop_newly_deferred(self) -> list[Task]:
         """Return the tasks deferred since the last call."""
         tasks = list(self.newly_deferred.values())
         self.newly_deferred.clear()
@@ -204,7 +204,7 @@ class TaskCache:
                 self._page_read_count += 1
                 task_ids = [task_id for _, page in pages for _, task_id in map(unpack_timed_id, page)]
                 self._read(task_ids, partial(self._on_pages_read, pages))
-        if self.timers.has_far and (due := self.timers.take_far(self._context.utc(now))):
+        if self.timers.has_far and (due := self.timers.start_far_read(self._context.utc(now))):
             self._read(sorted({task_id for _, task_id in due}), partial(self._on_due_tasks_read, due))
 
     def _read(self, ids: list[bytes], then: Callable[[RowsRead, float], None]) -> None:

@@ -30,8 +30,8 @@ class WorkerExpiry:
     def __init__(self, context: LeaderContext, registry: WorkerRegistry) -> None:
         self._context = context
         self._registry = registry
-        self._nodes = context.common.nodes
-        self._connected = context.common.connected
+        self._nodes = context.scheduler.nodes
+        self._connected = context.scheduler.connected
         self._outbox = context.outbox
 
     def persist(self, worker: KnownWorker, now: float) -> None:
@@ -58,12 +58,12 @@ class WorkerExpiry:
 
     def on_forget_requested(self, event: ev.ForgetRequested, now: float) -> None:
         """Handle `taskd node forget`: remove an offline worker or scheduler from the cluster."""
-        error = self._forget_error(event.node_id)
+        error = self._removal_error(event.node_id)
         if error is None:
-            self._forget([event.node_id], now)
+            self._remove_nodes([event.node_id], now)
         self._outbox.after_durable(Reply(event.call, error))
 
-    def _forget_error(self, node_id: int) -> TaskdError | None:
+    def _removal_error(self, node_id: int) -> TaskdError | None:
         """Return why this node cannot be removed from the cluster, or None if it can."""
         worker = self._registry.get(node_id)
         row = self._nodes.get(node_id)
@@ -77,7 +77,7 @@ class WorkerExpiry:
             )
         return None
 
-    def _forget(self, node_ids: list[int], now: float) -> None:
+    def _remove_nodes(self, node_ids: list[int], now: float) -> None:
         self._nodes.forget(node_ids, self._context.utc(now))
         for node_id in node_ids:
             self._registry.remove(node_id)
@@ -101,7 +101,7 @@ class WorkerExpiry:
                 if worker.seen_utc < now_utc - ROW_REFRESH_S:
                     worker.seen_utc = now_utc
                     self._write(worker)
-            elif self._forget_error(worker.node_id) is None:
+            elif self._removal_error(worker.node_id) is None:
                 offline.append(worker)
         # An offline scheduler may have the only replica of some tasks.
         offline = [worker for worker in offline if not self._nodes.is_scheduler(worker.node_id)]
@@ -112,7 +112,7 @@ class WorkerExpiry:
         for worker in offline[surplus:]:
             if worker.drain_reason is None and worker.seen_utc < now_utc - OUT_OF_SYNC_S_MAX:
                 expired.append(worker.node_id)
-        self._forget(expired, now)
+        self._remove_nodes(expired, now)
 
     def on_row_merged(self, node_id: int) -> None:
         """Update the registry after a merge changed or removed this node's row.
@@ -124,7 +124,7 @@ class WorkerExpiry:
         if row is not None and "worker" in row.roles:
             self._registry.load_row(row)
         elif worker is not None and (row is None or not row.roles):
-            if self._forget_error(node_id) is None:
+            if self._removal_error(node_id) is None:
                 self._registry.remove(node_id)
             else:
                 self._write(worker)

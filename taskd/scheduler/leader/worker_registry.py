@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from taskd.core.tasks.constraints import GPU_MEMORY_LABEL, GPU_MODEL_LABEL, matches
 from taskd.core.tasks.deliveries import owners_at_delivery_limit
 from taskd.core.tasks.devices import DeviceLoads
-from taskd.core.tasks.groups import GroupKey, group_of
+from taskd.core.tasks.groups import GroupKey, task_group_key
 from taskd.core.tasks.privilege_guards import rejected_kinds
 from taskd.core.tasks.scheduling_class import Needs, SchedulingClass
 from taskd.core.tasks.slots import slot_parts_by_type, slots_for_parts
@@ -174,7 +174,9 @@ class KnownWorker:
         Resets the per-service call counts, which the caller must rebuild.
         """
         previous = self.services
-        self.services = {type: it for it in offer.services if it.state != "draining" for type in it.types}
+        self.services = {
+            type: instance for instance in offer.services if instance.state != "draining" for type in instance.types
+        }
         for type, service in self.services.items():
             # An unrelated change of the offer must not override a newer declaration by another worker.
             if type not in previous or (previous[type].name, previous[type].retries) != (service.name, service.retries):
@@ -182,10 +184,10 @@ class KnownWorker:
         draining = [service for service in offer.services if service.state == "draining"]
         for service in draining:  # A new leader may first see a service while it is being deployed.
             for type in service.types:
-                if self._registry.declaration_of(type) is None:
+                if self._registry.latest_declaration(type) is None:
                     self._registry.declare(type, service)
         self._limiting_services = {
-            type: it for type, it in self.services.items() if 0 < it.max_concurrent < offer.slots
+            type: instance for type, instance in self.services.items() if 0 < instance.max_concurrent < offer.slots
         }
         self._service_calls = {}
         self._throttled_count = 0
@@ -195,7 +197,9 @@ class KnownWorker:
 
         `awake_now` is when the registration arrived, on the leader's clock that excludes suspends.
         """
-        self.commands = {it.key: None if it.ran_s is None else awake_now - it.ran_s for it in commands}
+        self.commands = {
+            command.key: None if command.ran_s is None else awake_now - command.ran_s for command in commands
+        }
 
     def on_cancel_sent(self, key: AttemptKey) -> None:
         """Record that an attempt can no longer be adopted, although the worker holds it until it reports the result."""
@@ -309,12 +313,14 @@ class KnownWorker:
     def groups(self) -> frozenset[GroupKey]:
         """The groups of the assigned tasks that are running or have yet to run."""
         if self._groups is None:
-            self._groups = frozenset(group_of(task.id, task.spec) for task in self.without_deliveries())
+            self._groups = frozenset(task_group_key(task.id, task.spec) for task in self.without_deliveries())
         return self._groups
 
-    def array_tasks_of(self, array: bytes) -> list[Task]:
+    def tasks_in_array(self, array: bytes) -> list[Task]:
         return [
-            it for it in self.assigned.values() if it.spec.array_task is not None and it.spec.array_task.array == array
+            task
+            for task in self.assigned.values()
+            if task.spec.array_task is not None and task.spec.array_task.array == array
         ]
 
     def is_at_delivery_limit(self, owner: str) -> bool:
@@ -420,7 +426,7 @@ class KnownWorker:
         if self._limiting_services and (service := self._limiting_services.get(scheduling_class.type)) is not None:
             calls = (self._service_calls.get(service.name, 0) + 1) / service.max_concurrent
             load = calls if calls > load else load
-        for name, amount in self.needs_of(scheduling_class) if scheduling_class.has_needs else ():
+        for name, amount in self.effective_needs(scheduling_class) if scheduling_class.has_needs else ():
             load = max(load, (used.get(name, 0) + amount) / offer.capacity[name])
             if load <= 1 and name in offer.devices:
                 load = max(load, self._fragmented_load(self.device_layout.loads, name, amount))
@@ -507,7 +513,7 @@ class KnownWorker:
         for task in tasks:
             assert task.scheduling_class is not None
             total.update(self.resource_amounts(task.scheduling_class))
-        loads = self.device_layout.loads_of(tasks)
+        loads = self.device_layout.loads_for(tasks)
         return [
             name
             for name, amount in needed.items()
@@ -530,9 +536,9 @@ class KnownWorker:
 
     def resource_amounts(self, scheduling_class: SchedulingClass) -> dict[str, int]:
         """Return all resources that a task of this class uses on this worker."""
-        return {"cpus": self._cpus_per_slot, **dict(self.needs_of(scheduling_class))}
+        return {"cpus": self._cpus_per_slot, **dict(self.effective_needs(scheduling_class))}
 
-    def needs_of(self, scheduling_class: SchedulingClass) -> Needs:
+    def effective_needs(self, scheduling_class: SchedulingClass) -> Needs:
         """Return the resources that a task of this class uses on this worker, excluding the per-slot CPU share."""
         if not scheduling_class.is_exclusive:
             return scheduling_class.needs
@@ -557,7 +563,7 @@ class KnownWorker:
         self._count_resources(task.scheduling_class, 1)
         self._policy.count_attempt(task.scheduling_class, 1)
 
-    def begin_delivery(self, task: Task) -> None:
+    def start_delivery(self, task: Task) -> None:
         """Free the slot and resources of an attempt whose command has exited and that is uploading its results."""
         if task.id in self.assigned and task.id not in self.deliveries:
             assert task.scheduling_class is not None
@@ -600,7 +606,7 @@ class KnownWorker:
             used["cpus"] = used.get("cpus", 0) + added_slots * self._cpus_per_slot
         elif scheduling_class.takes_cpu_share:
             used["cpus"] = used.get("cpus", 0) + sign * self._cpus_per_slot
-        for name, amount in self.needs_of(scheduling_class) if scheduling_class.has_needs else ():
+        for name, amount in self.effective_needs(scheduling_class) if scheduling_class.has_needs else ():
             used[name] = used.get(name, 0) + sign * amount
             if name in self.offer.devices:
                 self._device_layout = None
@@ -684,7 +690,7 @@ class WorkerRegistry:
         if len(self._declarations) > DECLARATIONS_MAX:
             del self._declarations[next(iter(self._declarations))]
 
-    def declaration_of(self, type: str) -> ServiceInfo | None:
+    def latest_declaration(self, type: str) -> ServiceInfo | None:
         """Return the latest declaration of a service type or, if it was evicted, that of any worker offering it."""
         return self._declarations.get(type) or next((it.services[type] for it in self if type in it.services), None)
 
@@ -724,7 +730,7 @@ class WorkerRegistry:
                     holders[name][task.spec.owner] += 1
         return holders
 
-    def take_with_new_capacity(self) -> list[KnownWorker]:
+    def pop_with_new_capacity(self) -> list[KnownWorker]:
         """Return the workers that may have gained capacity since the last call."""
         workers = list(self.with_new_capacity.values())
         self.with_new_capacity.clear()

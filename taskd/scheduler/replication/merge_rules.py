@@ -46,19 +46,19 @@ def merge_rows(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
         key=CommitId.rank,
         default=None,
     )
-    cancel_wanted = my_record.cancel_requested or their_record.cancel_requested
+    cancel_requested = my_record.cancel_requested or their_record.cancel_requested
     versions = ((mine, my_record), (theirs, their_record))
     finished_versions = [(row, record) for row, record in versions if TaskState(row.state).is_final]
     if finished_versions:
         row, winner = max(finished_versions, key=lambda version: _decision_rank(*version))
         attempts = _with_result_last(list(map(_close_as_lost, attempts)), TaskState(row.state), winner)
-        record = Record(attempts, cancel_wanted, 0.0, winner.reason, accepted, winner.decided, winner.reason_code)
+        record = Record(attempts, cancel_requested, 0.0, winner.reason, accepted, winner.decided, winner.reason_code)
         state = row.state
         finished_s = row.finished_s
     else:
         attempts[:-1] = map(_close_as_lost, attempts[:-1])
-        row, newest = max(versions, key=lambda version: _wait_rank(*version))
-        record = Record(attempts, cancel_wanted, newest.due_utc, "", accepted, decided=None)
+        row, latest = max(versions, key=lambda version: _wait_rank(*version))
+        record = Record(attempts, cancel_requested, latest.due_utc, "", accepted, decided=None)
         state = int(_unfinished_state(record, row.state if attempts else max(mine.state, theirs.state)))
         finished_s = 0.0
     record.cancelled_by = max(my_record.cancelled_by, their_record.cancelled_by)
@@ -105,7 +105,7 @@ def _wait_rank(row: TaskRow, record: Record) -> tuple[object, ...]:
 
 def _unfinished_state(record: Record, furthest_state: int) -> TaskState:
     """Return the state of an unfinished merged task. `furthest_state` is the more advanced of its two versions."""
-    if (current := record.open_attempt) is not None:
+    if (current := record.active_attempt) is not None:
         if record.cancel_requested:
             return TaskState.CANCELLING
         return TaskState.RUNNING if current.started_utc else TaskState.ASSIGNED

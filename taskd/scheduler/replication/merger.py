@@ -156,7 +156,7 @@ class Merger:
                     changed.append(row.id)
                     continue
                 if reconciler is not None:
-                    reconciler.forget_purged(row)
+                    reconciler.drop_purged(row)
                 outbox.purge([row.id])
             if changed:
                 self._context.after_commit(lambda now: read_unlisted_rows(changed))
@@ -182,17 +182,17 @@ class Merger:
 
     def _merge_metadata(self, rows: dict[MetadataKey, MetadataRow], their_versions: VersionVector) -> None:
         """Merge the sender's metadata. Announce the settings that were overwritten, and report the changed nodes."""
-        common = self._context.common
-        nodes_before = dict(common.nodes)
-        for overwritten in common.metadata.merge(rows, their_versions):
+        scheduler = self._context.scheduler
+        nodes_before = dict(scheduler.nodes)
+        for overwritten in scheduler.metadata.merge(rows, their_versions):
             description = f"{overwritten.kind} {overwritten.name}"
             self._outbox.after_durable(
                 AnnounceNode(
                     "setting.replaced", overwritten.commit_id.term.node_id, description, owner=overwritten.owner
                 )
             )
-        for node_id in nodes_before | dict(common.nodes):
-            if nodes_before.get(node_id) != common.nodes.get(node_id):
+        for node_id in nodes_before | dict(scheduler.nodes):
+            if nodes_before.get(node_id) != scheduler.nodes.get(node_id):
                 self._on_node_changed(node_id)
 
     def _on_last_page_durable(self, source: _Source, now: float) -> None:

@@ -86,7 +86,7 @@ class PageSender:
         A stream has three parts: task rows, all task IDs (if a purge was missed), and the metadata.
         """
         if stream.rows:
-            self._send(stream, stream.take_rows())
+            self._send(stream, stream.pop_rows())
         elif stream.ids:
             ids = stream.ids[:PAGE_ROWS]
             stream.ids = stream.ids[PAGE_ROWS:]
@@ -99,7 +99,7 @@ class PageSender:
             after = stream.ids_sent_up_to
             self._read(stream, lambda call: ReadIds(call, after), self._on_ids)
         else:
-            metadata = stream.take_metadata()
+            metadata = stream.pop_metadata()
             self._send(stream, (), metadata=metadata, is_last=not stream.metadata)
             if not stream.metadata:
                 self._streams.pop(stream.receiver, None)
@@ -171,12 +171,12 @@ class _Stream(Struct, eq=False):
     cursor: bytes | None = b""  # where the table scan continues; None at the end
     ids_sent_up_to: bytes = b""
 
-    def take_rows(self) -> tuple[TaskRow, ...]:
+    def pop_rows(self) -> tuple[TaskRow, ...]:
         batch = next(batches(self.rows, task_bytes, PAGE_BYTES, PAGE_ROWS))
         self.rows = self.rows[len(batch) :]
         return batch
 
-    def take_metadata(self) -> tuple[MetadataRow, ...]:
+    def pop_metadata(self) -> tuple[MetadataRow, ...]:
         batch = next(batches(self.metadata, encoded_bytes, PAGE_BYTES, PAGE_ROWS), ())
         self.metadata = self.metadata[len(batch) :]
         return batch

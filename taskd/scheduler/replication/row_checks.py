@@ -60,7 +60,7 @@ def _validate_task_row(row: TaskRow) -> str:
         return f"its priority {spec.priority} is out of range"
     if not all(map(isfinite, _times(row, spec, record))):
         return "one of its times is not a number"
-    if (record.open_attempt is not None) != (row.state in _WITH_ATTEMPT):
+    if (record.active_attempt is not None) != (row.state in _WITH_ATTEMPT):
         return f"its attempts do not match the state {TaskState(row.state).display_name}"
     return ""
 

@@ -80,9 +80,9 @@ class StandbyTracker:
         self._context = context
         self._term = context.term
         self._outbox = context.outbox
-        self._page_sender = context.common.sender
+        self._page_sender = context.scheduler.sender
         self._merger = merger
-        self._nodes = context.common.nodes
+        self._nodes = context.scheduler.nodes
         self._on_merge_complete = on_merge_complete
         self._standbys: dict[int, _AttachedStandby] = {}
         self._expected: set[int] = set()  # standbys expected to follow us since we became leader
@@ -373,7 +373,7 @@ class StandbyTracker:
         standby = self._standbys[node_id]
         if standby.stage is not StandbyStage.IN_SYNC:
             return inf
-        wait_s = self._context.common.flaps.leadership_delay_s(
+        wait_s = self._context.scheduler.flaps.leadership_delay_s(
             node_id, standby.since, self._context.settings.hand_over_after_s
         )
         return max(standby.since + wait_s, standby.may_lead_at)

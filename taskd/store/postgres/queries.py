@@ -143,7 +143,7 @@ ADD_EARLIER_TERM = "INSERT INTO taskd.version_vector (epoch, node_id, boot, lsn)
 EARLIER_TERMS = "SELECT epoch, node_id, boot, lsn FROM taskd.version_vector"
 
 READ_HEARTBEAT = """SELECT epoch, node_id, boot, lsn, heartbeats, current_setting('synchronous_standby_names') <> ''
-    AND current_setting('synchronous_commit') NOT IN ('off', 'local') AS is_copied FROM taskd.leadership"""
+    AND current_setting('synchronous_commit') NOT IN ('off', 'local') AS is_replicated FROM taskd.leadership"""
 # Losing a heartbeat in a crash is harmless, so this statement does not wait for the disk.
 WRITE_HEARTBEAT = """WITH quick AS (SELECT set_config('synchronous_commit', 'off', true))
     UPDATE taskd.leadership SET heartbeats = heartbeats + 1 FROM quick

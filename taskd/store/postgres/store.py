@@ -22,7 +22,7 @@ from msgspec.structs import astuple
 
 from taskd.core.effects import Commit
 from taskd.core.events import Loaded
-from taskd.core.tasks.arrays import ARRAY_INDEX_MAX, array_index_of, array_task_id, is_array_task
+from taskd.core.tasks.arrays import ARRAY_INDEX_MAX, array_task_id, array_task_index, is_array_task
 from taskd.core.tasks.backlog import Backlog, BacklogLoader
 from taskd.core.tasks.history import RetainedRow
 from taskd.core.tasks.id_times import list_position, max_id_at
@@ -40,15 +40,15 @@ from taskd.store.postgres.servers import SETTINGS, DatabaseServers, enable_keepa
 from taskd.store.searches import (
     COLUMNS,
     ID_UPPER_BOUND,
-    KEYED_SLICE_DIVISOR,
-    find_newest,
+    KEYED_PAGE_DIVISOR,
+    find_latest_submission,
     has_labels,
-    id_range_of,
-    merge_slices,
+    merge_pages,
     read_full_page,
     skip_array_tasks,
+    task_id_range,
 )
-from taskd.store.usage import SLICE_BYTES, UsageQuery, UsageSlice, sum_usage
+from taskd.store.usage import USAGE_PAGE_BYTES, UsagePage, UsageQuery, sum_usage
 
 VERSION_MIN = 15
 READ_TIMEOUT_S = 30.0  # A read by key takes a millisecond, and searches run in steps.
@@ -196,8 +196,8 @@ class PostgresStore:
         owner = await self.cluster()  # Read first, because a write may have to wait for a replica.
         if owner is None:
             async with self.writing() as connection:
-                claim = "UPDATE taskd.cluster SET name = coalesce(name, $1) RETURNING name"
-                owner = await connection.fetchval(claim, cluster)
+                sql = "UPDATE taskd.cluster SET name = coalesce(name, $1) RETURNING name"
+                owner = await connection.fetchval(sql, cluster)
         if owner != cluster:
             raise ClusterMismatchError(
                 f"the shared database belongs to the cluster {owner!r}, not to {cluster!r}",
@@ -221,12 +221,12 @@ class PostgresStore:
             last = read_commit_id(await connection.fetchrow(queries.LAST_COMMIT))
             version_vector = [read_commit_id(row) for row in await connection.fetch(queries.EARLIER_TERMS)]
             metadata = [read_metadata(tuple(row)) for row in await connection.fetch(queries.METADATA)]
-            newest = await connection.fetchval("SELECT id FROM taskd.tasks ORDER BY id DESC LIMIT 1")
+            latest_id = await connection.fetchval("SELECT id FROM taskd.tasks ORDER BY id DESC LIMIT 1")
         term = last.term if last.term.epoch else None
         if term is not None:
             version_vector.append(last)
         return Loaded(
-            term, version_vector, is_empty=not version_vector, metadata=metadata, newest_id=newest or bytes(16)
+            term, version_vector, is_empty=not version_vector, metadata=metadata, newest_id=latest_id or bytes(16)
         )
 
     # -- Writing -------------------------------------------------------------------------------------------------------
@@ -273,11 +273,11 @@ class PostgresStore:
     async def _write(self, connection: Any, commit: Commit, commit_id: CommitId) -> bool:
         """Write a commit if its predecessor is the last commit in the database. Returns whether it was written."""
         if commit_id.lsn == 1:
-            return await self._claim(connection, commit_id.term)
+            return await self._claim_leadership(connection, commit_id.term)
         has_written: bool = await connection.fetchval(queries.COMMIT, *queries.commit_values(commit, commit_id))
         return has_written
 
-    async def _claim(self, connection: Any, term: Term) -> bool:
+    async def _claim_leadership(self, connection: Any, term: Term) -> bool:
         """Write the first commit of a term. Returns False if this term or a later one was already claimed."""
         async with connection.transaction():
             stored = read_commit_id(await connection.fetchrow(queries.LOCK_LAST_COMMIT))
@@ -313,14 +313,14 @@ class PostgresStore:
         our_term = self._buffered_commits[-1].commit_id.term
         async with connection.transaction():
             if repair.skip_to_lsn:
-                await self._claim(connection, our_term)
+                await self._claim_leadership(connection, our_term)
                 await connection.execute(queries.SKIP, *commit_id_values(CommitId(our_term, repair.skip_to_lsn)))
             for commit_id in repair.resend:
                 if not await self._write(connection, commits[commit_id], commit_id):
                     # The next attempt finds out which scheduler leads.
                     raise StoreUnavailable("another scheduler is taking over as leader")
             if repair.vacant_term is not None:
-                await self._claim(connection, repair.vacant_term)
+                await self._claim_leadership(connection, repair.vacant_term)
         if repair.vacant_term is not None:
             _log.error("the database has lost commits: recent tasks may be gone or run again")
             self._clear_repair_buffer()
@@ -335,7 +335,7 @@ class PostgresStore:
             if last.term == our_term and last.term.epoch and not has_committed:
                 await connection.execute(queries.WRITE_HEARTBEAT, *astuple(last.term))
             self._last_seen_lsn = last.lsn
-            return LeaderHeartbeat(last.term, last.lsn, row["heartbeats"], row["is_copied"])
+            return LeaderHeartbeat(last.term, last.lsn, row["heartbeats"], row["is_replicated"])
 
     # -- Reads by ID ---------------------------------------------------------------------------------------------------
 
@@ -373,9 +373,9 @@ class PostgresStore:
         return found, found[-1] if len(found) == PAGE_SIZE else None
 
     async def array_task_counts(self, array: bytes) -> tuple[dict[int, int], int | None]:
-        found = await self._fetch(queries.ARRAY_TASK_COUNTS, *id_range_of(array))
+        found = await self._fetch(queries.ARRAY_TASK_COUNTS, *task_id_range(array))
         counts = {row["state"]: row["count"] for row in found}
-        return counts, max((array_index_of(row["last_id"]) for row in found), default=None)
+        return counts, max((array_task_index(row["last_id"]) for row in found), default=None)
 
     async def finished_before(
         self, time_utc: float, old_commits: Sequence[CommitId], after: bytes
@@ -426,8 +426,8 @@ class PostgresStore:
     async def jobs(self, number: int, limit: int) -> list[bytes]:
         return [row["id"] for row in await self._fetch(queries.JOBS, number, limit)]
 
-    async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
-        rows = await self._fetch(queries.USAGE, after, USAGE_TASKS, SLICE_BYTES, query.since_utc, query.owner)
+    async def usage(self, query: UsageQuery, after: bytes) -> UsagePage:
+        rows = await self._fetch(queries.USAGE, after, USAGE_TASKS, USAGE_PAGE_BYTES, query.since_utc, query.owner)
         try:
             return sum_usage(rows, query)
         except DecodeError as error:
@@ -442,7 +442,7 @@ class PostgresStore:
         if query.by_position and not query.array:
             keyed = await self._scan_by(POSITION, query)
             others = await self._scan_by("id", query, lowest=keyed[1])
-            rows, before = merge_slices(keyed, others, query.limit)
+            rows, before = merge_pages(keyed, others, query.limit)
         else:
             rows, before = await self._scan_by("id", query)
         return rows, before or None
@@ -453,10 +453,10 @@ class PostgresStore:
         Returns the matches, and the next `before`, which is empty at the end.
         """
         condition, values = queries.build_condition(query, key)
-        first, upper_bound = id_range_of(query.array)
+        first, upper_bound = task_id_range(query.array)
         before = min(query.before or upper_bound, upper_bound)
         lowest = max(first, lowest)
-        size = SCAN_STEP_TASKS if key == "id" else SCAN_STEP_TASKS // KEYED_SLICE_DIVISOR
+        size = SCAN_STEP_TASKS if key == "id" else SCAN_STEP_TASKS // KEYED_PAGE_DIVISOR
         ends = await self._fetch(queries.step_end_sql(condition, key), lowest, before, size)
         end = ends[0][0] if ends else lowest
         sql = f"SELECT {COLUMNS} FROM taskd.tasks WHERE {condition} ORDER BY {key} DESC LIMIT $3"
@@ -467,8 +467,8 @@ class PostgresStore:
             end = skip_array_tasks(end)
         return [row for row in found if has_labels(row.spec, query.labels)], end if end > first else b""
 
-    async def newest(self, owner: str, now_utc: float, *, only_arrays: bool = False) -> bytes | None:
-        return await find_newest(self, owner, now_utc, only_arrays=only_arrays)
+    async def latest_submission(self, owner: str, now_utc: float, *, only_arrays: bool = False) -> bytes | None:
+        return await find_latest_submission(self, owner, now_utc, only_arrays=only_arrays)
 
     def size_bytes(self) -> int:
         """Always 0, because the database is not on this node's disk."""

@@ -11,7 +11,7 @@ from taskd.errors import StoreError
 from taskd.protocol.messages import TaskRow
 from taskd.store.searches import COLUMNS, ID_UPPER_BOUND
 from taskd.store.sqlite import wire
-from taskd.store.sqlite.queries import IS_COVERED, WITH_COVER, encode_cover
+from taskd.store.sqlite.queries import IS_COVERED, WITH_VERSION_VECTOR, encode_version_vector
 
 MUTABLE_COLUMNS = (
     "id",
@@ -45,9 +45,9 @@ _VERSION_VECTOR = """INSERT INTO version_vector VALUES (?, ?, ?, ?)
     ON CONFLICT DO UPDATE SET lsn = excluded.lsn WHERE excluded.lsn > lsn"""
 _CLEAR_RESTORED = "DELETE FROM meta WHERE key = 'restored'"
 _REMOVE = "DELETE FROM tasks WHERE id IN carray(?)"
-_REMOVE_ABSENT = f"""{WITH_COVER} DELETE FROM tasks
+_REMOVE_ABSENT = f"""{WITH_VERSION_VECTOR} DELETE FROM tasks
     WHERE id > :after AND id <= :until AND id NOT IN (SELECT value FROM carray(:present)) AND {IS_COVERED}"""
-_REMOVE_ALL = f"{WITH_COVER} DELETE FROM tasks WHERE id > :after AND id <= :until AND {IS_COVERED}"
+_REMOVE_ALL = f"{WITH_VERSION_VECTOR} DELETE FROM tasks WHERE id > :after AND id <= :until AND {IS_COVERED}"
 
 
 def apply_write(connection: apsw.Connection, write: wire.Write) -> None:
@@ -97,7 +97,11 @@ def _purge(connection: apsw.Connection, purge: Purge) -> None:
 
     These are the tasks that it no longer lists as `present`, although its version vector shows that it had them.
     """
-    values = {"after": purge.after, "until": purge.until or ID_UPPER_BOUND, "cover": encode_cover(purge.version_vector)}
+    values = {
+        "after": purge.after,
+        "until": purge.until or ID_UPPER_BOUND,
+        "cover": encode_version_vector(purge.version_vector),
+    }
     if purge.present:
         connection.execute(_REMOVE_ABSENT, {**values, "present": apsw.carray(purge.present)})
     else:  # An empty array cannot be bound.

@@ -19,7 +19,7 @@ import msgspec
 from msgspec import Struct
 
 from taskd.core.tasks.job_numbers import JOB_COUNTER_NAME
-from taskd.errors import DatabaseDamaged, StoreError
+from taskd.errors import DatabaseCorrupt, StoreError
 from taskd.store.sqlite.expressions import EMPTY_BLOB
 from taskd.store.sqlite.schema import APPLICATION_ID, MIGRATIONS, open_reader, open_writer, translate_error
 from taskd.util.system import linux
@@ -33,7 +33,7 @@ _SKIP_COUNTS = f"""INSERT INTO metadata
     FROM version_vector WHERE true LIMIT 1
     ON CONFLICT DO UPDATE SET number = number + :counts"""  # noqa: S608 - a constant
 READ_BYTES = 1 << 20
-DAMAGED_STATUS = 3  # The exit code if the database is corrupt.
+CORRUPT_STATUS = 3  # The exit code if the database is corrupt.
 
 
 class Snapshot(Struct, frozen=True):
@@ -88,7 +88,7 @@ def main(arguments: list[str]) -> None:
         result = snapshot(Path(database), Path(target))
     except StoreError as error:
         sys.stderr.write(error.message)
-        sys.exit(DAMAGED_STATUS if isinstance(error, DatabaseDamaged) else 1)
+        sys.exit(CORRUPT_STATUS if isinstance(error, DatabaseCorrupt) else 1)
     os.write(sys.stdout.fileno(), msgspec.json.encode(result))
 
 

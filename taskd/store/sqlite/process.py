@@ -20,9 +20,9 @@ from pathlib import Path
 import apsw
 import msgspec
 
-from taskd.errors import DatabaseDamaged, DatabaseFull, StoreError
+from taskd.errors import DatabaseCorrupt, DatabaseFull, StoreError
 from taskd.store.sqlite import changes, queries, wire
-from taskd.store.sqlite.reserve import Reserve, allocate_shared_memory
+from taskd.store.sqlite.reserve import BallastFile, allocate_shared_memory
 from taskd.store.sqlite.schema import open_reader, open_writer, translate_error
 from taskd.util.system import failpoints
 
@@ -40,7 +40,7 @@ class Writer:
         self._writer_token = writer_token
         self._log_pages = 0
         self._fatal_error: StoreError | None = None
-        self._reserve = Reserve(path)
+        self._reserve = BallastFile(path)
         try:
             self.connection = open_writer(path)
             self.connection.set_wal_hook(self._record_log_size)
@@ -175,7 +175,7 @@ def serve_reads(stream: socket.socket, path: Path) -> None:
                     return wire.Written()
         except apsw.Error as error:
             failure = translate_error(error, path)
-            return wire.Failed(failure.message, is_damaged=isinstance(failure, DatabaseDamaged))
+            return wire.Failed(failure.message, is_damaged=isinstance(failure, DatabaseCorrupt))
         except msgspec.DecodeError as error:
             return wire.Failed(f"{path} is corrupt ({error}): restore a backup", is_damaged=True)
         except (TypeError, ValueError, OverflowError) as error:  # A value that SQLite cannot hold.

@@ -37,13 +37,13 @@ from taskd.store.base import Query, read_metadata
 from taskd.store.searches import (
     COLUMNS,
     ID_UPPER_BOUND,
-    KEYED_SLICE_DIVISOR,
+    KEYED_PAGE_DIVISOR,
     RETAINED_COLUMNS,
     condition_pattern,
     has_labels,
-    id_range_of,
-    merge_slices,
+    merge_pages,
     skip_array_tasks,
+    task_id_range,
 )
 from taskd.store.sqlite.expressions import (
     HAS_LABELS,
@@ -56,16 +56,16 @@ from taskd.store.sqlite.expressions import (
     IS_UNSUCCESSFUL,
     POSITION,
 )
-from taskd.store.usage import UsageQuery, UsageSlice, sum_usage
+from taskd.store.usage import UsagePage, UsageQuery, sum_usage
 
-SLICE_TASKS = 20_000  # Tasks in one page: about 10 ms.
-SLICE_IDS = 100_000  # Tasks per page if only IDs are needed, which is an index-only scan.
-SLICE_BYTES = 4 << 20  # Bytes of specs and records in one page. A single row may be larger.
+PAGE_TASKS = 20_000  # Tasks in one page: about 10 ms.
+PAGE_IDS = 100_000  # Tasks per page if only IDs are needed, which is an index-only scan.
+PAGE_BYTES_MAX = 4 << 20  # Bytes of specs and records in one page. A single row may be larger.
 UNFINISHED_ROWS = 10_000  # Unfinished tasks per response: about 30 ms.
 MISSING_ROWS_MAX = 500  # Rows per `missing_rows` response, which is sent to another scheduler as one message.
 MISSING_BYTES_MAX = 1 << 20  # Spec and record bytes per `missing_rows` response. A single row may be larger.
 FETCH_IDS = 2000  # IDs per request to read tasks.
-IDS_PER_SLICE = 20_000
+IDS_PER_RESPONSE = 20_000
 RETAINED_ROWS_MAX = 5000  # Tasks per `retained` response.
 USAGE_TASKS = 1000  # Tasks in one page of `usage`, which decodes each of them: about 7 ms.
 
@@ -104,7 +104,7 @@ _decode_commit_id = msgspec.json.Decoder(CommitId).decode
 
 # Whether the version vector `:cover` covers a task's last change. The casts match the table's column types; without
 # them SQLite cannot use the index and would compare each task with every commit ID.
-WITH_COVER = """WITH cover (epoch, node_id, boot, lsn) AS MATERIALIZED (
+WITH_VERSION_VECTOR = """WITH cover (epoch, node_id, boot, lsn) AS MATERIALIZED (
     SELECT CAST(value ->> '$[0][0]' AS INTEGER), CAST(value ->> '$[0][1]' AS INTEGER),
         CAST(value ->> '$[0][2]' AS INTEGER), CAST(value ->> '$[1]' AS INTEGER)
     FROM json_each(:cover))"""
@@ -113,13 +113,15 @@ IS_COVERED = """EXISTS (
     AND cover.boot = tasks.boot AND cover.lsn >= tasks.lsn)"""
 
 _IS_OLD = f"finished_s > 0 AND finished_s < :before_utc AND notability = 0 AND {IS_COVERED}"
-_OLD = f"""{WITH_COVER} SELECT id FROM tasks {_BY_ID} AND id > :after AND id <= :until AND {_IS_OLD}
+_OLD = f"""{WITH_VERSION_VECTOR} SELECT id FROM tasks {_BY_ID} AND id > :after AND id <= :until AND {_IS_OLD}
     ORDER BY id LIMIT :limit"""
-_HAS_RECENT = f"{WITH_COVER} SELECT 1 FROM tasks {_BY_ID} AND id >= :first AND id < :top AND NOT ({_IS_OLD}) LIMIT 1"
+_HAS_RECENT = (
+    f"{WITH_VERSION_VECTOR} SELECT 1 FROM tasks {_BY_ID} AND id >= :first AND id < :top AND NOT ({_IS_OLD}) LIMIT 1"
+)
 _RETAINED = f"""SELECT {RETAINED_COLUMNS} FROM tasks INDEXED BY tasks_notable
     WHERE notability > 0 AND notability = ? AND id < ? ORDER BY id DESC LIMIT ?"""
 
-_MISSING = f"""{WITH_COVER} SELECT {COLUMNS} FROM tasks INDEXED BY sqlite_autoindex_tasks_1
+_MISSING = f"""{WITH_VERSION_VECTOR} SELECT {COLUMNS} FROM tasks INDEXED BY sqlite_autoindex_tasks_1
     WHERE id > :after AND id <= :until AND NOT {IS_COVERED} ORDER BY id LIMIT :limit"""
 
 
@@ -194,7 +196,7 @@ def jobs(connection: apsw.Connection, number: int, limit: int) -> list[bytes]:
     return [id for (id,) in connection.execute(_JOBS, (number, limit))]
 
 
-def encode_cover(version_vector: Sequence[CommitId]) -> bytes:
+def encode_version_vector(version_vector: Sequence[CommitId]) -> bytes:
     """Encode a version vector as the JSON parameter of WITH_VERSION_VECTOR."""
     return encode_json(version_vector)
 
@@ -207,19 +209,22 @@ def scan(connection: apsw.Connection, query: Query, limit: int) -> tuple[list[Ta
     if not query.by_position or query.array:
         return _scan_by_id(connection, query, limit)
     keyed = _scan_keyed(connection, query, limit)
-    others = _scan_by_id(connection, query, limit, lowest=keyed[1], extra=f"AND NOT ({IS_KEYED})")
-    return merge_slices(keyed, others, limit)
+    others = _scan_by_id(connection, query, limit, lowest=keyed[1], extra_condition=f"AND NOT ({IS_KEYED})")
+    return merge_pages(keyed, others, limit)
 
 
 def _scan_by_id(
-    connection: apsw.Connection, query: Query, limit: int, lowest: bytes = b"", extra: str = ""
+    connection: apsw.Connection, query: Query, limit: int, lowest: bytes = b"", extra_condition: str = ""
 ) -> tuple[list[TaskRow], bytes]:
     """Scan one page in descending ID order, down to `lowest`. Return the matching tasks and the next cursor."""
     index_and_where, conditions, values = _conditions(query)
-    first, upper_bound = id_range_of(query.array)
+    first, upper_bound = task_id_range(query.array)
     before = min(query.before or ID_UPPER_BOUND, upper_bound)
-    end = max(first, lowest, _end_of_slice(connection, index_and_where, before, SLICE_TASKS))
-    sql = f"SELECT {COLUMNS} FROM tasks {index_and_where} AND id < ? AND id >= ? {extra} {conditions} ORDER BY id DESC"
+    end = max(first, lowest, _lowest_id_of_page(connection, index_and_where, before, PAGE_TASKS))
+    sql = (
+        f"SELECT {COLUMNS} FROM tasks {index_and_where} AND id < ? AND id >= ? {extra_condition} {conditions} ORDER BY "
+        "id DESC"
+    )
     rows, is_truncated = _matching_rows(connection.execute(sql, (before, end, *values)), query, limit)
     if is_truncated:
         return rows, rows[-1].id
@@ -237,7 +242,7 @@ def _scan_keyed(connection: apsw.Connection, query: Query, limit: int) -> tuple[
     source = f"FROM tasks {_KEYED_COUNTERPART.get(by_id, _BY_KEYED_POSITION)} AND {POSITION} < ?"
     order = f"ORDER BY {POSITION} DESC"
     before = (query.before or ID_UPPER_BOUND).hex().upper()
-    size = SLICE_TASKS // KEYED_SLICE_DIVISOR
+    size = PAGE_TASKS // KEYED_PAGE_DIVISOR
     end = connection.execute(f"SELECT {POSITION} {source} {order} LIMIT 1 OFFSET ?", (before, size - 1)).get or ""
     assert isinstance(end, str)
     sql = f"SELECT {COLUMNS} {source} AND {POSITION} >= ? {conditions} {order}"
@@ -255,7 +260,7 @@ def _matching_rows(cursor: apsw.Cursor, query: Query, limit: int) -> tuple[list[
             continue
         rows.append(row)
         size_bytes += len(row.spec) + len(row.record)
-        if len(rows) >= limit or size_bytes >= SLICE_BYTES:
+        if len(rows) >= limit or size_bytes >= PAGE_BYTES_MAX:
             return rows, True
     return rows, False
 
@@ -263,7 +268,7 @@ def _matching_rows(cursor: apsw.Cursor, query: Query, limit: int) -> tuple[list[
 def scan_ids(connection: apsw.Connection, suffix: str, before: bytes, limit: int) -> tuple[list[bytes], bytes]:
     """Return one page of up to `limit` IDs whose hex form ends with `suffix`, newest first, and the next cursor."""
     before = before or ID_UPPER_BOUND
-    end = _end_of_slice(connection, _BY_ID, before, SLICE_IDS)
+    end = _lowest_id_of_page(connection, _BY_ID, before, PAGE_IDS)
     sql = f"""SELECT id FROM tasks {_BY_ID} AND id < ? AND id >= ? AND {IS_NOT_ARRAY_TASK} AND substr(hex(id), ?) = ?
         ORDER BY id DESC LIMIT ?"""
     cursor = connection.execute(sql, (before, end, -len(suffix), suffix.upper(), limit))
@@ -272,9 +277,9 @@ def scan_ids(connection: apsw.Connection, suffix: str, before: bytes, limit: int
 
 def count_array_tasks(connection: apsw.Connection, before: bytes, array: bytes) -> tuple[dict[int, int], bytes]:
     """Count one page of an array's tasks by state. Also return the next cursor."""
-    first, upper_bound = id_range_of(array)
+    first, upper_bound = task_id_range(array)
     before = before or upper_bound
-    end = max(first, _end_of_slice(connection, _BY_ID, before, SLICE_TASKS))
+    end = max(first, _lowest_id_of_page(connection, _BY_ID, before, PAGE_TASKS))
     sql = f"SELECT state, count(*) FROM tasks {_BY_ID} AND id < ? AND id >= ? GROUP BY state"
     return dict(connection.execute(sql, (before, end))), end if end > first else b""
 
@@ -288,7 +293,7 @@ def retained(connection: apsw.Connection, notability: int, before: bytes) -> tup
     return rows, rows[-1].id if len(rows) == RETAINED_ROWS_MAX else b""
 
 
-def _end_of_slice(connection: apsw.Connection, index: str, before: bytes, tasks: int) -> bytes:
+def _lowest_id_of_page(connection: apsw.Connection, index: str, before: bytes, tasks: int) -> bytes:
     """Return the lowest ID in a page of `tasks` rows of `index` below `before`; empty if fewer rows remain."""
     sql = f"SELECT id FROM tasks {index} AND id < ? ORDER BY id DESC LIMIT 1 OFFSET ?"
     end = connection.execute(sql, (before, tasks - 1)).get
@@ -356,7 +361,7 @@ def backlog(connection: apsw.Connection, after: bytes) -> tuple[Backlog, bytes]:
     for columns in backlog_loader.add_tasks(connection.execute(_BACKLOG, (after, UNFINISHED_ROWS))):
         full_row_ids.append(columns[0])
         size_bytes += len(columns[-2]) + len(columns[-1])  # the spec and the record
-        if size_bytes > SLICE_BYTES:
+        if size_bytes > PAGE_BYTES_MAX:
             end = columns[0]
             break
     result = backlog_loader.backlog(get(connection, full_row_ids))
@@ -367,9 +372,9 @@ def missing_rows(
     connection: apsw.Connection, version_vector: Sequence[CommitId], after: bytes
 ) -> tuple[list[TaskRow], bytes]:
     """Return one page of the tasks that a peer with `version_vector` is missing, and the next cursor."""
-    end = _upper_end_of_slice(connection, after, ID_UPPER_BOUND)
+    end = _highest_id_of_page(connection, after, ID_UPPER_BOUND)
     values = {
-        "cover": encode_cover(version_vector),
+        "cover": encode_version_vector(version_vector),
         "after": after,
         "until": end or ID_UPPER_BOUND,
         "limit": MISSING_ROWS_MAX,
@@ -380,7 +385,7 @@ def missing_rows(
 
 def fetch(connection: apsw.Connection, ids: list[bytes]) -> tuple[list[TaskRow], bytes]:
     """Return as many rows for `ids` as fit in a page, and the last ID read (empty if all were read)."""
-    rows, is_truncated = _read_rows(connection.execute(_GET, (apsw.carray(tuple(ids)),)), SLICE_BYTES)
+    rows, is_truncated = _read_rows(connection.execute(_GET, (apsw.carray(tuple(ids)),)), PAGE_BYTES_MAX)
     return rows, rows[-1].id if is_truncated else b""
 
 
@@ -391,12 +396,14 @@ def states(connection: apsw.Connection, ids: list[bytes]) -> dict[bytes, int]:
 
 def ids(connection: apsw.Connection, after: bytes) -> tuple[list[bytes], bytes]:
     """Return one page of all IDs, and the next cursor."""
-    cursor = connection.execute(f"SELECT id FROM tasks {_BY_ID} AND id > ? ORDER BY id LIMIT ?", (after, IDS_PER_SLICE))
+    cursor = connection.execute(
+        f"SELECT id FROM tasks {_BY_ID} AND id > ? ORDER BY id LIMIT ?", (after, IDS_PER_RESPONSE)
+    )
     ids = [id for (id,) in cursor]
-    return ids, ids[-1] if len(ids) == IDS_PER_SLICE else b""
+    return ids, ids[-1] if len(ids) == IDS_PER_RESPONSE else b""
 
 
-def usage(connection: apsw.Connection, query: UsageQuery, after: bytes) -> UsageSlice:
+def usage(connection: apsw.Connection, query: UsageQuery, after: bytes) -> UsagePage:
     """Sum the usage of one page of tasks. Also raises msgspec.DecodeError if the database is corrupt."""
     values = {"since_utc": query.since_utc, "owner": query.owner, "after": after, "limit": USAGE_TASKS}
     with closing(connection.execute(_USAGE, values)) as rows:
@@ -413,8 +420,11 @@ def purgeable_ids(
     kept, the cursor skips the rest of its tasks.
     """
     until = max_id_at(before_utc)
-    end = _upper_end_of_slice(connection, after, until)
-    age_parameters: dict[str, apsw.SQLiteValue] = {"before_utc": before_utc, "cover": encode_cover(old_commits)}
+    end = _highest_id_of_page(connection, after, until)
+    age_parameters: dict[str, apsw.SQLiteValue] = {
+        "before_utc": before_utc,
+        "cover": encode_version_vector(old_commits),
+    }
     candidates = [
         id
         for (id,) in connection.execute(_OLD, {**age_parameters, "after": after, "until": end or until, "limit": limit})
@@ -433,7 +443,7 @@ def _can_purge(connection: apsw.Connection, age_parameters: dict[str, apsw.SQLit
     An array task can only if its array has expired too. An array can only once all its tasks are purged.
     """
     if is_array(id):
-        return connection.execute(_FINISHED, id_range_of(id)).get is None
+        return connection.execute(_FINISHED, task_id_range(id)).get is None
     if not is_array_task(id):
         return True
     array = array_id_prefix(id)
@@ -455,9 +465,9 @@ def _read_rows(cursor: apsw.Cursor, bytes_max: int) -> tuple[list[TaskRow], bool
     return rows, False
 
 
-def _upper_end_of_slice(connection: apsw.Connection, after: bytes, until: bytes) -> bytes:
+def _highest_id_of_page(connection: apsw.Connection, after: bytes, until: bytes) -> bytes:
     """Return the highest ID in the page that follows `after`, or b"" for the last page, which ends at `until`."""
     sql = f"SELECT id FROM tasks {_BY_ID} AND id > ? AND id <= ? ORDER BY id LIMIT 1 OFFSET ?"
-    end = connection.execute(sql, (after, until, SLICE_TASKS - 1)).get
+    end = connection.execute(sql, (after, until, PAGE_TASKS - 1)).get
     assert end is None or isinstance(end, bytes)
     return end or b""

@@ -18,7 +18,7 @@ CHECK_INTERVAL_S = 1.0
 SHARED_MEMORY_BYTES = 256 << 10  # Enough for a write-ahead log of 256 MiB.
 
 
-class Reserve:
+class BallastFile:
     """A file that reserves disk space. It exists while the database is open, unless the disk is too full for it."""
 
     def __init__(self, database: Path) -> None:

@@ -12,10 +12,10 @@ from pathlib import Path
 import apsw
 from msgspec import Struct
 
-from taskd.errors import DatabaseDamaged, DatabaseFull, StoreError
+from taskd.errors import DatabaseCorrupt, DatabaseFull, StoreError
 from taskd.store.migrations import Migrations
 from taskd.store.sqlite import expressions
-from taskd.store.sqlite.reserve import Reserve
+from taskd.store.sqlite.reserve import BallastFile
 
 APPLICATION_ID = 0x7461736B  # "task": identifies our files.
 # The page size. Large rows are 10 to 30 % faster than with 4096 bytes, and small rows are equally fast.
@@ -31,7 +31,7 @@ MIGRATIONS = Migrations(
 )
 
 _logger = logging.getLogger("taskd")
-_DAMAGE_ADVICE = "restore a backup, or move the file away to start with an empty one"
+_CORRUPTION_ADVICE = "restore a backup, or move the file away to start with an empty one"
 
 
 class StoreIdentity(Struct, frozen=True):
@@ -67,7 +67,7 @@ def prepare(path: Path) -> StoreIdentity:
     """
     check_library(apsw.sqlite_lib_version(), apsw.compile_options)
     try:
-        Reserve(path).free_space_for_open()
+        BallastFile(path).free_space_for_open()
         with contextlib.suppress(FileExistsError):  # Private from the start, because tasks may have secrets in `env`.
             os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o600))
     except OSError as error:
@@ -78,7 +78,7 @@ def prepare(path: Path) -> StoreIdentity:
         with contextlib.closing(_open(path, apsw.SQLITE_OPEN_READONLY)) as connection:
             _check_format(connection, path)
         with contextlib.closing(open_writer(path, is_new=True)) as connection:
-            return _upgrade_and_claim(connection, path)
+            return _upgrade_and_become_writer(connection, path)
     except apsw.Error as error:
         raise translate_error(error, path) from error
 
@@ -111,7 +111,7 @@ def translate_error(error: apsw.Error, path: Path) -> StoreError:
         detail += f", {code}"
     match error:
         case apsw.CorruptError() | apsw.NotADBError():
-            return DatabaseDamaged(f"{path} is corrupt or not a database ({detail}): {_DAMAGE_ADVICE}")
+            return DatabaseCorrupt(f"{path} is corrupt or not a database ({detail}): {_CORRUPTION_ADVICE}")
         case apsw.FullError():
             return DatabaseFull(f"the disk containing {path} is full ({detail}): free some space")
         case apsw.ReadOnlyError() | apsw.PermissionsError():
@@ -146,7 +146,7 @@ def _check_format(connection: apsw.Connection, path: Path) -> None:
     MIGRATIONS.steps_after(version, str(path))  # Raises if the version is too old or too new.
 
 
-def _upgrade_and_claim(connection: apsw.Connection, path: Path) -> StoreIdentity:
+def _upgrade_and_become_writer(connection: apsw.Connection, path: Path) -> StoreIdentity:
     """Create or upgrade the tables, and store a new writer token, which locks out any earlier writer."""
     writer = secrets.token_bytes(16)
     with connection:  # One transaction, so a crash leaves the old or the new version.
@@ -165,5 +165,5 @@ def _upgrade_and_claim(connection: apsw.Connection, path: Path) -> StoreIdentity
         connection.execute("INSERT OR REPLACE INTO meta VALUES ('writer', ?)", (writer,))
         store_id = connection.execute("SELECT value FROM meta WHERE key = 'store_id'").get
     if not isinstance(store_id, bytes) or len(store_id) != 16:
-        raise StoreError(f"{path} is corrupt (it has no store ID): {_DAMAGE_ADVICE}")
+        raise StoreError(f"{path} is corrupt (it has no store ID): {_CORRUPTION_ADVICE}")
     return StoreIdentity(store_id, writer)

@@ -25,18 +25,18 @@ import msgspec
 
 from taskd.core.effects import Commit
 from taskd.core.events import Loaded
-from taskd.core.tasks.arrays import array_index_of
+from taskd.core.tasks.arrays import array_task_index
 from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.history import RetainedRow
-from taskd.errors import DatabaseDamaged, StoreError
+from taskd.errors import DatabaseCorrupt, StoreError
 from taskd.protocol.messages import CommitId, TaskRow, Term
 from taskd.store.base import LeaderHeartbeat, Query, metadata_values
-from taskd.store.searches import find_newest, read_full_page
+from taskd.store.searches import find_latest_submission, read_full_page
 from taskd.store.sqlite import queries, wire
 from taskd.store.sqlite.changes import MUTABLE_COLUMNS
 from taskd.store.sqlite.channel import Channel
 from taskd.store.sqlite.schema import open_reader, prepare, translate_error
-from taskd.store.usage import UsageQuery, UsageSlice
+from taskd.store.usage import UsagePage, UsageQuery
 from taskd.util.formats.problem import Problem
 from taskd.util.system import subprograms
 
@@ -50,9 +50,9 @@ SOCKET_BYTES = 1 << 20
 ROWS_ON_LOOP = 200
 BYTES_ON_LOOP = 256 << 10
 PURGEABLE_IDS_MAX = 5000
-PURGEABLE_SLICES_MAX = 10  # Pages read per `finished_before` call: about 50 ms.
+PURGEABLE_PAGES_MAX = 10  # Pages read per `finished_before` call: about 50 ms.
 
-_mutable_columns_of = attrgetter(*MUTABLE_COLUMNS)
+_get_mutable_columns = attrgetter(*MUTABLE_COLUMNS)
 _encode_json = msgspec.json.Encoder().encode
 
 
@@ -125,7 +125,7 @@ class SQLiteStore:
 
     def record_if_corrupt(self, error: StoreError) -> StoreError:
         """Record `error` for `problems` if it reports corruption, and return it."""
-        if isinstance(error, DatabaseDamaged):
+        if isinstance(error, DatabaseCorrupt):
             self._corruption_message = self._corruption_message or error.message
         return error
 
@@ -140,7 +140,7 @@ class SQLiteStore:
         write = wire.Write(
             term=None if commit.term is None else _encode_json(commit.term),
             inserted=commit.inserted,
-            updated=[_mutable_columns_of(row) for row in commit.updated],
+            updated=[_get_mutable_columns(row) for row in commit.updated],
             taken=commit.replicated,
             purged=commit.purged,
             purges=commit.purges,
@@ -207,7 +207,7 @@ class SQLiteStore:
             raise self.record_if_corrupt(translate_error(error, self.path)) from error
         except msgspec.DecodeError as error:
             raise self.record_if_corrupt(
-                DatabaseDamaged(f"{self.path} is corrupt ({error}): restore a backup")
+                DatabaseCorrupt(f"{self.path} is corrupt ({error}): restore a backup")
             ) from error
         except (TypeError, ValueError, OverflowError) as error:  # A value that SQLite or Python cannot represent.
             raise StoreError(f"{self.path}: {error}") from error
@@ -231,7 +231,7 @@ class SQLiteStore:
         Returns at most 500 tasks or about 1 MiB, and often none, because each call examines at most 20,000. Takes about
         0.5 s per million tasks. Raises StoreError, Overloaded.
         """
-        return await self._slice_of_rows(wire.Lacking(list(version_vector), after))
+        return await self._read_page(wire.Lacking(list(version_vector), after))
 
     async def rows(self, ids: Sequence[bytes]) -> list[TaskRow]:
         """Return the rows for those of `ids` that exist, in the same order. Accepts any number of IDs.
@@ -255,7 +255,7 @@ class SQLiteStore:
     async def _fetch(self, ids: list[bytes], rows: dict[bytes, TaskRow]) -> list[bytes]:
         """Add the rows for the sorted `ids` to `rows` until a page is full, and return the remaining IDs."""
         for start in range(0, len(ids), queries.FETCH_IDS):
-            found, after = await self._slice_of_rows(wire.Fetch(ids[start : start + queries.FETCH_IDS]))
+            found, after = await self._read_page(wire.Fetch(ids[start : start + queries.FETCH_IDS]))
             rows |= {row.id: row for row in found}
             if after is not None:
                 return ids[bisect_right(ids, after) :]
@@ -284,7 +284,7 @@ class SQLiteStore:
 
         Takes about 0.4 s per million tasks. Raises StoreError, Overloaded.
         """
-        newest, _ = await self._slice_of_rows(wire.Scan(Query(array=array), 1))
+        last_rows, _ = await self._read_page(wire.Scan(Query(array=array), 1))
         total = Counter[int]()
         before = b""
         while True:
@@ -292,7 +292,7 @@ class SQLiteStore:
             assert isinstance(response, wire.Counts), response
             total.update(response.counts)
             if not (before := response.next):
-                return dict(total), array_index_of(newest[0].id) if newest else None
+                return dict(total), array_task_index(last_rows[0].id) if last_rows else None
 
     async def finished_before(
         self, time_utc: float, old_commits: Sequence[CommitId], after: bytes
@@ -304,7 +304,7 @@ class SQLiteStore:
         Overloaded.
         """
         ids: list[bytes] = []
-        for _ in range(PURGEABLE_SLICES_MAX):
+        for _ in range(PURGEABLE_PAGES_MAX):
             response = await self._reads.request(
                 wire.Ended(time_utc, list(old_commits), after, PURGEABLE_IDS_MAX - len(ids))
             )
@@ -324,7 +324,7 @@ class SQLiteStore:
         assert isinstance(response, wire.NotableRows), response
         return response.rows, response.next or None
 
-    async def _slice_of_rows(self, request: wire.Read) -> tuple[list[TaskRow], bytes | None]:
+    async def _read_page(self, request: wire.Read) -> tuple[list[TaskRow], bytes | None]:
         response = await self._reads.request(request)
         assert isinstance(response, wire.Rows), response
         return response.rows, response.next or None
@@ -347,7 +347,7 @@ class SQLiteStore:
                 break
         return ids
 
-    async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
+    async def usage(self, query: UsageQuery, after: bytes) -> UsagePage:
         """Sum the resource usage of up to 1,000 tasks with IDs above `after`. Raises StoreError, Overloaded."""
         response = await self._searches.request(wire.AddUpUsage(query, after))
         assert isinstance(response, wire.Sums), response
@@ -366,9 +366,9 @@ class SQLiteStore:
         """Return one full page of tasks, newest first, however long that takes. Raises StoreError, Overloaded."""
         return await read_full_page(self, query)
 
-    async def newest(self, owner: str, now_utc: float, *, only_arrays: bool = False) -> bytes | None:
+    async def latest_submission(self, owner: str, now_utc: float, *, only_arrays: bool = False) -> bytes | None:
         """Return the ID of the task or array that this owner submitted last. Raises StoreError, Overloaded."""
-        return await find_newest(self, owner, now_utc, only_arrays=only_arrays)
+        return await find_latest_submission(self, owner, now_utc, only_arrays=only_arrays)
 
     # -- Files ---------------------------------------------------------------------------------------------------------
 

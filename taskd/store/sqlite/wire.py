@@ -14,7 +14,7 @@ from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.history import RetainedRow
 from taskd.protocol.messages import CommitId, TaskRow
 from taskd.store.base import Query
-from taskd.store.usage import UsageQuery, UsageSlice
+from taskd.store.usage import UsagePage, UsageQuery
 
 # The length prefix is eight bytes, because a commit has no size limit.
 LENGTH = struct.Struct(">Q")
@@ -176,7 +176,7 @@ class States(_Value, frozen=True):
 class Sums(_Value, frozen=True):
     """The usage of a page of tasks."""
 
-    usage: UsageSlice
+    usage: UsagePage
 
 
 class Failed(_Value, frozen=True):

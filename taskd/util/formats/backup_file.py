@@ -95,8 +95,8 @@ class BackupFile:
         digest = hashlib.sha256()
         size = 0
         try:
-            content = self._tar.extractfile(DATABASE)
-            while content is not None and (chunk := content.read(READ_BYTES)):
+            database = self._tar.extractfile(DATABASE)
+            while database is not None and (chunk := database.read(READ_BYTES)):
                 digest.update(chunk)
                 size += len(chunk)
                 if destination is not None:

@@ -83,5 +83,5 @@ def _expand_range(endpoints: str, step: int, budget: ExpansionBudget) -> list[st
 
 def _combinations(parts: list[list[str]], budget: ExpansionBudget) -> list[str]:
     """Return every word formed by joining one alternative from each part."""
-    budget.spend(math.prod(map(len, parts)), sum(max(1, *map(len, choices)) for choices in parts))
+    budget.spend(math.prod(map(len, parts)), sum(max(1, *map(len, alternatives)) for alternatives in parts))
     return list(map("".join, product(*parts)))

@@ -36,7 +36,7 @@ def placeholder_values(parameters: Mapping[str, str], index: int | None) -> dict
     return {placeholder: value for placeholder, value in values.items() if len(value) <= VALUE_CHARS_MAX}
 
 
-def causes_of(failures: Sequence[tuple[str, Mapping[str, str]]]) -> list[str]:
+def derive_causes(failures: Sequence[tuple[str, Mapping[str, str]]]) -> list[str]:
     """Return each failure's cause: its message with placeholders for the task's values, as in "{video}: no such file".
 
     Each failure is a message and its task's `placeholder_values`. If all messages of a cause are equal, the cause is
@@ -72,7 +72,7 @@ def _delimit_tokens(text: str) -> str:
 
 def _matches_template(template: str, message: str, values: Mapping[str, str]) -> bool:
     """Whether the template, filled with these values, gives this message, apart from incidental numbers."""
-    filled = _PLACEHOLDER.sub(lambda found: values.get(found[0], found[0]), template)
+    filled = _PLACEHOLDER.sub(lambda match: values.get(match[0], match[0]), template)
     return _mask_incidental_numbers(filled) == _mask_incidental_numbers(message)
 
 

@@ -34,7 +34,7 @@ _COMMON_URL_OPTIONS = ("user", "pass", "password", "port")
 _FILE_OPTION = re.compile(r"[?&;][\s+]*(template|attach|pgp|wkd)", re.IGNORECASE)
 
 
-def check_form(address: str) -> None:
+def check_address_syntax(address: str) -> None:
     """Validate an address as far as possible without loading Apprise. Raises ValueError."""
     if len(address) > ADDRESS_CHARS_MAX or not address.isprintable() or " " in address:
         raise ValueError(f"the address must be one URL of at most {ADDRESS_CHARS_MAX} characters, without spaces")
@@ -49,8 +49,8 @@ def check_form(address: str) -> None:
 
 def load_notify_service(address: str) -> NotifyBase:
     """Return the Apprise plugin for this address. Loading Apprise takes about a second. Raises ValueError."""
-    check_form(address)
-    import apprise  # noqa: PLC0415  # Daemons call only `check_form`.
+    check_address_syntax(address)
+    import apprise  # noqa: PLC0415  # Daemons call only `check_address_syntax`.
 
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # A plugin imports `imghdr`.
         # A redirect would turn the POST into a GET without the message, and that would count as sent.

@@ -46,7 +46,7 @@ class ParamsValidator:
         try:
             root = msgspec.json.decode(schema)
             builder = _TypeBuilder(root)
-            msgspec_type = builder.type_of(root, 0)
+            msgspec_type = builder.build_type(root, 0)
             if msgspec_type is not Any:
                 self._decode = msgspec.json.Decoder(msgspec_type).decode
                 self._names = builder.property_names(root)
@@ -124,19 +124,19 @@ class _TypeBuilder:
         properties = schema.get("properties")
         return tuple(properties) if isinstance(properties, dict) else None
 
-    def type_of(self, schema: Any, depth: int) -> Any:
+    def build_type(self, schema: Any, depth: int) -> Any:
         """Return a type that accepts every value that the schema accepts, or Any if no narrower type is possible."""
         self._node_count += 1
         if depth > DEPTH_MAX or self._node_count > NODES_MAX or not isinstance(schema, dict):
             return Any
         schema, name = self._resolve_ref(schema)
         if not name:
-            return self._resolved_type_of(schema, depth)
+            return self._build_resolved_type(schema, depth)
         if self._definitions_in_progress[name] >= RECURSION_LEVELS_MAX:
             return Any  # A recursive definition. The worker checks the deeper levels.
         self._definitions_in_progress[name] += 1
         try:
-            return self._resolved_type_of(schema, depth)
+            return self._build_resolved_type(schema, depth)
         finally:
             self._definitions_in_progress[name] -= 1
 
@@ -149,7 +149,7 @@ class _TypeBuilder:
         definition = self._definitions.get(name)
         return (definition, name) if isinstance(definition, dict) and "$ref" not in definition else ({}, "")
 
-    def _resolved_type_of(self, schema: dict[str, Any], depth: int) -> Any:
+    def _build_resolved_type(self, schema: dict[str, Any], depth: int) -> Any:
         """Return the type for a schema whose `$ref` is already resolved."""
         for key in ("enum", "const"):
             if key in schema:
@@ -183,7 +183,7 @@ class _TypeBuilder:
         properties = schema.get("properties")
         additional = schema.get("additionalProperties", True)
         if not isinstance(properties, dict):
-            value: Any = self.type_of(additional, depth + 1)
+            value: Any = self.build_type(additional, depth + 1)
             return _with_bounds(dict[str, value], _length_bounds(schema, "minProperties", "maxProperties"))
         self._object_count += 1
         if self._object_count > OBJECTS_MAX:
@@ -198,7 +198,7 @@ class _TypeBuilder:
             if tag is not None and name == tag[0]:
                 continue
             field = f"f{index}"
-            msgspec_type = self.type_of(part, depth + 1)
+            msgspec_type = self.build_type(part, depth + 1)
             renamed[field] = name
             if name in required_names:
                 fields.append((field, msgspec_type))
@@ -225,10 +225,10 @@ class _TypeBuilder:
             bounds.pop("max_length", None)  # The handler gets a set, so a longer list with duplicates may still fit.
         prefix = schema.get("prefixItems")
         if not isinstance(prefix, list):
-            item: Any = self.type_of(schema.get("items"), depth + 1)
+            item: Any = self.build_type(schema.get("items"), depth + 1)
             return _with_bounds(list[item], bounds)
         if prefix and bounds == {"min_length": len(prefix), "max_length": len(prefix)}:
-            items = tuple(self.type_of(part, depth + 1) for part in prefix)
+            items = tuple(self.build_type(part, depth + 1) for part in prefix)
             return tuple[items]  # type: ignore[valid-type] # built at run time
         return _with_bounds(list[Any], bounds)  # Some of the `prefixItems` may be missing, or more items may follow.
 
@@ -239,14 +239,14 @@ class _TypeBuilder:
         if not isinstance(parts, list) or not parts:
             return Any
         tagged = self._tagged_alternatives(schema, parts, depth)
-        kinds = tagged if tagged is not None else [self.type_of(part, depth + 1) for part in parts]
-        if Any in kinds:
+        member_types = tagged if tagged is not None else [self.build_type(part, depth + 1) for part in parts]
+        if Any in member_types:
             return Any
-        msgspec_type: Any = Union[tuple(kinds)]  # noqa: UP007 # built at run time
+        msgspec_type: Any = Union[tuple(member_types)]  # noqa: UP007 # built at run time
         if _is_decodable(msgspec_type):
             return msgspec_type
         # msgspec cannot distinguish two types of one kind, such as two lists. So only the kind is checked.
-        msgspec_type = Union[tuple(map(_widen, kinds))]  # noqa: UP007
+        msgspec_type = Union[tuple(map(_widen, member_types))]  # noqa: UP007
         return msgspec_type if _is_decodable(msgspec_type) else Any
 
     def _tagged_alternatives(self, schema: dict[str, Any], parts: list[Any], depth: int) -> list[Any] | None:
@@ -255,17 +255,17 @@ class _TypeBuilder:
         field = discriminator.get("propertyName") if isinstance(discriminator, dict) else None
         if not isinstance(field, str):
             return None
-        kinds: list[Any] = []
+        member_types: list[Any] = []
         for part in parts:
             resolved, name = self._resolve_ref(part) if isinstance(part, dict) else ({}, "")
-            tag = _tag_of(resolved, field)
+            tag = _find_tag(resolved, field)
             if tag is None or self._definitions_in_progress[name]:
                 return None
-            kinds.append(self._object_type(resolved, depth + 1, tag=(field, tag)))
-        return kinds
+            member_types.append(self._object_type(resolved, depth + 1, tag=(field, tag)))
+        return member_types
 
 
-def _tag_of(schema: dict[str, Any], field: str) -> str | None:
+def _find_tag(schema: dict[str, Any], field: str) -> str | None:
     """Return the only string that an object schema allows in this field, or None if it allows anything else."""
     properties = schema.get("properties")
     if not isinstance(properties, dict):

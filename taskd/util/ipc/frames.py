@@ -125,9 +125,9 @@ class FrameStream:
         if not data:
             raise EOFError
         self._received += data
-        return take_frames(self._received, bytes_max)
+        return pop_frames(self._received, bytes_max)
 
-    def take_descriptors(self, count: int) -> list[int]:
+    def pop_descriptors(self, count: int) -> list[int]:
         """Take ownership of the next `count` received descriptors. Raises ValueError if there are too few."""
         if len(self._descriptors) < count:
             raise ValueError("the expected file descriptors did not arrive")
@@ -157,7 +157,7 @@ def write_all(descriptor: int, data: bytes | memoryview) -> None:
         remaining = remaining[os.write(descriptor, remaining) :]
 
 
-def take_frames(received: bytearray, bytes_max: int = FRAME_BYTES_MAX) -> list[bytes]:
+def pop_frames(received: bytearray, bytes_max: int = FRAME_BYTES_MAX) -> list[bytes]:
     """Remove all complete frames from `received`, and return their bodies. Raises EOFError if a frame is too large."""
     frames = []
     start = 0

@@ -84,7 +84,7 @@ class StreamEnd:
         return self._socket.fileno()
 
     @property
-    def wants_to_write(self) -> bool:
+    def has_data_to_flush(self) -> bool:
         """Whether to call `flush` when the socket becomes writable."""
         return self._is_upgraded and bool(self._unsent)
 
@@ -101,7 +101,7 @@ class StreamEnd:
         self.send(kind, json.dumps(fields).encode())
 
     def flush(self) -> None:
-        if self.wants_to_write and not self.is_closed:
+        if self.has_data_to_flush and not self.is_closed:
             try:
                 del self._unsent[: self._socket.send(self._unsent)]
             except BlockingIOError:
@@ -123,7 +123,7 @@ class StreamEnd:
             self.close()
         if not self._is_upgraded:
             self._read_http_response()
-        return self._take_frames() if self._is_upgraded else []
+        return self._pop_frames() if self._is_upgraded else []
 
     def close(self) -> None:
         self.is_closed = True
@@ -143,7 +143,7 @@ class StreamEnd:
                 self.rejection = "the file server's response is malformed"
             self.close()
 
-    def _take_frames(self) -> list[tuple[int, bytes]]:
+    def _pop_frames(self) -> list[tuple[int, bytes]]:
         """Remove and return the complete frames in the buffer. An oversized frame closes the stream."""
         frames = []
         start = 0

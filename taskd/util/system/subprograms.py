@@ -95,7 +95,7 @@ def environment(base: Mapping[str, str]) -> dict[str, str]:
     return {**base, **_loader_variables}
 
 
-def take_loader_variables(environ: MutableMapping[str, str]) -> None:
+def stash_loader_variables(environ: MutableMapping[str, str]) -> None:
     """Move the variables set by the self-contained executable's loader out of `environ`, so that tasks do not inherit
     them.
 

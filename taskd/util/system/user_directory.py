@@ -61,7 +61,7 @@ class UserDirectory:
         """Return a group's ID, or None if the group does not exist."""
         return await self._cached_lookup(group_id, name) if name else None
 
-    async def groups_of(self, user: str, gid: int) -> list[int]:
+    async def user_group_ids(self, user: str, gid: int) -> list[int]:
         """Return a user's group IDs, including `gid`."""
         return await self._cached_lookup(linux.group_list, user, gid)
 

@@ -46,25 +46,25 @@ class Leases:
 
     def is_free(self, user: str) -> bool:
         """Whether a user can be leased: it has no lease and no files left from an earlier one."""
-        return not os.path.lexists(self.directory_of(user))
+        return not os.path.lexists(self.user_directory(user))
 
-    def directory_of(self, user: str) -> str:
+    def user_directory(self, user: str) -> str:
         """Return the directory that holds a user's lease and home."""
         return f"{self.directory}/{user}"
 
-    def home_of(self, user: str) -> str:
-        return f"{self.directory_of(user)}/home"
+    def home_directory(self, user: str) -> str:
+        return f"{self.user_directory(user)}/home"
 
     def grant(self, user: str, uid: int, gid: int, lease: Lease) -> None:
         """Durably create a lease and an empty home directory for a free user."""
-        os.makedirs(self.directory_of(user), 0o755)
-        os.mkdir(self.home_of(user), 0o700)
-        os.chown(self.home_of(user), uid, gid)
+        os.makedirs(self.user_directory(user), 0o755)
+        os.mkdir(self.home_directory(user), 0o700)
+        os.chown(self.home_directory(user), uid, gid)
         with open(self._lease_path(user), "x", encoding="utf-8") as file:
             json.dump(lease._asdict(), file)
             file.flush()
             os.fsync(file.fileno())
-        sync_directory(Path(self.directory_of(user)))
+        sync_directory(Path(self.user_directory(user)))
         sync_directory(Path(self.directory))
 
     def revoke(self, user: str) -> None:
@@ -73,4 +73,4 @@ class Leases:
             os.unlink(self._lease_path(user))
 
     def _lease_path(self, user: str) -> str:
-        return f"{self.directory_of(user)}/lease.json"
+        return f"{self.user_directory(user)}/lease.json"

@@ -42,7 +42,7 @@ class _JournalChange(Struct, array_like=True, frozen=True):
     newest: AttemptKey | None = None
 
 
-class JournalDamage(Struct, frozen=True):
+class JournalCorruption(Struct, frozen=True):
     """An unreadable part of the journal, and where it was moved.
 
     Its outcomes are lost: those tasks rerun or fail, depending on their `on_lost`.
@@ -62,8 +62,8 @@ class _JournalState:
     def __init__(self) -> None:
         self.term: Term | None = None
         self.proof = b""
-        self.newest: AttemptKey | None = None
-        self.open: dict[AttemptKey, None] = {}
+        self.latest: AttemptKey | None = None
+        self.active: dict[AttemptKey, None] = {}
         self.ended: dict[AttemptKey, AttemptEnded] = {}
 
     def apply(self, change: _JournalChange | WriteJournal) -> None:
@@ -74,14 +74,14 @@ class _JournalState:
         if term is not None and (self.term is None or term.rank() >= self.term.rank()):
             self.term = term
             self.proof = change.proof
-        self.newest = change.newest or self.newest
+        self.latest = change.newest or self.latest
         for key in change.launched:
-            self.open[key] = None
+            self.active[key] = None
         for ended in change.ended:
-            self.open.pop(ended.key, None)
+            self.active.pop(ended.key, None)
             self.ended[ended.key] = ended
         for key in change.acknowledged:
-            self.open.pop(key, None)
+            self.active.pop(key, None)
             self.ended.pop(key, None)
 
     def records(self) -> Iterator[bytes]:
@@ -89,11 +89,11 @@ class _JournalState:
         first = _JournalChange(
             is_fresh=True,
             term=self.term,
-            launched=list(self.open),
+            launched=list(self.active),
             ended=[],
             acknowledged=[],
             proof=self.proof,
-            newest=self.newest,
+            newest=self.latest,
         )
         ended = list(self.ended.values())
         return _snapshot_records(first, ended)
@@ -120,15 +120,15 @@ def _snapshot_records(first: _JournalChange, ended: list[AttemptEnded]) -> Itera
 class Journal:
     """A worker's open journal. Use it from a single event loop. Fsyncs run in a background thread."""
 
-    damage: JournalDamage | None
+    corruption: JournalCorruption | None
     """The corruption found when the journal was opened."""
     is_new = False
     """Whether the file was missing or had no valid bytes when it was opened."""
 
     def __init__(
-        self, path: Path, fd: int, size_bytes: int, state: _JournalState, damage: JournalDamage | None
+        self, path: Path, fd: int, size_bytes: int, state: _JournalState, corruption: JournalCorruption | None
     ) -> None:
-        self.damage = damage
+        self.corruption = corruption
         self._path = path
         self._fd = fd  # -1 after the file is closed
         # The total size of the valid records; after a failed write the file may be longer.
@@ -156,10 +156,10 @@ class Journal:
             raise StoreError(f"{path} cannot be opened: {error.strerror}") from error
         try:
             state, valid_bytes, ending = _replay(path)
-            damage = _quarantine_tail(path, valid_bytes) if ending is Ending.DAMAGED else None
+            corruption = _quarantine_tail(path, valid_bytes) if ending is Ending.CORRUPT else None
             os.ftruncate(fd, valid_bytes)
             # An empty file is initialized with the magic bytes.
-            journal = cls(path, fd, valid_bytes or os.write(fd, MAGIC), state, damage)
+            journal = cls(path, fd, valid_bytes or os.write(fd, MAGIC), state, corruption)
             journal.is_new = not valid_bytes
             return journal
         except OSError as error:
@@ -169,7 +169,7 @@ class Journal:
     def load(self) -> JournalLoaded:
         """Return the state left by the previous process. Call once, right after opening."""
         state = self._state
-        return JournalLoaded(state.term, list(state.open), list(state.ended.values()), state.proof, state.newest)
+        return JournalLoaded(state.term, list(state.active), list(state.ended.values()), state.proof, state.latest)
 
     def append(self, records: WriteJournal) -> None:
         """Append a record that survives a process crash. Runs on the event loop.
@@ -179,7 +179,7 @@ class Journal:
         assert self._fd >= 0, "the journal is closed"
         self._state.apply(records)
         if self._has_failed_write:
-            self._catch_up()
+            self._recover_from_failed_write()
         else:
             change = _JournalChange(
                 is_fresh=False,
@@ -200,7 +200,7 @@ class Journal:
             await asyncio.wait([self._job])
         assert self._fd >= 0, "the journal is closed"
         if self._has_failed_write:
-            self._catch_up()
+            self._recover_from_failed_write()
         try:
             if self._has_failed_fsync:
                 # Repeating the fsync would report success although the data may be lost, so a new file is needed.
@@ -222,7 +222,7 @@ class Journal:
         os.close(self._fd)
         self._fd = -1
 
-    def _catch_up(self) -> None:
+    def _recover_from_failed_write(self) -> None:
         """Recover from a failed write by appending the full state in place of any partial record."""
         self._write(b"".join(self._state.records()))
 
@@ -348,7 +348,7 @@ def _replay(path: Path) -> tuple[_JournalState, int, Ending]:
     return state, records.valid_bytes, records.ending
 
 
-def _quarantine_tail(path: Path, from_byte: int) -> JournalDamage:
+def _quarantine_tail(path: Path, from_byte: int) -> JournalCorruption:
     """Durably copy everything from `from_byte` onward to `PATH.damaged`."""
     target = path.with_name(path.name + ".damaged")
     size_bytes = 0
@@ -358,7 +358,7 @@ def _quarantine_tail(path: Path, from_byte: int) -> JournalDamage:
             size_bytes += destination.write(chunk)
         destination.flush()
         os.fsync(destination.fileno())
-    return JournalDamage(target, size_bytes)
+    return JournalCorruption(target, size_bytes)
 
 
 def _open_private(path: str, flags: int) -> int:

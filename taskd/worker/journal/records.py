@@ -24,7 +24,7 @@ class Ending(Enum):
 
     CLEAN = "nothing"
     TORN = "the beginning of a record: the process or the machine died while it was written"
-    DAMAGED = "corrupted data"
+    CORRUPT = "corrupted data"
 
 
 def pack_record(body: bytes) -> bytes:
@@ -69,12 +69,12 @@ class RecordReader:
 
     def reject(self) -> None:
         """Mark the last yielded record as corrupt. The caller must then stop iterating."""
-        self.ending = Ending.DAMAGED
+        self.ending = Ending.CORRUPT
 
     def _set_ending(self, *, is_torn: bool) -> None:
         """Classify the invalid bytes after the last good record as a torn write or as corruption."""
         # After a machine crash, a file can end with zeros that were never written.
-        self.ending = Ending.TORN if is_torn or self._is_zero_from(self.valid_bytes) else Ending.DAMAGED
+        self.ending = Ending.TORN if is_torn or self._is_zero_from(self.valid_bytes) else Ending.CORRUPT
 
     def _is_zero_from(self, offset: int) -> bool:
         self._file.seek(offset)

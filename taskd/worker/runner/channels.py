@@ -24,10 +24,10 @@ from functools import partial
 
 import msgspec
 
-from taskd.util.ipc.frames import READ_BYTES, FrameStream, take_frames
+from taskd.util.ipc.frames import READ_BYTES, FrameStream, pop_frames
 from taskd.util.system.dedicated_thread import run_in_new_thread
 
-# Raised by the decoders for malformed messages, and by `take_frames` for oversized frames.
+# Raised by the decoders for malformed messages, and by `pop_frames` for oversized frames.
 DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError, EOFError)
 
 
@@ -172,7 +172,7 @@ class ResponsePipe:
             return False
         self._received += data
         try:
-            for frame in take_frames(self._received):
+            for frame in pop_frames(self._received):
                 if self._descriptor >= 0:
                     self._on_frame(frame)
         except DECODE_ERRORS:

@@ -42,7 +42,7 @@ from taskd.worker.runner.base import OnProgress, OutcomeBuffer, WorkerContext, a
 from taskd.worker.runner.output.capture import Capture
 from taskd.worker.runner.output.output import Output
 from taskd.worker.runner.output.printed_result import with_printed_result
-from taskd.worker.runner.output.retention import OutputAuthor
+from taskd.worker.runner.output.retention import OutputOwnership
 from taskd.worker.runner.start_message import build_command_line, start_message
 from taskd.worker.runner.supervisor_client import SupervisorClient
 from taskd.worker.supervisor.messages import (
@@ -187,11 +187,11 @@ class CommandRunner:
             return
         files = streams + files
         capture.should_keep_short_output = _may_drop_report(spec)
-        capture.author = OutputAuthor(owner_digest(spec.owner, spec.origin))
+        capture.ownership = OutputOwnership(owner_digest(spec.owner, spec.origin))
         self._running[key.fence] = capture
         if _prints_result(spec):
             self._fences_with_printed_result.add(key.fence)
-        plan = _resume_plan_of(spec)
+        plan = _get_resume_plan(spec)
         message = structs.replace(
             message,
             descriptors=len(files),
@@ -244,7 +244,9 @@ class CommandRunner:
         for name, (recovery_note, started_utc) in load_recovery_notes(self._supervisor).items():
             self._running[name] = self._output.resume_capture(recovery_note.key)
             self._running[name].should_keep_short_output = _may_drop_report(recovery_note.spec)
-            self._running[name].author = OutputAuthor(owner_digest(recovery_note.spec.owner, recovery_note.spec.origin))
+            self._running[name].ownership = OutputOwnership(
+                owner_digest(recovery_note.spec.owner, recovery_note.spec.origin)
+            )
             if _prints_result(recovery_note.spec):
                 self._fences_with_printed_result.add(name)
             self._supervisor.resume(name, self)
@@ -270,13 +272,13 @@ class CommandRunner:
             )
             self._on_progress([started], [])
 
-    def on_exited(self, outcome_message: ProcessExited) -> None:
+    def on_exited(self, exit_event: ProcessExited) -> None:
         self._finish(
-            outcome_message.name,
-            Outcome(outcome_message.outcome),
-            decode_report(outcome_message.report),
-            outcome_message.started_utc,
-            outcome_message.ended_utc,
+            exit_event.name,
+            Outcome(exit_event.outcome),
+            decode_report(exit_event.report),
+            exit_event.started_utc,
+            exit_event.ended_utc,
         )
 
     def on_lost(self, name: str, error: ErrorInfo) -> None:
@@ -291,7 +293,7 @@ class CommandRunner:
         """
         capture = self._running.pop(name)
         if started_utc and ended_utc is not None:
-            capture.author = capture.author._replace(ran_s=ended_utc - started_utc)
+            capture.ownership = capture.ownership._replace(ran_s=ended_utc - started_utc)
         report = structs.replace(report, **capture.finish()._asdict())
         for stream, error in capture.errors.items():
             warning = f"the worker could not read the {stream} of this attempt: {error.strerror}"
@@ -312,7 +314,7 @@ class CommandRunner:
             self._all_finished.set_result(None)
 
 
-def _resume_plan_of(spec: TaskSpec) -> ResumePlan | None:
+def _get_resume_plan(spec: TaskSpec) -> ResumePlan | None:
     return spec.files.plan if spec.files is not None else None
 
 
@@ -324,7 +326,7 @@ def _choose_directory(key: AttemptKey, spec: TaskSpec) -> str:
     """
     if spec.exec_of is not None and spec.exec_of.fence:
         return spec.exec_of.fence
-    if (plan := _resume_plan_of(spec)) is not None and plan.directory:
+    if (plan := _get_resume_plan(spec)) is not None and plan.directory:
         return plan.directory
     if spec.type == "command" and not os.path.isabs(spec.cwd):
         return key.fence

@@ -79,9 +79,9 @@ class DirectoryReader:
         """No-op: only the shim's response and exit matter."""
         pass
 
-    def on_exited(self, ended: ProcessExited) -> None:
+    def on_exited(self, exit_event: ProcessExited) -> None:
         """Record the shim's error, if any, for `run_query`. This also triggers `on_done`."""
-        self._error.set_result(decode_report(ended.report).error)
+        self._error.set_result(decode_report(exit_event.report).error)
 
     def on_lost(self, name: str, error: ErrorInfo) -> None:
         """Record for `run_query` that the supervisor is gone. This also triggers `on_done`."""

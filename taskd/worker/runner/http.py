@@ -225,7 +225,7 @@ class HttpRunner:
             is_unavailable=call.is_unavailable and running.is_named_service,
             is_final=call.status in _BAD_REQUEST,
         )
-        outcome = _outcome_of(call, is_named_service=running.is_named_service)
+        outcome = _classify_outcome(call, is_named_service=running.is_named_service)
         self._outcome_buffer.add(
             attempt_ended(key, outcome, report, 0.0 if outcome is Outcome.RETURNED else running.started_utc)
         )
@@ -235,7 +235,7 @@ def unexpected_failure(error: BaseException) -> CallResult:
     return CallResult(error=error_info(type(error).__name__, str(error)))
 
 
-def _outcome_of(call: CallResult, *, is_named_service: bool) -> Outcome:
+def _classify_outcome(call: CallResult, *, is_named_service: bool) -> Outcome:
     """Map a call's result to its attempt's outcome.
 
     `is_named_service` means that the URL comes from this worker's settings. If such a service is down, another worker's

@@ -55,7 +55,7 @@ class CallsAsTaskUser:
         # owner's commands cannot read its memory.
         origin = spec.origin if spec.type == "http" else ""
         try:
-            process = self._process_for(spec.owner, origin)
+            process = self._get_or_start_process(spec.owner, origin)
         except OSError as error:
             return CallResult(
                 error=error_info(error_type(error), f"cannot start the process that makes HTTP calls: {error}"),
@@ -69,7 +69,7 @@ class CallsAsTaskUser:
         if self._processes:
             await asyncio.wait([process.exited for process in self._processes], timeout=CLOSE_TIMEOUT_S)
 
-    def _process_for(self, owner: str, origin: str) -> HttpProcess:
+    def _get_or_start_process(self, owner: str, origin: str) -> HttpProcess:
         """Find or start the process for this owner and origin. Raises OSError.
 
         Before starting one, all idle processes except the most recent IDLE_PROCESSES_MAX are stopped, to save memory.
@@ -103,7 +103,7 @@ class HttpProcess:
         self._loop = asyncio.get_running_loop()
         self.exited = self._loop.create_future()
         self._calls: dict[int, asyncio.Future[CallResult]] = {}
-        self._last_number = 0
+        self._last_call_number = 0
         self._response_count = 0
         self._idle_timer: asyncio.TimerHandle | None = None
         variables = {variable: os.environ[variable] for variable in TRUST_VARIABLES if variable in os.environ}
@@ -124,21 +124,21 @@ class HttpProcess:
         """Send a call to the process and wait for its result. Cancellation is propagated to the process."""
         if self._idle_timer is not None:
             self._idle_timer.cancel()
-        self._last_number += 1
-        number = self._last_number
-        self._calls[number] = self._loop.create_future()
+        self._last_call_number += 1
+        call_number = self._last_call_number
+        self._calls[call_number] = self._loop.create_future()
         try:
-            self._requests.send(_encode(StartCall(number, key.without_signature, spec)))
-            return await self._calls[number]
+            self._requests.send(_encode(StartCall(call_number, key.without_signature, spec)))
+            return await self._calls[call_number]
         except asyncio.CancelledError:
             if self._requests.unsent_bytes > UNSENT_BYTES_MAX:
                 # The process is not reading its requests. Another task of the same user may have suspended it.
                 self.stop()
             elif self.is_usable:
-                self._requests.send(_encode(CancelCall(number)))
+                self._requests.send(_encode(CancelCall(call_number)))
             raise
         finally:
-            del self._calls[number]
+            del self._calls[call_number]
             if self.is_idle and self.is_usable:
                 self._idle_timer = self._loop.call_later(IDLE_TIMEOUT_S, self.stop)
 
@@ -173,13 +173,13 @@ class HttpProcess:
     def on_started(self, start_event: ProcessStarted) -> None:
         """No-op: requests wait in the process's socket until it reads them."""
 
-    def on_exited(self, ended: ProcessExited) -> None:
+    def on_exited(self, exit_event: ProcessExited) -> None:
         """Read the process's last responses, and fail the remaining calls with the reason for its exit."""
         self._process.drain_replies()
-        self._has_failed_to_start = ended.outcome == Outcome.SPAWN_FAILED
+        self._has_failed_to_start = exit_event.outcome == Outcome.SPAWN_FAILED
         stderr_text = os.pread(self._process.stderr, STDERR_BYTES_MAX, 0).decode(errors="replace")
         exit_error = ErrorInfo("ProcessEnded", "the process that makes HTTP calls has died", stderr_text)
-        self.on_lost(ended.name, decode_report(ended.report).error or exit_error)
+        self.on_lost(exit_event.name, decode_report(exit_event.report).error or exit_error)
 
     def on_lost(self, name: str, error: ErrorInfo) -> None:
         """Clean up after the process is gone, and fail its pending calls with `error`."""

@@ -194,7 +194,7 @@ class PythonRunner:
             )
         self.finished_buffer.close()
 
-    def _kind_of(self, spec: TaskSpec) -> ProcessKind:
+    def _build_reuse_key(self, spec: TaskSpec) -> ProcessKind:
         """Return the reuse key of the process that this task needs.
 
         Raises msgspec.DecodeError or ValueError if the params are invalid.
@@ -223,7 +223,7 @@ class PythonRunner:
         `files` maps the task's archive names to descriptors, and `inputs` holds the descriptor of TASKD_INPUTS, if any.
         Raises OSError, or msgspec.DecodeError or ValueError for invalid params.
         """
-        kind = self._kind_of(spec)
+        kind = self._build_reuse_key(spec)
         usable = [process for process in self.processes if not process.is_retiring]
         idle_by_last_use = sorted(
             (process for process in usable if process.request is None), key=attrgetter("started_utc")
@@ -269,7 +269,7 @@ class PythonProcess:
             process.start(start_message(name, spec, kind.line, input_fds, runner.context), self, input_fds)
         self._process = process
         self._output_capture = MemoryCapture(process.stdout, process.stderr)
-        self._hang_detector = HangDetector(self._progress_if_read_is_due, self._on_hung)
+        self._hang_detector = HangDetector(self._pending_read_marker, self._on_hung)
 
     def run_attempt(self, request: LaunchRequest, files: list[int]) -> None:
         """Send an attempt to the process. Takes ownership of the descriptors in `files`."""
@@ -310,7 +310,7 @@ class PythonProcess:
             self._timer.cancel()
         self._timer = self._loop.call_later(delay_s, callback)
 
-    def _progress_if_read_is_due(self) -> int | None:
+    def _pending_read_marker(self) -> int | None:
         """Return the reply count while a sent task is unread, otherwise None.
 
         HangDetector reports a hang if this value stays the same for too long. The process is not monitored before its
@@ -381,11 +381,11 @@ class PythonProcess:
         if self.request is not None and start_event.progress is not None:
             self._runner.on_progress([AttemptStarted(self.request.key, self.started_utc, start_event.progress)], [])
 
-    def on_exited(self, outcome_message: ProcessExited) -> None:
+    def on_exited(self, exit_event: ProcessExited) -> None:
         """Handle process exit. An attempt still awaiting a reply fails, even if the exit code is 0."""
         self._process.drain_replies()
-        outcome = Outcome(outcome_message.outcome)
-        report = decode_report(outcome_message.report)
+        outcome = Outcome(exit_event.outcome)
+        report = decode_report(exit_event.report)
         if outcome is not Outcome.SPAWN_FAILED:
             status = report.exit_code if report.exit_code is not None else -(report.signal or signal.SIGKILL)
             died_error = error_info("ProcessEnded", f"the process running the function died: {describe_status(status)}")

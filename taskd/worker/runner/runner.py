@@ -143,7 +143,7 @@ class Runner:
             requests = accepted
         return requests
 
-    def take_back(self, effect: RecallCalls) -> None:
+    def recall_calls(self, effect: RecallCalls) -> None:
         """Recall calls that are still queued in handler processes. Other attempts are ignored."""
         self._handlers.recall(set(effect.keys))
 

@@ -37,7 +37,7 @@ from taskd.worker.runner.task_root import choose_task_root
 from taskd.worker.supervisor import messages as msg
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 from taskd.worker.supervisor.main import SupervisorSettings
-from taskd.worker.supervisor.start_ticket import make_ticket, take_ticket
+from taskd.worker.supervisor.start_ticket import acquire_ticket, make_ticket
 
 ADDRESS_VARIABLE = "TASKD_SUPERVISOR"  # The socket of a supervisor that runs as a service.
 CONNECT_S_MAX = 30.0  # A machine that just booted can be slow.
@@ -292,7 +292,7 @@ class SupervisorClient:
     def _withdraw(self, name: str) -> bool:
         """Cancel a start request. Return False if the supervisor has already accepted it."""
         if name in self._start_tickets:
-            return take_ticket(self._start_tickets.pop(name))
+            return acquire_ticket(self._start_tickets.pop(name))
         for index, (message, files) in enumerate(self._unsent_messages):
             if isinstance(message, msg.StartProcess) and message.name == name:
                 close_all(files)
@@ -477,8 +477,8 @@ class SupervisorClient:
                 stdout=log,
                 stderr=log,
                 cwd="/",
-                # `take_loader_variables` has already removed the executable's loader variables. The supervisor outlives
-                # this process and its unpacked files, so it must unpack its own.
+                # `stash_loader_variables` has already removed the executable's loader variables. The supervisor
+                # outlives this process and its unpacked files, so it must unpack its own.
                 env=os.environ,
                 start_new_session=True,  # Ctrl-C is for the worker, which decides what happens to tasks.
             )

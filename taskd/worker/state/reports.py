@@ -53,7 +53,7 @@ class ReportBatch:
         has_backlog = waiting_count > BACKLOG_FACTOR * len(self._finished) + slots
         return self._reported_at + REPORT_S if has_backlog else 0.0
 
-    def take(self, now: float) -> tuple[list[AttemptKey], list[AttemptEnded]]:
+    def pop_all(self, now: float) -> tuple[list[AttemptKey], list[AttemptEnded]]:
         """Clear the batch and return (started attempts that are still running, outcomes)."""
         reports = list(self._started), self._finished
         self.clear()

@@ -16,8 +16,8 @@ from math import ceil
 from msgspec import Struct
 from msgspec.structs import replace
 
-from taskd.core.tasks.devices import DeviceLoads, device_variable_name, devices_of
-from taskd.core.tasks.groups import GroupKey, group_of
+from taskd.core.tasks.devices import DeviceLoads, assigned_devices, device_variable_name
+from taskd.core.tasks.groups import GroupKey, task_group_key
 from taskd.core.tasks.slots import SLOT_PARTS, needs_own_process, slot_parts_by_type, slots_for_parts
 from taskd.core.tasks.spec import NOTIFY, NOTIFYING_MAX, SERVICE_TIMEOUT_S, TaskSpec
 from taskd.protocol.messages import AttemptDevices, AttemptKey, DeviceNames, Offer
@@ -101,13 +101,13 @@ class RunQueue:
         return dict(self._specs)
 
     def add(self, key: AttemptKey, spec: TaskSpec) -> None:
-        self._specs[key] = self._with_whole_worker(spec) if spec.exclusive else spec
+        self._specs[key] = self._with_all_resources(spec) if spec.exclusive else spec
         if spec.type == NOTIFY:
             self._notifications.append(key)
         else:
             self._waiting.append(key)
 
-    def _with_whole_worker(self, spec: TaskSpec) -> TaskSpec:
+    def _with_all_resources(self, spec: TaskSpec) -> TaskSpec:
         """Return the spec of an exclusive task, modified to request all of this worker's CPUs and GPUs."""
         all_resources = {
             name: amount for name, amount in self.offer.capacity.items() if name in ("cpus", "gpus") and amount
@@ -120,7 +120,7 @@ class RunQueue:
 
     def attempts_in_groups(self, groups: Container[GroupKey]) -> list[AttemptKey]:
         """Return the waiting attempts that belong to `groups`."""
-        return [key for key, spec in self._specs.items() if group_of(key.task_id, spec) in groups]
+        return [key for key, spec in self._specs.items() if task_group_key(key.task_id, spec) in groups]
 
     def discard(self, key: AttemptKey) -> None:
         self._specs.pop(key, None)
@@ -134,7 +134,7 @@ class RunQueue:
             return _NOTIFY_ALLOCATION
         amounts = self._required_amounts(spec, is_short=False)
         self._used.update(amounts)
-        if devices := devices_of(spec):
+        if devices := assigned_devices(spec):
             self._hold_devices(key, amounts, devices)
         self._exclusive_count += spec.exclusive
         return Allocation(amounts, parts=0, is_exclusive=spec.exclusive)
@@ -183,7 +183,7 @@ class RunQueue:
             mean_s = self._mean_s.get(type, duration_s)
             self._mean_s[type] = mean_s + (duration_s - mean_s) * 0.1
 
-    def take_startable(self, running_count: int) -> list[Startable]:
+    def pop_startable(self, running_count: int) -> list[Startable]:
         """Dequeue, in order, the waiting attempts that fit alongside `running_count` running attempts.
 
         Smaller attempts may overtake one that does not fit. It does not wait long, because the leader sends no more
@@ -194,16 +194,16 @@ class RunQueue:
         if len(self._waiting) > SCANNED_MAX + 2 * len(self._specs):  # Most keys belong to discarded attempts.
             self._waiting = deque(key for key in self._waiting if key in self._specs)
         for name, throttled in list(self._throttled.items()):
-            startable += self._take_from(throttled, running_count + len(startable))
+            startable += self._pop_startable_from(throttled, running_count + len(startable))
             if not throttled:
                 del self._throttled[name]
         if self._waiting:
-            startable += self._take_from(self._waiting, running_count + len(startable))
+            startable += self._pop_startable_from(self._waiting, running_count + len(startable))
         if self._notifications:
-            startable += self._take_notifications()
+            startable += self._pop_notifications()
         return startable
 
-    def _take_from(self, waiting: deque[AttemptKey], running_count: int) -> list[Startable]:
+    def _pop_startable_from(self, waiting: deque[AttemptKey], running_count: int) -> list[Startable]:
         """Dequeue the attempts in `waiting` that fit alongside `running_count` others, and reserve their resources.
 
         The scan stops when no slot is free. Attempts that need unavailable resources keep their place in the queue, and
@@ -225,7 +225,7 @@ class RunQueue:
                 self._throttled.setdefault(service.name, deque()).append(waiting.popleft())
                 continue
             is_concurrent = spec.type in self._parts_by_type and not needs_own_process(spec)
-            slot_parts = self._parts_by_type[spec.type] if is_concurrent else self._parts_of_short_call(spec.type)
+            slot_parts = self._parts_by_type[spec.type] if is_concurrent else self._estimate_slot_parts(spec.type)
             has_slot = self._has_slot(slot_parts, is_concurrent, running_count + len(startable)) or self._needs_no_slot(
                 spec
             )
@@ -279,7 +279,7 @@ class RunQueue:
         """
         return not self._exclusive_count and not (spec.exclusive and self._sharing_count)
 
-    def _take_notifications(self) -> Iterator[Startable]:
+    def _pop_notifications(self) -> Iterator[Startable]:
         """Dequeue `notify` attempts up to NOTIFYING_MAX. They need no slot, but the worker must be available."""
         while self._notifications and self._running_notify_count < NOTIFYING_MAX and self.offer.slots:
             key = self._notifications.popleft()
@@ -287,7 +287,7 @@ class RunQueue:
                 self._running_notify_count += 1
                 yield key, spec, _NOTIFY_ALLOCATION
 
-    def _parts_of_short_call(self, type: str) -> int:
+    def _estimate_slot_parts(self, type: str) -> int:
         """Return how many parts of a shared slot a call takes, or 0 if it takes a whole slot.
 
         Parts are proportional to the handler's mean duration, so that a full slot holds SHARED_WORK_S of work.

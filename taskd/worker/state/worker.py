@@ -97,7 +97,7 @@ class Worker:
         self._unacknowledged: dict[msg.AttemptKey, msg.AttemptEnded] = {}
         self._usage: msg.Usage | None = None
         self._runs_seen = 0  # the Run messages received since we registered
-        self._newest_attempt: msg.AttemptKey | None = None  # the last attempt received from any leader
+        self._latest_attempt: msg.AttemptKey | None = None  # the last attempt received from any leader
         # Deadline kinds: timeout, stop, grace (after SIGTERM).
         self._attempt_deadlines: Deadlines[tuple[str, msg.AttemptKey]] = Deadlines()
         self._timers: Deadlines[str] = Deadlines()
@@ -117,7 +117,7 @@ class Worker:
         """
         self.term = event.term
         self._term_proof = event.proof
-        self._newest_attempt = event.newest
+        self._latest_attempt = event.newest
         for finished in event.unacknowledged:
             self._unacknowledged[finished.key] = finished
         for held in event.held:
@@ -191,7 +191,7 @@ class Worker:
             unacknowledged,
             term,
             self._term_proof,
-            self._newest_attempt,
+            self._latest_attempt,
             adoptable,
             self._report_devices(),
         )
@@ -218,7 +218,7 @@ class Worker:
             self._schedulers[event.node.node_id] = None
             self._effects.append(Send(event.node.node_id, self._leading_message))
 
-    def on_collided(self, event: ev.NodeIdCollided, now: float) -> None:
+    def on_node_id_collided(self, event: ev.NodeIdCollided, now: float) -> None:
         """Handle a duplicate node ID: exit, or just log an error if we already have a leader."""
         if "scheduler" in self.node.roles:
             return  # The scheduler role handles the collision.
@@ -273,7 +273,7 @@ class Worker:
             return
         self._runs_seen += 1
         for assignment in message.assignments:
-            key = self._newest_attempt = assignment.key  # Leaders send attempts in ascending order.
+            key = self._latest_attempt = assignment.key  # Leaders send attempts in ascending order.
             if key in self._run_queue or key in self._running or key in self._unacknowledged:
                 continue
             try:
@@ -550,7 +550,7 @@ class Worker:
         """Return the longest delay until SIGKILL if the worker were stopped now with this grace period."""
         return max((it.spec.term_delay_s + it.stop_grace_s(grace_s) for it in self._running.values()), default=grace_s)
 
-    def on_stop_hurried(self, event: ev.StopForced, now: float) -> None:
+    def on_stop_forced(self, event: ev.StopForced, now: float) -> None:
         """Force a stop: skip the rest of the grace period and abandon unfinished result uploads."""
         if not self.is_stopping:
             return
@@ -689,7 +689,7 @@ class Worker:
         if self._deliveries and self._run_queue:
             self._requeue_over_delivery_limit(now)
         self._requeue_failing_groups(now)
-        startable = self._run_queue.take_startable(len(self._running) - len(self._deliveries))
+        startable = self._run_queue.pop_startable(len(self._running) - len(self._deliveries))
         if startable:
             for key, spec, allocation in startable:
                 self._running[key] = LaunchedAttempt(
@@ -702,7 +702,7 @@ class Worker:
             self._effects.append(Send(self.leader, msg.DevicesHeld(self._report_devices())))
         if self._newly_finished or self._newly_acknowledged:
             self._effects.append(
-                WriteJournal(None, [], self._newly_finished, self._newly_acknowledged, newest=self._newest_attempt)
+                WriteJournal(None, [], self._newly_finished, self._newly_acknowledged, newest=self._latest_attempt)
             )
         if self._is_registered:
             self._report_batch.add(self._newly_started, self._newly_finished)
@@ -721,7 +721,7 @@ class Worker:
 
     def _requeue_failing_groups(self, now: float) -> None:
         """Requeue the waiting attempts of task groups that keep failing here (see failing_groups.py)."""
-        if groups := self._failing_groups.held_groups(self._unacknowledged, self.term):
+        if groups := self._failing_groups.paused_groups(self._unacknowledged, self.term):
             for key in self._run_queue.attempts_in_groups(groups):
                 self._requeue(key, now)
 
@@ -744,7 +744,7 @@ class Worker:
             self._timers.set("reports", due_at)
         elif due_at is not None:
             self._timers.clear("reports")
-            started, finished = self._report_batch.take(now)
+            started, finished = self._report_batch.pop_all(now)
             self._send_finished(finished)  # Outcomes go first, so that the leader never shows more runs than slots.
             self._send_started(started)
 
@@ -760,13 +760,13 @@ ON_EVENT: dict[type[ev.Event], Callable[[Worker, Any, float], None]] = {
     ev.JournalLoaded: Worker.on_journal_loaded,
     ev.PeerUp: Worker.on_peer_up,
     ev.PeerDown: Worker.on_peer_down,
-    ev.NodeIdCollided: Worker.on_collided,
+    ev.NodeIdCollided: Worker.on_node_id_collided,
     ev.Progressed: Worker.on_progressed,
     ev.OfferChanged: Worker.on_offer_changed,
     ev.GpusRenumbered: Worker.on_gpus_renumbered,
     ev.UsageMeasured: Worker.on_usage_measured,
     ev.StopRequested: Worker.on_stop_requested,
-    ev.StopForced: Worker.on_stop_hurried,
+    ev.StopForced: Worker.on_stop_forced,
     ev.Ticked: Worker.on_ticked,
 }
 ON_MESSAGE: dict[type[msg.Message], Callable[[Worker, int, Any, float], None]] = {

@@ -62,14 +62,14 @@ class WorkerCache:
         self._workdirs = workdirs
         self._has_copied_uv = False
         self._in_use: dict[str, list[str]] = {}  # the paths of the directories that each process uses
-        self._views: dict[str, str] = {}  # by process
+        self._stable_data_paths: dict[str, str] = {}  # by process
 
     def acquire(self, process: str, requested: RequestedDirectories, shim: ShimKey) -> dict[msg.CacheKey, str]:
         """Reserve the requested directories for a process until `release`, and return their paths.
 
         Missing directories are created empty. If any still needs to be filled, the cache is trimmed to free space.
         """
-        paths = {key: self._path_of(key, shim) for key in requested}
+        paths = {key: self._directory_path(key, shim) for key in requested}
         if not paths:
             return {}
         self._in_use[process] = list(paths.values())
@@ -85,7 +85,7 @@ class WorkerCache:
             self.trim(shim.process_environment.settings.data_bytes_max)
         return paths
 
-    def make_view(self, process: str, scratch_name: str, shim: ShimKey) -> str:
+    def create_stable_data_path(self, process: str, scratch_name: str, shim: ShimKey) -> str:
         """Create an empty directory for hard links to a `resume` task's cached data, and return its path.
 
         Programs store resolved paths in their checkpoints, so this path depends only on the name of the task's scratch
@@ -93,13 +93,13 @@ class WorkerCache:
         `trim` does after a crash.
         """
         path = f"{self._directory}/data-{scratch_name}"
-        self._remove_view(path)
+        self._remove_stable_data_path(path)
         _make_directory(path, shim)
         self._in_use[process].append(path)
-        self._views[process] = path
+        self._stable_data_paths[process] = path
         return path
 
-    def _remove_view(self, path: str) -> None:
+    def _remove_stable_data_path(self, path: str) -> None:
         with contextlib.suppress(OSError):
             self._workdirs.discard(path, os.lstat(path).st_uid)
 
@@ -135,7 +135,9 @@ class WorkerCache:
         old version of the data never prevents a new one from fitting.
         """
         incomplete = (
-            sizes for key, sizes in requested.items() if sizes and recorded_usage(self._path_of(key, shim)) is None
+            sizes
+            for key, sizes in requested.items()
+            if sizes and recorded_usage(self._directory_path(key, shim)) is None
         )
         parts = {_owner_digest(part, shim): part for sizes in incomplete for part in sizes}
         if not parts:
@@ -153,10 +155,10 @@ class WorkerCache:
         for path in self._in_use.pop(process, ()):
             with contextlib.suppress(OSError):
                 os.utime(path)
-        if process in self._views:
-            self._remove_view(self._views.pop(process))
+        if process in self._stable_data_paths:
+            self._remove_stable_data_path(self._stable_data_paths.pop(process))
 
-    def _path_of(self, key: msg.CacheKey, shim: ShimKey) -> str:
+    def _directory_path(self, key: msg.CacheKey, shim: ShimKey) -> str:
         return f"{self._directory}/{key.kind}-{_owner_digest(key, shim)}"
 
     def ensure_uv(self) -> str:
@@ -227,9 +229,9 @@ class WorkerCache:
             )
         return stored_items
 
-    def evict(self, list_items: Iterable[StoredItem]) -> None:
+    def evict(self, items: Iterable[StoredItem]) -> None:
         """Remove these directories, except any that a process has started using in the meantime."""
-        names = {item.name for item in list_items} - self._names_in_use()
+        names = {item.name for item in items} - self._names_in_use()
         if not names:
             return
         for directory in list(self._scan_directories()):

@@ -82,7 +82,7 @@ class Delivery:
             self._advanced_at = now
             self.activity += 1
 
-    def take_report(self, now: float) -> AttemptProgress | None:
+    def poll_report(self, now: float) -> AttemptProgress | None:
         """Return the progress to report to the worker and schedule the next report, or return None if none is due.
 
         `activity` shows the worker that the delivery is not stuck, so it also increases in the two phases that send no

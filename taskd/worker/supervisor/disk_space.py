@@ -28,7 +28,7 @@ from taskd.worker.supervisor.delivery import Delivery
 EVICTION_WAIT_S = 5.0  # How long a start, an exit or a check waits for the worker to free space.
 REQUEST_INTERVAL_S = 10.0  # while the shortage is unchanged
 # Results are evicted only after space has been critical this long, since scratch space frees up quickly.
-LOW_S_MIN = 5.0
+CRITICAL_S_MIN = 5.0
 FULL_DISK_S = 2.0  # A command that fails within this time after the disk was full may have failed for that reason.
 SIGNIFICANT_FRACTION = 0.1  # Files that take less than this fraction of a task's free space did not cause its failure.
 # How much space a starved task needs is unknown. For its next attempt, the worker frees GROWTH_FACTOR times the space
@@ -69,10 +69,10 @@ class DiskSpaceMonitor:
         self._next_request_at = 0.0
         self._free_at_last_response = NO_USAGE
         self._removable = NO_USAGE  # from the last response
-        self._short_at = -math.inf
+        self._low_on_space_at = -math.inf
         self._full_at = -math.inf
-        self._low_since: float | None = None  # when free space fell below `pressure_bytes`; None once recovered
-        self._was_low_at_request = False
+        self._critical_since: float | None = None  # when free space fell below `pressure_bytes`; None once recovered
+        self._was_critical_at_request = False
         self.has_pressure = False  # Space is critical, and eviction cannot fix that.
         self._recently_freed = deque[
             tuple[float, DiskUsage]
@@ -83,19 +83,19 @@ class DiskSpaceMonitor:
         with contextlib.suppress(OSError):
             self._disk = measure_disk(self._directory)
         if self._disk.is_low_on_space:
-            self._short_at = time.monotonic()
+            self._low_on_space_at = time.monotonic()
         if self._disk.is_full:
             self._full_at = time.monotonic()
         if self._disk.free.size_bytes >= self._disk.recovery_bytes:
-            self._low_since = None
+            self._critical_since = None
             self.has_pressure = False
-        elif self._disk.free.size_bytes < self._disk.pressure_bytes and self._low_since is None:
-            self._low_since = time.monotonic()
+        elif self._disk.free.size_bytes < self._disk.pressure_bytes and self._critical_since is None:
+            self._critical_since = time.monotonic()
         return self._disk
 
     @property
-    def _is_low(self) -> bool:
-        return self._low_since is not None
+    def _is_critical(self) -> bool:
+        return self._critical_since is not None
 
     # -- Requests to the worker ----------------------------------------------------------------------------------------
 
@@ -115,8 +115,8 @@ class DiskSpaceMonitor:
             return
         is_due = time.monotonic() >= self._next_request_at
         if disk.is_low_on_space:
-            was_short = replace(disk, free=self._free_at_last_response).is_low_on_space
-            has_state_changed = not was_short or self._is_low != self._was_low_at_request
+            was_low = replace(disk, free=self._free_at_last_response).is_low_on_space
+            has_state_changed = not was_low or self._is_critical != self._was_critical_at_request
             if is_due or has_state_changed or self.should_request_space(self._free_at_last_response.minus(disk.free)):
                 self.request_space(self._recovery_need())
             return
@@ -131,7 +131,7 @@ class DiskSpaceMonitor:
         A shortage counts only after CRITICAL_S_MIN, because recovery may evict results and scratch space frees up
         quickly.
         """
-        if self._low_since is None or time.monotonic() < self._low_since + LOW_S_MIN:
+        if self._critical_since is None or time.monotonic() < self._critical_since + CRITICAL_S_MIN:
             return NO_USAGE
         return DiskUsage(self._disk.recovery_bytes)
 
@@ -148,8 +148,8 @@ class DiskSpaceMonitor:
         """
         call = next(self._call_numbers)
         self._pending_requests[call] = []
-        self._was_low_at_request = self._is_low
-        self._send(msg.FreeSpaceRequest(call, self._disk.device, need, self._is_low))
+        self._was_critical_at_request = self._is_critical
+        self._send(msg.FreeSpaceRequest(call, self._disk.device, need, self._is_critical))
         self._loop.call_later(EVICTION_WAIT_S, lambda: self._complete_request(call))
 
     def after_response(self, callback: Callable[[], None]) -> None:
@@ -168,7 +168,7 @@ class DiskSpaceMonitor:
         """Complete an eviction request, and flag disk pressure if further eviction cannot free enough space."""
         self._removable = response.removable
         disk = self.measure()
-        if self._is_low and disk.free.plus(response.removable).size_bytes < disk.recovery_bytes:
+        if self._is_critical and disk.free.plus(response.removable).size_bytes < disk.recovery_bytes:
             self.has_pressure = True
         self._complete_request(response.call)
 
@@ -206,14 +206,14 @@ class DiskSpaceMonitor:
         results of that size. Any command waits for uploads that made an earlier task of its owner run out of space (see
         `delay_owner`) until the required space is free.
         """
-        owner_deliveries = [it for it in self.deliveries.values() if it.owner == start.owner]
+        owner_deliveries = [delivery for delivery in self.deliveries.values() if delivery.owner == start.owner]
         if owner_deliveries and start.returns_files:
             disk = self.measure()
-            usage = DiskUsage.total(it.usage for it in owner_deliveries)
+            usage = DiskUsage.total(delivery.usage for delivery in owner_deliveries)
             if usage.size_bytes > disk.free.size_bytes or (disk.total.inodes and usage.inodes > disk.free.inodes):
                 return owner_deliveries
-        starving = [it for it in self.deliveries.values() if start.owner in it.starved_owners]
-        return [it for it in starving if it.starved_owners[start.owner].exceeds(self.measure().free)]
+        starving = [delivery for delivery in self.deliveries.values() if start.owner in delivery.starved_owners]
+        return [delivery for delivery in starving if delivery.starved_owners[start.owner].exceeds(self.measure().free)]
 
     def delay_owner(self, owner: str, need: DiskUsage) -> None:
         """Delay the owner's next commands until `need` is free or the current deliveries have finished."""
@@ -227,9 +227,9 @@ class DiskSpaceMonitor:
 
     # -- Failed tasks --------------------------------------------------------------------------------------------------
 
-    def was_short(self, since: float) -> bool:
+    def was_low_on_space(self, since: float) -> bool:
         """Whether the disk was low on space in any measurement after the monotonic time `since`."""
-        return self.measure().is_low_on_space or self._short_at >= since
+        return self.measure().is_low_on_space or self._low_on_space_at >= since
 
     def was_full(self, since: float) -> bool:
         """Whether the disk was full after the recent time `since`, or would be without the space freed since then."""

@@ -44,13 +44,13 @@ class DirectoryHolders:
     def __contains__(self, name: str) -> bool:
         return name in self._holders
 
-    def directory_of(self, attempt: str) -> str:
+    def resolve_directory(self, attempt: str) -> str:
         """Return the name of the `resume` directory in which `attempt` was the last to run, or else `attempt`
         itself.
         """
         return self._names.get(attempt, attempt)
 
-    def holder_of(self, name: str) -> str | None:
+    def get_holder(self, name: str) -> str | None:
         """Return the name of the attempt that last ran in the `resume` directory `name`, if any."""
         return self._holders[name].attempt if name in self._holders else None
 

@@ -74,7 +74,7 @@ def _measure_homes(leases: Leases) -> list[Problem]:
     for index, user in enumerate(leased):
         home_deadline = time.monotonic() + (deadline - time.monotonic()) / (len(leased) - index)
         sizes[user] = 0
-        for size_bytes in file_sizes(leases.home_of(user)):
+        for size_bytes in file_sizes(leases.home_directory(user)):
             sizes[user] += size_bytes
             if time.monotonic() > home_deadline:
                 is_complete = False
@@ -85,5 +85,8 @@ def _measure_homes(leases: Leases) -> list[Problem]:
     owner = leased[largest].owner
     size = format_size(sizes[largest]) if is_complete else f"at least {format_size(sizes[largest])}"
     text = f"the task disk is nearly full, and the largest home found there belongs to {owner}: {size}"
-    advice = f"to empty it, on that machine: sudo find {shlex.quote(leases.home_of(largest))} -xdev -mindepth 1 -delete"
+    advice = (
+        f"to empty it, on that machine: sudo find {shlex.quote(leases.home_directory(largest))} -xdev -mindepth 1 "
+        "-delete"
+    )
     return [Problem("large_home", text, advice, owner=owner).truncated()]

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from taskd.errors import FilesDamaged
+from taskd.errors import FilesCorrupt
 from taskd.util.formats.problem import Problem
 from taskd.util.formats.sizes import format_size
 from taskd.util.system import linux
@@ -46,7 +46,7 @@ _decode_problems = msgspec.msgpack.Decoder(list[Problem]).decode
 def error_type(error: Exception) -> str:
     """Return the error type to report for an exception that prevented an attempt's start or delivery."""
     machine_errnos = (*_DISK_ERRNOS, *_LOST_SERVER_ERRNOS, *_LIMIT_ERRNOS)
-    if isinstance(error, FilesDamaged) or (isinstance(error, OSError) and error.errno in machine_errnos):
+    if isinstance(error, FilesCorrupt) or (isinstance(error, OSError) and error.errno in machine_errnos):
         return MACHINE_ERROR
     return type(error).__name__
 
@@ -54,8 +54,8 @@ def error_type(error: Exception) -> str:
 def check_space(path_or_fd: str | int, name: str, margin: int = 1) -> Problem | None:
     """Return a problem if the disk containing `path_or_fd` is full. `name` is the path to display. Raises OSError."""
     disk = os.statvfs(path_or_fd)
-    may_use_reserve = os.geteuid() == 0
-    free_blocks = disk.f_bfree if may_use_reserve else disk.f_bavail
+    can_use_reserved_blocks = os.geteuid() == 0
+    free_blocks = disk.f_bfree if can_use_reserved_blocks else disk.f_bavail
     free_bytes = free_blocks * disk.f_frsize
     needed_bytes = margin * min(FREE_BYTES_MIN, disk.f_blocks * disk.f_frsize // DISK_SIZE_DIVISOR)
     path = shlex.quote(name)

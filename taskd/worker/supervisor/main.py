@@ -194,7 +194,7 @@ class SupervisorServer:
             self._supervisor.on_configure(message)
         elif isinstance(message, msg.StartProcess):
             # The extra descriptor is the start ticket.
-            self._supervisor.on_start(message, channel.stream.take_descriptors(message.descriptors + 1))
+            self._supervisor.on_start(message, channel.stream.pop_descriptors(message.descriptors + 1))
         elif isinstance(message, msg.TerminateProcess):
             self._supervisor.on_terminate(message)
         elif isinstance(message, msg.KillProcess):

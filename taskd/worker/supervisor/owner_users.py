@@ -28,7 +28,7 @@ class OwnerUsers:
                 account = pwd.getpwnam(name)
                 if account.pw_uid and account.pw_gid:
                     group_ids = tuple(dict.fromkeys((account.pw_gid, *groups)))
-                    home = leases.home_of(name)
+                    home = leases.home_directory(name)
                     self._identities[name] = TaskIdentity(
                         name, account.pw_uid, account.pw_gid, group_ids, home, "/bin/sh"
                     )
@@ -38,7 +38,7 @@ class OwnerUsers:
     def has_users(self) -> bool:
         return bool(self._identities)
 
-    def user_for(self, lease: Lease) -> TaskIdentity | str:
+    def get_or_lease_user(self, lease: Lease) -> TaskIdentity | str:
         """Return the pool user for this owner and origin, leasing one if needed, or the reason none is available."""
         try:
             name = self._user_names_by_lease.get(lease)

@@ -45,7 +45,7 @@ def descendants(parent: int | None = None) -> list[int]:
 def is_descendant(pid: int, ancestor: int) -> bool:
     """Whether `pid` is a descendant of `ancestor`. False if it has exited."""
     while pid > 0:
-        pid = parent_of(pid)
+        pid = read_parent_pid(pid)
         if pid == ancestor:
             return True
     return False
@@ -68,14 +68,14 @@ def signal_groups(pids: Iterable[int], signal_number: int) -> None:
                 os.killpg(group, signal_number)
 
 
-def name_of(pid: int) -> str:
+def read_name(pid: int) -> str:
     """Return a process's name as `ps` shows it, or "" if it has exited."""
     return _read_proc_file(pid, "comm").removesuffix(b"\n").decode(errors="backslashreplace")
 
 
-def program_of(pid: int) -> str:
+def read_program_name(pid: int) -> str:
     """Return the base name of a process's executable. Unlike `name_of`, this is `bash` for a bash script."""
-    return os.path.basename(_read_link(pid, "exe").removesuffix(" (deleted)")) or name_of(pid)
+    return os.path.basename(_read_link(pid, "exe").removesuffix(" (deleted)")) or read_name(pid)
 
 
 def has_signal_handler(pid: int, signal_number: int) -> bool:
@@ -84,7 +84,7 @@ def has_signal_handler(pid: int, signal_number: int) -> bool:
     return bool(fields and int(fields[31]) >> (signal_number - 1) & 1)  # the bit mask `sigcatch` in proc(5)
 
 
-def pipe_of(pid: int, descriptor: int) -> str:
+def read_pipe_id(pid: int, descriptor: int) -> str:
     """Return an identifier for the pipe behind a descriptor, the same at both ends, or "" if it is not a pipe."""
     target = _read_link(pid, f"fd/{descriptor}")
     return target if target.startswith("pipe:") else ""
@@ -116,7 +116,7 @@ def is_stopped(pid: int) -> bool:
     return all(line.rpartition(b") ")[2][:1] in (b"T", b"t", b"Z", b"X", b"") for line in lines)
 
 
-def command_line_of(pid: int) -> bytes:
+def read_command_line(pid: int) -> bytes:
     """Return a process's NUL-separated argv, or b"" if it has exited."""
     return _read_proc_file(pid, "cmdline")
 
@@ -144,7 +144,7 @@ class ProcessMemory(NamedTuple):
     file_bytes: int  # pages of mapped files, which the kernel can drop
 
 
-def memory_of(pid: int) -> ProcessMemory:
+def read_memory_usage(pid: int) -> ProcessMemory:
     """Return a process's memory usage, or zeros if it has exited.
 
     This is fast but counts shared pages in full, so the sum of `non_file_bytes` is an upper bound for `used_bytes`.
@@ -163,10 +163,10 @@ def used_bytes(pids: Iterable[int]) -> int:
     total = 0
     largest_hidden = 0  # Non-dumpable processes do not reveal what they share with each other.
     for pid in pids:
-        if not linux.shares_address_space(pid, parent_of(pid)):
+        if not linux.shares_address_space(pid, read_parent_pid(pid)):
             size = _proportional_bytes(pid)
             if size is None:
-                largest_hidden = max(largest_hidden, memory_of(pid).non_file_bytes)
+                largest_hidden = max(largest_hidden, read_memory_usage(pid).non_file_bytes)
             else:
                 total += size
     return total + largest_hidden
@@ -244,7 +244,7 @@ def _children_finder() -> Callable[[int], list[int]]:
         return _listed_children
     by_parent: defaultdict[int, list[int]] = defaultdict(list)
     for pid in _all_processes():
-        by_parent[parent_of(pid)].append(pid)
+        by_parent[read_parent_pid(pid)].append(pid)
     return lambda parent: by_parent.pop(parent, [])
 
 
@@ -279,16 +279,16 @@ def _ancestors() -> Iterator[int]:
     pid = os.getpid()
     while pid > 0:
         yield pid
-        pid = parent_of(pid)
+        pid = read_parent_pid(pid)
 
 
-def parent_of(pid: int) -> int:
+def read_parent_pid(pid: int) -> int:
     """Return the parent PID, or 0 if the process has exited."""
     fields = _fields_after_name(pid)
     return int(fields[1]) if fields else 0
 
 
-def group_of(pid: int) -> int:
+def read_process_group(pid: int) -> int:
     """Return the process group ID, or 0 if the process has exited."""
     fields = _fields_after_name(pid)
     return int(fields[2]) if fields else 0

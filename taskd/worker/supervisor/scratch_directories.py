@@ -102,15 +102,15 @@ class ScratchDirectories:
             else:  # Its supervisor probably died, and it may hold days of work.
                 self.retain(name, usage=None, ran_s=math.inf, is_unsaved=True)
 
-    def name_for(self, directory: DirectoryId) -> str:
+    def resolve_name(self, directory: DirectoryId) -> str:
         """Return the current name of an attempt's directory."""
-        return self.holders.directory_of(scratch_name(directory))
+        return self.holders.resolve_directory(scratch_name(directory))
 
     def last_use(self, name: str) -> LastUse | None:
         """Return the last use of a `resume` task's directory, or None if it is gone or is not such a directory."""
         if name not in self.holders or self.state(name) == "gone":
             return None
-        is_clean = os.path.lexists(f"{self._path_of(name)}/{CLEAN}")
+        is_clean = os.path.lexists(f"{self._directory_path(name)}/{CLEAN}")
         return replace(self.holders.last_use(name), is_clean=is_clean, is_unsaved=self.is_unsaved(name))
 
     def is_in_use(self, name: str) -> bool:
@@ -122,7 +122,7 @@ class ScratchDirectories:
 
     def state(self, name: str) -> DirectoryState:
         """Return whether a directory is in use, kept or gone. It counts as gone until its command has started."""
-        if name not in self._retained or not os.path.lexists(self._path_of(name)):
+        if name not in self._retained or not os.path.lexists(self._directory_path(name)):
             return "gone"
         if name in self.holders and not self._has_work_directory(name):
             return "gone"
@@ -134,7 +134,7 @@ class ScratchDirectories:
         A later attempt on another worker of this machine replaces it with a link: see FormerPaths.
         """
         with contextlib.suppress(OSError):
-            return stat.S_ISDIR(os.lstat(f"{self._path_of(name)}/{WORK}").st_mode)
+            return stat.S_ISDIR(os.lstat(f"{self._directory_path(name)}/{WORK}").st_mode)
         return False
 
     # -- Directory lifecycle -------------------------------------------------------------------------------------------
@@ -146,17 +146,18 @@ class ScratchDirectories:
         awaiting removal is reused.
         """
         # `resume` attempts share a name, and a worker that lost its journal can receive the same attempt again.
-        if name in self._retained and os.path.lexists(self._path_of(name)):
+        if name in self._retained and os.path.lexists(self._directory_path(name)):
             self.displace(name, protects=protects_displaced)
-        if name in self._retained or name in self._names_to_remove or os.path.lexists(self._path_of(name)):
+        if name in self._retained or name in self._names_to_remove or os.path.lexists(self._directory_path(name)):
             self.remove(name)
         spare = next((other for other in self._names_to_remove if _owner_prefix(other) == _owner_prefix(name)), None)
         if spare is not None and self._is_reusable(spare, user):
-            os.rename(self._path_of(spare), self._path_of(name))  # Ten times cheaper than rmdir plus mkdir.
+            # Ten times cheaper than rmdir plus mkdir.
+            os.rename(self._directory_path(spare), self._directory_path(name))
             self._names_to_remove.remove(spare)
             return
-        os.mkdir(self._path_of(name), 0o700)
-        os.chown(self._path_of(name), user.uid, user.gid)
+        os.mkdir(self._directory_path(name), 0o700)
+        os.chown(self._directory_path(name), user.uid, user.gid)
 
     def displace(self, name: str, *, protects: bool = False) -> None:
         """Move a retained directory out of the way of a new attempt that needs its name. Raises OSError.
@@ -165,8 +166,8 @@ class ScratchDirectories:
         eviction as unsaved work if it already was, or if `protects` is set. Each task has at most one such protected
         directory, so any earlier one becomes evictable.
         """
-        new_name = self.holders.holder_of(name) or f"{_owner_prefix(name)}-{os.urandom(8).hex()}"
-        os.rename(self._path_of(name), self._path_of(new_name))
+        new_name = self.holders.get_holder(name) or f"{_owner_prefix(name)}-{os.urandom(8).hex()}"
+        os.rename(self._directory_path(name), self._directory_path(new_name))
         self.holders.remove(name)
         displaced = self._retained.pop(name)
         if protects or displaced.is_unsaved:
@@ -186,13 +187,13 @@ class ScratchDirectories:
         Another user must not reuse the directory, because it would follow the symlinks there with its own privileges.
         """
         with contextlib.suppress(OSError):
-            return os.lstat(self._path_of(name)).st_uid == user.uid
+            return os.lstat(self._directory_path(name)).st_uid == user.uid
         return False
 
     def _is_reusable(self, name: str, user: TaskIdentity) -> bool:
         """Whether a directory is exactly as `create` would leave it for `user`: empty, with the same owner and mode."""
-        with contextlib.suppress(OSError), os.scandir(self._path_of(name)) as dir_entries:
-            status = os.lstat(self._path_of(name))
+        with contextlib.suppress(OSError), os.scandir(self._directory_path(name)) as dir_entries:
+            status = os.lstat(self._directory_path(name))
             return (status.st_uid, stat.S_IMODE(status.st_mode)) == (user.uid, 0o700) and next(
                 dir_entries, None
             ) is None
@@ -205,7 +206,7 @@ class ScratchDirectories:
         """
         self._in_use[name] += 1
         self._is_index_saved = self._is_index_saved and name not in self._retained
-        return self._path_of(name)
+        return self._directory_path(name)
 
     def release(self, name: str) -> None:
         """Undo one `acquire`. A retained directory can then reappear in the index, so this marks the index dirty."""
@@ -257,7 +258,7 @@ class ScratchDirectories:
         self.unmeasured.discard(name)
         self._names_to_remove.discard(name)
         self.holders.remove(name)
-        path = self._path_of(name)
+        path = self._directory_path(name)
         try:
             os.rmdir(path)
         except OSError:
@@ -282,20 +283,30 @@ class ScratchDirectories:
 
         Directories that assigned attempts will use (`needs`) count as in use.
         """
-        in_use = {*self._in_use, *(self.name_for(DirectoryId(it.owner, it.origin, it.directory)) for it in needs)}
+        in_use = {
+            *self._in_use,
+            *(
+                self.resolve_name(DirectoryId(directory.owner, directory.origin, directory.directory))
+                for directory in needs
+            ),
+        }
         stored_items = []
-        for name, it in self._retained.items():
-            rank = Rank.UNSAVED if it.is_unsaved and time.time() - it.kept_utc < UNSAVED_S_MAX else Rank.RESULT
+        for name, directory in self._retained.items():
+            rank = (
+                Rank.UNSAVED
+                if directory.is_unsaved and time.time() - directory.kept_utc < UNSAVED_S_MAX
+                else Rank.RESULT
+            )
             stored_items.append(
                 StoredItem(
                     kind="directory",
                     name=name,
                     rank=rank,
-                    usage=it.usage,
-                    used_utc=it.kept_utc,
+                    usage=directory.usage,
+                    used_utc=directory.kept_utc,
                     is_in_use=name in in_use,
-                    owner=it.owner,
-                    ran_s=it.ran_s,
+                    owner=directory.owner,
+                    ran_s=directory.ran_s,
                 )
             )
         return stored_items
@@ -308,9 +319,9 @@ class ScratchDirectories:
                 sizes[directory.task] += directory.usage.size_bytes
         return sizes
 
-    def evict(self, list_items: Iterable[StoredItem]) -> None:
-        """Remove these directories, unless they were used after `list_items` listed them."""
-        for item in list_items:
+    def evict(self, items: Iterable[StoredItem]) -> None:
+        """Remove these directories, unless they were used after `items` listed them."""
+        for item in items:
             directory = self._retained.get(item.name)
             if directory is not None and directory.kept_utc == item.used_utc and item.name not in self._in_use:
                 self.remove(item.name)
@@ -327,7 +338,7 @@ class ScratchDirectories:
 
         def measure() -> bytes:
             become_owner(uid)
-            surveys = (survey(self._path_of(name), KnownFiles(), has_exited=True) for name in names)
+            surveys = (survey(self._directory_path(name), KnownFiles(), has_exited=True) for name in names)
             return msgspec.msgpack.encode([result.usage for result in surveys])
 
         def on_measured(encoded: bytes) -> None:
@@ -347,7 +358,7 @@ class ScratchDirectories:
         uids = {}
         for name in sorted(self.unmeasured)[:MEASURE_BATCH_SIZE]:
             try:
-                uids[name] = os.lstat(self._path_of(name)).st_uid
+                uids[name] = os.lstat(self._directory_path(name)).st_uid
             except FileNotFoundError:
                 self.remove(name)
         return uids
@@ -373,5 +384,5 @@ class ScratchDirectories:
         except (OSError, ValueError):
             return _Index()
 
-    def _path_of(self, name: str) -> str:
+    def _directory_path(self, name: str) -> str:
         return f"{self._path}/{name}"

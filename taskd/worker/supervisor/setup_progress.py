@@ -46,7 +46,7 @@ class SetupProgress:
     def is_report_due(self, now: float) -> bool:
         return now >= self._report_at
 
-    def take_report(self, now: float) -> AttemptProgress:
+    def build_report(self, now: float) -> AttemptProgress:
         """Return the current step's progress for the worker, and schedule the next report.
 
         The activity counter increases if the step has done measurable work, which shows the worker that it is not

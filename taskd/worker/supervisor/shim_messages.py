@@ -48,7 +48,7 @@ class Assign(SupervisorMessage, frozen=True):
     memory_group: str = ""  # the path of the cgroup that accounts for the process's memory, if any
     has_freezer: bool = False
     is_resumable: bool = False  # The scratch directory belongs to a `resume` task. Also set for `taskd exec`.
-    data_view: str = ""  # see `WorkerCache.make_view`
+    data_view: str = ""  # see `WorkerCache.create_stable_data_path`
 
 
 # How a step's progress is measured: by the shim's CPU time, its tool's CPU time, or disk writes.

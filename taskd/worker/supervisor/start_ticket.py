@@ -22,7 +22,7 @@ def make_ticket() -> tuple[int, int]:
         raise
 
 
-def take_ticket(descriptor: int) -> bool:
+def acquire_ticket(descriptor: int) -> bool:
     """Try to acquire a start request's one-shot token, and return whether the caller was first. Closes the descriptor.
 
     If the supervisor is first, it starts the process. If the worker is first, the request is withdrawn.

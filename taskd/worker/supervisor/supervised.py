@@ -98,7 +98,7 @@ class SupervisedProcess:
         self._free_at_start = NO_USAGE
         self._is_out_of_space = False  # This and the next field come from AssignmentFinished.
         self._free_bytes_needed = 0
-        self._has_files_to_return = False
+        self._has_result_files = False
         self._directory_name = self._find_directory()
         self._directory_waits = 0  # how many times the directory was found in use
         self._directory_path = ""  # the scratch directory's path, while this process uses it
@@ -130,7 +130,9 @@ class SupervisedProcess:
         """Whether the process needs an earlier attempt's directory that no longer exists."""
         if not self.start.reuses_directory:
             return False
-        return self._directories.state(self._directories.name_for(self._directory_id(self.start.directory))) == "gone"
+        return (
+            self._directories.state(self._directories.resolve_name(self._directory_id(self.start.directory))) == "gone"
+        )
 
     def _directory_id(self, fence: str) -> DirectoryId:
         return DirectoryId(self.start.owner, self.start.origin, fence)
@@ -142,7 +144,7 @@ class SupervisedProcess:
         """
         if self.start.chain:
             return scratch_name(self._directory_id(self.start.chain))
-        return self._directories.name_for(self._directory_id(self.start.directory)) if self.start.directory else ""
+        return self._directories.resolve_name(self._directory_id(self.start.directory)) if self.start.directory else ""
 
     @property
     def _is_resumable(self) -> bool:
@@ -243,7 +245,9 @@ class SupervisedProcess:
             directories,
             unpacked_parts=cache.find_parts(start.cached, key),
             uv=cache.ensure_uv() if needs_uv else "",
-            data_view=cache.make_view(start.name, self._directory_name, key) if self._is_resumable else "",
+            data_view=cache.create_stable_data_path(start.name, self._directory_name, key)
+            if self._is_resumable
+            else "",
         )
 
     def _create_cgroup(self, key: ShimKey, cgroups: CgroupTree) -> None:
@@ -386,7 +390,7 @@ class SupervisedProcess:
             self._abort(outcome, Report(signal=9, error=error_info("Overdue", message)))
         elif self._setup is not None:
             if self._setup.is_report_due(now):
-                self._report_progress(self._setup.take_report(now))
+                self._report_progress(self._setup.build_report(now))
         elif self.shim is not None and self.start.is_reader and now >= self._last_message_at + READER_SILENT_S:
             self._abort(Outcome.TIMEOUT, Report(error=error_info("Overdue", "timed out reading the directory")))
         elif self.shim is not None and not self._is_blocked and now >= self._last_message_at + SILENT_S:
@@ -398,7 +402,7 @@ class SupervisedProcess:
 
         A command that succeeded but loses its files normally runs again. It fails instead if it filled the disk itself.
         """
-        progress = delivery.take_report(now)
+        progress = delivery.poll_report(now)
         if progress is None:
             return
         if reason := self._drop_files_reason or delivery.stall_reason(self._stop_requested_at, now):
@@ -450,7 +454,7 @@ class SupervisedProcess:
             elif isinstance(message, shim_msg.DeliveryAdvanced):
                 assert self._delivery is not None
                 self._delivery.record_progress(message.progress, time.monotonic())
-                self._has_files_to_return |= message.progress.files > 0
+                self._has_result_files |= message.progress.files > 0
                 self.check_deadlines(time.monotonic())
             elif isinstance(message, shim_msg.AssignmentFinished):
                 self.shim = None  # The shim is free for the next assignment.
@@ -468,7 +472,7 @@ class SupervisedProcess:
             self._timeout_overdue_at = math.inf
             setup.start_step(message, self._last_message_at)
             if not self.start.is_command:  # The worker enforces a call's time limit and must suspend it now.
-                self._report_progress(setup.take_report(self._last_message_at))
+                self._report_progress(setup.build_report(self._last_message_at))
         elif isinstance(message, shim_msg.SetupAdvanced):
             setup.unpacked_bytes = message.size_bytes
         elif isinstance(message, shim_msg.SetupFinished):
@@ -582,7 +586,7 @@ class SupervisedProcess:
         The result is exact only once the removals in progress have finished.
         """
         if self._is_out_of_space:  # An installer removes its files when it fails, so the disk was full only briefly.
-            return not self._free_bytes_needed and self._disk_space.was_short(self._started_at)
+            return not self._free_bytes_needed and self._disk_space.was_low_on_space(self._started_at)
         has_disk_error = report.error is not None and report.error.type in _DISK_ERRORS
         has_failed = self.start.is_command and (outcome is Outcome.EXIT_NONZERO or has_disk_error)
         return has_failed and (self._has_filled_disk or self._disk_space.was_full(since))
@@ -623,11 +627,11 @@ class SupervisedProcess:
         That means results that were not uploaded, the state of a `resume` task with no final snapshot, or changes that
         `taskd exec` made to such state.
         """
-        has_results = self._has_files_to_return or (self.start.returns_files and report.exit_code == 0)
+        has_results = self._has_result_files or (self.start.returns_files and report.exit_code == 0)
         if has_results and outcome is not Outcome.OK and report.files is None:
             return True
         if self._snapshot_status is not None:
-            newest = self._snapshot_status.newest
-            return outcome is not Outcome.OK and (newest is None or not newest.is_final)
+            latest = self._snapshot_status.newest
+            return outcome is not Outcome.OK and (latest is None or not latest.is_final)
         is_repair = self.start.is_exec_session and self._is_resumable and not report.has_no_file_changes
         return is_repair or self._directories.is_unsaved(self._directory_name)

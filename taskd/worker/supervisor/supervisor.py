@@ -36,7 +36,7 @@ from taskd.worker.supervisor.owner_users import OwnerUsers
 from taskd.worker.supervisor.scratch_directories import ScratchDirectories
 from taskd.worker.supervisor.shim_messages import ProcessEnvironment
 from taskd.worker.supervisor.shim_pool import ShimKey, ShimPool
-from taskd.worker.supervisor.start_ticket import take_ticket
+from taskd.worker.supervisor.start_ticket import acquire_ticket
 from taskd.worker.supervisor.supervised import SupervisedProcess
 from taskd.worker.supervisor.user_lookup import UserLookup
 from taskd.worker.supervisor.users import TaskIdentity
@@ -101,8 +101,8 @@ class Supervisor:
         self._largest_home = LargestHomeCheck(children, owner_users.leases) if owner_users is not None else None
         self._gpus = GpuChecker(children, task_user, processes_max, send)
         self._directory = directory
-        self._reserve = DiskReserve(directory)
-        self._reserve.fill()
+        self._disk_reserve = DiskReserve(directory)
+        self._disk_reserve.fill()
         self._disk_guard = DiskGuard(directory)
         self._process_environment = ProcessEnvironment({}, msg.Configure(processes_max=processes_max))
         self._processes: dict[str, SupervisedProcess] = {}
@@ -182,7 +182,7 @@ class Supervisor:
 
     def on_start(self, message: msg.StartProcess, files: list[int]) -> None:
         """Start a process, unless the worker has withdrawn the request or the name is already known."""
-        is_withdrawn = not take_ticket(files.pop())
+        is_withdrawn = not acquire_ticket(files.pop())
         if is_withdrawn or message.name in self._processes or message.name in self._finished_processes:
             close_all(files)
             return
@@ -215,7 +215,7 @@ class Supervisor:
                 self._loop.call_later(MONITOR_S, lambda: launch_as(user))
                 return
             if message.is_exec or message.is_reader:
-                self._reserve.release_if_full()
+                self._disk_reserve.release_if_full()
             key = ShimKey(self._gpus.with_gpu_groups(user), message.owner, message.origin, self._process_environment)
             process.launch(key, self._cgroups, self._cache)
             self._loop.call_later(START_REPORT_DELAY_S, process.report_start)
@@ -228,7 +228,7 @@ class Supervisor:
             self._users.find(message.user, launch_as)
         # Handlers have no origin.
         elif message.origin and self._owner_users is not None and not self._has_configured_user:
-            launch_as(self._owner_users.user_for(Lease(message.owner, message.origin)))
+            launch_as(self._owner_users.get_or_lease_user(Lease(message.owner, message.origin)))
         else:
             launch_as(self._task_user)
 
@@ -291,7 +291,7 @@ class Supervisor:
         them instead.
         """
         states: list[DirectoryState] = []
-        for name in map(self._scratch_directories.name_for, query.directories):
+        for name in map(self._scratch_directories.resolve_name, query.directories):
             states.append(self._scratch_directories.state(name))
             if query.should_remove and states[-1] == "kept":
                 self._scratch_directories.remove(name)
@@ -302,7 +302,7 @@ class Supervisor:
     def last_uses(self, query: UseQuery) -> list[LastUse | None]:
         """Return the last use of each queried `resume` directory, or None for one that is gone."""
         free_bytes = self._disk_space.measure().free.size_bytes
-        uses = map(self._scratch_directories.last_use, map(self._scratch_directories.name_for, query.directories))
+        uses = map(self._scratch_directories.last_use, map(self._scratch_directories.resolve_name, query.directories))
         return [None if use is None else replace(use, free_bytes=free_bytes) for use in uses]
 
     def on_disk_message(self, message: msg.ListStored | msg.RemoveStored | msg.FreeSpaceResponse) -> None:
@@ -394,6 +394,6 @@ class Supervisor:
             self._cgroups.remove_unused()
         self._workdirs.retry_removals()
         self._scratch_directories.save_index()
-        self._reserve.fill()
+        self._disk_reserve.fill()
         with contextlib.suppress(OSError):  # The next round tries again.
             self._cache.trim(self._process_environment.settings.data_bytes_max)

@@ -9,7 +9,7 @@ from concurrent.futures.process import BrokenProcessPool
 import pytest
 
 from taskd.client.errors import TaskFailed
-from taskd.client.futures.outcomes import Outcomes, WorkerCrashed, error_of_task
+from taskd.client.futures.outcomes import Outcomes, WorkerCrashed, make_task_error
 from taskd.client.responses import Result
 from taskd.schema.tasks import ErrorView
 
@@ -52,7 +52,7 @@ def test_unpicklable_exception_raises_task_failed():
 )
 def test_task_failure_maps_to_standard_pool_exception(state, kind, error):
     with pytest.raises(error, match="0000"):
-        raise error_of_task(Result(id="0" * 36, state=state, error=ErrorView(kind, "why")))
+        raise make_task_error(Result(id="0" * 36, state=state, error=ErrorView(kind, "why")))
 
 
 def test_unloadable_result_does_not_affect_other_calls():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from taskd.integrations.slurm.machines import _machine_from_node
+from taskd.integrations.slurm.machines import _to_slurm_node
 
 NODE = {"name": "lab1", "capacity": {"cpus": 4}, "reserved": {}, "usage": None, "labels": {}, "running": 0}
 
@@ -21,6 +21,5 @@ NODE = {"name": "lab1", "capacity": {"cpus": 4}, "reserved": {}, "usage": None, 
 )
 def test_unavailable_machine_has_a_reason(state: str, message: str, closed: str, reason: str):
     assert (
-        _machine_from_node(NODE | {"state": state, "drain_reason": message, "unavailable_reason": closed}).reason
-        == reason
+        _to_slurm_node(NODE | {"state": state, "drain_reason": message, "unavailable_reason": closed}).reason == reason
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from taskd.api.time_left import estimate_s
-from taskd.util.formats.causes import causes_of, placeholder_values
+from taskd.util.formats.causes import derive_causes, placeholder_values
 from taskd.util.formats.natural_order import natural_key
 
 
@@ -23,13 +23,13 @@ from taskd.util.formats.natural_order import natural_key
 def test_cause_abstracts_away_task_specific_values(message: str, cause: str) -> None:
     rows = {n: {"fq": f"in/S{n}.fastq.gz", "seed": str(n), "mode": "train" if n % 2 else "eval"} for n in range(1, 31)}
     failures = [(message.format(n=n), placeholder_values(parameters, n)) for n, parameters in rows.items()]
-    assert set(causes_of(failures)) == {cause}
+    assert set(derive_causes(failures)) == {cause}
 
 
 def test_distinct_causes_stay_separate_and_unique_message_is_verbatim() -> None:
     messages = ["a: HTTP 404", "b: HTTP 404", "c: HTTP 500"]
     failures = [(message, placeholder_values({"page": message[0]}, None)) for message in messages]
-    assert causes_of(failures) == ["{page}: HTTP 404", "{page}: HTTP 404", "c: HTTP 500"]
+    assert derive_causes(failures) == ["{page}: HTTP 404", "{page}: HTTP 404", "c: HTTP 500"]
 
 
 @pytest.mark.parametrize(
@@ -44,7 +44,7 @@ def test_distinct_causes_stay_separate_and_unique_message_is_verbatim() -> None:
 def test_remaining_time_estimate(
     successes: list[tuple[float, float]], starts: list[float], left_s: float | None
 ) -> None:
-    assert estimate_s({"running": 2, "queued": 3, "to_come": 1}, successes, starts, 1000.0) == left_s
+    assert estimate_s({"running": 2, "queued": 3, "unmaterialized": 1}, successes, starts, 1000.0) == left_s
 
 
 def test_machine_names_sort_in_natural_order() -> None:

@@ -187,20 +187,20 @@ def test_corrupt_tail_is_quarantined_and_reported(path: Path, history: bytes):
     garbage = b"\x01garbage" * 200_000
     path.write_bytes(history + garbage)
     with opened(path) as journal:
-        assert journal.damage is not None
-        assert journal.damage.moved_to == path.with_name("journal.damaged")
-        assert journal.damage.size_bytes == len(garbage)
+        assert journal.corruption is not None
+        assert journal.corruption.moved_to == path.with_name("journal.damaged")
+        assert journal.corruption.size_bytes == len(garbage)
     assert path.with_name("journal.damaged").read_bytes() == garbage
     assert stat.S_IMODE(path.with_name("journal.damaged").stat().st_mode) == 0o600
     assert loaded(path) == STATES[-1]
     with opened(path) as journal:
-        assert journal.damage is None
+        assert journal.corruption is None
 
 
 def test_trailing_zeros_are_treated_as_torn_write(path: Path, history: bytes):
     path.write_bytes(history + bytes(3 << 20))
     with opened(path) as journal:
-        assert journal.damage is None
+        assert journal.corruption is None
     assert path.read_bytes() == history
 
 
@@ -209,7 +209,7 @@ def test_record_with_wrong_schema_counts_as_damage(path: Path):
 
     path.write_bytes(MAGIC + pack_record(b"\x93\x01\x02\x03"))
     with opened(path) as journal:
-        assert journal.damage is not None
+        assert journal.corruption is not None
 
 
 @pytest.mark.parametrize("make", [lambda path: path.mkdir(), lambda path: path.parent.rmdir()])
@@ -404,7 +404,7 @@ def test_exit_after_failed_write_leaves_valid_journal(path: Path, faults: Faults
             journal.append(change(ended=[1]))
     faults.write_bytes = None
     with opened(path) as journal:
-        assert journal.damage is None
+        assert journal.corruption is None
         assert journal.load().interrupted == [key(1)]
 
 

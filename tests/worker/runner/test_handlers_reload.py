@@ -27,7 +27,7 @@ class ScriptedChild:
         self.setup = setup
         self.started_at = time.monotonic()
         self.page = SimpleNamespace(step="")
-        self.is_ready = self.is_retiring = self.has_started_successfully = self.wants_recycling = False
+        self.is_ready = self.is_retiring = self.has_started_successfully = self.has_requested_recycling = False
 
     @property
     def can_accept_calls(self) -> bool:

@@ -19,7 +19,7 @@ from taskd.util.ipc.frames import close_all
 from taskd.worker.runner.output.capture import Capture
 from taskd.worker.runner.output.memory_capture import WrittenOutput
 from taskd.worker.runner.output.output import Output
-from taskd.worker.runner.output.retention import POINTS_SUFFIX, OutputAuthor, OutputRetention, Stream
+from taskd.worker.runner.output.retention import POINTS_SUFFIX, OutputOwnership, OutputRetention, Stream
 from taskd.worker.supervisor.messages import Configure
 from taskd.worker.supervisor.shim.output import OutputCopier, OutputLost
 from tests.support.runner_harness import WAIT_S, CommandHarness, new_key
@@ -274,7 +274,7 @@ def test_retained_output_keeps_author_across_restart_and_is_removed_with_points(
     first = OutputRetention(tmp_path / "output")
     task_id = new_key().task_id
     (tmp_path / "new").write_bytes(b"x" * 40_960)
-    first.add(str(tmp_path / "new"), task_id, 1, "stdout", OutputAuthor("ann", 7.0))
+    first.add(str(tmp_path / "new"), task_id, 1, "stdout", OutputOwnership("ann", 7.0))
     assert (first.is_over_limit(40_000), first.is_over_limit(50_000)) == (True, False)
     first.save_index()
     Path(first.path(task_id, 1, "stdout") + POINTS_SUFFIX).touch()

@@ -235,6 +235,6 @@ async def test_subprocess_of_function_gets_full_grace_period(stage: PythonHarnes
     pid = await stage.pid(grace_s=1000)
     script = f"trap 'sleep {LEFTOVERS_S + 1}; echo saved; exit' TERM; sleep 1000 & wait"
     key = stage.start(f"__import__('subprocess').run({script!r}, shell=True)", grace_s=1000)
-    await until(lambda: "sleep" in map(process_tree.name_of, process_tree.descendants(pid)))
+    await until(lambda: "sleep" in map(process_tree.read_name, process_tree.descendants(pid)))
     stage.runner.terminate(key)
     assert (await stage.wait_finished(key)).stdout == "saved\n"

@@ -149,7 +149,7 @@ def test_secret_must_be_small_regular_text_file(vault: Vault, tmp_path: Path) ->
 
 
 async def test_missing_secrets_directory_fails_only_tasks_with_secrets(tmp_path: Path) -> None:
-    with pytest.raises(SecretRefused, match="this worker has no secrets: directory .* not found"):
+    with pytest.raises(SecretRefused, match=r"this worker has no secrets: directory .* not found"):
         Secrets(tmp_path / "none").read_values(TaskSpec("command", secrets={"A": "b"}))
     assert await Secrets(tmp_path / "none").resolve(spec := TaskSpec("command")) is spec
 

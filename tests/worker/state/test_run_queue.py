@@ -18,7 +18,7 @@ def test_slot_holds_about_ten_milliseconds_of_short_calls() -> None:
             run_queue.record_duration("echo", mean_s)
         for number in range(300):
             run_queue.add(key(number), TaskSpec("echo"))
-        launches = run_queue.take_startable(0)
+        launches = run_queue.pop_startable(0)
         assert len(launches) == count
         for started, _, allocation in launches:
             run_queue.release(started, allocation)
@@ -30,9 +30,9 @@ def test_up_to_two_notify_tasks_run_without_a_slot() -> None:
     run_queue = RunQueue(msg.Offer(1, {"cpus": 1000}, {}, ("command", "notify")))
     for number, type in enumerate(("command", "command", "notify", "notify", "notify")):
         run_queue.add(key(number), TaskSpec(type))
-    running = {started: allocation for started, _, allocation in run_queue.take_startable(0)}
+    running = {started: allocation for started, _, allocation in run_queue.pop_startable(0)}
     assert list(running) == [key(0), key(2), key(3)]
     run_queue.release(key(0), running[key(0)])
-    assert [started for started, _, _ in run_queue.take_startable(2)] == [key(1)]
+    assert [started for started, _, _ in run_queue.pop_startable(2)] == [key(1)]
     run_queue.release(key(2), running[key(2)])
-    assert [started for started, _, _ in run_queue.take_startable(2)] == [key(4)]
+    assert [started for started, _, _ in run_queue.pop_startable(2)] == [key(4)]

@@ -685,7 +685,7 @@ def test_hurried_stop_skips_grace_period() -> None:
     driver.run(call, type="http")
     driver.worker.on_stop_requested(ev.StopRequested(30.0), NOW)
     assert select(fx.Terminate, driver.settle()) == [fx.Terminate(command)]
-    driver.worker.on_stop_hurried(ev.StopForced("the machine was shut down"), NOW)
+    driver.worker.on_stop_forced(ev.StopForced("the machine was shut down"), NOW)
     assert select(fx.Terminate, driver.settle()) == [fx.Terminate(call)]
     driver.worker.on_ticked(ev.Ticked(), NOW + INTERRUPT_GRACE_S)
     effects = driver.settle()

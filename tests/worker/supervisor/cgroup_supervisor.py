@@ -78,6 +78,6 @@ class FakeCgroupFs:
 def main(arguments: list[str]) -> None:
     """Run the supervisor against the fake cgroup tree at the path in ROOT_VARIABLE."""
     cgroup_fs = FakeCgroupFs(Path(os.environ[ROOT_VARIABLE]))
-    vars(supervisor)["delegated"] = lambda: CgroupTree(cgroup_fs.root, frozenset(CONTROLLERS))
+    vars(supervisor)["set_up_delegated_tree"] = lambda: CgroupTree(cgroup_fs.root, frozenset(CONTROLLERS))
     with cgroup_fs.installed():
         supervisor.main(arguments)

@@ -15,7 +15,7 @@ SIZE_BYTES = 4 << 20
 def try_and_fail(delivery: Delivery, now: float) -> int:
     """Simulate a full upload that the store then rejects, and return the activity value that the worker sees."""
     delivery.record_progress(DeliveryProgress(1, SIZE_BYTES, "model", "sends", 1.0), now)
-    report = delivery.take_report(now + 1.0)
+    report = delivery.poll_report(now + 1.0)
     delivery.record_progress(DeliveryProgress(1, SIZE_BYTES, "model", "sends", 0.0, "the disk is full"), now + 1.0)
     assert report is not None
     return report.activity

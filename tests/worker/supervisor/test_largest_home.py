@@ -29,10 +29,10 @@ def test_largest_home_is_reported_while_disk_space_is_low(tmp_path: Path, monkey
     leases = Leases(str(tmp_path / "users"))
     for user, owner, size_mib in zip(NAMES, ("alice", "bob", "carol"), (1, 17, 0), strict=False):
         leases.grant(user, os.getuid(), os.getgid(), Lease(owner, "scheduler"))
-        cache = Path(leases.home_of(user), ".cache")
+        cache = Path(leases.home_directory(user), ".cache")
         cache.mkdir()
         (cache / "model").write_bytes(os.urandom(size_mib << 20))
-        (cache / "link").symlink_to(leases.home_of(NAMES[0]))
+        (cache / "link").symlink_to(leases.home_directory(NAMES[0]))
     usage = shutil.disk_usage(tmp_path)._replace(free=1 << 20)
     monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
     helpers = Helpers()
@@ -42,6 +42,6 @@ def test_largest_home_is_reported_while_disk_space_is_low(tmp_path: Path, monkey
     (problem,) = check.problems()
     assert "that of bob: 17" in problem.text
     subprocess.run(shlex.split(problem.advice.partition("sudo ")[2]), check=True)
-    assert [os.listdir(leases.home_of(user)) for user in NAMES[:2]] == [[".cache"], []]
+    assert [os.listdir(leases.home_directory(user)) for user in NAMES[:2]] == [[".cache"], []]
     usage = usage._replace(free=1 << 30)
     assert check.problems() == []

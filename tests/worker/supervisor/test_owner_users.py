@@ -33,7 +33,7 @@ def leases(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Leases:
 
 
 def name_for(users: OwnerUsers, owner: str, origin: str = "scheduler") -> str:
-    found = users.user_for(Lease(owner, origin))
+    found = users.get_or_lease_user(Lease(owner, origin))
     return found.name if isinstance(found, TaskIdentity) else found
 
 
@@ -50,7 +50,7 @@ def test_lease_lasts_until_freed(leases: Leases) -> None:
     assert name_for(OwnerUsers(leases, ()), "ben") == NAMES[2], "the lease must survive a supervisor restart"
     leases.revoke(NAMES[0])
     assert name_for(users, "chen") == NAMES[3], "the first user's home still exists"
-    shutil.rmtree(leases.directory_of(NAMES[0]))
+    shutil.rmtree(leases.user_directory(NAMES[0]))
     assert [name_for(users, "dora"), name_for(users, "ana")] == [NAMES[0], NAMES[4]]
 
 

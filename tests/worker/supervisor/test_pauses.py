@@ -237,8 +237,8 @@ def test_snapshots_rarely_interrupt_a_save(tmp_path: Path, monkeypatch: pytest.M
         while len(indexes) < 100:
             snapshot = eventually(
                 lambda: (
-                    task_snapshotter.newest
-                    if task_snapshotter.newest and task_snapshotter.newest not in indexes
+                    task_snapshotter.latest
+                    if task_snapshotter.latest and task_snapshotter.latest not in indexes
                     else None
                 )
             )

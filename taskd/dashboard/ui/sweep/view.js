@@ -156,7 +156,7 @@ function progress(task, count) {
   const note = task.retried_as || task.retry_of ? ", with retries" : "";
   const finished = finishedCount(count);
   const left_s = task.time_left;
-  const amounts = { ...count, queued: count.queued + (count.to_come ?? 0) };
+  const amounts = { ...count, queued: count.queued + (count.unmaterialized ?? 0) };
   const listed = Object.entries(LISTED).filter(([kind]) => amounts[kind]).map(([kind, states]) => {
     const text = stateBadge(kind, `${number(amounts[kind])} ${kind}`);
     return html`<a href="#/tasks?in=${task.id}&state=${states}">${text}</a>`;

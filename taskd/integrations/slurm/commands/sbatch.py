@@ -39,7 +39,7 @@ def run(arguments: Sequence[str]) -> int:
     task, job = build_job(script, options, os.environ)
     with connect() as transport:
         task = job_submission.add_singleton_dependencies(transport, task, options)
-        job_submission.check_machines(
+        job_submission.check_schedulable(
             transport, task, COMMAND.name, alternative_advice=lambda: _submit_advice(task, options, script, positionals)
         )
         if options.get(opt.TEST_ONLY):

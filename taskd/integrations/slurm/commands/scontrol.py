@@ -13,7 +13,7 @@ from taskd.errors import InvalidRequest
 from taskd.integrations.slurm import columns, hostlist, jobs, values
 from taskd.integrations.slurm.connection import connect
 from taskd.integrations.slurm.jobs import RUNNING, Job, JobFilter
-from taskd.integrations.slurm.machines import DEFAULT_PARTITION, list_machines, list_partitions
+from taskd.integrations.slurm.machines import DEFAULT_PARTITION, list_partitions, list_slurm_nodes
 from taskd.integrations.slurm.parser import Command, flag, text_option
 from taskd.integrations.slurm.table import printable
 from taskd.util.system import job_processes
@@ -140,36 +140,36 @@ def _describe_job(job: Job) -> Description:
 
 
 def _describe_nodes(transport: Transport, name: str) -> Iterator[Description]:
-    known = {machine.name: machine for machine in list_machines(transport)}
+    known = {node.name: node for node in list_slurm_nodes(transport)}
     for host in _expand_hosts(name) if name else known:
         if host not in known:
             raise InvalidRequest(f"Node {host} not found: sinfo lists all nodes")
-        machine = known[host]
+        node = known[host]
         yield [
             {"NodeName": host},
-            {"CPUAlloc": machine.cpus_used, "CPUTot": machine.cpus},
-            {"AvailableFeatures": ",".join(machine.features)},
-            {"Gres": machine.gres},
+            {"CPUAlloc": node.cpus_used, "CPUTot": node.cpus},
+            {"AvailableFeatures": ",".join(node.features)},
+            {"Gres": node.gres},
             {"NodeAddr": host, "NodeHostName": host},
-            {"RealMemory": machine.memory, "AllocMem": machine.memory_used, "FreeMem": machine.memory_free or "N/A"},
-            {"State": machine.state.name.upper()},
-            {"Reason": machine.reason or "None"},
+            {"RealMemory": node.memory, "AllocMem": node.memory_used, "FreeMem": node.memory_free or "N/A"},
+            {"State": node.state.name.upper()},
+            {"Reason": node.reason or "None"},
         ]
 
 
 def _describe_partitions(transport: Transport, name: str) -> Iterator[Description]:
     """Describe one partition, or all. Any name is valid, because queues are created implicitly on first use."""
     is_up = dict(list_partitions(transport))
-    members = list_machines(transport)
+    members = list_slurm_nodes(transport)
     for partition in [name] if name else is_up:
         yield [
             {"PartitionName": partition},
             {"Default": "YES" if partition == DEFAULT_PARTITION else "NO"},
             {"DefaultTime": "NONE", "MaxNodes": 1, "MaxTime": "UNLIMITED"},
-            {"Nodes": hostlist.compress(machine.name for machine in members)},
+            {"Nodes": hostlist.compress(node.name for node in members)},
             {
                 "State": "UP" if is_up.get(partition, True) else "DOWN",
-                "TotalCPUs": sum(machine.cpus for machine in members),
+                "TotalCPUs": sum(node.cpus for node in members),
                 "TotalNodes": len(members),
             },
         ]

@@ -15,10 +15,10 @@ from taskd.integrations.slurm.machines import (
     DEFAULT_PARTITION,
     IDLE,
     MIXED,
-    Machine,
     Partition,
-    list_machines,
+    SlurmNode,
     list_partitions,
+    list_slurm_nodes,
 )
 from taskd.integrations.slurm.parser import Command, Option, OptionValues, flag, text_option
 from taskd.integrations.slurm.table import Column, Layout, sorted_rows
@@ -31,117 +31,117 @@ SUMMARY_FORMAT = "%12P %.5a %.10l %.16F %N"
 REASONS_FORMAT = "%40E %N"
 
 
-class MachineGroup(NamedTuple):
+class NodeGroup(NamedTuple):
     """Nodes of a partition that share one row because they match in every column except AGGREGATE_COLUMNS."""
 
     partition: Partition
-    machines: list[Machine]
+    nodes: list[SlurmNode]
 
     @property
-    def first(self) -> Machine:
+    def first(self) -> SlurmNode:
         """The node that represents the group, or a placeholder if the group is empty."""
-        return self.machines[0] if self.machines else NO_MACHINE
+        return self.nodes[0] if self.nodes else NO_NODE
 
 
-NO_MACHINE = Machine("", IDLE._replace(code="n/a", name="n/a"), "", 0, 0, 0, 0, None, None, "(null)", "(null)", [])
+NO_NODE = SlurmNode("", IDLE._replace(code="n/a", name="n/a"), "", 0, 0, 0, 0, None, None, "(null)", "(null)", [])
 
 
-def partition_with_star(group: MachineGroup) -> str:
+def partition_with_star(group: NodeGroup) -> str:
     """Return the partition name, with a * if it is the default partition."""
     return f"{DEFAULT_PARTITION}*" if group.partition.name == DEFAULT_PARTITION else group.partition.name
 
 
-def partition_name(group: MachineGroup) -> str:
+def partition_name(group: NodeGroup) -> str:
     return group.partition.name
 
 
-def availability(group: MachineGroup) -> str:
+def availability(group: NodeGroup) -> str:
     return "up" if group.partition.is_up else "down"
 
 
-def time_limit(group: MachineGroup) -> str:
+def time_limit(group: NodeGroup) -> str:
     """Partitions have no time limit in taskd."""
     return "infinite"
 
 
-def host_name(group: MachineGroup) -> str:
+def host_name(group: NodeGroup) -> str:
     return group.first.name
 
 
-def state_code(group: MachineGroup) -> str:
+def state_code(group: NodeGroup) -> str:
     return group.first.state.code
 
 
-def state_name(group: MachineGroup) -> str:
+def state_name(group: NodeGroup) -> str:
     return group.first.state.name
 
 
-def reason(group: MachineGroup) -> str:
+def reason(group: NodeGroup) -> str:
     return group.first.reason or "none"
 
 
-def cpus(group: MachineGroup) -> str:
+def cpus(group: NodeGroup) -> str:
     return str(group.first.cpus)
 
 
-def cpu_load(group: MachineGroup) -> str:
+def cpu_load(group: NodeGroup) -> str:
     return "N/A" if group.first.cpu_load is None else f"{group.first.cpu_load:.2f}"
 
 
-def memory(group: MachineGroup) -> str:
+def memory(group: NodeGroup) -> str:
     return str(group.first.memory)
 
 
-def memory_used(group: MachineGroup) -> str:
+def memory_used(group: NodeGroup) -> str:
     return str(group.first.memory_used)
 
 
-def memory_free(group: MachineGroup) -> str:
+def memory_free(group: NodeGroup) -> str:
     return "N/A" if group.first.memory_free is None else str(group.first.memory_free)
 
 
-def gres(group: MachineGroup) -> str:
+def gres(group: NodeGroup) -> str:
     return group.first.gres
 
 
-def gres_used(group: MachineGroup) -> str:
+def gres_used(group: NodeGroup) -> str:
     return group.first.gres_used
 
 
-def features(group: MachineGroup) -> str:
+def features(group: NodeGroup) -> str:
     return ",".join(group.first.features) or "(null)"
 
 
-def node_list(group: MachineGroup) -> str:
-    return hostlist.compress(machine.name for machine in group.machines)
+def node_list(group: NodeGroup) -> str:
+    return hostlist.compress(node.name for node in group.nodes)
 
 
-def node_count(group: MachineGroup) -> str:
-    return str(len(group.machines))
+def node_count(group: NodeGroup) -> str:
+    return str(len(group.nodes))
 
 
-def node_counts(group: MachineGroup) -> str:
+def node_counts(group: NodeGroup) -> str:
     """Format the node counts as allocated/idle/other/total."""
-    allocated = sum(machine.state in (MIXED, ALLOCATED) for machine in group.machines)
-    idle = sum(machine.state is IDLE for machine in group.machines)
-    return f"{allocated}/{idle}/{len(group.machines) - allocated - idle}/{len(group.machines)}"
+    allocated = sum(node.state in (MIXED, ALLOCATED) for node in group.nodes)
+    idle = sum(node.state is IDLE for node in group.nodes)
+    return f"{allocated}/{idle}/{len(group.nodes) - allocated - idle}/{len(group.nodes)}"
 
 
-def allocated_and_idle(group: MachineGroup) -> str:
+def allocated_and_idle(group: NodeGroup) -> str:
     """Format the node counts as allocated/idle, such as 3/5."""
     return node_counts(group).rsplit("/", 2)[0]
 
 
-def cpu_counts(group: MachineGroup) -> str:
+def cpu_counts(group: NodeGroup) -> str:
     """Format the CPU counts as allocated/idle/other/total."""
-    total = sum(machine.cpus for machine in group.machines)
-    allocated = sum(machine.cpus_used for machine in group.machines)
-    idle = sum(machine.cpus - machine.cpus_used for machine in group.machines if not machine.reason)
+    total = sum(node.cpus for node in group.nodes)
+    allocated = sum(node.cpus_used for node in group.nodes)
+    idle = sum(node.cpus - node.cpus_used for node in group.nodes if not node.reason)
     return f"{allocated}/{idle}/{total - allocated - idle}/{total}"
 
 
 AGGREGATE_COLUMNS = (node_list, node_count, node_counts, allocated_and_idle, cpu_counts)
-COLUMNS: list[Column[MachineGroup]] = [
+COLUMNS: list[Column[NodeGroup]] = [
     Column("P", ["Partition"], "PARTITION", partition_with_star),
     Column("R", ["PartitionName"], "PARTITION", partition_name),
     Column("a", ["Available"], "AVAIL", availability),
@@ -209,22 +209,22 @@ def run(arguments: Sequence[str]) -> int:
     layout = _layout(options)
     with connect() as transport:
         known = {partition.name: partition for partition in list_partitions(transport)}
-        selected_machines = [machine for machine in list_machines(transport) if _matches_filters(machine, options)]
+        selected_nodes = [node for node in list_slurm_nodes(transport) if _matches_filters(node, options)]
     # Any name is valid, because queues are created implicitly on first use.
     shown_partitions = [known.get(name, Partition(name, is_up=True)) for name in options.get(PARTITION) or known]
-    groups = _group_machines(shown_partitions, selected_machines, layout, is_by_node=bool(options.get(NODE)))
+    groups = _group_nodes(shown_partitions, selected_nodes, layout, is_by_node=bool(options.get(NODE)))
     if not options.get(NOHEADER):
         if options.get(LONG):
             print(time.ctime())
         print(layout.header())
-    if not selected_machines and any(option in options for option in (NODE, NODES, STATES, LIST_REASONS)):
+    if not selected_nodes and any(option in options for option in (NODE, NODES, STATES, LIST_REASONS)):
         return 0
     for group in sorted_rows(groups, options.text(SORT), COLUMNS):
         print(layout.line(group))
     return 0
 
 
-def _layout(options: OptionValues) -> Layout[MachineGroup]:
+def _layout(options: OptionValues) -> Layout[NodeGroup]:
     if FORMAT_BY_NAMES in options:
         return Layout.by_names(options.text(FORMAT_BY_NAMES), COLUMNS)
     return Layout.by_letters(options.text(FORMAT) or _default_format(options), COLUMNS)
@@ -240,35 +240,35 @@ def _default_format(options: OptionValues) -> str:
     return LONG_FORMAT if options.get(LONG) else DEFAULT_FORMAT
 
 
-def _matches_filters(machine: Machine, options: OptionValues) -> bool:
+def _matches_filters(node: SlurmNode, options: OptionValues) -> bool:
     """Whether a node passes the --list-reasons, --nodes and --states filters."""
-    if options.get(LIST_REASONS) and not machine.reason:
+    if options.get(LIST_REASONS) and not node.reason:
         return False
     names = options.get(NODES)
-    if names and machine.name not in names:
+    if names and node.name not in names:
         return False
     # A state is a (code, name) pair, and either may be specified. Without --states, every node matches.
-    requested_states = options.get(STATES) or machine.state
-    return any(state.lower() in machine.state for state in requested_states)
+    requested_states = options.get(STATES) or node.state
+    return any(state.lower() in node.state for state in requested_states)
 
 
-def _group_machines(
+def _group_nodes(
     shown_partitions: Iterable[Partition],
-    selected_machines: Sequence[Machine],
-    layout: Layout[MachineGroup],
+    selected_nodes: Sequence[SlurmNode],
+    layout: Layout[NodeGroup],
     *,
     is_by_node: bool,
-) -> list[MachineGroup]:
+) -> list[NodeGroup]:
     """Group each partition's nodes into table rows.
 
     Unless `is_by_node`, nodes share a row if they match in every column of the layout except AGGREGATE_COLUMNS. If
     there are no nodes, each partition gets one empty group.
     """
-    groups: dict[tuple[str, ...], MachineGroup] = {}
+    groups: dict[tuple[str, ...], NodeGroup] = {}
     for partition in shown_partitions:
-        for members in [[machine] for machine in selected_machines] or [[]]:
-            single = MachineGroup(partition, members)
+        for members in [[node] for node in selected_nodes] or [[]]:
+            single = NodeGroup(partition, members)
             key = tuple(column.text(single) for column in layout.columns if column.text not in AGGREGATE_COLUMNS)
-            group = groups.setdefault((*key, single.first.name) if is_by_node else key, MachineGroup(partition, []))
-            group.machines.extend(machine for machine in members if machine not in group.machines)
+            group = groups.setdefault((*key, single.first.name) if is_by_node else key, NodeGroup(partition, []))
+            group.nodes.extend(node for node in members if node not in group.nodes)
     return list(groups.values())

@@ -14,7 +14,7 @@ from collections import deque
 
 from msgspec.structs import replace
 
-from taskd.util.ipc.frames import READ_BYTES, take_frames
+from taskd.util.ipc.frames import READ_BYTES, pop_frames
 from taskd.worker.runner.handlers.messages import FRAME_FILES_MAX, Call, decode_calls
 from taskd.worker.supervisor.shim.task_files import INPUTS_VARIABLE
 
@@ -56,7 +56,7 @@ class CallReader:
         for _, _, content in ancillary:
             self._descriptors.extend(array.array("i", content))
         self._received += data
-        calls = [call for body in take_frames(self._received) for call in decode_calls(body)]
+        calls = [call for body in pop_frames(self._received) for call in decode_calls(body)]
         return [self._with_inputs(call) for call in calls] if self._descriptors else calls
 
     def _with_inputs(self, call: Call) -> Call:

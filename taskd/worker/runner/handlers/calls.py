@@ -93,7 +93,7 @@ class CallRunner:
         first_error = None  # only set for a task with many calls
         try:
             if call.many:
-                value, first_error = self._call_each(handler, call.params)
+                value, first_error = self._call_for_each_item(handler, call.params)
             else:
                 value = self._call(handler, call.params)
             self.current_call = 0
@@ -126,7 +126,7 @@ class CallRunner:
             # A sync function that wraps an async function also returns a coroutine.
             return self._run_coroutine(value) if isinstance(value, Coroutine) else value
 
-    def _call_each(self, handler: Handler, params: bytes) -> tuple[dict[str, Any], ErrorInfo | None]:
+    def _call_for_each_item(self, handler: Handler, params: bytes) -> tuple[dict[str, Any], ErrorInfo | None]:
         """Call the handler once per item in a list of params. Return the task's result and the first error.
 
         The result has one pair per call: (True, value) or (False, error).

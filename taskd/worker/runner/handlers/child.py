@@ -107,7 +107,7 @@ class Child:
         self.is_ready = False
         self.pid = 0  # 0 until the process is ready
         self.has_started_successfully = False  # If set, e.g. after a completed call, an exit is not a start failure.
-        self.wants_recycling = False
+        self.has_requested_recycling = False
         self.is_retiring = False  # The process receives no more calls.
         self.is_stuck = False  # Its current call has run for at least STUCK_S (pool.py).
         self.last_reported_start = 0  # the number of the last call that was reported as started
@@ -184,7 +184,7 @@ class Child:
                 spec.many,
                 memory_bytes,
                 spec.labels,
-                INPUTS_VARIABLE in spec.env and _open_once(spec.env[INPUTS_VARIABLE], inputs),
+                INPUTS_VARIABLE in spec.env and _open_inputs_once(spec.env[INPUTS_VARIABLE], inputs),
             )
             calls.append(call)
             size += len(spec.params)
@@ -305,7 +305,7 @@ class Child:
         if isinstance(message, CallsReturned):
             self._on_calls_returned(message)
         elif isinstance(message, RecycleRequested):
-            self.wants_recycling = True
+            self.has_requested_recycling = True
             self._owner.on_recycle_requested(self, message.is_urgent)
         elif isinstance(message, Logged):
             self._log.write(message)
@@ -327,8 +327,8 @@ class Child:
     def on_started(self, start_event: ProcessStarted) -> None:
         """No-op: the process is unusable until it sends Ready."""
 
-    def on_exited(self, ended: ProcessExited) -> None:
-        self._on_exit(Outcome(ended.outcome), decode_report(ended.report))
+    def on_exited(self, exit_event: ProcessExited) -> None:
+        self._on_exit(Outcome(exit_event.outcome), decode_report(exit_event.report))
 
     def on_lost(self, name: str, error: ErrorInfo) -> None:
         """Treat the process as lost, because the supervisor is gone."""
@@ -353,7 +353,7 @@ class Child:
         self._process.close()
 
 
-def _open_once(path: str, opened: dict[str, int]) -> bool:
+def _open_inputs_once(path: str, opened: dict[str, int]) -> bool:
     """Open the file of upstream results at `path` and add it to `opened`, so that its descriptor is sent with a call.
 
     Returns False if it is already in `opened`, because calls in one frame share a descriptor, or if it cannot be

@@ -88,7 +88,7 @@ class ConcurrentCalls:
             self.processes.replace_all(
                 replace(loaded.setup, is_concurrent=True), loaded, count=1 if self._parts_by_type else 0
             )
-        return self.take_waiting()
+        return self.pop_waiting()
 
     @property
     def types(self) -> Collection[str]:
@@ -111,7 +111,7 @@ class ConcurrentCalls:
         if self._waiting_calls:
             self._check_processes()
 
-    def take_waiting(self) -> list[LaunchRequest]:
+    def pop_waiting(self) -> list[LaunchRequest]:
         """Remove and return the calls that have not been sent to a process."""
         waiting = list(self._waiting_calls)
         self._waiting_calls.clear()

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-from taskd.client.handler.declaration import Handler, set_current, set_secrets, take_progress
+from taskd.client.handler.declaration import Handler, pop_progress_reports, set_current, set_secrets
 from taskd.core.tasks.spec import SHARED_PROCESS_FAILED, Outcome, Report, error_info
 from taskd.core.tasks.spec import encode as encode_report
 from taskd.protocol.messages import AttemptProgress
@@ -222,7 +222,7 @@ class ConcurrentProcess:
         while await self._has_calls.wait():
             await asyncio.sleep(REPORT_INTERVAL_S)
             self._detect_blocked_loop()
-            for fence, report in take_progress():
+            for fence, report in pop_progress_reports():
                 self._send_notice(ProgressReported(fence, AttemptProgress(*report).bounded()))
             if self._memory_bytes_max and _memory_bytes() > self._memory_bytes_max:
                 self._memory_bytes_max = 0  # Ask only once.

@@ -43,7 +43,7 @@ class LeftoverProcesses:
         deadline = time.monotonic() + SETTLE_S
         while (pids := self._find()) and time.monotonic() < deadline:
             time.sleep(SETTLE_POLL_S)
-        return [process_tree.name_of(pid) for pid in pids]
+        return [process_tree.read_name(pid) for pid in pids]
 
     def terminate(self) -> None:
         """Send SIGTERM to the leftover processes and their descendants."""
@@ -167,5 +167,5 @@ def _pool_workers() -> set[int]:
 
 def _is_helper(pid: int) -> bool:
     """Whether this is a helper that multiprocessing or joblib starts once per program, such as a fork server."""
-    command_line = process_tree.command_line_of(pid)
+    command_line = process_tree.read_command_line(pid)
     return any(module in command_line for module in _HELPER_MODULES)

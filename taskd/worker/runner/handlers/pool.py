@@ -225,7 +225,7 @@ class HandlerPool:
 
     def requeue_waiting(self) -> None:
         """Requeue the calls that are waiting for a process."""
-        waiting = self._waiting_calls + self._concurrent.take_waiting()
+        waiting = self._waiting_calls + self._concurrent.pop_waiting()
         self._waiting_calls = []
         for request in waiting:
             self._requeue(request)
@@ -495,7 +495,7 @@ class HandlerPool:
             self.requeue_waiting()
             return
         if self._concurrent.processes.is_crash_looping:
-            for request in self._concurrent.take_waiting():
+            for request in self._concurrent.pop_waiting():
                 self._outcome_buffer.add(
                     spawn_failed(request.key, error_info("NoHandler", self._concurrent.processes.last_failure))
                 )

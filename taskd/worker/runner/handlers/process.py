@@ -22,9 +22,9 @@ from collections import deque
 from types import FrameType
 from typing import NoReturn
 
-from taskd.client.handler.declaration import LoadFailure, progress_reports, take_progress
+from taskd.client.handler.declaration import LoadFailure, pop_progress_reports, progress_reports
 from taskd.protocol.messages import AttemptProgress
-from taskd.util.ipc.frames import READ_BYTES, encode_frame, take_frames
+from taskd.util.ipc.frames import READ_BYTES, encode_frame, pop_frames
 from taskd.util.system import linux
 from taskd.worker.runner.handlers.call_reader import CallReader
 from taskd.worker.runner.handlers.calls import CallRunner
@@ -326,7 +326,7 @@ class HandlerProcess:
         if tick % OUTPUT_CHECK_TICKS == 0:
             self._output_capture.drop_excess()
         if tick % PROGRESS_TICKS == 0:
-            for fence, report in take_progress():
+            for fence, report in pop_progress_reports():
                 self._send_notice(ProgressReported(fence, AttemptProgress(*report).bounded()))
 
     def _handle_control(self) -> bool:
@@ -395,7 +395,7 @@ def _serve(pool: PoolConnection, page: SharedPage) -> None:
     """Read the Setup from the pool, and run as a concurrent or sequential process accordingly."""
     # The pool sends nothing else before Ready, so exactly one frame is read here.
     received = bytearray()
-    while not (frames := list(take_frames(received))):
+    while not (frames := list(pop_frames(received))):
         if not (data := pool.stream.recv(READ_BYTES)):
             return
         received += data

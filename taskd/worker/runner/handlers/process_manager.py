@@ -221,20 +221,20 @@ class ProcessManager:
             return
 
         # A process started before the last reload may have read older files, and must not override the reload's result.
-        has_newest_code = self._reloaded_at is None or child.started_at > self._reloaded_at
+        has_latest_code = self._reloaded_at is None or child.started_at > self._reloaded_at
         missing_types = {info.type for info in self.handlers} - {info.type for info in ready.handlers}
         if missing_types:
             # The modules changed on disk. The exit counts as a failed start, so the start is retried later.
-            if has_newest_code:
+            if has_latest_code:
                 self.broken_code = _unusable_code_problems(ready)
             child.request_exit()
             return
 
         usable = [other for other in self.children if other.can_accept_calls]
-        replaced = next((other for other in usable if other.wants_recycling), None)
+        replaced = next((other for other in usable if other.has_requested_recycling), None)
         if replaced is not None and len(usable) > self._target_count:
             replaced.request_exit()
-        if len(usable) == 1 and has_newest_code:
+        if len(usable) == 1 and has_latest_code:
             self.broken_code = []  # No process with older code is left.
 
     def _on_loaded(self, child: Child, ready: Ready) -> None:
@@ -307,7 +307,7 @@ class ProcessManager:
             return
         active = [child for child in self.children if not child.is_retiring and child is not self._loader]
         # A process that wants recycling keeps working until its successor is ready.
-        successors = 1 if any(child.wants_recycling for child in active) else 0
+        successors = 1 if any(child.has_requested_recycling for child in active) else 0
         if len(active) >= self._target_count + successors:
             return
         try:

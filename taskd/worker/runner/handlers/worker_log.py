@@ -56,7 +56,7 @@ class HandlerLog:
 
         Otherwise return extra log fields with the amounts dropped since the last record, and reset those counts.
         """
-        if not self._bucket.take(time.monotonic()):
+        if not self._bucket.try_acquire(time.monotonic()):
             self._dropped += 1
             return None
         counts = {"records_dropped": self._dropped, "bytes_dropped": self._dropped_bytes}

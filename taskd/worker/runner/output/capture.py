@@ -15,7 +15,7 @@ from taskd.protocol.messages import AttemptKey
 from taskd.util.ipc.frames import close_all
 from taskd.util.system.sparse_files import read_past_hole
 from taskd.worker.runner.output.memory_capture import WrittenOutput
-from taskd.worker.runner.output.retention import STREAMS, UNKNOWN_AUTHOR, Stream
+from taskd.worker.runner.output.retention import STREAMS, UNKNOWN_OWNERSHIP, Stream
 
 
 class Capture:
@@ -25,7 +25,7 @@ class Capture:
         self.key = key
         self.paths = {stream: f"{directory}/{key.fence}.{stream}" for stream in STREAMS}
         self.should_keep_short_output = False  # Set if the task's record may drop this report.
-        self.author = UNKNOWN_AUTHOR
+        self.ownership = UNKNOWN_OWNERSHIP
         self.sizes: dict[Stream, int] = {}  # set when the attempt finishes
         self.errors: dict[Stream, OSError] = {}  # errors from reading the files when the attempt finished
         self.finished = asyncio.Event()

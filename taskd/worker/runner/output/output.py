@@ -77,24 +77,24 @@ class Output:
         for stream in STREAMS:
             if not capture.is_in_report(stream):
                 with contextlib.suppress(OSError):  # The disk is full. Readers can see how much is missing.
-                    self.archive.add(capture.paths[stream], *key, stream, capture.author)
+                    self.archive.add(capture.paths[stream], *key, stream, capture.ownership)
             capture.remove(stream)
         if self._captures.get(key) is capture:  # Two leaders can assign the same number to different attempts.
             del self._captures[key]
 
-    def locate(self, task_id: bytes, number: int, stream: Stream) -> StoredStream:
+    def locate(self, task_id: bytes, attempt_number: int, stream: Stream) -> StoredStream:
         """Return the paths of an attempt's stdout or stderr and of the cache of metrics parsed from it.
 
         The files may not exist. The cache always lives in the archive so that it is deleted with the archived output.
         """
-        archived_path = self.archive.path(task_id, number, stream)
-        capture = self._captures.get((task_id, number))
+        archived_path = self.archive.path(task_id, attempt_number, stream)
+        capture = self._captures.get((task_id, attempt_number))
         return StoredStream(
             archived_path if capture is None else capture.paths[stream], archived_path + POINTS_SUFFIX, capture is None
         )
 
     async def stream(
-        self, task_id: bytes, number: int, stream: Stream, offset: int = 0, follow: bool = False
+        self, task_id: bytes, attempt_number: int, stream: Stream, offset: int = 0, follow: bool = False
     ) -> AsyncGenerator[tuple[int, bytes], None]:
         """Yield the output from `offset` as (offset, chunk) pairs of up to 64 KiB, skipping dropped ranges.
 
@@ -102,8 +102,8 @@ class Output:
         offset. With `follow`, keep streaming until the attempt finishes. Yields nothing if the attempt is unknown on
         this worker, or if it has finished and its report contains all of its output.
         """
-        capture = self._captures.get((task_id, number))
-        path = self.archive.path(task_id, number, stream) if capture is None else capture.paths[stream]
+        capture = self._captures.get((task_id, attempt_number))
+        path = self.archive.path(task_id, attempt_number, stream) if capture is None else capture.paths[stream]
         try:
             # The descriptor stays valid when the file is moved or removed.
             descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)

@@ -24,7 +24,7 @@ STREAMS: tuple[Stream, ...] = ("stdout", "stderr")
 POINTS_SUFFIX = ".points"  # Cache of the metric points parsed from an output.
 
 
-class OutputAuthor(NamedTuple):
+class OutputOwnership(NamedTuple):
     """The owner and runtime of the command that wrote an output.
 
     The defaults describe a lost attempt, which may have run for days.
@@ -34,7 +34,7 @@ class OutputAuthor(NamedTuple):
     ran_s: float = math.inf
 
 
-UNKNOWN_AUTHOR = OutputAuthor()
+UNKNOWN_OWNERSHIP = OutputOwnership()
 
 
 class OutputRetention:
@@ -47,7 +47,7 @@ class OutputRetention:
         self.directory = directory
         self.on_added: Callable[[], object] = lambda: None
         self._index_path = directory.with_name(f"{directory.name}.index")
-        self._authors: dict[str, OutputAuthor] = {}  # by file name
+        self._ownership_by_name: dict[str, OutputOwnership] = {}  # by file name
         self._is_saved = True
         # Disk usage is the difference of these two counters. Splitting it gives each counter a single writer thread.
         self._added_bytes = 0  # total size of the files passed to `add`
@@ -55,34 +55,41 @@ class OutputRetention:
 
     def open(self) -> None:
         """Load the index written by previous daemons. Blocks. Raises OSError."""
-        saved_authors = {}
+        saved_ownership = {}
         with contextlib.suppress(OSError, ValueError):
-            saved_authors = msgspec.msgpack.decode(self._index_path.read_bytes(), type=dict[str, OutputAuthor])
-        self._authors = {
-            it.name: saved_authors.get(it.name, UNKNOWN_AUTHOR) for it in self.scan_items() if it.rank is Rank.RESULT
+            saved_ownership = msgspec.msgpack.decode(self._index_path.read_bytes(), type=dict[str, OutputOwnership])
+        self._ownership_by_name = {
+            item.name: saved_ownership.get(item.name, UNKNOWN_OWNERSHIP)
+            for item in self.scan_items()
+            if item.rank is Rank.RESULT
         }
 
-    def path(self, task_id: bytes, number: int, stream: Stream) -> str:
+    def path(self, task_id: bytes, attempt_number: int, stream: Stream) -> str:
         """Return the archive path of an output stream. The file may not exist."""
-        return f"{self.directory}/{task_id.hex()}.{number}.{stream}"
+        return f"{self.directory}/{task_id.hex()}.{attempt_number}.{stream}"
 
     def add(
-        self, path: str, task_id: bytes, number: int, stream: Stream, author: OutputAuthor = UNKNOWN_AUTHOR
+        self,
+        path: str,
+        task_id: bytes,
+        attempt_number: int,
+        stream: Stream,
+        ownership: OutputOwnership = UNKNOWN_OWNERSHIP,
     ) -> None:
         """Move an output file into the archive, recording its owner and runtime for eviction. Raises OSError."""
         os.makedirs(self.directory, 0o700, exist_ok=True)
         os.utime(path)
         size_bytes = os.stat(path).st_blocks * 512
-        destination = self.path(task_id, number, stream)
+        destination = self.path(task_id, attempt_number, stream)
         os.rename(path, destination)
-        self._authors[os.path.basename(destination)] = author
+        self._ownership_by_name[os.path.basename(destination)] = ownership
         self._is_saved = False
         self._added_bytes += size_bytes
         self.on_added()
 
     def is_over_limit(self, bytes_max: int) -> bool:
         """Whether the archive holds too many files or more than `bytes_max` bytes."""
-        return len(self._authors) > KEPT_PER_WORKER_MAX or self._added_bytes - self._removed_bytes > bytes_max
+        return len(self._ownership_by_name) > KEPT_PER_WORKER_MAX or self._added_bytes - self._removed_bytes > bytes_max
 
     def scan_items(self) -> list[StoredItem]:
         """List all files as eviction candidates, and reconcile the index and the disk usage with them.
@@ -90,7 +97,7 @@ class OutputRetention:
         Cached metric points rank as cache because they can be recomputed. Blocks. Raises OSError.
         """
         added_bytes = self._added_bytes
-        indexed_names = set(self._authors)
+        indexed_names = set(self._ownership_by_name)
         names = []
         if self.directory.exists():
             names = os.listdir(self.directory)
@@ -100,10 +107,10 @@ class OutputRetention:
                 status = os.stat(f"{self.directory}/{name}")
                 rank = Rank.RESULT if name.endswith(STREAMS) else Rank.CACHE
                 usage = DiskUsage(status.st_blocks * 512, 1)
-                owner, ran_s = self._authors.get(name, UNKNOWN_AUTHOR)
+                owner, ran_s = self._ownership_by_name.get(name, UNKNOWN_OWNERSHIP)
                 found.append(StoredItem("output", name, rank, usage, status.st_mtime, owner=owner, ran_s=ran_s))
         for name in indexed_names.difference(item.name for item in found):
-            del self._authors[name]
+            del self._ownership_by_name[name]
         self._removed_bytes = added_bytes - sum(item.usage.size_bytes for item in found)
         return found
 
@@ -120,7 +127,7 @@ class OutputRetention:
         self._is_saved = True
         temporary_path = self._index_path.with_suffix(".new")
         try:
-            temporary_path.write_bytes(msgspec.msgpack.encode(self._authors.copy()))
+            temporary_path.write_bytes(msgspec.msgpack.encode(self._ownership_by_name.copy()))
             temporary_path.replace(self._index_path)
         except OSError:
             self._is_saved = False

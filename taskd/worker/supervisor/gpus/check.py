@@ -43,7 +43,7 @@ class GpuChecker:
         self._groups: set[int] = set()  # the subset that tasks may be given
         self._configured_gpus: tuple[str, ...] | None = None
         self._hardware = GpuHardware("")
-        self._outside_use = ExternalUseFilter(lambda: children.unkillable)
+        self._external_use_filter = ExternalUseFilter(lambda: children.unkillable)
         self._started_at: float | None = None  # monotonic; None while no helper runs
 
     def configure(self, configured_gpus: tuple[str, ...] | None) -> None:
@@ -116,7 +116,7 @@ class GpuChecker:
             except msgspec.DecodeError:
                 self._send_unchecked(f"the GPU check exited with status {status} and no report")
             else:
-                self._send(self._outside_use.filter_report(report))
+                self._send(self._external_use_filter.filter_report(report))
 
         try:
             self._children.fork(run_check, on_exit, (report_fd,))

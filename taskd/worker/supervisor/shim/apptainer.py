@@ -35,6 +35,6 @@ def has_running_container() -> bool:
 
 def is_runtime(pid: int) -> bool:
     """Whether a process is an Apptainer runtime, which starts a container and removes it when the container exits."""
-    if process_tree.name_of(pid) not in _RUNTIME_NAMES:
+    if process_tree.read_name(pid) not in _RUNTIME_NAMES:
         return False
-    return process_tree.command_line_of(pid).startswith(_RUNTIME_TITLES)
+    return process_tree.read_command_line(pid).startswith(_RUNTIME_TITLES)

@@ -47,7 +47,7 @@ RECORD_AFTER_S = 0.05  # A shorter command needs a record of its known files onl
 
 
 def serve(
-    supervisor: SupervisorConnection, oom: OomControls, directory: str, common_environment: ProcessEnvironment
+    supervisor: SupervisorConnection, oom: OomControls, directory: str, base_environment: ProcessEnvironment
 ) -> None:
     """Run assignments sequentially until the connection closes or one leaves files or processes behind."""
     while (received := supervisor.next_assignment()) is not None:
@@ -56,7 +56,7 @@ def serve(
             supervisor.send(read_directory(supervisor, assignment, files))
         else:
             paths = AttemptDirectory(directory, assignment.sandbox_root)
-            attempt = ShimAttempt(supervisor, oom, paths, common_environment, assignment, files)
+            attempt = ShimAttempt(supervisor, oom, paths, base_environment, assignment, files)
             supervisor.send(attempt.run())
             if not remove_contents(directory) or attempt.processes.are_alive:
                 return
@@ -73,11 +73,11 @@ class ShimAttempt:
         supervisor: SupervisorConnection,
         oom: OomControls,
         directory: AttemptDirectory,
-        common_environment: ProcessEnvironment,
+        base_environment: ProcessEnvironment,
         assignment: shim_msg.Assign,
         files: list[int],
     ) -> None:
-        config = AttemptConfig(assignment, directory, common_environment)
+        config = AttemptConfig(assignment, directory, base_environment)
         descriptors = AttemptDescriptors(config, files)
         processes = Descendants()
         sessions = Sessions(has_terminal=config.command_line.has_terminal)
@@ -185,7 +185,7 @@ class ShimAttempt:
                     "Unkillable", f"the task left processes that do not exit: {', '.join(self.processes.names())}"
                 )
             )
-        self._output.copy_rest()
+        self._output.drain_all()
 
     def _report_full_disk(self) -> None:
         """Attribute a failure to a full disk if there is one, because many programs exit silently on write errors."""
@@ -247,7 +247,7 @@ class ShimAttempt:
             error=error,
             memory_peak_bytes=peak_bytes,
             cpu_s=self.processes.cpu_s,
-            files=self._delivery.returned_files,
+            files=self._delivery.result_files,
             metrics=self._output.metrics,
             missed_submit_dir=self._launcher.missed_submit_dir,
             warnings=tuple(self._warnings.texts),

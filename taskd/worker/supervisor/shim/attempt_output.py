@@ -58,7 +58,7 @@ class AttemptOutput:
                     self._write_or_fail(standard_stream.drain)
             self._write_or_fail(output.copy_batch if self._config.start.is_command else output.copy)
 
-    def copy_rest(self) -> None:
+    def drain_all(self) -> None:
         for output in self.streams:
             self._write_or_fail(output.drain)
 
@@ -69,7 +69,7 @@ class AttemptOutput:
     def read_metrics(self, *, is_final: bool) -> bool:
         """Update `metrics` from the new output, and return whether they have changed."""
         with self._lock:
-            return self._tails.read(has_ended=is_final)
+            return self._tails.read(is_at_eof=is_final)
 
     def encode_for_snapshot(self) -> bytes:
         """Encode the metrics and the tails of stdout and stderr, which are stored with each snapshot.
@@ -79,7 +79,7 @@ class AttemptOutput:
         with self._lock:
             streams = []
             for tail, output in zip(self._tails.streams, self.streams, strict=True):
-                tail.read(has_ended=False)
+                tail.read(is_at_eof=False)
                 streams.append(SnapshotStream(tail.series(), *output.tail()))
             return msgspec.msgpack.encode(SnapshotOutput(self._config.start.name, *streams))
 

@@ -73,7 +73,7 @@ class AttemptSetup:
             if self._config.transfer.resume is not None:
                 self._snapshots.restore(self._staging, self._host.on_unpacked)
             elif self._config.command_line.files is not None:
-                self._staging.unpack_sent(self._descriptors.stored)
+                self._staging.unpack_inputs(self._descriptors.stored)
             if self._staging.missing_inputs_warning:
                 self._warnings.add(self._staging.missing_inputs_warning)
             if self._config.start.cached:

@@ -54,7 +54,7 @@ class _Record(Struct, frozen=True):
     description: TreeFingerprint
 
 
-def checksum_of(name: str, status: os.stat_result) -> int:
+def metadata_checksum(name: str, status: os.stat_result) -> int:
     """Return a checksum of a file's name, mode, size and mtime. The content is not read."""
     return zlib.crc32(b"%s %d %d %d" % (name_bytes(name), status.st_mode, status.st_size, status.st_mtime_ns))
 
@@ -74,13 +74,13 @@ def fingerprint_tree(path: str) -> TreeFingerprint:
                     name = prefix + dir_entry.name
                     names += 1
                     if dir_entry.is_file(follow_symlinks=False):
-                        files_checksum += checksum_of(name, dir_entry.stat(follow_symlinks=False))
+                        files_checksum += metadata_checksum(name, dir_entry.stat(follow_symlinks=False))
                     elif dir_entry.is_dir(follow_symlinks=False):
                         # Ignore a directory's size and mtime, which change even if a file is added and then removed.
                         others_checksum += zlib.crc32(name_bytes(name))
                         prefixes.append(f"{name}/")
                     else:
-                        others_checksum += checksum_of(name, dir_entry.stat(follow_symlinks=False))
+                        others_checksum += metadata_checksum(name, dir_entry.stat(follow_symlinks=False))
         finally:
             os.close(directory)
     return TreeFingerprint(names, files_checksum, others_checksum)
@@ -95,7 +95,7 @@ def open_if_recent(cached_path: str) -> LockedCopy | None:
         age_s = time.time() - os.stat(f"{cached_path}/{RECORD}").st_mtime
     except OSError:
         return None
-    return _open_newest(cached_path, always_verify=False) if abs(age_s) < VERIFY_INTERVAL_S else None
+    return _open_latest(cached_path, always_verify=False) if abs(age_s) < VERIFY_INTERVAL_S else None
 
 
 def open_or_create(cached_path: str, populate: Callable[[str], TreeFingerprint]) -> LockedCopy:
@@ -105,7 +105,7 @@ def open_or_create(cached_path: str, populate: Callable[[str], TreeFingerprint])
     """
     if copy := open_if_recent(cached_path):  # Another shim did the work in the meantime.
         return copy
-    if copy := _open_newest(cached_path, always_verify=True):
+    if copy := _open_latest(cached_path, always_verify=True):
         with contextlib.suppress(OSError):  # The next attempt checks again.
             os.utime(f"{cached_path}/{RECORD}")
         _remove_unused_copies(cached_path)
@@ -127,13 +127,13 @@ def open_or_create(cached_path: str, populate: Callable[[str], TreeFingerprint])
     return LockedCopy(path, _lock(path, fcntl.LOCK_SH))
 
 
-def newest_copy(cached_path: str) -> str:
+def latest_copy_path(cached_path: str) -> str:
     """Return the path of the latest unpacked copy of a cached data set, unverified and unlocked, or "" if none."""
     record = _read_record(cached_path)
     return "" if record is None else f"{cached_path}/{record.directory}"
 
 
-def _open_newest(cached_path: str, *, always_verify: bool) -> LockedCopy | None:
+def _open_latest(cached_path: str, *, always_verify: bool) -> LockedCopy | None:
     """Lock and return the latest unpacked copy of a cached data set, or None if it is missing or was modified.
 
     To save time, a large copy is checked for modifications only if `always_verify` is set or the copy has been emptied.

@@ -15,7 +15,7 @@ from taskd.files import environment_archive
 from taskd.files.environment_archive import CondaList
 from taskd.util.formats.urls import strip_url_credentials
 from taskd.util.system.programs import SHELL
-from taskd.worker.supervisor.shim.checked_copy import checksum_of
+from taskd.worker.supervisor.shim.checked_copy import metadata_checksum
 from taskd.worker.supervisor.shim.installer import Installer, environment_error
 from taskd.worker.supervisor.shim_messages import SetupStep
 
@@ -38,7 +38,7 @@ class Mirrors(Struct):
     mirrored_channels: dict[str, list[str]] | None = None
     default_channels: list[str] | None = None
 
-    def url_for(self, url: str) -> str:
+    def rewrite_url(self, url: str) -> str:
         """Rewrite a package URL for this machine's mirrors. conda does not do this for URLs in an explicit list."""
         channel, subdir, file = url.rsplit("/", 2)
         is_public = channel.startswith(f"{ANACONDA_ORG}/")
@@ -82,7 +82,8 @@ class CondaPrefix:
                 f"the list of conda packages, or the worker's .condarc, cannot be read: {error}"
             ) from None
         urls = (
-            mirrors.url_for(it) if "://" in it else f"file://{self._package_list}/{it}" for it in conda_list.packages
+            mirrors.rewrite_url(it) if "://" in it else f"file://{self._package_list}/{it}"
+            for it in conda_list.packages
         )
         explicit = Path(self._installer.scratch, "conda.txt")
         explicit.write_text("\n".join(["@EXPLICIT", *urls, ""]), "utf-8")
@@ -123,7 +124,7 @@ class CondaPrefix:
                         if not dir_entry.path.endswith(_UNCHECKED_SUFFIXES):
                             directories.append(dir_entry.path)
                     elif dir_entry.path not in excluded_paths:
-                        total += checksum_of(dir_entry.path, dir_entry.stat(follow_symlinks=False))
+                        total += metadata_checksum(dir_entry.path, dir_entry.stat(follow_symlinks=False))
         return total
 
 

@@ -15,12 +15,17 @@ from collections.abc import Mapping
 import msgspec
 from msgspec import Struct
 
-from taskd.errors import FilesDamaged, InvalidRequest, ProtocolError
+from taskd.errors import FilesCorrupt, InvalidRequest, ProtocolError
 from taskd.files import tar
 from taskd.files.archive import read_members
 from taskd.files.new_tree import NewTree
 from taskd.files.staging import Staging
-from taskd.worker.supervisor.shim.checked_copy import TreeFingerprint, checksum_of, fingerprint_tree, newest_copy
+from taskd.worker.supervisor.shim.checked_copy import (
+    TreeFingerprint,
+    fingerprint_tree,
+    latest_copy_path,
+    metadata_checksum,
+)
 from taskd.worker.supervisor.workdirs import remove_contents
 
 _OPEN_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
@@ -55,7 +60,7 @@ class DataCopyBuilder:
             remove_contents(destination)
         if fingerprint := self._fill(destination, {}):
             return fingerprint
-        raise FilesDamaged("data in the cache was changed while it was being unpacked")
+        raise FilesCorrupt("data in the cache was changed while it was being unpacked")
 
     def _fill(self, destination: str, other_versions: Mapping[str, str]) -> TreeFingerprint | None:
         """Fill `destination` with a data set's archives (parts), reusing files from other cached versions.
@@ -82,14 +87,14 @@ class DataCopyBuilder:
     def _unpack_part(self, tree: NewTree, archive: int) -> _Listing:
         """Unpack one part into the tree, and return the listing that later versions use to link its files."""
         if not os.fstat(archive).st_size:  # A placeholder for a part that was cached: see TaskArchives.open.
-            raise FilesDamaged("data in the cache was changed or removed, and has to be downloaded again")
+            raise FilesCorrupt("data in the cache was changed or removed, and has to be downloaded again")
         files = []
         checksums = []
         directories_and_links = []
 
         def on_file(name: str, status: os.stat_result) -> None:
             files.append(tar.name_bytes(name))
-            checksums.append(checksum_of(name, status))
+            checksums.append(metadata_checksum(name, status))
 
         os.lseek(archive, 0, os.SEEK_SET)  # An earlier pass may have read it.
         with self._staging.open_stored(archive) as file:
@@ -108,7 +113,7 @@ def _link_part(tree: NewTree, part: str, other_cached_path: str) -> _Listing:
     with open(_listing_path(other_cached_path, part), "rb") as file:
         listing = msgspec.msgpack.decode(file.read(), type=_Listing)
     tree.unpack(io.BytesIO(listing.others))
-    source = os.open(newest_copy(other_cached_path), _OPEN_DIRECTORY)
+    source = os.open(latest_copy_path(other_cached_path), _OPEN_DIRECTORY)
     try:
         for name in listing.files:
             tree.add_hard_link(tar.name_text(name), source)

@@ -67,12 +67,12 @@ class Descendants:
 
     def names(self) -> list[str]:
         """Return the names of the remaining processes."""
-        return [name for pid in process_tree.descendants() if (name := process_tree.name_of(pid))]
+        return [name for pid in process_tree.descendants() if (name := process_tree.read_name(pid))]
 
     def exceeds_memory(self, memory_bytes: int) -> bool:
         """Whether the processes together use more than `memory_bytes`."""
         pids = process_tree.descendants()
-        if sum(process_tree.memory_of(pid).non_file_bytes for pid in pids) <= memory_bytes:
+        if sum(process_tree.read_memory_usage(pid).non_file_bytes for pid in pids) <= memory_bytes:
             return False  # The exact figure takes 10 ms per GiB, and can only be smaller.
         used_bytes = process_tree.used_bytes(pids)
         if used_bytes > memory_bytes:  # A process that exits mid-count shifts its share to the others.

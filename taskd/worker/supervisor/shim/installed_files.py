@@ -19,7 +19,7 @@ from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from taskd.worker.supervisor.shim.checked_copy import TreeFingerprint, checksum_of
+from taskd.worker.supervisor.shim.checked_copy import TreeFingerprint, metadata_checksum
 from taskd.worker.supervisor.shim.task_files import read_if_possible
 
 # Paths that determine what a program can run or import.
@@ -47,14 +47,16 @@ def fingerprint_environment(environment: str, *, exclude_local: bool) -> TreeFin
     files = list(_listed_files(environment))
     excluded = set(_local_dist_infos(environment)) if exclude_local else set()
     checksums = [
-        checksum_of(file.path, file.status) for file in files if file.status and file.dist_info not in excluded
+        metadata_checksum(file.path, file.status) for file in files if file.status and file.dist_info not in excluded
     ]
     listed = {_top_level_path(file) for file in files}
     top_level_paths = [
         path for pattern in _TOP_LEVEL_PATTERNS for path in glob.glob(f"{glob.escape(environment)}/{pattern}")
     ]
     unlisted = [path for path in top_level_paths if path not in listed]
-    unlisted_checksums = [checksum_of(path, os.lstat(path)) for path in unlisted if not path.endswith("/__pycache__")]
+    unlisted_checksums = [
+        metadata_checksum(path, os.lstat(path)) for path in unlisted if not path.endswith("/__pycache__")
+    ]
     return TreeFingerprint(len(checksums), sum(checksums), sum(unlisted_checksums))
 
 
@@ -117,7 +119,7 @@ def _package_name(dist_info: str) -> str:
     return os.path.basename(dist_info).partition("-")[0]
 
 
-def damaged_packages(environment: str) -> list[str]:
+def corrupt_packages(environment: str) -> list[str]:
     """Return the packages that have a file that is missing or differs from their RECORD. Raises OSError."""
     files = list(_listed_files(environment))
     unpacked_ns = {dist_info: _modified_ns(f"{dist_info}/METADATA") for dist_info in {file.dist_info for file in files}}

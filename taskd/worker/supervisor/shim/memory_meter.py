@@ -93,7 +93,7 @@ class MemoryMeter:
         if time.monotonic() >= self._period_started_at + PERIOD_S:
             self._period_started_at = time.monotonic()
             self._period_peaks = [self._period_peaks[-1], 0]
-        sizes = {pid: process_tree.memory_of(pid) for pid in process_tree.descendants()}
+        sizes = {pid: process_tree.read_memory_usage(pid) for pid in process_tree.descendants()}
         self._mapped_bytes = max([self._mapped_bytes, *(size.file_bytes for size in sizes.values())])
         if self.events is not None:
             group_bytes = self._group_bytes()

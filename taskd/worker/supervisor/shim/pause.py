@@ -74,14 +74,14 @@ class SignalFreezer:
 
     def advance(self) -> bool:
         """Send SIGSTOP to the next level of the process tree. Return True once all processes are confirmed stopped."""
-        for program in map(process_tree.program_of, process_tree.descendants()):
+        for program in map(process_tree.read_program_name, process_tree.descendants()):
             if program in _BROKEN_BY_STOP:
                 raise TaskdError(f"`{program}` cannot be paused on this worker, so run the program without it")
         stopped = [os.getpid()]
         has_running = False
         for parent in stopped:  # The loop also visits the items that it appends.
             for pid in process_tree.children(parent):
-                if process_tree.is_stopped(pid) or process_tree.program_of(pid) in _NEVER_STOPPED:
+                if process_tree.is_stopped(pid) or process_tree.read_program_name(pid) in _NEVER_STOPPED:
                     stopped.append(pid)
                     continue
                 has_running = True

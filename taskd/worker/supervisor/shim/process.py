@@ -101,7 +101,7 @@ class SupervisorConnection:
                 self.wait(None)
             elif isinstance(message := self.received.popleft(), shim_msg.Assign):
                 count = message.start.descriptors + message.has_cgroup + message.has_freezer
-                return message, self._stream.take_descriptors(count)
+                return message, self._stream.pop_descriptors(count)
         return None
 
     def wait(

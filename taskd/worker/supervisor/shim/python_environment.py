@@ -126,8 +126,8 @@ class PythonEnvironment:
 
     def _lock_unused_directory(self) -> tuple[str, int]:
         """Lock the first environment directory that no other attempt holds, and return its path and lock."""
-        for number in itertools.count():
-            directory = f"{self._installer.environments}/{number}"
+        for index in itertools.count():
+            directory = f"{self._installer.environments}/{index}"
             os.makedirs(directory, 0o700, exist_ok=True)
             if (lock := cached_directory.try_lock(directory)) is not None:
                 self._host.close_at_end(lock)
@@ -149,9 +149,9 @@ class PythonEnvironment:
                 self._installer.install(step, self._sync_arguments(target))
             # Fingerprint before verifying: a task can modify shared files at any time.
             fingerprint = self._fingerprint()
-            if damaged := installed_files.damaged_packages(target):  # uv does not detect corruption in its cache.
-                self._installer.purge_packages(step, damaged)
-                self._installer.install(step, [*self._sync_arguments(target), *_reinstall_options(damaged)])
+            if corrupt := installed_files.corrupt_packages(target):  # uv does not detect corruption in its cache.
+                self._installer.purge_packages(step, corrupt)
+                self._installer.install(step, [*self._sync_arguments(target), *_reinstall_options(corrupt)])
                 fingerprint = self._fingerprint()
             self._require_same_packages(target)
         except Exception:

@@ -30,7 +30,7 @@ from taskd.files.directory_query import LISTED_MAX, NEWEST_MAX, WARNINGS_MAX, Fi
 from taskd.files.leftover_files import BYTES_MAX, WORK, KnownFiles, survey
 from taskd.files.manifest import ResultManifest
 from taskd.files.patterns import expand_braces, matches, split_parents
-from taskd.files.results import ResultSearch, SentTree, result_name
+from taskd.files.results import InputTree, ResultSearch, result_name
 from taskd.files.tar import BLOCK_BYTES, Header
 from taskd.util.formats.limits import TIMESTAMP_MAX
 from taskd.util.ipc.stream_frames import BUFFER_BYTES_MAX, FrameKind, StreamEnd, build_stream_request
@@ -75,13 +75,13 @@ def _list_leftover_files(sandbox_root: str, query: FileQuery) -> FoundFiles:
         LISTED_MAX, directory_survey.leftover, key=lambda name: (-directory_survey.leftover[name], name)
     )
     largest = [(_as_pattern(name, query), min(directory_survey.leftover[name], BYTES_MAX)) for name in names]
-    newest = []
+    latest = []
     for name in heapq.nlargest(
         NEWEST_MAX, directory_survey.modified_utc, key=lambda name: directory_survey.modified_utc[name]
     ):
         modified_utc = min(max(0.0, directory_survey.modified_utc[name]), TIMESTAMP_MAX)
-        newest.append((_as_pattern(name, query), min(directory_survey.leftover[name], BYTES_MAX), modified_utc))
-    return FoundFiles(len(directory_survey.leftover), directory_survey.leftover_bytes, largest, newest)
+        latest.append((_as_pattern(name, query), min(directory_survey.leftover[name], BYTES_MAX), modified_utc))
+    return FoundFiles(len(directory_survey.leftover), directory_survey.leftover_bytes, largest, latest)
 
 
 def _as_pattern(name: str, query: FileQuery) -> str:
@@ -100,7 +100,7 @@ def _select_files(sandbox_root: str, query: FileQuery) -> tuple[FoundFiles, Writ
     known = KnownFiles.load(sandbox_root)
     warnings = _warnings_for_files_above(sandbox_root, known, query) if "." in query.patterns else []
     start = posixpath.normpath(f"{WORK}/{query.start}")
-    search = ResultSearch(sandbox_root, start, query.patterns, _sent_tree(known, start, query), warnings.append)
+    search = ResultSearch(sandbox_root, start, query.patterns, _input_tree(known, start, query), warnings.append)
     search.run()
     members = _readable_members(search, warnings)
     manifest = search.manifest({})
@@ -142,7 +142,7 @@ def _warnings_for_files_above(sandbox_root: str, known: KnownFiles, query: FileQ
     return [f"more files are above `.`: add {shlex.join(patterns[:WARNINGS_MAX])}"] if patterns else []
 
 
-def _sent_tree(known: KnownFiles, start: str, query: FileQuery) -> SentTree:
+def _input_tree(known: KnownFiles, start: str, query: FileQuery) -> InputTree:
     """Describe the task's input files, so that the search skips those that have not changed.
 
     Otherwise `*` would overwrite the user's source files with stale copies. A file that a pattern specifies exactly is
@@ -152,7 +152,7 @@ def _sent_tree(known: KnownFiles, start: str, query: FileQuery) -> SentTree:
     for pattern in (*query.patterns, *expand_braces(query.patterns)):
         states.pop(posixpath.normpath(f"{start}/{pattern}"), None)
     links = {f"{WORK}/{name}": Header(name, stat.S_IFLNK, target=target) for name, target in known.sent_links.items()}
-    return SentTree(states, links, [f"{WORK}/{name}" for name in query.data_links])
+    return InputTree(states, links, [f"{WORK}/{name}" for name in query.data_links])
 
 
 def _pack_inline(pack: WriteArchive) -> bytes | None:
@@ -209,7 +209,7 @@ class _StreamSink:
         while not condition():
             if stream.is_closed or self._supervisor.received or self._supervisor.is_closed:
                 raise TaskdError("the transfer was interrupted")
-            writers = [stream.fileno()] if stream.wants_to_write else []
+            writers = [stream.fileno()] if stream.has_data_to_flush else []
             self._supervisor.wait(None, readers=[stream.fileno()], writers=writers)
             stream.flush()
             stream.receive()

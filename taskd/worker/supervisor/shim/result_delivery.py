@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 
-from taskd.core.tasks.spec import Outcome, ReturnedFiles, error_info
+from taskd.core.tasks.spec import Outcome, ResultFiles, error_info
 from taskd.errors import TaskdError, describe
 from taskd.files.staging import Staging
 from taskd.files.upload import DeliveryProgress, ResultUpload, Wait
@@ -51,7 +51,7 @@ class ResultDelivery:
         self._loop = loop
         self._staging = staging
         self._retention = retention
-        self.returned_files: ReturnedFiles | None = None
+        self.result_files: ResultFiles | None = None
         self._wait_with_timeout = with_full_store_timeout(self._wait_before_retry)
         self._reported_reasons: set[str] = set()  # why the upload was delayed
 
@@ -76,8 +76,8 @@ class ResultDelivery:
                 upload = ResultUpload(
                     self._config.transfer, members, self._report_delivery, wait, snapshot_id, manifest
                 )
-                self.returned_files = upload.run(self._warnings.add)
-                self._retention.on_results_returned(sum(member.size for member in members))
+                self.result_files = upload.run(self._warnings.add)
+                self._retention.on_results_uploaded(sum(member.size for member in members))
         except (OSError, TaskdError, Interrupted) as error:
             message = f"the task's results cannot be returned: {describe(error)}"
             if self._retention.can_retain:

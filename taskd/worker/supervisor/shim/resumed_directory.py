@@ -16,15 +16,15 @@ from itertools import islice
 import msgspec
 
 from taskd.core.tasks.arrays import short_id
-from taskd.core.tasks.checkpoints import task_of_fence
+from taskd.core.tasks.checkpoints import parse_fence_task_id
 from taskd.core.tasks.spec import ResumePlan, escape_surrogates
 from taskd.errors import ProtocolError, short_list
 from taskd.files.archive import OPEN_REGULAR
-from taskd.files.copies.data_versions import next_version
+from taskd.files.copies.data_versions import build_data_version
 from taskd.files.copies.former_paths import FormerPaths
 from taskd.files.copies.index import INDEX_BYTES_MAX, DataVersion, DirectoryHistory, SnapshotIndex, decode_index
 from taskd.files.copies.restore import restore, restored_bytes
-from taskd.files.copies.sent_files import SentFiles
+from taskd.files.copies.sent_files import InputFileOverlay
 from taskd.files.copies.tree import walk
 from taskd.files.leftover_files import CLEAN, HISTORY, WORK, KnownFiles
 from taskd.files.patterns import expand_hidden_parents, matches, rebase_on_root
@@ -45,14 +45,14 @@ class ResumedDirectory:
     """The directory of one `resume` attempt. Methods raise OSError, TaskdError, and anything `on_progress` raises."""
 
     def __init__(
-        self, directory: AttemptDirectory, transfer: FileTransfer, stored: StoredFiles, fence: str, on_bytes: OnBytes
+        self, directory: AttemptDirectory, transfer: FileTransfer, stored: StoredFiles, fence: str, on_progress: OnBytes
     ) -> None:
         assert transfer.resume is not None
         self._plan: ResumePlan = transfer.resume
         self._directory = directory
         self._transfer = transfer
         self._stored = stored
-        self._on_bytes = on_bytes
+        self._on_progress = on_progress
         self._remarks: list[str] = []
         self._patterns = [
             rebase_on_root(transfer.directory, pattern) for pattern in expand_hidden_parents(transfer.fetch)
@@ -84,16 +84,16 @@ class ResumedDirectory:
         unpacked = f"{self._directory.path}/sent"
         os.makedirs(f"{unpacked}/{WORK}", 0o700)
         with staging.redirected_to(f"{unpacked}/{WORK}"):
-            staging.unpack_sent(self._stored)
-        sent = SentFiles(sandbox_root, unpacked, history, self._on_bytes)
+            staging.unpack_inputs(self._stored)
+        input_files = InputFileOverlay(sandbox_root, unpacked, history, self._on_progress)
         if self._plan.kind == "copy":
-            self._restore_snapshot(staging, sent)
+            self._restore_snapshot(staging, input_files)
         if self.is_replaced:  # The scratch directory is a symlink, which may point to another attempt's files.
             raise ProtocolError("the task's scratch directory is a symlink")
         if self._plan.kind == "beginning":
-            sent.move_all()
+            input_files.move_all()
         else:
-            sent.overlay(
+            input_files.overlay(
                 is_result=lambda name: matches(_relative_to_scratch(name), self._patterns),
                 start=os.fsencode(f"{WORK}/{self._transfer.directory}"),
                 provided={
@@ -104,21 +104,22 @@ class ResumedDirectory:
         remove_contents(unpacked)
         os.makedirs(f"{self._directory.work}/{self._transfer.directory}", exist_ok=True)
         # These names are relative to the sandbox root, so one without a slash is outside the scratch directory.
-        unchanged = [_relative_to_scratch(name) for name in sent.unchanged() if b"/" in name]
-        staging.set_sent(unchanged, applied=[_relative_to_scratch(name) for name in history.sent])
+        unchanged = [_relative_to_scratch(name) for name in input_files.unchanged() if b"/" in name]
+        staging.set_inputs(unchanged, applied=[_relative_to_scratch(name) for name in history.sent])
         other_roots = [other for other in history.sandbox_roots if other != os.fsencode(sandbox_root)]
         history.sandbox_roots = [*other_roots, os.fsencode(sandbox_root)][-FORMER_ROOTS_MAX:]
         # Sync before the history lists them.
-        make_durable([f"{sandbox_root}/{os.fsdecode(name)}" for name in sent.updated])
+        make_durable([f"{sandbox_root}/{os.fsdecode(name)}" for name in input_files.updated])
         self._save_history()
-        if sent.withheld:
-            task = short_id(task_of_fence(self.index.fence))
+        if input_files.skipped:
+            task = short_id(parse_fence_task_id(self.index.fence))
             self._remarks.append(
-                f"Not applied, to protect the task's own files: {self._format_names(sent.withheld)}. To apply one, "
+                f"Not applied, to protect the task's own files: {self._format_names(input_files.skipped)}. "
+                "To apply one, "
                 f"run `tar -cP FILE | taskd exec {task} -- tar -xmP` before the next retry"
             )
-        if sent.updated:
-            self._remarks.append(f"Your changes apply to {self._format_names(sent.updated)}")
+        if input_files.updated:
+            self._remarks.append(f"Your changes apply to {self._format_names(input_files.updated)}")
 
     def data_version(self, link: str, parts: list[str], unpacked: str) -> DataVersion:
         """Return the file timestamps to use for the `--data` path `link`, so that they are stable across attempts.
@@ -128,12 +129,14 @@ class ResumedDirectory:
         """
         versions = self.index.history.data
         if link not in versions or versions[link].parts != parts:
-            newest_output_ns = cache(self._newest_output_ns)
-            versions[link] = next_version(versions.get(link), parts, unpacked, newest_output_ns, self._on_bytes)
+            latest_output_ns = cache(self._latest_output_ns)
+            versions[link] = build_data_version(
+                versions.get(link), parts, unpacked, latest_output_ns, self._on_progress
+            )
             self._save_history()
         return versions[link]
 
-    def _newest_output_ns(self) -> int:
+    def _latest_output_ns(self) -> int:
         """Return the latest mtime of the files that the task has written."""
         sent = self.index.history.sent
         files = (
@@ -216,13 +219,13 @@ class ResumedDirectory:
         """
         return os.path.islink(self._directory.work)
 
-    def _restore_snapshot(self, staging: Staging, sent: SentFiles) -> None:
+    def _restore_snapshot(self, staging: Staging, input_files: InputFileOverlay) -> None:
         """Replace the empty scratch directory with an earlier attempt's snapshot."""
         staging.require_bytes(restored_bytes(self.index))
         os.rmdir(self._directory.work)
         pack_descriptors = self._stored.snapshot[1:]  # The first descriptor is the index.
         packs_by_name = dict(zip(self._plan.packs, pack_descriptors, strict=True))
-        restore(self._directory.sandbox_root, self.index, packs_by_name, sent, self._on_bytes)
+        restore(self._directory.sandbox_root, self.index, packs_by_name, input_files, self._on_progress)
 
     def _format_names(self, names: Sequence[bytes]) -> str:
         """Format a short list of these names, relative to the command's working directory."""

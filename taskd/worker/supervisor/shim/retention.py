@@ -43,7 +43,7 @@ class DirectoryRetention:
         """Record whether the directory can be retained, which requires that the command runs in it."""
         self.can_retain = is_in_scratch and bool(self._config.start.directory)
 
-    def on_results_returned(self, size_bytes: int) -> None:
+    def on_results_uploaded(self, size_bytes: int) -> None:
         self.known_files = self._staging.known_files(with_results=True)
         self._results_bytes = size_bytes
 

@@ -76,7 +76,7 @@ class AttemptSession:
         if stream is not None:
             if len(self._input_buffer) < BUFFER_BYTES_MAX:
                 readers.append(stream.fileno())
-            if stream.wants_to_write:
+            if stream.has_data_to_flush:
                 writers.append(stream.fileno())
             if not stream.is_full:
                 readers += self._outputs

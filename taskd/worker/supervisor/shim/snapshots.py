@@ -106,7 +106,7 @@ class AttemptSnapshots:
         self._snapshotter.check()
         self.fail_if_paths_conflict()
         status = replace(
-            self._snapshot_status, newest=self._snapshotter.newest, problem=self._snapshotter.overdue_reason()
+            self._snapshot_status, newest=self._snapshotter.latest, problem=self._snapshotter.overdue_reason()
         ).bounded()
         if status != self._snapshot_status and self._supervisor.is_writable:
             if status.problem and not self._snapshot_status.problem:
@@ -155,7 +155,7 @@ class AttemptSnapshots:
                 f"only the task's worker has the latest state, because the snapshot failed: {describe(error)}"
             )
         else:
-            self._snapshot_status = SnapshotStatus(self._snapshot_status.origin, self._snapshotter.newest)
+            self._snapshot_status = SnapshotStatus(self._snapshot_status.origin, self._snapshotter.latest)
             self._supervisor.send(shim_msg.SnapshotStatusChanged(self._snapshot_status))
 
     def result_id(self, *, is_success: bool) -> SnapshotId | None:

@@ -69,14 +69,14 @@ class Snapshotter:
     ) -> None:
         assert transfer.resume is not None
         self.pauses = pauses
-        self.newest: DirectorySnapshot | None = None
+        self.latest: DirectorySnapshot | None = None
         self._id = SnapshotId(transfer.resume.chain, index.fence, 0)
         self._sandbox_root = directory.sandbox_root
         self._transfer = transfer
         self._read_output = read_output
         self._chunks = ChunkSet(directory.path, index.packs)
         self._capture = DirectoryCapture(
-            self._sandbox_root, index, self._chunks, installed, self._inodes_being_written, self._on_bytes
+            self._sandbox_root, index, self._chunks, installed, self._inodes_being_written, self._on_progress
         )
         self._activity_history = ActivityHistory()
         self._last_sample_cpu_s = 0.0
@@ -86,7 +86,7 @@ class Snapshotter:
         # A program can redo its last minute, but not a manual repair.
         self._first_due_at = self._started_at + (0.0 if transfer.resume.is_repaired else SNAPSHOT_INTERVAL_S)
         self._delay_reason = ""  # why the last snapshot failed, or why the next one must wait
-        self._is_sending = False
+        self._is_uploading = False
         self._largest_part_text = ""  # describes the largest part of the directory
         self._upload: SnapshotUpload | None = None  # set while a snapshot is in progress
         self._quiet_wait_window: tuple[float, float] | None = (
@@ -123,7 +123,7 @@ class Snapshotter:
         """Return why the next snapshot is long overdue, or "" if it is not."""
         if time.monotonic() < self._last_snapshot_at + SNAPSHOT_INTERVAL_S + OVERDUE_S:
             return ""
-        reason = self._delay_reason or ("the upload is slow" if self._is_sending else "reading its files is slow")
+        reason = self._delay_reason or ("the upload is slow" if self._is_uploading else "reading its files is slow")
         duration = format_duration(OVERDUE_S)
         return f"the task's directory could not be snapshotted for over {duration}{self._largest_part_text}: {reason}"
 
@@ -191,7 +191,7 @@ class Snapshotter:
             cost_before_s = self._cost_s()
             has_succeeded = self._try_snapshot()
             # The first snapshot reads everything, such as a downloaded data set. That should not delay the second.
-            is_first = has_succeeded and self.newest is not None and self.newest.number == 1
+            is_first = has_succeeded and self.latest is not None and self.latest.number == 1
             cost_s = self.pauses.total_s if is_first else self._cost_s() - cost_before_s
             affordable_at = started_at + cost_s / SNAPSHOT_SHARE
             due_at = max(
@@ -223,7 +223,7 @@ class Snapshotter:
             return False
         finally:
             self._upload = None
-            self._is_sending = False
+            self._is_uploading = False
         self._delay_reason = ""
         return True
 
@@ -253,8 +253,8 @@ class Snapshotter:
             wasted_s = self._cost_s() - cost_before_s
             if self._is_stopping.wait(max(self._sample_interval_s, wasted_s / SNAPSHOT_SHARE)):
                 raise TaskdError("the attempt is stopping")
-            store.on_bytes(0)  # Raises if the upload was aborted meanwhile.
-        self._is_sending = True
+            store.on_bytes_read(0)  # Raises if the upload was aborted meanwhile.
+        self._is_uploading = True
         self._upload_snapshot(store, taken_at, is_final=False)
 
     def _upload_snapshot(self, store: SnapshotStore, taken_at: float, *, is_final: bool) -> None:
@@ -262,7 +262,7 @@ class Snapshotter:
         output = self._read_output()
         stored = self._capture.store(store)
         output_name = store.put(len(output), lambda file: file.write(output))
-        self.newest = DirectorySnapshot(
+        self.latest = DirectorySnapshot(
             number=self._next_id.number,
             index=stored.index_name,
             packs=stored.packs,
@@ -276,13 +276,13 @@ class Snapshotter:
 
     @property
     def _next_id(self) -> SnapshotId:
-        return self._id._replace(number=self.newest.number + 1 if self.newest is not None else 1)
+        return self._id._replace(number=self.latest.number + 1 if self.latest is not None else 1)
 
-    def _on_bytes(self, size_bytes: int) -> None:
+    def _on_progress(self, size_bytes: int) -> None:
         """Count bytes read by the capture. Raises TaskdError if the pause expired or the upload was aborted."""
         assert self._upload is not None
         self.pauses.check()
-        self._upload.on_bytes(size_bytes)
+        self._upload.on_bytes_read(size_bytes)
 
     def _record_delay(self, reason: str) -> None:
         """Record why snapshots are delayed, and the largest part of the directory, for `overdue_reason`."""

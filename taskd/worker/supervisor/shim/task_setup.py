@@ -13,7 +13,7 @@ from pathlib import PurePath
 from msgspec.structs import replace
 
 from taskd.core.tasks.spec import ProjectSpec
-from taskd.errors import FilesDamaged, InvalidRequest
+from taskd.errors import FilesCorrupt, InvalidRequest
 from taskd.files import environment_archive
 from taskd.files.copies.index import DataVersion
 from taskd.files.staging import FileTransfer, Staging, StoredFiles
@@ -48,7 +48,7 @@ def cache_keys(transfer: FileTransfer, input_fds: Sequence[int]) -> dict[CacheKe
     if transfer.project is not None and files.environment is not None:
         data.append({transfer.project.environment: files.environment})
         environment_keys = {_environment_key(transfer.data, transfer.project): {}, DOWNLOADS: {}}
-    return environment_keys | {_data_key(parts): _sizes_of(parts) for parts in data}
+    return environment_keys | {_data_key(parts): _archive_sizes(parts) for parts in data}
 
 
 def needed_keys(data: Mapping[str, tuple[str, ...]], project: ProjectSpec | None) -> tuple[CacheKey, ...]:
@@ -59,7 +59,7 @@ def needed_keys(data: Mapping[str, tuple[str, ...]], project: ProjectSpec | None
     return tuple(keys)
 
 
-def _sizes_of(parts: Mapping[str, int]) -> dict[str, int]:
+def _archive_sizes(parts: Mapping[str, int]) -> dict[str, int]:
     return {name: os.fstat(descriptor).st_size for name, descriptor in parts.items()}
 
 
@@ -112,7 +112,7 @@ class TaskSetup:
         project = self._transfer.project
         if project is None or stored.environment is None:
             return {}
-        with self._staging.treat_changes_as_sent() if project.local_packages else contextlib.nullcontext():
+        with self._staging.treat_changes_as_inputs() if project.local_packages else contextlib.nullcontext():
             activation = self._provide_environment(project, stored.environment)
         # As after a manual `conda activate`, the command's variables take precedence.
         return {name: value for name, value in activation.items() if name not in self._task_variable_names}
@@ -127,30 +127,30 @@ class TaskSetup:
         may_have_old_links = self._assignment.start.reuses_directory or (plan is not None and plan.kind == "copy")
         project = self._transfer.project
         wheelhouse = project.wheelhouse if project is not None else ""
-        view = f"{self._assignment.data_view}/files"
-        links_in_view = stored.data.keys() - {wheelhouse} if self._assignment.data_view else set()
+        stable_root = f"{self._assignment.data_view}/files"
+        stable_links = stored.data.keys() - {wheelhouse} if self._assignment.data_view else set()
         for link, parts in stored.data.items():
             name = os.path.basename(link)
             path = f"{self._ensure_unpacked(link, parts)}/{name}"
             if not os.path.lexists(path):
                 raise InvalidRequest(f"the archive of the data {link!r} does not contain {name!r}")
             version = resumed.data_version(link, list(parts), path) if resumed is not None else None
-            if link in links_in_view:
-                path = self._add_to_view(view, link, path, version)
+            if link in stable_links:
+                path = self._link_at_stable_path(stable_root, link, path, version)
             self._staging.link_data(
                 link, path, version.installed_ns if version else None, is_resumed=may_have_old_links
             )
-        for parent in {parent for link in links_in_view for parent in PurePath(link).parents}:
-            os.chmod(f"{view}/{parent}", 0o500)  # Anything that a program wrote there would be lost.
+        for parent in {parent for link in stable_links for parent in PurePath(link).parents}:
+            os.chmod(f"{stable_root}/{parent}", 0o500)  # Anything that a program wrote there would be lost.
 
-    def _add_to_view(self, view: str, link: str, unpacked: str, version: DataVersion | None) -> str:
+    def _link_at_stable_path(self, stable_root: str, link: str, unpacked: str, version: DataVersion | None) -> str:
         """Hard-link a cached data set to `stable_root`/`link`, and return that path.
 
         Unlike the cache path `unpacked`, this path is the same in every attempt of a `resume` task, so checkpoints can
         refer to it. `version`, if given, supplies the files' timestamps.
         """
         self._host.report_step(SetupStep("unpacking", f"links the files of {link}"))
-        path = f"{view}/{link}"
+        path = f"{stable_root}/{link}"
         os.makedirs(os.path.dirname(path), exist_ok=True)
         if version is None:
             self._staging.link_tree(unpacked, path, None, {})
@@ -166,11 +166,11 @@ class TaskSetup:
         """
         cached_path = self._assignment.cached[_data_key(parts)]
         try:
-            copy = checked_copy.open_if_recent(cached_path) or self._check_or_unpack(cached_path, label, parts)
+            locked_copy = checked_copy.open_if_recent(cached_path) or self._check_or_unpack(cached_path, label, parts)
         except FileNotFoundError:
-            raise FilesDamaged(f"the data {label!r} was removed from the cache while it was being unpacked") from None
-        self._host.close_at_end(copy.lock)
-        return copy.path
+            raise FilesCorrupt(f"the data {label!r} was removed from the cache while it was being unpacked") from None
+        self._host.close_at_end(locked_copy.lock)
+        return locked_copy.path
 
     def _check_or_unpack(self, cached_path: str, label: str, parts: dict[str, int]) -> checked_copy.LockedCopy:
         """Verify the cached copy of these archives, and unpack them if it is missing or changed.

@@ -109,10 +109,10 @@ def _live_processes() -> dict[int, LiveProcess]:
     """Return all non-zombie descendants of this process by PID, parents first."""
     return {
         pid: LiveProcess(
-            parent=process_tree.parent_of(pid),
-            group=process_tree.group_of(pid),
-            program=process_tree.program_of(pid),
-            name=process_tree.name_of(pid),
+            parent=process_tree.read_parent_pid(pid),
+            group=process_tree.read_process_group(pid),
+            program=process_tree.read_program_name(pid),
+            name=process_tree.read_name(pid),
             has_handler=process_tree.has_signal_handler(pid, signal.SIGTERM),
             is_runtime=apptainer.is_runtime(pid),
         )
@@ -135,7 +135,7 @@ def _plan_round(processes: Mapping[int, LiveProcess], unsignaled: set[int]) -> _
     else:
         # A shell runs its trap only after its current command exits, so that command needs SIGTERM too. Only readers of
         # the shell's output, such as `tee`, are spared until the trap has run.
-        targets = waiting - _readers_of(catchers, waiting - catchers)
+        targets = waiting - _find_pipe_readers(catchers, waiting - catchers)
         awaited = catchers if targets != waiting else set()
 
     # A container is torn down when its init process exits, so hold that process while a program below it saves.
@@ -143,7 +143,7 @@ def _plan_round(processes: Mapping[int, LiveProcess], unsignaled: set[int]) -> _
     held = set(init_by_pid.values())
     if held and not programs:
         awaited = init_by_pid.keys() - held  # A shell outside the container would wait for the held process.
-    held |= _parents_of_groups(held, processes) - runtime
+    held |= _find_group_parents(held, processes) - runtime
     targets -= held
     targets -= launchers & _all_ancestors(runtime, processes)  # They would forward SIGTERM to the image server.
     return _TermRound(programs, targets, awaited, held, runtime)
@@ -194,7 +194,7 @@ def _container_inits(pids: set[int], runtime: set[int], processes: Mapping[int, 
     return init_by_pid
 
 
-def _parents_of_groups(pids: set[int], processes: Mapping[int, LiveProcess]) -> set[int]:
+def _find_group_parents(pids: set[int], processes: Mapping[int, LiveProcess]) -> set[int]:
     """Return the ancestors whose exit would orphan a process group above `pids`, such as the group of `timeout`.
 
     The kernel sends SIGHUP to all members of an orphaned group if one of them is stopped.
@@ -214,7 +214,7 @@ def _topmost_programs(pids: Collection[int], processes: Mapping[int, LiveProcess
     """
     programs = {pid for pid in pids if processes[pid].catches_term and not processes[pid].is_shell}
     topmost = {pid for pid in programs if programs.isdisjoint(_ancestors(pid, processes))}
-    return topmost - _readers_of(topmost, set(pids)) or topmost
+    return topmost - _find_pipe_readers(topmost, set(pids)) or topmost
 
 
 def _ancestors(pid: int, processes: Mapping[int, LiveProcess]) -> Iterator[int]:
@@ -226,11 +226,11 @@ def _all_ancestors(pids: set[int], processes: Mapping[int, LiveProcess]) -> set[
     return {ancestor for pid in pids for ancestor in _ancestors(pid, processes)}
 
 
-def _readers_of(writers: Collection[int], candidates: set[int]) -> set[int]:
+def _find_pipe_readers(writers: Collection[int], candidates: set[int]) -> set[int]:
     """Return the `candidates` that read the stdout or stderr of `writers`, directly or further down a pipeline."""
     readers: set[int] = set()
     while writers:
-        pipes = {process_tree.pipe_of(pid, descriptor) for pid in writers for descriptor in (1, 2)} - {""}
-        writers = {pid for pid in candidates - readers if process_tree.pipe_of(pid, 0) in pipes}
+        pipes = {process_tree.read_pipe_id(pid, descriptor) for pid in writers for descriptor in (1, 2)} - {""}
+        writers = {pid for pid in candidates - readers if process_tree.read_pipe_id(pid, 0) in pipes}
         readers.update(writers)
     return readers

@@ -222,7 +222,7 @@ def vanish(how: str = "", status: int = 0, mark: str = "") -> None:
         case "corrupt":  # The pool can then no longer tell which call was running.
             gc.unfreeze()
             (page,) = (each for each in gc.get_objects() if type(each).__name__ == "SharedPage")
-            page.begin(1 << 40, 0.0, 0, 0)
+            page.set_current_call(1 << 40, 0.0, 0, 0)
             os._exit(status)
 
 
