@@ -1,4 +1,4 @@
-"""`make soak NAME=real`: the Debian package on four machines with a booted systemd, for half an hour.
+"""`make soak NAME=real`: the Debian package on four machines running systemd, for half an hour.
 
 The worker `quiet` runs one long task with progress and files. The worker `busy` has 40 slots on a machine with few
 CPUs, and two users keep them full of short tasks. On both, a terminal, a forwarded connection and `taskd exec` stay

@@ -1,6 +1,6 @@
 """A part of `make soak NAME=real`: a terminal, a forwarded connection and `taskd exec` must respond after each pause.
 
-It runs inside a booted machine, and so uses only the standard library and the installed `taskd`.
+It runs inside a test machine, and so uses only the standard library and the installed `taskd`.
 """
 
 from __future__ import annotations

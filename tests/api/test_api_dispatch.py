@@ -61,7 +61,7 @@ async def test_errors_share_one_format(service: FakeService) -> None:
 
 LEADER_ROUTES = [route for route in ROUTES if route.needs_leader]
 LOCAL_ROUTES = [route for route in ROUTES if not route.needs_leader]
-# That one queries the leader.
+# The files route is excluded because it queries the leader.
 FULLY_LOCAL_ROUTES = [route for route in LOCAL_ROUTES if route.path != "/v1/tasks/{id}/files"]
 
 

@@ -1,4 +1,4 @@
-"""Parsing, validation and formatting of durations, sizes and instants."""
+"""Parsing, validation and formatting of durations, sizes and timestamps."""
 
 from __future__ import annotations
 

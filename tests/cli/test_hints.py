@@ -1,6 +1,6 @@
 """Every command, option, setting and doc page mentioned in a message must exist.
 
-These tests only parse the advice; tests/e2e/test_advice.py executes it.
+These tests only parse the suggested commands; tests/e2e/test_advice.py executes it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Settings: precedence, validation errors, and consistency of the shipped file with the code."""
+"""Settings: precedence, validation errors, and consistency of the bundled taskd.toml with the code."""
 
 from __future__ import annotations
 
@@ -332,7 +332,7 @@ def test_default_port_matches_mesh():
     assert PORT_DEFAULT == MESH_PORT_DEFAULT
 
 
-# -- The shipped file --------------------------------------------------------------------------------------------------
+# -- The bundled taskd.toml --------------------------------------------------------------------------------------------
 
 
 def test_shipped_file_equals_defaults(write):

@@ -1,4 +1,4 @@
-"""A worker's physical GPUs: which are offered and which are held by attempts."""
+"""A worker's physical GPUs: which are advertised and which are held by attempts."""
 
 from __future__ import annotations
 

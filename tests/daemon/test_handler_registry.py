@@ -1,4 +1,4 @@
-"""Resolving a task type's declared defaults when workers offer it differently."""
+"""Resolving a task type's declared defaults when workers advertise different ones."""
 
 from __future__ import annotations
 

@@ -134,7 +134,7 @@ def test_lock_file_does_not_follow_symlink(tmp_path):
 
 
 def test_identity_write_does_not_follow_symlink(tmp_path):
-    """Root may restore into another user's directory, where that user could have planted a symlink."""
+    """Root may restore into another user's directory, where that user could have created a symlink."""
     other = tmp_path / "other"
     other.write_text("precious")
     (tmp_path / "state" / "scheduler").mkdir(0o700, parents=True)

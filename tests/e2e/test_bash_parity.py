@@ -104,7 +104,7 @@ SCRIPTS = {
     "orphans are reaped": "pid=$(sh -c 'true & echo $!'); while kill -0 $pid 2> /dev/null; do sleep 0.01; done",
     "xargs in parallel": "seq 20 | xargs -P4 -I@ sh -c 'echo @ > part@'; cat part* | sort -n",
     "flock": "for n in 1 2 3; do flock lock sh -c 'echo x >> count' & done; wait",
-    # Pipes that close early, and much output
+    # Pipes that close early, and large output
     "endless output into head": "yes | head -n 2; echo ${PIPESTATUS[@]}",
     "pipefail": "set -o pipefail; seq 1000000 | head -n 1",
     "binary output": "head -c 70000 /bin/sh; printf '\\0\\377\\r\\n\\033[2J' >&2",

@@ -74,7 +74,9 @@ def test_handler_tasks_survive_worker_and_scheduler_kills(fresh: Cluster) -> Non
 
 
 def test_restart_with_many_scheduling_classes(fresh: Cluster) -> None:
-    """Each task requests a different amount, so each heads its own queue. After the restart, all are only on disk."""
+    """Each task requests a different resource quantity, so each heads its own queue. After the restart, all are only on
+    disk.
+    """
     head = fresh.start(0).head
     ids = head.submit(*[{"argv": ["true"], "resources": {"disk": number}} for number in range(1, 1501)])
     head.kill()

@@ -240,7 +240,7 @@ def run_scenarios(
 ) -> dict[str, tuple[Machine, dict[str, Any]]]:
     """Run the scenarios concurrently, each on its own machine. Return each one's machine and finished attempt."""
     machines = [Machine(cluster, network, 2 + index) for index in range(len(scenarios))]
-    # On a busy machine, starting all processes concurrently would exceed the delivery stall timeout.
+    # On a busy machine, starting all processes concurrently would exceed the upload stall timeout.
     with ThreadPoolExecutor(3) as pool:
         list(pool.map(Machine.start, machines))
 

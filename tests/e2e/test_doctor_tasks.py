@@ -1,4 +1,4 @@
-"""Tests for the test tasks that `taskd doctor` runs on real workers."""
+"""Tests the smoke-test tasks that `taskd doctor` runs on real workers."""
 
 from __future__ import annotations
 

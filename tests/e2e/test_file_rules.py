@@ -1,4 +1,4 @@
-"""Tests where sent files arrive, the hints about missing files, and the protection of local files."""
+"""Tests where input files arrive, the warnings about missing files, and the protection of local files."""
 
 from __future__ import annotations
 

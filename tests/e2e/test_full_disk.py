@@ -63,7 +63,7 @@ def test_full_disk_accepts_results_but_rejects_new_tasks(disk: Path, daemon: Dae
     assert {result["state"] for result in daemon.wait(running).values()} == {"succeeded"}
     with ThreadPoolExecutor() as threads:
         while not has_logged(daemon, "the disk is full"):
-            fill_disk(disk)  # Use up the reserve too.
+            fill_disk(disk)  # Use up the reserved disk space too.
             cancelling = threads.submit(daemon.ok, "POST", f"/v1/tasks/{waiting.pop()}/cancel")
             eventually(lambda: cancelling.done() or has_logged(daemon, "the disk is full"))  # noqa: B023 # evaluated before the next iteration
         assert "the scheduler's disk is full" in daemon.ok("GET", "/v1/cluster")["reason"]

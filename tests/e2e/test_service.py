@@ -1,4 +1,4 @@
-"""A daemon as its operator sees it: startup errors, signals, and foreign connections to the peer port."""
+"""A daemon as its operator sees it: startup errors, signals, and unauthenticated connections to the peer port."""
 
 from __future__ import annotations
 

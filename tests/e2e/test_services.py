@@ -31,7 +31,7 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture
 def service(lab: Cluster) -> Iterator[EchoService]:
-    """A running service that the worker advertises for the type `resize`."""
+    """A running service that the worker advertises for the task type `resize`."""
     running = EchoService()
     running.start()
     configure(lab, resize=running.url)

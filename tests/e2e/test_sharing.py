@@ -96,7 +96,8 @@ def test_limits_queues_and_fair_share_between_two_users(cluster: Cluster, capsys
     with as_other_user():
         second = head.submit(*[sleep] * 8)
         assert head.request("PUT", "/v1/queues/ci", {"paused": True})[0] == 403
-    # If tasks have been short so far, some are prefetched at the worker and are recalled for the second user.
+    # If tasks have been short so far, some are prefetched at the worker, and those prefetches are revoked for the
+    # second user.
     assert eventually(lambda: explain(head, first[-1]).startswith("Share: "))
     head.ok("POST", "/v1/tasks/cancel", {"ids": first[:2]})
     assert eventually(lambda: running(head, second) if len(running(head, second)) == 2 else []) == second[:2]

@@ -54,7 +54,7 @@ class Lab:
             self.work /= step.command.removeprefix("cd ")
         elif step.command.startswith(
             "taskd install"
-        ):  # tests/install/deploy runs this command and the next on booted machines.
+        ):  # tests/install/deploy runs this command and the next on machines that run systemd.
             self._start(step.machine, "scheduler,worker", "lab1 is ready for tasks")
         elif step.command.startswith("taskd node add"):
             machines, _, roles = step.command.removeprefix("taskd node add ").partition(" --role ")
@@ -109,7 +109,7 @@ class Lab:
         home = self._directory / machine
         env = {
             **os.environ,
-            "PIP_CONFIG_FILE": os.devnull,  # A package index configured on this machine would trigger a note.
+            "PIP_CONFIG_FILE": os.devnull,  # A package index configured on this machine would trigger a warning.
             "PIP_FIND_LINKS": "",
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             "TERM": "xterm",

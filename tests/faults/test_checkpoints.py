@@ -47,7 +47,7 @@ def test_attempts_resume_from_consistent_state_after_power_cut(tmp_path: Path, m
 
             wait_until_writing(0, earlier=0)
             cut_utc = time.time()
-            workers_cut.inject(lab)  # There is no snapshot yet, and even the sent file may be empty now.
+            workers_cut.inject(lab)  # There is no snapshot yet, and even the input file may be empty now.
             wait_until_writing(cut_utc, earlier=0)
 
             eventually(lambda: all(task.info().snapshotted for task in tasks), SNAPSHOT_S_MAX)

@@ -75,7 +75,7 @@ def work_dir_fd(work_dir: Path):
     os.close(fd)
 
 
-# -- Sent files --------------------------------------------------------------------------------------------------------
+# -- Input files -------------------------------------------------------------------------------------------------------
 
 
 def test_sent_paths_are_unpacked_under_their_base_names(tmp_path, work_dir, work_dir_fd):

@@ -1,7 +1,7 @@
 """Runs the third-party test suites (`make test-others`).
 
-Each suite is copied into a separate project, in a mount namespace that the workers cannot see, so it is shipped to them
-like user code. The copy is patched to use taskd's Executor and to skip the tests listed here.
+Each suite is copied into a separate project, in a mount namespace that the workers cannot see, so it is uploaded to
+them like user code. The copy is patched to use taskd's Executor and to skip the tests listed here.
 """
 
 from __future__ import annotations

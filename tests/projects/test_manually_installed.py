@@ -280,7 +280,7 @@ def _run_manually(readme: Readme, cuda: str) -> str:
 
 
 def _run_as_task(client: Client, command: list[str] = OBSERVE) -> tuple[str, list[str]]:
-    """Run the command as a task, and return its output and the notes issued at submission."""
+    """Run the command as a task, and return its output and the warnings issued at submission."""
     with warnings.catch_warnings(record=True) as notes:
         warnings.simplefilter("always")
         warnings.filterwarnings("ignore", SECOND_PYTHON_NOTE)

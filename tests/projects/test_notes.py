@@ -1,4 +1,4 @@
-"""How often project notes are shown to the user."""
+"""How often project warnings are shown to the user."""
 
 from __future__ import annotations
 

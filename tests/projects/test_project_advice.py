@@ -1,4 +1,4 @@
-"""Follows the advice in project notes and errors in a real shell, and checks that it works."""
+"""Runs the fixes suggested by project warnings and errors in a real shell, and checks that they work."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.advice import Case, assert_advice_fixes, bash_at
 from tests.support.cluster import Cluster
 from tests.support.package_index import Index, installed_wheels, pyproject, running_index
 
-# A note is shown only once, so each command line first deletes the cache that tracks this.
+# A warning is shown only once, so each command line first deletes the cache that tracks this.
 FUNCTIONS = """
 rm -rf "$XDG_CACHE_HOME/taskd"
 run() { taskd run --project "$@"; }

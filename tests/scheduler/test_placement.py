@@ -272,7 +272,7 @@ def test_prefetch_depth_depends_on_mean_duration_and_limits(
 
 
 def test_launch_overhead_limits_prefetch_of_instant_commands() -> None:
-    """Otherwise they would wait at the worker for more than a second and be recalled."""
+    """Otherwise they would wait at the worker for more than a second and be revoked."""
     harness = PlacementHarness()
     harness.register_worker(1, Offer(1, {}, {}, ("command",)))
     harness.queue.class_of(TaskSpec("command")).mean_s = 0.0

@@ -986,7 +986,7 @@ def test_implausible_epoch_from_worker_is_ignored(simulation: CoreSimulation) ->
 
 
 def test_worker_cannot_forge_a_term(simulation: CoreSimulation) -> None:
-    """A worker key is not enough to force a leader change, because the forged terms have no valid signature."""
+    """A worker key is not enough to force a leader change, because the spoofed terms have no valid signature."""
     simulation.cluster()
     offer = simulation.hosts[11].node.worker.offer
     term = simulation.hosts[1].term
@@ -1053,7 +1053,7 @@ def test_worker_cannot_claim_or_finish_unassigned_task(simulation: CoreSimulatio
 def test_signature_checks_for_forged_attempts_are_bounded(
     simulation: CoreSimulation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One message can hold 600,000 forged attempts, and each takes 4 to 40 microseconds to verify."""
+    """One message can hold 600,000 spoofed attempts, and each takes 4 to 40 microseconds to verify."""
     simulation.cluster()
     checked = Counter[msg.AttemptKey]()
     verify_attempt = Signer.verify_attempt

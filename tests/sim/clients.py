@@ -323,7 +323,7 @@ class Clients:
         )
 
     def interrupt(self, kind: Literal["requeue", "signal", "enter"], ids: list[bytes]) -> ClientRequest:
-        """Requeue the open attempts of these tasks, or send them a signal that they ignore."""
+        """Requeue the active attempts of these tasks, or send them a signal that they ignore."""
         return self._start_request(ClientRequest(len(self.requests), kind, self.sim.engine.now + 1.0, ids=ids), None)
 
     def drain(

@@ -2,8 +2,8 @@
 
 These tasks run alongside other faults. Invariant 18 counts only processes, so it detects a double-booked slot.
 
-42. A worker starts no task with `fetch` while its owner has more than twice as many deliveries there as it has slots.
-43. While one user's results wait for free space in the store, another user's task starts within five seconds.
+42. A worker starts no task with `fetch` while its owner has more than twice as many result uploads there as it has
+slots. 43. While one user's results wait for free space in the store, another user's task starts within five seconds.
 """
 
 from __future__ import annotations

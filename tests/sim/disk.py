@@ -133,7 +133,7 @@ class Database:
         return [self.rows[task_id] for task_id in sorted(self.rows) if task_id > after]
 
     def _read_missing(self, call: int, version_vector: Sequence[CommitId], after: bytes) -> ev.RowsRead:
-        """Scan one slice of the table for rows that the version vector does not cover. The page may be empty."""
+        """Scan one range of the table for rows that the version vector does not cover. The page may be empty."""
         covered = {commit_id.term: commit_id.lsn for commit_id in version_vector}
         part = self._above(after)
         rest = part[2 * self.page :]
@@ -224,7 +224,7 @@ class JournalFile:
         return ev.JournalLoaded(term, list(launched), list(ended.values()), proof, newest)
 
     def replay(self) -> tuple[Term | None, dict[AttemptKey, None], dict[AttemptKey, AttemptEnded]]:
-        """Replay all changes. Return the highest term, the open attempts and the unacknowledged outcomes."""
+        """Replay all changes. Return the highest term, the active attempts and the unacknowledged outcomes."""
         term: Term | None = None
         launched: dict[AttemptKey, None] = {}
         ended: dict[AttemptKey, AttemptEnded] = {}

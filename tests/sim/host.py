@@ -73,13 +73,13 @@ class Host:
         self.lost_ids: dict[bytes, None] = {}  # Tasks that were on this machine's lost disks.
         self.stopped_for_s: float | None = 0.0  # The downtime after a graceful stop.
         self.installed_protocol = msg.PROTOCOL_VERSION  # Takes effect at the next start.
-        self.is_retired = False  # never to be started again
-        self.is_absent = False  # switched off for months
+        self.is_retired = False  # It will never be started again.
+        self.is_absent = False  # Powered off for months.
         self.base_s = random.uniform(0.0, 1e6)  # The offset of the monotonic clock.
         self.skew_s = 0.0
-        self.suspended_s = 0.0  # in total, including all of a suspend that is in progress
+        self.suspended_s = 0.0  # Total time suspended, including the whole of a suspend in progress.
         self.suspended_until = 0.0
-        self.commit_s = 0.002  # how long a commit takes
+        self.commit_s = 0.002  # Commit latency.
         self.read_s = 0.0  # Extra read latency.
         self.is_full = False
         # State of the running daemon.
@@ -87,7 +87,7 @@ class Host:
         self.starts = 0
         self.protocol = self.installed_protocol
         self.is_up = False
-        self.is_off = False  # the machine, not only the daemon
+        self.is_off = False  # The whole machine is powered off, not just the daemon.
         self.is_starting = False
         self.is_ready = False  # It has found a leader.
         self.should_stop_tasks = False  # It is being stopped, not just restarted.
@@ -102,12 +102,12 @@ class Host:
         self.leader: int | None = None
         self.term: msg.Term | None = None
         self.commit: fx.Commit | None = None  # In flight.
-        self.written: dict[CommitId, fx.Commit] = {}  # to a shared database, in our term
-        self.follows: CommitId | None = None  # the last commit in that database when our term began
-        self.commit_requested_at = 0.0  # when that was asked for
+        self.written: dict[CommitId, fx.Commit] = {}  # The commits written to a shared database in the current term.
+        self.follows: CommitId | None = None  # The last commit in the shared database when the current term began.
+        self.commit_requested_at = 0.0  # When the in-flight commit was requested.
         # Pending faults.
         self.effects_left: int | None = None  # Until a crash in the middle of a tick.
-        self.dies_at_commit = ""  # "before" or "after" the next one
+        self.dies_at_commit = ""  # "before" or "after" the next commit.
         self.fails_commit = False
         self.fails_read = False
         self._backlog: deque[tuple[Callable[..., None], tuple[Any, ...]]] = deque()

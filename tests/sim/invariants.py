@@ -77,7 +77,7 @@ class TermHistory:
     def __init__(self, term: Term, host: Host, since: float) -> None:
         self.term = term
         self.host = host
-        self.since = since  # When the leader decided to claim.
+        self.since = since  # When the leader decided to claim leadership.
         self.boot = host.boot
         self.commits: dict[int, tuple[float, list[TaskRow], list[bytes]]] = {}
         self.seen_before: dict[Term, int] | None = None  # The leader's version vector when it first announced itself.
@@ -94,7 +94,7 @@ class SyncedStandby:
     def __init__(self, term: Term, since: float, lsn: int) -> None:
         self.term = term
         self.since = since
-        self.lsn = lsn  # acknowledged
+        self.lsn = lsn  # The last acknowledged LSN.
         self.is_behind = False  # It was too slow on a commit, and does not count until it catches up.
 
 
@@ -108,15 +108,16 @@ class NodeKnowledge:
         self.written_at = 0.0  # When the previous commit was written; only one is in flight at a time.
         self.attached: dict[int, Term] = {}  # Standbys that attached on the current connection.
         self.synced: dict[int, SyncedStandby] = {}  # The attached standbys that are in sync with our term.
-        self.handed_over_term: Term | None = None  # the term that was handed over to us
+        self.handed_over_term: Term | None = None  # The term in which a leader handed over to this node.
         self.has_handed_over = False  # We handed over, so the successor must take over now.
         self.stalled_until = 0.0  # The end of a pause long enough for others to move on.
         self.term: Term | None = None  # The highest term that the worker has followed.
         self.allowed: dict[AttemptKey, None] = {}  # Attempts that a legitimate leader gave to this worker.
-        self.acknowledged: dict[AttemptKey, None] = {}  # outcomes that this worker may forget
+        self.acknowledged: dict[AttemptKey, None] = {}  # Outcomes that this worker may discard.
         self.to_announce: dict[bytes, int] = {}  # Results that supersede announced ones.
         self.lost_since: dict[int, float] = {}  # When each worker disconnected.
-        self.refusals: dict[int, tuple[ev.VersionRejected, float]] = {}  # the latest of each scheduler, and its time
+        # Each scheduler's latest version rejection, and when it arrived.
+        self.refusals: dict[int, tuple[ev.VersionRejected, float]] = {}
 
 
 class InvariantChecker:
@@ -135,7 +136,7 @@ class InvariantChecker:
         self.ended: dict[AttemptKey, Outcome] = {}
         self.reported: dict[AttemptKey, int] = {}  # Outcomes as journaled by their workers.
         self.crashed: dict[AttemptKey, None] = {}  # Attempts whose supervisor may have lost their outcome.
-        self.accepted: dict[bytes, str] = {}  # with which durability
+        self.accepted: dict[bytes, str] = {}  # The durability reported for each accepted task.
         self.announced: dict[
             bytes, tuple[int, CommitId]
         ] = {}  # The highest-ranked announced result, and the commit that decided it.

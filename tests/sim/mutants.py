@@ -1,6 +1,7 @@
 """Mutants are deliberate bugs. Each breaks one protocol rule, and the simulator has to detect it.
 
-A mutant is a function that patches the core. Its docstring says which rule it breaks, as in the table of the documents.
+A mutant is a function that patches the core. Its docstring says which rule it breaks, and appears in the table in
+docs/protocol.md.
 """
 
 from __future__ import annotations
@@ -110,14 +111,14 @@ TABLES: tuple[dict[Any, Any], ...] = (
 
 
 class Patch:
-    """Changes that can be taken back."""
+    """A set of monkeypatches that can be undone."""
 
     def __init__(self) -> None:
         self._undo: list[tuple[Any, str, Any]] = []
         self._tables = [dict(table) for table in TABLES]
 
     def set(self, owner: Any, name: str, value: Any) -> None:
-        """Put something in the place of an attribute."""
+        """Replace an attribute, also in the dispatch tables."""
         before = vars(owner)[name]
         self._undo.append((owner, name, before))
         setattr(owner, name, value)
@@ -125,7 +126,7 @@ class Patch:
             table.update((kind, value) for kind, function in list(table.items()) if function is before)
 
     def undo(self) -> None:
-        """All as it was."""
+        """Restore all patched attributes and dispatch tables."""
         for owner, name, value in reversed(self._undo):
             setattr(owner, name, value)
         for table, before in zip(TABLES, self._tables, strict=True):
@@ -144,7 +145,7 @@ def mutant(function: Mutant) -> Mutant:
 
 @contextlib.contextmanager
 def mutated(name: str) -> Iterator[None]:
-    """The core with one bug in it."""
+    """Apply the named mutant for the duration of the context."""
     patch = Patch()
     try:
         MUTANTS[name](patch)
@@ -154,11 +155,11 @@ def mutated(name: str) -> Iterator[None]:
 
 
 def _no_op(*_arguments: Any, **_options: Any) -> None:
-    """Does not do what it should."""
+    """Do nothing. Replaces a function to disable it."""
 
 
 def _release_early(patch: Patch, is_early: Callable[[fx.Effect], bool]) -> None:
-    """Let some effects leave before the rows that they promise."""
+    """Release the matching effects before the rows they depend on are durable."""
     release = Outbox.release
 
     def eager(outbox: Outbox) -> list[fx.Effect]:

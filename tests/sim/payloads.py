@@ -96,7 +96,7 @@ class Payloads:
         return replace(spec, **{name: FIELDS[name] for name in names})
 
     def with_reports(self, plan: Plan) -> Plan:
-        """Add reports to the plan. Occasionally the worker sends a forged report instead of the one it validated."""
+        """Add reports to the plan. Occasionally the worker sends a spoofed report instead of the one it validated."""
         random = self.random
         roll = random.random()
         if roll < 0.3:
@@ -134,7 +134,7 @@ class Payloads:
             sim.clients.submit_tasks([new], sim.schedulers[0], timeout_s=1.5)
 
     def forge(self, message: msg.Message) -> msg.Message:
-        """Replace reports with their forged versions. Only failures are forged, because the checker trusts journaled
+        """Replace reports with their spoofed versions. Only failures are spoofed, because the checker trusts journaled
         successes.
         """
         if type(message) is not msg.Finished:

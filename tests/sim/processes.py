@@ -53,7 +53,7 @@ class Plan(Struct):
     start_failures: tuple[StartFailureKind, ...] = ()  # For the first attempts on each machine.
     memory_bytes: int = 0
     delivery_s: float = 0.0  # From process exit until its files are stored.
-    is_store_full: bool = False  # During the delivery.
+    is_store_full: bool = False  # The file store is full during the result upload.
     inputs_on: int = 0  # The node ID of the only scheduler that has its inputs; 0 if all do.
 
 

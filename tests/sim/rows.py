@@ -65,7 +65,7 @@ def missing_in(newer: TaskRow, older: TaskRow) -> str:
         return "that it no longer waits for dependencies"
     if newer.record is older.record or newer.record == older.record:
         is_same = older.state in (newer.state, _S.WAITING)
-        is_deferred = (older.state, newer.state) == (_S.QUEUED, _S.DEFERRED)  # by the other leader
+        is_deferred = (older.state, newer.state) == (_S.QUEUED, _S.DEFERRED)  # Deferred by the other leader.
         return "" if is_same or is_deferred else f"state {newer.state} instead of {older.state}"
     new, old = record_of(newer.record), record_of(older.record)
     if old.cancel_requested and not new.cancel_requested:

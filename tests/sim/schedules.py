@@ -39,7 +39,7 @@ class SimulatedSchedules:
         self.random = Random(sim.seed ^ 0x5C4ED)
         schedules_module.MISSED_S = 60.0
         self._names: dict[str, None] = {}
-        self._schedules: dict[str, Schedule] = {}  # by mark
+        self._schedules: dict[str, Schedule] = {}  # By watermark name.
         self._runs: dict[bytes, ScheduledTime] = {}  # By task ID.
         self._tasks: dict[tuple[str, float], bytes] = {}  # By schedule name and time.
         self._handled: dict[ScheduledTime, None] = {}

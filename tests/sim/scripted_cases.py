@@ -610,7 +610,7 @@ def skips_repair_after_database_rollback(sim: Simulation) -> None:
 
 @scripted_case("2")
 def overlooks_lost_commits_of_the_previous_leader(sim: Simulation) -> None:
-    """A shared database loses the result that one leader wrote, and the claim of the next leader."""
+    """A shared database loses the result that one leader wrote, and the next leader's first commit."""
     s1, s2 = _add_shared_schedulers(sim, 1, 2)
     sim.add(11, "worker").start()
     s2.start()
@@ -739,7 +739,7 @@ def queues_waiting_tasks_in_merge(sim: Simulation) -> None:
 
 @scripted_case("3")
 def trusts_unsigned_attempts(sim: Simulation) -> None:
-    """A worker forges successes for a task that runs on another worker and for a queued task."""
+    """A worker spoofs successes for a task that runs on another worker and for a queued task."""
     s1 = sim.add(1, "scheduler", settings=settings())
     worker, impostor = sim.add(11, "worker", slots=1), sim.add(12, "worker", slots=0)
     s1.start()
@@ -926,7 +926,7 @@ def resurrects_removed_rows(sim: Simulation) -> None:
 
 @scripted_case("34")
 def keeps_rows_that_others_have_removed(sim: Simulation) -> None:
-    """The scheduler that has missed a removal returns alone, and leads. Then the other one follows it."""
+    """The scheduler that missed a removal restarts alone and becomes leader. Then the other one follows it."""
     s1, s2 = (sim.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
     _miss_a_removal(sim, s1, s2)
     s2.kill()
@@ -1145,7 +1145,7 @@ def retries_where_it_has_failed(sim: Simulation) -> None:
 
 @scripted_case("44")
 def recalls_nothing_that_is_overdue(sim: Simulation) -> None:
-    """Instant calls become slow, and an urgent call arrives."""
+    """Very short calls become slow, and an urgent call arrives."""
     _start_cluster(sim, 2)
     sim.services.run_slowdown_scenario(urgent_after_s=0.3, long_s=2.0)
 
@@ -1219,7 +1219,9 @@ def _start_service_cluster(
 
 @scripted_case("55")
 def ignores_the_capacity_of_a_service(sim: Simulation) -> None:
-    """Instances for 2 and for 32 calls share a backlog of calls that are short enough to prefetch. The leader dies."""
+    """Instances with capacities of 2 and 32 share a backlog of calls that are short enough to prefetch. The leader
+    dies.
+    """
     types = ("shop.mail", "shop.invoice")
     small, large = (msg.ServiceInfo("shop", types, max_concurrent=capacity) for capacity in (2, 32))
     leader, standby = _start_service_cluster(sim, dict.fromkeys(types, [Plan((0.8,))] * 300), (small,), (large,))
@@ -1232,7 +1234,9 @@ def ignores_the_capacity_of_a_service(sim: Simulation) -> None:
 
 @scripted_case("56")
 def counts_throttled_calls_as_slots(sim: Simulation) -> None:
-    """On one worker, a service for 2 instant calls has an older backlog than a service for 32 long calls."""
+    """On one worker, a service with capacity 2 and short calls has an older backlog than one with capacity 32 and long
+    calls.
+    """
     small = msg.ServiceInfo("small", ("small",), max_concurrent=2)
     large = msg.ServiceInfo("large", ("large",), max_concurrent=32)
     _start_service_cluster(sim, {"small": [Plan((0.001,))] * 1200}, (small, large))
@@ -1243,7 +1247,7 @@ def counts_throttled_calls_as_slots(sim: Simulation) -> None:
 
 @scripted_case("56")
 def places_calls_without_regard_to_capacity(sim: Simulation) -> None:
-    """Instances for 2 and for 32 calls get just enough long calls to saturate both."""
+    """Instances with capacities of 2 and 32 get just enough long calls to saturate both."""
     small, large = (msg.ServiceInfo("shop", ("shop",), max_concurrent=capacity) for capacity in (2, 32))
     _start_service_cluster(sim, {}, (small,), (large,))
     sim.placement.submit(TaskSpec("shop", owner="web"), [Plan((5.0,))] * 34)
@@ -1755,7 +1759,7 @@ def _dispatch_without_inputs(sim: Simulation) -> Host:
 
 @scripted_case("51")
 def treats_missing_inputs_as_deleted(sim: Simulation) -> None:
-    """The scheduler with the inputs of a task stays away for several attempts."""
+    """The scheduler with the inputs of a task stays offline for several attempts."""
     _dispatch_without_inputs(sim)
     wait(sim, 20.0)
 
@@ -1812,7 +1816,7 @@ def discards_snapshot_of_finished_attempt(sim: Simulation) -> None:
 
 @scripted_case("38")
 def ignores_generations_in_merge(sim: Simulation) -> None:
-    """A scheduler that has missed an adoption is merged while the survivor's worker is unreachable."""
+    """A scheduler that missed an adoption is merged while the survivor's worker is unreachable."""
     s1, s2, w11, w12 = _long_command(sim, resumes=True)
     cut(sim, w11, s1, s2)
     wait(sim, 8.0)

@@ -43,7 +43,7 @@ PROBES_MAX = 4  # Per scenario.
 BAD_CALLS = 40
 BAD_CALLS_S = 10.0  # One at a time, on slow disks and links. With probes alone they would take hours.
 SCENARIO_S = 120.0
-LATENCY_S = 0.6  # for the gap between two recalls, their commit, and the network
+LATENCY_S = 0.6  # Covers the interval between two recalls, their commit, and network latency.
 
 
 class Start(NamedTuple):
@@ -61,7 +61,7 @@ class Services:
         self._random = Random(sim.seed ^ 0x5E41CE)
         self._forced_outcomes: dict[int, Outcome] = {}  # The outcome of every task on a broken worker, by node ID.
         self._starts: list[Start] = []
-        self._peak_open_calls: Counter[tuple[int, str]] = Counter()  # by node ID and service
+        self._peak_open_calls: Counter[tuple[int, str]] = Counter()  # By node ID and service name.
 
     @property
     def _workers(self) -> list[Host]:

@@ -62,7 +62,7 @@ class Simulation:
         self.partitions = Partitions(self)
         self.plans: dict[bytes, Plan] = {}
         self.faults: Counter[str] = Counter()
-        self.is_healed = False  # no more faults
+        self.is_healed = False  # No more faults are injected.
         self.is_traced = is_traced
         self.lines: list[str] = []
         self.on_log: Callable[[Host, fx.Log], None] | None = None
@@ -72,11 +72,11 @@ class Simulation:
         self.recent_max = 50_000  # How many changed tasks a scheduler tracks.
         self.tick_s = TICK_S
         self.work_s = 0.5  # The mean attempt duration.
-        self.longest_run_s = 0.0  # of commands that outlast the faults
+        self.longest_run_s = 0.0  # The longest duration of the commands that outlast the faults.
         self.poison = 0.0  # The probability that a failing task crashes its worker.
-        self.heals_at = 0.0  # when the faults end
+        self.heals_at = 0.0  # When fault injection stops.
         self.clock_error_s = 0.0  # The largest clock error so far.
-        self.link_latency_s = (0.0005, 0.0005)  # delay and jitter
+        self.link_latency_s = (0.0005, 0.0005)  # Delay and jitter.
         self.shared: SharedDatabase | None = None  # Used by all schedulers, if set.
         self.set_array_window(8000, 1000)
         self._links: dict[tuple[int, int], NetworkLink] = {}
@@ -144,7 +144,7 @@ class Simulation:
         return [host for host in self.members if host.is_scheduler]
 
     def is_id_shared(self, node_id: int) -> bool:
-        """Whether two machines have this node id, by mistake."""
+        """Whether two machines have this node ID, due to a misconfiguration."""
         return sum(host.node_id == node_id for host in self.hosts) > 1
 
     def leaders(self) -> list[Host]:

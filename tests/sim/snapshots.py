@@ -46,7 +46,8 @@ class SimulatedSnapshots:
         self._work_s: dict[str, float] = {}  # The true work in each snapshot, by archive digest.
         self.initial_work_s: dict[AttemptKey, float] = {}  # The work in the snapshot that each attempt starts from.
         self._confirmed: defaultdict[bytes, dict[TakenSnapshot, CommitId]] = defaultdict(dict)  # By task ID.
-        self._predecessors: dict[tuple[AttemptKey, int], set[tuple[AttemptKey, int]]] = {}  # with their generations
+        # Each attempt is paired with its generation.
+        self._predecessors: dict[tuple[AttemptKey, int], set[tuple[AttemptKey, int]]] = {}
         self._inherited: dict[bytes, str | None] = {}  # The snapshot index that each retry must start from, by task ID.
 
     def take(self, process: Process, now_utc: float, *, is_final: bool) -> SnapshotStatus:

@@ -94,7 +94,7 @@ class Tenants:
         self._check_rates(host, commit_id.term, leads_since, requested_at, dispatched, changed)
         if not any(spec_of(row.spec).limits or spec_of(row.spec).queue != "default" for row in dispatched):
             return
-        # Count the attempts that remain open. Together with the new ones, they must be within each limit.
+        # Count the attempts that remain active. Together with the new ones, they must be within each limit.
         counts, waiting, shop_calls = Counter[LimitKey](), Counter[int](), Counter[int]()
         for row in host.database.rows.values():
             if row.id in commit.purged:  # A merge showed that it finished long ago.

@@ -1,4 +1,4 @@
-"""Helpers that trigger an error message, extract its advice, and check that following it works."""
+"""Helpers that trigger an error message, extract its suggested fix, and check that following it works."""
 
 from __future__ import annotations
 

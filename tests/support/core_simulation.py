@@ -37,7 +37,7 @@ from taskd.scheduler.signing import Signer
 from taskd.util.formats.cron import next_after
 from tests.sim.disk import count_array_tasks, old_ids, retained_rows, states_of, to_backlog
 
-# What a command does: ends at once with an outcome, or goes on (None).
+# Simulates a command: returns its outcome if it finishes immediately, or None if it keeps running.
 Work = Callable[[fx.LaunchRequest], Outcome | None]
 
 

@@ -182,7 +182,7 @@ class FakeService:
         self.provisional_leaders: set[int] = set()  # Leaders whose decisions may be superseded.
         self.node = self.cluster = self.tasks = self
         self.stored: dict[bytes, TaskRow] = {}
-        self.counts: dict[bytes, dict[str, int]] = {}  # of open arrays
+        self.counts: dict[bytes, dict[str, int]] = {}  # task counts of unfinished arrays
         self.reports: dict[bytes, ProgressView] = {}  # progress of running tasks
         self.wait_reason = "busy"  # Reported by explain().
         self.watches: list[FakeWatch] = []
@@ -285,7 +285,7 @@ class FakeService:
         *,
         worker: int = 8,
     ) -> None:
-        """Finish the open attempt, starting one first if needed. A non-final `state` allows another attempt."""
+        """Finish the active attempt, starting one first if needed. A non-final `state` allows another attempt."""
         row = self.stored[raw_id(task_id)]
         attempts = decode_record(row.record).attempts
         if not attempts or attempts[-1].outcome is not None:

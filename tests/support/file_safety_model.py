@@ -19,7 +19,7 @@ Changes = dict[str, str | None]  # None deletes the file.
 
 SOURCE = "train.py"  # Only the user writes it.
 SCORES = "results/scores.csv"
-MODEL_BYTES = 100_000  # Smaller results travel in the report of their attempt, and bypass the file store.
+MODEL_BYTES = 100_000  # Smaller results are inlined in the attempt's report, and bypass the file store.
 PATTERNS = ("table/", "results/", "*.pt", "checkpoints/")
 
 _BACKUP_DIRECTORY = re.compile(r"backup in (\.taskd-backup/[\w-]+)")
@@ -42,7 +42,7 @@ class TaskModel:
     state: str = "queued"
     files: Files = field(default_factory=dict)  # its directory on the worker
     written: set[str] = field(default_factory=set)  # the versions that it wrote in that directory
-    deleted: Files = field(default_factory=dict)  # the sent files that it deleted
+    deleted: Files = field(default_factory=dict)  # the input files that it deleted
     ever_sent: set[str] = field(default_factory=set)  # the paths in it that the task did not create
     may_fall_back: bool = False  # whether its next attempt may start from an older snapshot
 
@@ -66,7 +66,7 @@ class FileSafetyModel:
     def __init__(self) -> None:
         self._numbers = itertools.count(1)
         self._user_versions: set[str] = set()
-        self._superseded: set[str] = set()  # A task has overwritten or deleted these, as it would have by hand.
+        self._superseded: set[str] = set()  # A task has overwritten or deleted these, as it would in a local run.
 
     def user_version(self) -> str:
         content = self._new_version("user")
@@ -111,7 +111,7 @@ class FileSafetyModel:
             require(_is_in(project, directories, path, content), "a declared output was lost", path, content)
 
     def check_deletions(self, job: JobModel, project: Files) -> None:
-        """Check that a sent file that a successful single task deleted is absent from its results."""
+        """Check that an input file deleted by a successful single task is absent from its results."""
         if [task.state for task in job.tasks] == ["succeeded"]:
             (task,) = job.tasks
             for path, content in matching(task.deleted, job.patterns).items():

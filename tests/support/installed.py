@@ -1,4 +1,4 @@
-"""A booted machine on which the system service runs from this checkout. It needs no built executable."""
+"""A systemd container in which the system service runs from this checkout. It needs no built executable."""
 
 from __future__ import annotations
 

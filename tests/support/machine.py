@@ -124,7 +124,7 @@ class Machine:
             raise
 
     def run(self, command: str, check: bool = True) -> str:
-        """Run a shell command and return its stdout. Stderr is omitted because its notes depend on timing."""
+        """Run a shell command and return its stdout. Stderr is omitted because its status messages depend on timing."""
         completed = self._shell(command)
         assert completed.returncode == 0 or not check, (
             f"{command}: {completed.returncode}\n{completed.stdout}{completed.stderr}"

@@ -6,10 +6,11 @@ import re
 
 # Why the task is waiting, or which startup step the worker has reached.
 _WAIT_NOTE = re.compile(r"^taskd: (task \w{8} is \w+:|\w+ (waits for|gets|unpacks|checks|enters)) .*\n", re.MULTILINE)
-# A project gets this note if the tests run with another Python than the system's, because workers then offer both.
+# A project gets this warning if the tests run with a different Python than the system's, because workers then offer
+# both.
 SECOND_PYTHON_NOTE = "taskd: a worker without Python"
 
 
 def without_wait_notes(stderr: str) -> str:
-    """Strip the notes that `taskd run` prints if its task has not started within a second."""
+    """Strip the status lines that `taskd run` prints if its task has not started within a second."""
     return _WAIT_NOTE.sub("", stderr)

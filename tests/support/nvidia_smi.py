@@ -13,7 +13,7 @@ NEEDS_RESET = "24564, 1, [GPU requires reset], NVIDIA GeForce RTX 4090"
 # Scripts for `NvidiaSmi.before`.
 MISMATCH = "echo 'Failed to initialize NVML: Driver/library version mismatch'; exit 18"
 NO_DRIVER = """echo "NVIDIA-SMI has failed because it couldn't communicate with the NVIDIA driver."; exit 9"""
-# Newer drivers go on to list the other GPUs, and exit with 0.
+# Newer drivers still list the other GPUs, and exit with 0.
 ONE_OFF_THE_BUS = "echo 'Unable to determine the device handle for GPU2: 0000:17:00.0: Unknown Error'"
 ALL_OFF_THE_BUS = "echo 'No devices were found'; exit 6"
 

@@ -1,4 +1,4 @@
-"""The executable built by `make binary`, for tests on booted machines."""
+"""The executable built by `make binary`, for tests in systemd containers."""
 
 from __future__ import annotations
 

@@ -68,7 +68,7 @@ async def unfinished(store: Store) -> list[TaskRow]:
 
 
 async def backlog(store: Store) -> tuple[list[Backlog], list[bytes]]:
-    """Load the backlog as a leader does; return the slices and the cursor after each but the last."""
+    """Load the backlog as a leader does; return the pages and the cursor after each but the last."""
     slices, ends = [], []
     after: bytes | None = b""
     while after is not None:

@@ -346,7 +346,7 @@ async def test_pagination_has_no_gaps_or_duplicates(store: Store):
 
 
 async def test_sparse_matches_are_found_across_scan_slices(store: Store):
-    many = 45_000  # More than two slices.
+    many = 45_000  # More than two scan pages.
     rows = [finished(number) for number in range(many)]
     rows[3] = finished(3, S.FAILED, labels={"rare": "yes"}, owner="eve")
     rows[many // 2] = task_row(many // 2)
@@ -426,7 +426,7 @@ async def test_newest_considers_keyed_ids_stamped_with_window_start(store: Store
 
 
 async def test_pages_by_position_are_in_submission_order(store: Store):
-    """Keyed and ordinary tasks alternate in runs, some longer than a slice. Each submission has three tasks."""
+    """Keyed and ordinary tasks alternate in runs, some longer than a scan page. Each submission has three tasks."""
     rng = random.Random(0)
     rows: list[TaskRow] = []
     array_tasks: list[TaskRow] = []

@@ -51,7 +51,7 @@ async def test_states_handles_large_id_lists(store: Store):
 
 async def test_array_tasks_are_counted_by_state(store: Store):
     assert await store.array_task_counts(SWEEP) == ({}, None)
-    ids = array_task_ids(SWEEP, *range(1, 45_001))  # More than two slices.
+    ids = array_task_ids(SWEEP, *range(1, 45_001))  # More than two scan pages.
     rows = [row(id, S.FAILED if array_task_index(id) % 3 else S.SUCCEEDED) for id in ids]
     others = [row(id, S.RUNNING) for id in (BEFORE, SWEEP, SIBLING, AFTER, *array_task_ids(SIBLING, 0, 16_777_215))]
     await store.commit(commit([*rows, *others]))
@@ -77,7 +77,7 @@ async def test_list_omits_array_tasks_unless_requested(store: Store):
 
 
 async def test_partial_scan_returns_continuation_cursor(store: Store):
-    ids = array_task_ids(SWEEP, *range(1, 45_001))  # More than two slices.
+    ids = array_task_ids(SWEEP, *range(1, 45_001))  # More than two scan pages.
     await store.commit(commit([row(BEFORE, S.FAILED), *(row(id, S.SUCCEEDED) for id in ids)]))
     query, found, searches = Query(states=(S.FAILED, S.SUCCEEDED), names=("none",), array=SWEEP), [], 0
     before: bytes | None = b""
@@ -88,7 +88,7 @@ async def test_partial_scan_returns_continuation_cursor(store: Store):
 
 
 async def test_scan_skips_tasks_of_other_arrays(store: Store):
-    ids = [BEFORE, *array_task_ids(SWEEP, *range(45_000)), *array_task_ids(SIBLING, 1)]  # More than two slices.
+    ids = [BEFORE, *array_task_ids(SWEEP, *range(45_000)), *array_task_ids(SIBLING, 1)]  # More than two scan pages.
     await store.commit(commit(map(row, ids)))
     assert await store.scan(Query(array=SIBLING)) == ([row(ids[-1])], None)
     assert await store.scan(Query()) == ([], array_task_id(SWEEP, 0))

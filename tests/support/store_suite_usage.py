@@ -1,4 +1,4 @@
-"""Store contract tests for usage accounting: reserved and used resources, summed in slices."""
+"""Store contract tests for usage accounting: reserved and used resources, summed page by page."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """`python writers.py SEED`: processes that write an increasing counter to files, using many write methods.
 
-The processes take turns, and each writes every number to all of its files in order. So at any instant the numbers drop
-by at most one from the first file to the last. A snapshot that mixes two instants violates this invariant.
+The processes take turns, and each writes every number to all of its files in order. So at any point in time the numbers
+drop by at most one from the first file to the last. A snapshot that mixes two points in time violates this invariant.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def names_for(seed: int) -> list[str]:
 
 
 def assert_consistent_snapshot(directory: Path, seed: int) -> int:
-    """Assert that the files could have coexisted at one instant, and return the highest number."""
+    """Assert that the files could have coexisted at one point in time, and return the highest number."""
     numbers = [_read_number(directory / name) for name in names_for(seed)]
     assert numbers == sorted(numbers, reverse=True), numbers
     assert numbers[0] - numbers[-1] <= 1, numbers

@@ -158,7 +158,7 @@ async def test_reload_without_grace_period_revokes_old_key_immediately(peers: Pe
     assert head.secrets == [((NEW.signing_secret,), (OLD.signing_secret,))]
     assert not any(down.is_orderly for down in head.downs()), "a worker that disconnects gracefully loses its tasks"
     with pytest.raises(ConfigError, match="another cluster"):
-        head.mesh.rotation.update_keys(Keys(OLD))  # The old key file is now foreign.
+        head.mesh.rotation.update_keys(Keys(OLD))  # The old key file now counts as another cluster's.
 
 
 async def test_half_open_connection_is_closed_when_its_key_is_revoked(peers: Peers) -> None:

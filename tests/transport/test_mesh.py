@@ -677,7 +677,7 @@ async def test_stop_closes_unauthenticated_connections(peers: Peers) -> None:
     client.close()
 
 
-# -- Hints and addresses -----------------------------------------------------------------------------------------------
+# -- Peer addresses ----------------------------------------------------------------------------------------------------
 
 
 async def test_hints_are_bounded(peers: Peers, monkeypatch: pytest.MonkeyPatch) -> None:

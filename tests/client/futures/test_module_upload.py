@@ -1,4 +1,4 @@
-"""Selection of the modules that are shipped to workers."""
+"""Selection of the modules that are uploaded to workers."""
 
 from __future__ import annotations
 

@@ -366,7 +366,7 @@ def test_values_without_json_form_are_rejected(value: Any, message: str) -> None
         round_trip_result(value)
 
 
-# -- Hints -------------------------------------------------------------------------------------------------------------
+# -- Type hints --------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,7 @@
 """A PHP service and a Node service on three booted machines. The tests share one lab, and run in this order.
 
 lab1 and lab2 have a scheduler and a worker, so their taskd.sock points to the scheduler. lab3 has only a worker.
-Each service logs the task ID at the start of a call, and keeps its calls open while its file `hold` exists.
+Each service logs the task ID at the start of a call, and blocks its calls while its file `hold` exists.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ http.createServer(async (request, response) => {
 }).listen(3000, "127.0.0.1");
 """
 
-# The program does not handle SIGTERM, so only ExecStop protects its open calls.
+# The program does not handle SIGTERM, so only ExecStop protects its in-flight calls.
 THUMBS_UNIT = """
 [Unit]
 After=taskd@worker.service
@@ -244,7 +244,7 @@ def wait_for_results(machine: Machine, service: str, ids: list[str]) -> list[Any
 
 @contextmanager
 def open_calls(lab: Lab, number: int, *services: str) -> Iterator[None]:
-    """Wait until these services on one machine have open calls, and hold the calls open during the block."""
+    """Wait until these services on one machine have in-flight calls, and block those calls until the context exits."""
     directories = [lab.directory / f"lab{number}/root/srv/{service}" for service in services]
     for directory in directories:
         (directory / "hold").touch()
@@ -258,7 +258,7 @@ def open_calls(lab: Lab, number: int, *services: str) -> Iterator[None]:
 
 
 def stop_with_open_calls(lab: Lab, number: int, service: str, stop: Callable[[], object]) -> None:
-    """Call `stop` while an instance has open calls, which finish only after the leader has seen it drain."""
+    """Call `stop` while an instance has in-flight calls, which finish only after the leader has seen it drain."""
     observer = lab[number % len(MACHINES) + 1]
     with ThreadPoolExecutor(1) as thread:
         with open_calls(lab, number, service):
@@ -361,7 +361,7 @@ def test_registrations_survive_reboot_of_all_machines(lab: Lab) -> None:
 
 
 def test_restart_without_deregistration_fails_open_call(lab: Lab) -> None:
-    """Control experiment for the rolling deploy: php-fpm drops its open requests when it restarts."""
+    """Control experiment for the rolling deploy: php-fpm drops its in-flight requests when it restarts."""
     task = {"type": "shop.mail", "constraints": ["node=lab1"]}
     lab[1].run("touch /srv/shop/hold")  # Before the submission, or the only call could finish too early.
     ids = request(lab[1], "www-data", "POST", "/v1/tasks", task)["ids"]

@@ -1,4 +1,4 @@
-"""Following the advice in an invalid-value error yields the intended value."""
+"""Applying the fix suggested by an invalid-value error yields the intended value."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.timeout(10)  # A regression here blocks forever.
 
 @pytest.fixture
 def locked(tmp_path: Path) -> Iterator[Path]:
-    """A directory that someone else has locked, which any user who can list it may do."""
+    """A directory that another user has locked, which any user who can list it may do."""
     descriptor = os.open(tmp_path, os.O_RDONLY)
     fcntl.flock(descriptor, fcntl.LOCK_EX)
     yield tmp_path

@@ -1,4 +1,4 @@
-"""When access to the service socket is denied, the advice gives the command that fixes it."""
+"""When access to the service socket is denied, the error suggests the command that fixes it."""
 
 from __future__ import annotations
 

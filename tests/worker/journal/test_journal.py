@@ -1,4 +1,4 @@
-"""The worker's journal: what survives a crash, a torn or damaged file, a failing disk, and compaction."""
+"""The worker's journal: what survives a crash, a torn or corrupt file, a failing disk, and compaction."""
 
 from __future__ import annotations
 
@@ -124,7 +124,7 @@ def test_unsynced_appends_survive_sigkill(path: Path):
     assert loaded(path) == (None, [99], list(range(50)))
 
 
-# -- Torn and damaged files --------------------------------------------------------------------------------------------
+# -- Torn and corrupt files --------------------------------------------------------------------------------------------
 
 HISTORY = [change(begun=[n], ended=[n - 1] if n else [], acknowledged=[n - 2] if n > 1 else []) for n in range(6)]
 STATES = [
@@ -143,7 +143,7 @@ def history(tmp_path_factory) -> bytes:
 def reopened(directory: Path, content: bytes) -> tuple[tuple, Path]:
     """Load a journal with this content, and check that a later append preserves what was loaded.
 
-    Returns the loaded state and the path to which damaged data would be moved.
+    Returns the loaded state and the path to which corrupt data would be moved.
     """
     path = directory / "journal"
     path.write_bytes(content)

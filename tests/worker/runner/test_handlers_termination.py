@@ -66,9 +66,9 @@ async def test_segfault_prints_traceback_to_stderr(harness: HandlerHarness) -> N
 
 
 async def test_other_calls_run_exactly_once_when_process_dies(harness: HandlerHarness, tmp_path: Path) -> None:
-    """Earlier calls keep their results, even unsent ones, and later calls start in another process."""
+    """Earlier calls keep their results, even buffered ones, and later calls start in another process."""
     mark = str(tmp_path / "mark")
-    # Warm up first: results are only buffered for types that are known to be short.
+    # Warm up first: results are only buffered for task types that are known to be fast.
     await harness.wait_finished(harness.start_all(*(harness.launch_request("vanish") for _ in range(100)))[-1])
     launches = [harness.launch_request("vanish", mark=mark) for _ in range(200)]
     launches[100] = harness.launch_request("vanish", how="kill")

@@ -1,4 +1,4 @@
-"""Which shim reports count as delivery progress."""
+"""Which shim reports count as result upload progress."""
 
 from __future__ import annotations
 

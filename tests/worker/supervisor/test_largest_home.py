@@ -1,4 +1,4 @@
-"""On low disk space, a problem identifies the largest home directory and advises how to empty it."""
+"""On low disk space, a status problem identifies the largest home directory and explains how to empty it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Each snapshot captures one instant of a running program, and the program does not notice being paused."""
+"""Each snapshot is a point-in-time image of a running program's files, and the program does not notice being paused."""
 
 from __future__ import annotations
 

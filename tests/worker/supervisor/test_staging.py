@@ -155,7 +155,7 @@ async def test_command_receives_complete_input(harness, files):
 async def test_results_are_uploaded_on_success_and_failure(harness, files, sim, last, outcome):
     finished = await harness.run("./run", "7", last, files=FilesSpec((files.add_archive(sim),), ("*",)), cwd="sim")
     assert (finished.outcome, finished.stdout) == (outcome, "data\n")
-    assert returned_files(finished, files) == ["sim/result-7.csv"]  # Sent files are excluded.
+    assert returned_files(finished, files) == ["sim/result-7.csv"]  # Input files are excluded.
 
 
 async def test_temporary_files_are_not_fetched_and_empty_fetch_succeeds(harness, files):
