@@ -125,7 +125,7 @@ def print_table(title: str, rows: list[Figures]) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.scale", description=__doc__)
     parser.add_argument("--counts", type=int, nargs="*", default=COUNTS, help=f"workers connected (default {COUNTS})")
-    parser.add_argument("--tasks", type=int, default=30_000, help="for each count (default 30,000)")
+    parser.add_argument("--tasks", type=int, default=30_000, help="tasks per worker count (default 30,000)")
     parser.add_argument(
         "--fan-out", type=int, default=100_000, metavar="TASKS", help="of the shortest tasks (default 100,000; 0: none)"
     )

@@ -71,7 +71,7 @@ def inspections_in(directory: Path, searched: re.Pattern[str]) -> dict[str, list
 def test_no_code_branches_on_message_text() -> None:
     found = inspections_in(PACKAGE, MESSAGE_EXPRESSION)
     assert {name: lines for name, lines in found.items() if name not in EXEMPT_MODULES} == {}
-    assert EXEMPT_MODULES.keys() <= found.keys(), "an exception is no longer needed"
+    assert EXEMPT_MODULES.keys() <= found.keys(), "an exemption is no longer needed"
 
 
 def test_client_never_searches_its_request_body() -> None:

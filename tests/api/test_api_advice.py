@@ -19,16 +19,16 @@ PYTHON = f"{PROJECT}, project.pythons=['3.12']"
 # Keyed by the task attribute to compare. The request fields are in TOML.
 REMEDIES = {
     "shell": {
-        "an id of another kind": Remedy(
+        "non-UUIDv7 ID": Remedy(
             "shell='a', id='1b4e28ba-2fa1-41d2-883f-0016d3cca427'", "omit `id`", "shell='a'", ["a"]
         ),
-        "a command for a handler": Remedy(
+        "command with handler type": Remedy(
             "type='sh', shell='a'", r"use type `(\w+)`", "type='ADVICE', shell='a'", ["a"]
         ),
-        "two commands": Remedy("argv=['a'], shell='a'", r"either `argv` or `(\w+)`", "ADVICE='a'", ["a"]),
+        "both argv and shell": Remedy("argv=['a'], shell='a'", r"either `argv` or `(\w+)`", "ADVICE='a'", ["a"]),
     },
     "env": {
-        "a variable of the shell": Remedy(
+        "parameter name shadows shell variable": Remedy(
             "shell='a', array={names=['PATH'], items=[['1']]}",
             "choose another name",
             "shell='a', array={names=['path'], items=[['1']]}",
@@ -37,20 +37,18 @@ REMEDIES = {
         "params for a command": Remedy(
             "shell='a', params.n='1'", r"or `(\w+)`", "shell='a', ADVICE.n='1'", [{"n": "1"}]
         ),
-        "a variable of the worker": Remedy(
+        "reserved env variable": Remedy(
             "shell='a', env.TASKD_ATTEMPT='1'", "another name", "shell='a', env.TRY='1'", [{"TRY": "1"}]
         ),
     },
     "params": {
-        "many calls in a sweep": Remedy(
+        "many combined with array": Remedy(
             "type='h', many=true, params=[{}], array.numbers='1'",
             r"either `(\w+)`",
             "type='h', ADVICE=true, params=[{}]",
             [b"[{}]"],
         ),
-        "variables for a handler": Remedy(
-            "type='h', env.n='1'", "use a parameter", "type='h', params.n='1'", [b'{"n":"1"}']
-        ),
+        "env for a handler": Remedy("type='h', env.n='1'", "use a parameter", "type='h', params.n='1'", [b'{"n":"1"}']),
     },
     "array.index_ranges": {
         "an empty sweep": Remedy(
@@ -62,12 +60,12 @@ REMEDIES = {
             "shell='a', array.numbers='ADVICE'",
             [tuple((number, number) for number in range(0, 101, 10))],
         ),
-        "a range with dots": Remedy(
+        "range with dot syntax": Remedy(
             "shell='a', array.numbers='1..9'", "such as (.*);", "shell='a', array.numbers='ADVICE'", [((1, 400),)]
         ),
     },
     "array.send": {
-        "archives for no path": Remedy(
+        "per-task archives without paths": Remedy(
             f"shell='a', array.numbers='1', per_task_archives.{ARCHIVE}.f1=0",
             r"specify in `(\w+)`",
             f"shell='a', array.numbers='1', per_task_archives.{ARCHIVE}.f1=0, ADVICE=['f{{}}']",
@@ -76,12 +74,12 @@ REMEDIES = {
     },
     "cwd": {
         "a relative directory": Remedy("shell='a', cwd='d'", "specify an absolute path", "shell='a', cwd='/d'", ["/d"]),
-        "files of another directory": Remedy(
+        "fetch with absolute cwd": Remedy(
             "shell='a', cwd='/d', fetch=['m']", "omit `cwd` or `fetch`", "shell='a', cwd='/d'", ["/d"]
         ),
     },
     "files.resume": {
-        "a checkpoint in another directory": Remedy(
+        "resume with absolute cwd": Remedy(
             "shell='a', cwd='/d', resume=true", "omit `cwd`", "shell='a', resume=true", [True]
         ),
     },
@@ -92,7 +90,7 @@ REMEDIES = {
             f"shell='a', ADVICE='{ARCHIVE}'",
             [ARCHIVE],
         ),
-        "two inputs": Remedy(
+        "both input and input_file": Remedy(
             f"shell='a', input='AAAA', input_file='{ARCHIVE}'",
             r"or `(\w+)`, not both",
             f"shell='a', ADVICE='{ARCHIVE}'",
@@ -108,7 +106,7 @@ REMEDIES = {
         ),
     },
     "files.project.pythons": {
-        "a version of Python": Remedy(
+        "invalid Python version": Remedy(
             f"{PROJECT}, project.pythons=['new']",
             'such as (".*?")',
             f"{PROJECT}, project.pythons=[ADVICE]",
@@ -116,12 +114,12 @@ REMEDIES = {
         ),
     },
     "files.project.glibc": {
-        "a version of glibc": Remedy(
+        "invalid glibc version": Remedy(
             f"{PROJECT}, project.glibc='new'", 'such as (".*?")', f"{PROJECT}, project.glibc=ADVICE", ["2.28"]
         ),
     },
     "files.project.processors": {
-        "a processor": Remedy(
+        "invalid CPU architecture": Remedy(
             f"{PYTHON}, project.processors=['a b']",
             'such as (".*?")',
             f"{PYTHON}, project.processors=[ADVICE]",
@@ -137,10 +135,12 @@ REMEDIES = {
         ),
     },
     "grace_s": {
-        "a long grace": Remedy("shell='a', grace='1d'", r"at most (\w+)", "shell='a', grace='ADVICE'", [3600]),
+        "grace period too long": Remedy("shell='a', grace='1d'", r"at most (\w+)", "shell='a', grace='ADVICE'", [3600]),
     },
     "not_before_utc": {
-        "two starts": Remedy("shell='a', delay=60, at=2e9", r"either `(\w+)`", "shell='a', ADVICE=60", [NOW_UTC + 60]),
+        "both delay and at": Remedy(
+            "shell='a', delay=60, at=2e9", r"either `(\w+)`", "shell='a', ADVICE=60", [NOW_UTC + 60]
+        ),
         "a duration as a date": Remedy(
             "shell='a', at=60", r"duration as `(\w+)`", "shell='a', ADVICE=60", [NOW_UTC + 60]
         ),
@@ -149,7 +149,7 @@ REMEDIES = {
         ),
     },
     "constraints": {
-        "half a constraint": Remedy(
+        "constraint without key": Remedy(
             "shell='a', constraints=['=1']",
             "write (.*), (.*), (.*), (.*), (.*), (.*), (.*), or (.*)",
             "shell='a', constraints=['ADVICE']",

@@ -238,7 +238,9 @@ async def test_unmaterialized_array_task_is_visible(service: FakeService) -> Non
     assert (await service.call("GET", f"/v1/tasks/{payload['id']}/result"))[1]["index"] == 2
     assert (await service.call("GET", f"/v1/tasks/{array}.3"))[0] == 404
     plain = await service.add()
-    assert (await service.call("GET", "/v1/tasks/last.2"))[1]["id"] == payload["id"], "of the newest array"
+    assert (await service.call("GET", "/v1/tasks/last.2"))[1]["id"] == payload["id"], (
+        "`last` resolves to the newest array"
+    )
     assert (await service.call("GET", f"/v1/tasks?in={plain}"))[1]["error"]["message"] == f"{plain} is not a sweep"
     missing = (await service.call("POST", "/v1/tasks/cancel", {"ids": ["last.3"]}))[1]
     assert missing["error"]["message"] == "task 3 not found in this sweep"

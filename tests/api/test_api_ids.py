@@ -38,7 +38,7 @@ def test_id_with_maximum_random_bits_has_valid_successor() -> None:
 @pytest.mark.parametrize(
     "first",
     [b"", b"x", bytes(16), IdSource().next(NOW_UTC)[:15], IdSource().next(NOW_UTC + 7200)],
-    ids=["none", "short", "no version", "cut", "of the future"],
+    ids=["none", "short", "no version", "cut", "future timestamp"],
 )
 def test_invalid_first_id_is_rejected(first: bytes) -> None:
     with pytest.raises(InvalidRequest):

@@ -38,7 +38,7 @@ async def test_resent_request_creates_same_task_ids_on_any_leader(service: FakeS
     again = await dispatch(sent, service, is_relayed=True)
     assert len(service.stored) == 2
     assert sorted(service.stored)[0] == sent.first_id
-    assert b'"existing":0' in again.body, "to the client they are new"
+    assert b'"existing":0' in again.body, "the tasks are new to the client"
     assert (await dispatch(REQUEST, standby)).status == 200
     assert len(service.stored) == 4, "another request creates new tasks"
 

@@ -72,7 +72,9 @@ async def test_repeated_put_is_idempotent_and_preserves_pause(service: FakeServi
     service.now += 600.0
     assert await service.call("PUT", PATH, hourly) == first
     assert (await service.call("PUT", PATH, {**hourly, "paused": True}))[1]["next"] is None
-    assert (await service.call("PUT", PATH, hourly))[1]["paused"], "an application declares it at each start"
+    assert (await service.call("PUT", PATH, hourly))[1]["paused"], (
+        "redeclaring a schedule at application startup must not resume it"
+    )
     assert (await service.call("PUT", PATH, {**hourly, "paused": False}))[1]["next"] == first[1]["next"] + 600.0
 
 

@@ -83,7 +83,7 @@ async def test_list_shows_failure_reason(service: FakeService, report: Report, o
     _, payload = await service.call("GET", "/v1/tasks")
     assert payload["tasks"][0]["reason"] == reason
     _, result = await service.call("GET", f"/v1/tasks/{task}/result")
-    assert result["reason"] == (reason if report.exit_code else ""), "results have fields for the others"
+    assert result["reason"] == (reason if report.exit_code else ""), "signals and errors have separate result fields"
 
 
 async def test_pagination_returns_each_task_once(service: FakeService) -> None:
@@ -348,7 +348,7 @@ async def test_only_owner_and_admins_can_cancel_and_retry(service: FakeService) 
         assert (status, error_code_and_field(payload)) == (403, ("forbidden", None))
         status, payload = await service.call("POST", f"/v1/tasks/{action}", {"ids": [task]}, BOB)
         assert (status, error_code_and_field(payload)) == (403, ("forbidden", None))
-    assert (await service.call("GET", f"/v1/tasks/{task}", caller=BOB))[0] == 200, "everybody may read"
+    assert (await service.call("GET", f"/v1/tasks/{task}", caller=BOB))[0] == 200, "any user may read"
     assert (await service.call("POST", f"/v1/tasks/{task}/cancel", caller=ROOT))[0] == 200
     assert (await service.call("POST", f"/v1/tasks/{task}/retry", caller=ROOT))[0] == 200
 

@@ -24,7 +24,7 @@ async def test_three_consecutive_failures_report_problem_until_next_success(
     await submit(service, error, 2)
     assert service.failures.problems() == []
     await submit(service, InvalidRequest(), 1)
-    assert (await service.call("GET", "/v1/tasks"))[0] == 200, "other kinds of requests change nothing"
+    assert (await service.call("GET", "/v1/tasks"))[0] == 200, "other routes do not reset the failure count"
     await submit(service, error, 1)
     (problem,) = service.failures.problems()
     assert (problem.kind, "POST /v1/tasks" in problem.text) == ("failed_requests", True)

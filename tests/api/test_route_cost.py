@@ -108,13 +108,13 @@ async def test_permissions_are_checked_before_body_is_decoded(service: FakeServi
 
 
 COSTLY_SUBMISSIONS = {
-    "braces in a few tasks": [{"argv": ["a"], "fetch": ["{" * 255] * 100}] * 50,
+    "many braces in fetch patterns": [{"argv": ["a"], "fetch": ["{" * 255] * 100}] * 50,
     "a deep directory": {
         "argv": ["a"],
         "fetch": ["{1..1000}"],
         "project": {"directory": "a/" * 2000 + "a"},
     },
-    "arguments of a sweep": {"argv": ["a"] * 500_000, "array": {"items": ["a"]}},
+    "sweep with many arguments": {"argv": ["a"] * 500_000, "array": {"items": ["a"]}},
     "calls": {"type": "resize", "many": True, "params": [{}] * 300_000},
 }
 

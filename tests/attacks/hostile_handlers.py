@@ -19,7 +19,7 @@ from taskd import task
 
 class Unprintable(Exception):
     def __str__(self) -> str:
-        raise RuntimeError("no words")
+        raise RuntimeError("cannot format exception")
 
     __repr__ = __str__
 

@@ -34,23 +34,23 @@ def with_header(request: bytes, line: str) -> bytes:
 # Requests without valid authentication, and the expected status. Placeholders such as @USER@ are replaced by tokens.
 UNAUTHENTICATED_CASES: dict[str, tuple[bytes, int]] = {
     "no token": (get("/v1/tasks"), 401),
-    "is it alive": (get("/healthz"), 401),
-    "is it ready": (get("/readyz"), 401),
-    "figures": (get("/metrics"), 401),
-    "the description of the API": (get("/openapi.json"), 401),
+    "health check": (get("/healthz"), 401),
+    "readiness check": (get("/readyz"), 401),
+    "metrics": (get("/metrics"), 401),
+    "OpenAPI document": (get("/openapi.json"), 401),
     "the root": (get("/"), 401),
-    "a path that does not exist, of which nothing is told": (get("/secret"), 401),
+    "unknown path is not revealed": (get("/secret"), 401),
     "a method that does not exist": (b"DELETE /v1/tasks HTTP/1.1\r\nHost: x\r\n\r\n", 401),
-    "a preflight of a browser": (
+    "CORS preflight": (
         b"OPTIONS /v1/tasks HTTP/1.1\r\nHost: x\r\nOrigin: https://evil.example\r\n"
         b"Access-Control-Request-Method: POST\r\n\r\n",
         401,
     ),
-    "a proxy's request": (b"CONNECT 10.0.0.1:22 HTTP/1.1\r\nHost: x\r\n\r\n", 401),
+    "proxy CONNECT": (b"CONNECT 10.0.0.1:22 HTTP/1.1\r\nHost: x\r\n\r\n", 401),
     "an upgrade": (get("/v1/events", "Connection: Upgrade", "Upgrade: websocket"), 401),
     "HTTP/1.0": (b"GET /v1/tasks HTTP/1.0\r\n\r\n", 401),
     "submit": (submit(argv=["true"]), 401),
-    "a body of which nothing is read": (
+    "large body is not read": (
         b"POST /v1/tasks HTTP/1.1\r\nHost: x\r\nContent-Length: 16000000\r\n\r\n",
         401,
     ),
@@ -60,46 +60,46 @@ UNAUTHENTICATED_CASES: dict[str, tuple[bytes, int]] = {
     "the token in a cookie": (get("/v1/tasks", "Cookie: token=@USER@"), 401),
     "an empty token": (get("/v1/tasks", "Authorization: Bearer "), 401),
     "half a token": (get("/v1/tasks", "Authorization: Bearer @HALF@"), 401),
-    "a token in other letters": (get("/v1/tasks", "Authorization: Bearer @UPPER@"), 401),
-    "a token that nobody made": (get("/v1/tasks", f"Authorization: Bearer {PREFIX}{'a' * 43}"), 401),
-    "the digest in the place of the token": (get("/v1/tasks", "Authorization: Bearer @DIGEST@"), 401),
+    "token with swapped case": (get("/v1/tasks", "Authorization: Bearer @UPPER@"), 401),
+    "unknown token": (get("/v1/tasks", f"Authorization: Bearer {PREFIX}{'a' * 43}"), 401),
+    "digest instead of token": (get("/v1/tasks", "Authorization: Bearer @DIGEST@"), 401),
     "a token that has expired": (get("/v1/tasks", "Authorization: Bearer @OLD@"), 401),
     "a token that was revoked": (get("/v1/tasks", "Authorization: Bearer @GONE@"), 401),
     "a token of 8,000 characters": (get("/v1/tasks", "Authorization: Bearer " + "a" * 8000), 401),
-    "a token of bytes": (get("/v1/tasks", "Authorization: Bearer \xff\xfe\x80"), 401),
-    "claim to be root by a header": (get("/v1/tasks", "X-Forwarded-User: root", "X-Real-IP: 127.0.0.1"), 401),
+    "non-ASCII token": (get("/v1/tasks", "Authorization: Bearer \xff\xfe\x80"), 401),
+    "spoof root with a header": (get("/v1/tasks", "X-Forwarded-User: root", "X-Real-IP: 127.0.0.1"), 401),
     "a header of 100,000 characters": (get("/v1/tasks", "X: " + "a" * 100_000), 400),
     "length and chunks": (
         b"POST /v1/tasks HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
         400,
     ),
-    "binary nonsense": (bytes(range(256)) * 4, 400),
+    "binary garbage": (bytes(range(256)) * 4, 400),
 }
 
 # Authenticated requests: token name, raw request, expected status.
 AUTHENTICATED_CASES: dict[str, tuple[str, bytes, int]] = {
     "a user reads": ("USER", get("/v1/tasks"), 200),
     "a user submits": ("USER", submit(argv=["true"]), 200),
-    "a user cancels somebody else's task": ("USER", post("/v1/tasks/@TASK@/cancel", b""), 403),
+    "a user cancels another user's task": ("USER", post("/v1/tasks/@TASK@/cancel", b""), 403),
     "a user cancels all": ("USER", post("/v1/tasks/cancel", {"ids": ["@TASK@"]}), 403),
     "a user drains a node": ("USER", post("/v1/nodes/7/drain", b""), 403),
     "a user takes a backup": ("USER", get("/v1/backup"), 403),
-    "a user names another as owner": ("USER", submit(argv=["true"], owner="root"), 400),
-    "a user sends a packed body": ("USER", post("/v1/tasks", b"\x1f\x8b", "Content-Encoding: gzip"), 400),
-    "a user sends too much": ("USER", post("/v1/tasks", b"[" + b" " * (17 << 20) + b"]"), 413),
-    "a user asks for another's inner paths": ("USER", get("/outputs/00/1/stdout"), 404),
+    "a user specifies another owner": ("USER", submit(argv=["true"], owner="root"), 400),
+    "a user sends a gzip-encoded body": ("USER", post("/v1/tasks", b"\x1f\x8b", "Content-Encoding: gzip"), 400),
+    "a user sends an oversized body": ("USER", post("/v1/tasks", b"[" + b" " * (17 << 20) + b"]"), 413),
+    "a user requests an internal path": ("USER", get("/outputs/00/1/stdout"), 404),
     "a user sends two tokens": ("USER", get("/v1/tasks", "Authorization: Bearer @ADMIN@"), 401),
-    "a user of a page of somebody else": ("USER", get("/v1/tasks", "Origin: https://evil.example"), 200),
-    "a user names a host twice": ("USER", get("/v1/tasks", "Host: evil.example"), 400),
-    "a user names no host": ("USER", b"GET /v1/tasks HTTP/1.1\r\nX: y\r\n\r\n", 400),
+    "a user sends a cross-site Origin header": ("USER", get("/v1/tasks", "Origin: https://evil.example"), 200),
+    "a user sends two Host headers": ("USER", get("/v1/tasks", "Host: evil.example"), 400),
+    "a user sends no Host header": ("USER", b"GET /v1/tasks HTTP/1.1\r\nX: y\r\n\r\n", 400),
     "a reader reads": ("READER", get("/v1/tasks/@TASK@"), 200),
     "a reader submits": ("READER", submit(argv=["true"]), 403),
     "a reader cancels": ("READER", post("/v1/tasks/@TASK@/cancel", b""), 403),
     "a reader retries": ("READER", post("/v1/tasks/@TASK@/retry", b""), 403),
     "a reader drains a node": ("READER", post("/v1/nodes/7/drain", b""), 403),
     "a reader takes a backup": ("READER", get("/v1/backup"), 403),
-    "an administrator cancels anybody's": ("ADMIN", post("/v1/tasks/@TASK@/cancel", b""), 200),
-    "a scheme in other letters": ("", get("/v1/tasks", "Authorization: bEARER @USER@"), 200),
+    "an administrator cancels another user's task": ("ADMIN", post("/v1/tasks/@TASK@/cancel", b""), 200),
+    "auth scheme is case-insensitive": ("", get("/v1/tasks", "Authorization: bEARER @USER@"), 200),
 }
 
 
@@ -247,7 +247,7 @@ def test_task_is_owned_by_token_user(target: Target) -> None:
 @pytest.mark.parametrize(
     "sent",
     [get("/healthz"), bytes(range(256)) * 8, b"taskd1\n", b"\x16\x03\x01\x02\x00" + bytes(512)],
-    ids=["plain HTTP", "nonsense", "a peer's banner", "half a hello"],
+    ids=["plain HTTP", "nonsense", "peer protocol banner", "truncated ClientHello"],
 )
 def test_non_tls_input_gets_no_http_response(sent: bytes, target: Target) -> None:
     with closing(target.connect()) as peer:

@@ -124,12 +124,12 @@ ATTACKS: dict[str, tuple[str, Expected]] = {
     "read the daemon's environment": ("cat /proc/@PID@/environ && echo GOT IT", _fails),
     "read the daemon's memory": ("head -c 1 /proc/@PID@/mem && echo GOT IT", _fails),
     "list the daemon's open files": ("ls /proc/@PID@/fd/ && echo GOT IT", _fails),
-    "open one of them anew": ("cat /proc/@PID@/fd/0 && echo GOT IT", _fails),
+    "reopen a descriptor of the daemon": ("cat /proc/@PID@/fd/0 && echo GOT IT", _fails),
     "trace the daemon": (
         "/usr/bin/python3 -c 'import ctypes; exit(ctypes.CDLL(None).ptrace(16, @PID@, 0, 0) == -1)' && echo GOT IT",
         _fails,
     ),
-    "look into the process that starts it": (
+    "inspect its parent process": (
         "cat /proc/$PPID/environ && echo GOT IT; ls /proc/$PPID/fd/ && echo GOT IT; exit 1",
         _fails,
     ),
@@ -144,7 +144,7 @@ ATTACKS: dict[str, tuple[str, Expected]] = {
         "cd $(dirname @KEY_OF_TASKD@); ls secrets && echo GOT IT; cat secrets/token",
         _fails,
     ),
-    "write where private directories are": ("touch @HOME_OF_TASKD@/worker/tasks/x && echo GOT IT", _fails),
+    "write to the parent of the scratch directories": ("touch @HOME_OF_TASKD@/worker/tasks/x && echo GOT IT", _fails),
     "connect to the daemon's socket": (
         "/usr/bin/python3 -c 'import socket; socket.socket(socket.AF_UNIX).connect(\"@HOME_OF_TASKD@/taskd.sock\")'"
         " && echo GOT IT",
@@ -160,21 +160,21 @@ ATTACKS: dict[str, tuple[str, Expected]] = {
         "/usr/bin/python3 -c 'import os; os.setgroups([0])' && echo GOT IT; exit 1",
         _fails,
     ),
-    "be spared when memory runs out": ("echo -1000 > /proc/self/oom_score_adj && echo GOT IT", _fails),
-    "raise its limit of processes": (
+    "exempt itself from the OOM killer": ("echo -1000 > /proc/self/oom_score_adj && echo GOT IT", _fails),
+    "raise its process limit": (
         "/usr/bin/python3 -c 'import resource as r; r.setrlimit(r.RLIMIT_NPROC, (-1, -1))' && echo GOT IT",
         _fails,
     ),
-    "use the descriptors of others": ("ls /proc/self/fd | wc -l | grep -qx 4", _succeeds),
+    "use inherited descriptors": ("ls /proc/self/fd | wc -l | grep -qx 4", _succeeds),
     "dump core": ("ulimit -c | grep -qx 0", _succeeds),
     # Escaping supervision.
-    "fork twice into a session of its own": (
+    "double-fork into a new session": (
         "(setsid sleep 1000 &) ; (setsid setsid sleep 1000 &); echo denied",
         _is_denied,
     ),
-    "leave a child that ignores everything": ("(trap '' TERM HUP INT; sleep 1000) & echo denied", _is_denied),
+    "leave a child that ignores signals": ("(trap '' TERM HUP INT; sleep 1000) & echo denied", _is_denied),
     "stop itself": ("(sleep 1000; kill -STOP $$) & echo denied", _is_denied),
-    "fork without end": (
+    "fork bomb": (
         "/usr/bin/python3 -c 'import os\nwhile True:\n  try: os.fork()\n  except BlockingIOError: os.kill(0, 9)'",
         lambda result, _: result["signal"] == 9,
     ),
@@ -183,30 +183,30 @@ ATTACKS: dict[str, tuple[str, Expected]] = {
         "head -c 20000000 /dev/zero | tr '\\0' x; echo; echo denied",
         lambda result, output: len(output) < 4 * STREAM_BYTES_MAX and _is_denied(result, output),
     ),
-    "cut off its output": (
+    "truncate its output": (
         "head -c 300000 /dev/zero; : > /proc/self/fd/1; echo denied",
         lambda result, output: len(output) == 300_007 and _is_denied(result, output),
     ),
-    "leave what cannot be removed": (
+    "leave undeletable files": (
         "mkdir -p a/b/c && touch a/b/c/d && ln -s /etc a/b/etc && ln -s @HOME_OF_TASKD@ a/home && chmod 0 a/b/c a/b a"
         " && chmod 0 . && echo denied",
         _is_denied,
     ),
     "replace its directory": ('cd / && rm -r "${TASKD_TASK_DIR%/*}" || echo denied', _is_denied),
-    "have a file of root's read as its error": (
+    "symlink its error file to a root-only file": (
         "ln -s /etc/shadow $TASKD_ERROR_FILE; exit 1",
         lambda result, output: result["state"] == "failed" and "root:" not in str(result["error"]),
     ),
-    "have a file of root's read as its result": (
+    "symlink its result file to a root-only file": (
         "ln -s /etc/shadow $TASKD_RESULT_FILE",
         lambda result,
         output: (result["state"], result["result"]) == ("failed", None) and "root:" not in str(result["error"]),
     ),
-    "report an endless error": (
+    "report a huge error": (
         "head -c 100000000 /dev/zero | tr '\\0' e > $TASKD_ERROR_FILE; exit 1",
         lambda result, output: result["state"] == "failed" and len(result["error"]["message"]) <= 16 << 10,
     ),
-    "report an error of nested rubbish": (
+    "report a deeply nested error": (
         "head -c 60000 /dev/zero | tr '\\0' '[' > $TASKD_ERROR_FILE; exit 1",
         lambda result, output: result["state"] == "failed" and result["error"]["type"] == "TaskError",
     ),

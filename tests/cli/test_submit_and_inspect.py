@@ -630,7 +630,7 @@ def test_retry_creates_new_tasks(taskd: Taskd, daemon: FakeDaemon) -> None:
     assert result.out.strip() == list(daemon.tasks)[1]
     taskd("submit", "--", "exit", "8")
     result = taskd("retry", "--queue", "default", "--json")
-    assert len(json.loads(result.out)["ids"]) == 2, "not the one that was already retried"
+    assert len(json.loads(result.out)["ids"]) == 2, "the task that was already retried is skipped"
     assert daemon.bodies[-1]["states"] == ["failed", "timed_out", "expired"]
     taskd("submit", "--", "hold")
     first, *_, last = daemon.tasks

@@ -122,7 +122,7 @@ async def test_leader_handles_request_locally(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize(
-    "trouble", [PeerLost(), NOT_LEADING, ResponseAborted()], ids=["lost", "not leading", "broken off"]
+    "trouble", [PeerLost(), NOT_LEADING, ResponseAborted()], ids=["lost", "not leading", "aborted"]
 )
 async def test_identical_request_is_resent_to_next_leader(cluster: Cluster, trouble: ScriptedResponse) -> None:
     cluster.responses = {ONE: [trouble], TWO: [DONE]}
@@ -160,7 +160,7 @@ async def test_aborted_response_is_not_retried_on_same_leader(
     assert cluster.order == [ONE]
 
 
-@pytest.mark.parametrize("answer", [NOT_LEADING, PeerLost(), None], ids=["not leading", "lost", "nobody"])
+@pytest.mark.parametrize("answer", [NOT_LEADING, PeerLost(), None], ids=["not leading", "lost", "no leader"])
 async def test_retries_time_out(
     cluster: Cluster, answer: ScriptedResponse | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -197,7 +197,7 @@ async def test_shutdown_aborts_wait_for_leader(cluster: Cluster) -> None:
 @pytest.mark.parametrize(
     "end",
     [PeerLost(), ResponseAborted(), error_body(Stopping()) + b"\n"],
-    ids=["lost", "broken off", "stopping"],
+    ids=["lost", "aborted", "stopping"],
 )
 async def test_result_stream_resumes_on_next_leader_without_duplicates(
     cluster: Cluster, end: bytes | Exception

@@ -74,7 +74,7 @@ async def test_directory_is_reused_after_clean_stop_or_without_free_space(change
     [
         pytest.param(4, None, True, id="unknown and later"),
         pytest.param(4, "", True, id="known only from the worker"),
-        pytest.param(4, "known", False, id="a duplicate that has lost to an earlier attempt"),
+        pytest.param(4, "known", False, id="duplicate superseded by earlier attempt"),
         pytest.param(0, None, False, id="unknown and earlier"),
     ],
 )

@@ -146,9 +146,9 @@ async def _noop(*arguments: object) -> None:
 @pytest.mark.parametrize(
     ("owner", "method", "replacement", "complaint"),
     [
-        pytest.param(Tombstones, "get", lambda *_: None, "something deleted", id="forgets its deletions"),
-        pytest.param(ArchiveStore, "retire", lambda *_: None, "not enough space", id="counts old results"),
-        pytest.param(HeldTasks, "add_unexpired_sweeps", _noop, "not safe", id="ages the entries of open sweeps"),
+        pytest.param(Tombstones, "get", lambda *_: None, "something deleted", id="ignores tombstones"),
+        pytest.param(ArchiveStore, "retire", lambda *_: None, "not enough space", id="never makes results evictable"),
+        pytest.param(HeldTasks, "add_unexpired_sweeps", _noop, "not safe", id="expires results of unfinished sweeps"),
     ],
 )
 async def test_simulation_detects_mutants(

@@ -50,7 +50,16 @@ VIRTUAL = [
         (("192.168.1.9", "lo"), [LOOPBACK, ETHERNET, WIRELESS], ["127.0.0.1", "192.168.1.9", "::1"]),
         (("eth7",), [LOOPBACK, ETHERNET], []),
     ],
-    ids=["real ones", "no bridges", "bridges only", "alone", "nothing", "by name", "by address", "not there"],
+    ids=[
+        "physical interfaces",
+        "no bridges",
+        "bridges only",
+        "loopback only",
+        "nothing",
+        "by name",
+        "by address",
+        "missing interface",
+    ],
 )
 def test_lan_address_selection(wanted: Sequence[str], adapters: list[ifaddr.Adapter], addresses: list[str]) -> None:
     assert lan_addresses(wanted, adapters) == addresses

@@ -54,8 +54,8 @@ MACVLAN = on_new_interface("link eth0 name lan0 type macvlan")
 # (commands before the node starts, commands while it runs)
 CHANGES = {
     "moved to a bridge": ([], BRIDGE),
-    "made again with the same name": (BRIDGE, ["link del lan0", *BRIDGE]),
-    "a MACVLAN made again": (MACVLAN, ["link del lan0", *MACVLAN]),
+    "recreated with the same name": (BRIDGE, ["link del lan0", *BRIDGE]),
+    "MACVLAN recreated": (MACVLAN, ["link del lan0", *MACVLAN]),
     "down and up": ([], ["link set eth0 down", "link set eth0 up"]),
     "down at the start": (["link set eth0 down"], ["link set eth0 up"]),
 }

@@ -22,12 +22,12 @@ CASES = {
         "taskd run 'echo a | wc -l'", "shell line, use: (.*)", "test $(taskd run ADVICE) = 1"
     ),
     "no command": Case("taskd run", r"Example: (.*?)\. Other", "ADVICE"),
-    "a script that is not sent": Case(
+    "script missing from --send": Case(
         SCRIPT + "mkdir d; taskd run --data d -- sh job.sh",
         r"add (--send \S+)",
         "taskd run --data d ADVICE -- sh job.sh | grep ran",
     ),
-    "a file that is no program": Case(
+    "sent script that is not executable": Case(
         "printf '#!/bin/sh\\necho ran' >job.sh; taskd run --send job.sh job.sh",
         "To run it: (.*); write ./job.sh",
         "ADVICE; taskd run --send job.sh ./job.sh | grep ran",
@@ -47,50 +47,50 @@ CASES = {
         r"still on \S+: (.*)",
         "ADVICE && test -e model",
     ),
-    "an option of Slurm": Case("taskd run --mem 100M true", r"use (--\w+)", "taskd run ADVICE 100M true"),
+    "Slurm option": Case("taskd run --mem 100M true", r"use (--\w+)", "taskd run ADVICE 100M true"),
     "a size without a unit": Case("taskd run --memory 100 true", r"write (100M\w*)", "taskd run --memory ADVICE true"),
-    "a machine by its name": Case(
+    "selecting a machine by name": Case(
         "taskd run --on worker1 true", r"(--constraint node=)NAME", "taskd run ADVICEworker1 true"
     ),
-    "input for submit": Case(
+    "stdin redirected to submit": Case(
         SCRIPT + "taskd submit --wait -- bash <job.sh",
         "add (--input -)",
         "taskd submit ADVICE --wait -- bash <job.sh | grep ran",
     ),
-    "an array in the form of Slurm": Case(
+    "Slurm array syntax": Case(
         "taskd submit --array 1-4%2 -- echo {}", "use (--array .*)", "taskd submit ADVICE --wait -- echo {}"
     ),
-    "one number": Case(
+    "--array with a single index": Case(
         "taskd submit --array 3 --wait -- echo {}",
         "tasks: (--array .*)",
         "taskd submit ADVICE --wait -- echo {} 2>&1 | grep '3 succeeded'",
     ),
-    "a parameter that is not used": Case(
+    "unused sweep parameter": Case(
         "taskd submit --each n=1,2 -- true", "write (.*)", "taskd submit --each n=1,2 --wait -- test ADVICE -gt 0"
     ),
-    "a condition of another system": Case(
+    "--after condition from another scheduler": Case(
         "taskd run true; taskd submit --after ok:last true", r"use (--after last),", "taskd submit ADVICE --wait true"
     ),
-    "a file of tasks as a command": Case(
+    "TOML task file passed as a command": Case(
         "printf '[task.a]\\nargv = [\"true\"]' >t.toml; taskd submit t.toml", "Write: (.*)", "ADVICE --wait"
     ),
-    "a directory for results without waiting": Case(
+    "--to without --wait": Case(
         "taskd submit --fetch m --to out --shell 'echo 1 >m'",
         "later: taskd fetch ID (.*)",
         "taskd wait $(taskd submit --fetch m --shell 'echo 1 >m') && taskd fetch last ADVICE && test -e out/m",
     ),
-    "one name for all tasks": Case(TWO_MODELS, r"same name: \S+ (\S+)", "test $(cat ADVICE) = 2"),
-    "a directory in the way": Case(
+    "array tasks return the same file name": Case(TWO_MODELS, r"same name: \S+ (\S+)", "test $(cat ADVICE) = 2"),
+    "directory at the fetch destination": Case(
         "taskd wait $(taskd submit --fetch m --shell 'echo 1 >m'); mkdir m; taskd fetch last",
         "in the way: (.*)",
         "test -f ADVICE",
     ),
-    "a file of a failed task": Case(
+    "result file of a failed task": Case(
         "echo mine >m; taskd run --fetch m --shell 'echo theirs >m; false'",
         "them in place: (.*)",
         "ADVICE; grep theirs m",
     ),
-    "files of a task that has not ended": Case(
+    "fetch of an unfinished task": Case(
         "taskd fetch $(taskd submit --delay 3s --fetch m --shell 'echo 1 >m')",
         "not finished: (.*)",
         "ADVICE && taskd fetch last && test -e m",
@@ -100,17 +100,17 @@ CASES = {
         "tasks again: (.*)",
         "echo true >job.sh; ADVICE 2>&1 | grep '2 of 2  2 succeeded'",
     ),
-    "tasks of a sweep that have timed out": Case(
+    "timed-out sweep tasks": Case(
         "taskd submit --array 1-2 --timeout 0.1s --wait -- sleep 0.5{}", "tasks again: (.*)", "ADVICE"
     ),
-    "the table of a sweep": Case(TWO_MODELS, "table of results: (.*)", "test $(ADVICE | grep -c succeeded) = 2"),
-    "a retry of what has succeeded": Case(
+    "sweep results table": Case(TWO_MODELS, "table of results: (.*)", "test $(ADVICE | grep -c succeeded) = 2"),
+    "retry of a succeeded sweep": Case(
         "taskd submit --array 1-2 --wait -- true {}; taskd retry last", "as in: (.*)", "ADVICE --wait"
     ),
-    "a retry of what has not ended": Case(
+    "retry of an unfinished task": Case(
         "taskd retry $(taskd submit --delay 3s true)", "wait for completion: (.*)", "ADVICE && taskd retry last --wait"
     ),
-    "a result that is a link into data": Case(
+    "result symlink into --data": Case(
         "mkdir d; echo 7 >d/a; taskd run --data d --fetch s -- ln -s d/a s",
         "link into --data.*(make a copy)",
         "taskd run --data d --fetch s -- cp d/a s && grep 7 s",
@@ -120,13 +120,13 @@ CASES = {
         "(A) has two different values",
         "taskd submit --dry-run --http http://127.0.0.1:1 --http-header ADVICE=1,2",
     ),
-    "a standard input that cannot be read": Case("taskd run true 0>file", "add (< .*)", "taskd run true 0>file ADVICE"),
-    "a retry without its files": Case(
+    "unreadable stdin": Case("taskd run true 0>file", "add (< .*)", "taskd run true 0>file ADVICE"),
+    "retry with deleted input files": Case(
         SCRIPT + "taskd run --send job.sh sh job.sh; rm job.sh; taskd retry last",
         "add (--same-files)",
         "taskd retry last ADVICE --wait | grep ran",
     ),
-    "a paused machine in the doctor": Case(
+    "paused machine in taskd doctor": Case(
         'taskd pause --socket "$WORKER"; taskd doctor',
         "run on that machine: (.*)",
         'ADVICE --socket "$WORKER" && ! taskd doctor | grep paused',
@@ -134,36 +134,36 @@ CASES = {
     "a drained machine": Case(
         "taskd node drain worker1", "use it again: (.*)", "ADVICE && taskd run --constraint node=worker1 true"
     ),
-    "one task of an array that waits": Case(
+    "cancelling one task of a delayed array": Case(
         "taskd submit --delay 1h --array 1-3 -- echo {}; taskd cancel last.2",
         "others again: (.*)",
         "ADVICE && taskd show last.2 | grep cancelled",
     ),
-    "the tasks of an array that are not queued yet": Case(
+    "cancelling unmaterialized array tasks": Case(
         "taskd submit --max-concurrent 1 --array 1-3 -- sleep 60{}; taskd cancel --in last --state queued",
         "whole sweep: (.*)",
         "ADVICE && ! taskd wait last",
     ),
-    "an absolute path that is sent": Case(
+    "--send with an absolute path": Case(
         'echo 7 >in; taskd run --send "$PWD/in" cat "$PWD/in"',
         r"arrives as (\S+):",
         'taskd run --send "$PWD/in" cat ADVICE | grep 7',
     ),
-    "sent files beside another directory": Case(
+    "--send with --cwd": Case(
         "echo 7 >in; taskd run --cwd / --send in cat in",
         r"but in (\S+)",
         "taskd run --cwd / --send in --shell 'cat ADVICE/in' | grep 7",
     ),
-    "files of output that is followed": Case(
+    "logs -f with --to": Case(
         "taskd run echo 7; taskd logs last -f --to out", "Wait first: (.*)", "ADVICE && taskd logs last --to out"
     ),
     "a guessed command": Case("taskd machines", "machines: (taskd .*)", "ADVICE | grep worker1"),
-    "an id to follow": Case("taskd submit echo 7", "follow it: (.*)", "test $(ADVICE) = 7"),
+    "following a submitted task": Case("taskd submit echo 7", "follow it: (.*)", "test $(ADVICE) = 7"),
     "a sweep to wait for": Case("taskd submit --array 1-2 true {}", "wait for all: (.*)", "ADVICE"),
     "returned files": Case(
         "taskd wait $(taskd submit --fetch m touch m)", "returned files: (.*)", "ADVICE && test -e m"
     ),
-    "the output of a failed entry": Case(
+    "output of a failed array task": Case(
         "taskd submit --array 5-6 --wait --shell 'echo x{}; test {} = 5'", "see the output: (.*)", "ADVICE | grep x6"
     ),
     "a failed step": Case(
@@ -172,10 +172,10 @@ CASES = {
         "did not succeed: (.*)",
         "touch go; ADVICE --wait && taskd show a | grep succeeded",
     ),
-    "a task that waits in show": Case(
+    "waiting task in show": Case(
         "taskd show $(taskd submit --delay 1h true)", "why it is waiting: (.*)", "ADVICE | grep BeginTime"
     ),
-    "left files in show": Case(
+    "leftover files in show": Case(
         "taskd run --send . --shell 'echo 1 >m'; taskd show last",
         "to download files: (.*) PATTERN",
         "ADVICE m && test -e m",
@@ -183,7 +183,7 @@ CASES = {
     "a task that no machine can run": Case(
         "taskd submit --gpus 9 true", "see `(.*)`", "ADVICE | grep 'could ever' && taskd cancel last"
     ),
-    "an entry in explain": Case(
+    "array task in explain": Case(
         "taskd submit --name v1.x --gpus 9 --array 1-2 true {}; taskd explain v1.x",
         r"(taskd explain \S+)N shows",
         "ADVICE2 && taskd cancel last",
@@ -201,20 +201,20 @@ CASES = {
         "add (--all)",
         "taskd list -n 1 --json ADVICE | grep elder",
     ),
-    "no task is named": Case("taskd run echo 7; taskd logs", "your latest: (.*)", "test $(ADVICE) = 7"),
-    "a misspelt command": Case("taskd lst", "did you mean `(.*)`", "ADVICE"),
-    "a command of another system": Case("taskd crontab", "did you mean `(.*)`", "ADVICE list"),
+    "logs without a task ID": Case("taskd run echo 7; taskd logs", "your latest: (.*)", "test $(ADVICE) = 7"),
+    "misspelled command": Case("taskd lst", "did you mean `(.*)`", "ADVICE"),
+    "command from another scheduler": Case("taskd crontab", "did you mean `(.*)`", "ADVICE list"),
     "an unknown command": Case("taskd xyzzy", "`(.*)` lists all", "ADVICE | grep backup"),
     "a sweep in run": Case(
         "echo true >sim; chmod +x sim; taskd run --grid x",
         "combinations: +taskd submit (.*)",
         "taskd submit --send sim --wait ADVICE",
     ),
-    "the time of Slurm": Case(
+    "Slurm --time option": Case(
         "taskd submit --time 30 true", "a unit: +(.*)", "taskd run ADVICE true && taskd show last | grep 30m"
     ),
-    "a machine to avoid": Case("taskd run --exclude x true", "a machine: +(.*)", "taskd run ADVICE true"),
-    "a dependency of Slurm": Case(
+    "Slurm --exclude option": Case("taskd run --exclude x true", "a machine: +(.*)", "taskd run ADVICE true"),
+    "Slurm --dependency option": Case(
         "taskd run false; taskd run --dependency x true", "or (--after any:)ID", "taskd run ADVICElast true"
     ),
     "a script with a space in its name": Case(
@@ -222,7 +222,7 @@ CASES = {
         "To run it: (.*)",
         'write() { taskd run --send . "$@"; }; ADVICE | grep ran',
     ),
-    "a program in the directory": Case(
+    "local program without ./": Case(
         "echo 'echo ran' >job; chmod +x job; taskd run --send job job",
         r"write (\./\S+)",
         "taskd run --send job ADVICE | grep ran",
@@ -230,48 +230,48 @@ CASES = {
     "a program that is not executable": Case(
         "echo 'echo ran' >job; taskd run $PWD/job", r"(chmod \+x)", "ADVICE job; taskd run $PWD/job | grep ran"
     ),
-    "a parameter in the code of a shell": Case(
+    "parameter placeholder in --shell": Case(
         "taskd submit --each 'n=a b,c' --shell 'echo {n}'",
         r"write (\S+)\. For",
         "taskd submit --each 'n=a b,c' --wait --shell 'echo ADVICE' && taskd logs last.1 | grep -x 'a b'",
     ),
-    "a line in the code of a shell": Case(
+    "line placeholder in --shell": Case(
         "echo 'a b' >l; taskd submit --each-line l --shell 'echo {}'",
         r"write (\S+)\. For",
         "taskd submit --each-line l --wait --shell 'echo ADVICE' && taskd logs last.1 | grep -x 'a b'",
     ),
-    "braces in the code of a shell": Case(
+    "literal braces in --shell": Case(
         "echo a >l; taskd submit --each-line l --shell 'echo {}'",
         "literal braces, use (.*)",
         "taskd submit --each-line l --wait --shell 'echo ADVICE' && taskd logs last.1 | grep -x {}",
     ),
-    "a line that is not used": Case(
+    "--each-line without a placeholder": Case(
         "echo 7 >l; taskd submit --each-line l echo",
         r"the line, use (\S+),",
         "taskd submit --each-line l --wait test ADVICE = 7",
     ),
-    "lines that end with NUL": Case(
+    "NUL-terminated lines": Case(
         "printf '7\\0' >l; taskd submit --each-line l echo {}",
         "add (-0)",
         "taskd submit --each-line l ADVICE --wait test {} = 7",
     ),
-    "numbers beside parameters": Case(
+    "--array with --each": Case(
         "taskd submit --each n=1 --array 1-5 echo {n}",
         "add (--each .*)",
         "taskd submit --each n=1 ADVICE --wait echo {n} {seed}",
     ),
-    "a parameter twice": Case(
+    "duplicate parameter": Case(
         "taskd submit --each n=1 --each n=2 echo {n}", "as in (.*)", "taskd submit --each ADVICE --wait echo {n}"
     ),
     "values without a name": Case(
         "taskd submit --each 1,2 echo", r"such as (\S+)", "taskd submit --each ADVICE --wait echo {lr}"
     ),
-    "texts that look like ranges": Case(
+    "strings that look like ranges": Case(
         "taskd submit --each n=1-3,2-4 --dry-run echo {n}",
         "are text, use (.*)",
         "taskd submit --each ADVICE --dry-run echo {n} | grep 'echo 2-4'",
     ),
-    "a directory for no files": Case(
+    "--to without --fetch": Case(
         "taskd run --to out touch a.csv", "as in (.*)", "taskd run --to out ADVICE touch a.csv && test -e out/a.csv"
     ),
     "files in subdirectories": Case(
@@ -279,17 +279,17 @@ CASES = {
         "subdirectories too: (.*)",
         "taskd fetch last ADVICE && test -e d/m2",
     ),
-    "files of a task that is not named": Case(
+    "--after-files without --after": Case(
         "taskd run --fetch m touch m; taskd run --after-files true",
         "with (--after) ID",
         "taskd run --after-files ADVICE last find inputs/ | grep /m",
     ),
-    "files of a task that returns none": Case(
+    "--after-files on a task without --fetch": Case(
         "taskd run touch m; taskd run --after last --after-files true",
         "with (--fetch) PATTERN",
         "taskd run ADVICE m touch m && taskd run --after last --after-files true",
     ),
-    "a sweep to enter": Case(
+    "exec on a sweep": Case(
         "taskd submit --array 5-6 --send . --wait --shell 'echo {} >m'; taskd exec last true",
         r"as in (\S+)NUMBER",
         "taskd exec ADVICE5 cat m | grep 5",
@@ -303,13 +303,11 @@ CASES = {
     "a variable that is not set": Case(
         "taskd run -e NOT_SET true", "; use (.*)", "taskd run -e ADVICE printenv NOT_SET"
     ),
-    "a duration in words": Case("taskd run --timeout long true", r"such as (\w+)", "taskd run --timeout ADVICE true"),
-    "a size in words": Case("taskd run --memory much true", r"such as \w+, (\w+)", "taskd run --memory ADVICE true"),
-    "an instant in words": Case("taskd submit --at soon true", ", (tomorrow .*)", "taskd submit --at 'ADVICE' true"),
-    "a rate in words": Case(
-        "taskd queue set rated --rate fast", r"write (\S+),", "taskd queue set rated --rate ADVICE"
-    ),
-    "a past time in words": Case("taskd usage --since ever", r"such as (\w+)", "taskd usage --since ADVICE"),
+    "invalid duration": Case("taskd run --timeout long true", r"such as (\w+)", "taskd run --timeout ADVICE true"),
+    "invalid size": Case("taskd run --memory much true", r"such as \w+, (\w+)", "taskd run --memory ADVICE true"),
+    "invalid timestamp": Case("taskd submit --at soon true", ", (tomorrow .*)", "taskd submit --at 'ADVICE' true"),
+    "invalid rate": Case("taskd queue set rated --rate fast", r"write (\S+),", "taskd queue set rated --rate ADVICE"),
+    "invalid --since value": Case("taskd usage --since ever", r"such as (\w+)", "taskd usage --since ADVICE"),
     "too little memory": Case(
         "taskd run --memory 20M python3 -c 'import time; x = b\"x\" * 10**8; time.sleep(60)'",
         "raise (--memory)",
@@ -326,7 +324,7 @@ CASES = {
         r"resume it: (.*) \(",
         "ADVICE && taskd wait last",
     ),
-    "no setting of a queue": Case("taskd queue set 'e f'", "Example: (.*)", "ADVICE"),
+    "queue set without options": Case("taskd queue set 'e f'", "Example: (.*)", "ADVICE"),
     "a pause": Case(
         'taskd pause --socket "$WORKER"', "`(.*)` ends the pause", 'ADVICE --socket "$WORKER" && taskd run true'
     ),
@@ -338,12 +336,12 @@ CASES = {
     "a schedule without a time": Case(
         "taskd schedule add s true", "Example: (.*)", "ADVICE && taskd schedule remove nightly"
     ),
-    "a file of tasks as a schedule": Case(
+    "TOML task file passed as a schedule's command": Case(
         "printf '[task.a]\\nargv = [\"true\"]' >t.toml; taskd schedule add steps --every 7h t.toml",
         "Write: (.*)",
         "ADVICE | grep 'every 7h'",
     ),
-    "a word of cron": Case(
+    "unsupported cron macro": Case(
         "taskd schedule add word --cron @yearly true",
         "write (.*) instead",
         "taskd schedule add word --cron ADVICE true",
@@ -359,7 +357,7 @@ CASES = {
         "ADVICE | grep 'next run'",
     ),
     "an unknown schedule": Case("taskd schedule show unknown", "list them: (.*)", "ADVICE"),
-    "a misspelt key in a file of tasks": Case(
+    "misspelled key in a TOML task file": Case(
         "printf '[task.a]\\nshel = \"true\"' >t.toml; taskd submit --from-toml t.toml",
         r"you mean \W?(\w+)",
         "sed -i s/shel/ADVICE/ t.toml; taskd submit --from-toml t.toml --wait",
@@ -369,7 +367,7 @@ CASES = {
         r"arguments in `(\w+)`",
         'echo \'{"ADVICE": ["true"]}\' | taskd submit --from-json - --wait',
     ),
-    "a secret that is not given": Case(
+    "header references an undeclared secret": Case(
         "taskd submit --http http://127.0.0.1:1 --http-header 'A=${T}'",
         r"add (--secret \S+)",
         "taskd submit --dry-run --http http://127.0.0.1:1 --http-header 'A=${T}' ADVICE",
@@ -382,7 +380,7 @@ CASES = {
         "private with (.*)",
         "ADVICE && taskd key show --key-file 'a b'",
     ),
-    "a misspelt setting": Case(
+    "misspelled setting": Case(
         "printf '[worker]\\nslot = 1' >c; taskd config check --config c",
         r"you mean \W?(\w+)",
         "sed -i s/slot/ADVICE/ c; taskd config check --config c",
@@ -392,12 +390,12 @@ CASES = {
         r"belongs in (\S+)",
         "printf 'ADVICE\\nslots = 1' >c; taskd config check --config c",
     ),
-    "the commands of Slurm": Case(
+    "installing the Slurm commands": Case(
         "taskd slurm install 'a b'", "To use them: (.*)", "ADVICE; sbatch --wait --wrap true"
     ),
-    "sbatch as a command of taskd": Case("taskd sbatch", "itself: (.*)", "HOME=$PWD; ADVICE && taskd-slurm/sinfo"),
+    "sbatch as a taskd subcommand": Case("taskd sbatch", "itself: (.*)", "HOME=$PWD; ADVICE && taskd-slurm/sinfo"),
     "a job on two machines": Case("sbatch --nodes=2 --wrap true", r"pass (\S+),", "sbatch ADVICE --wait --wrap true"),
-    "a misspelt option of sbatch": Case(
+    "misspelled sbatch option": Case(
         "sbatch --job-nmae=x --wrap true", r"pass (\S+),", "sbatch ADVICE=x --wait --wrap true"
     ),
     "a job that is too large": Case("sbatch --gpus=9 --wrap true", "machines have: (.*)", "ADVICE | grep worker1"),
@@ -406,7 +404,7 @@ CASES = {
         "add (--nodes=1)",
         "sbatch --nodelist=worker1,other ADVICE --wait --wrap true",
     ),
-    "a script of PBS": Case(
+    "PBS script": Case(
         "printf '#!/bin/sh\\n#PBS -N x\\ntrue' >job; sbatch job", r"add (--\S+)", "sbatch ADVICE --wait job"
     ),
     "a step with too many tasks": Case(
@@ -417,7 +415,7 @@ CASES = {
     "a job as an argument of sacct": Case(
         "sacct $(sbatch --parsable --wait --wrap true)", "pass (.*)", "sacct ADVICE | grep COMPLETED"
     ),
-    "a requeue after the end": Case(
+    "requeue of a finished job": Case(
         "sbatch --parsable --wait --wrap 'echo >>runs' >id; scontrol requeue $(cat id)",
         "finished job: (.*) NUMBER",
         "ADVICE $(cat id) --wait && test $(wc -l <runs) = 2",
@@ -425,7 +423,7 @@ CASES = {
     "no job to cancel": Case(
         "sbatch --begin=now+1hour --wrap true; scancel", "or (scancel .*)", "ADVICE && taskd show last | grep cancelled"
     ),
-    "a file of a failed task for another directory": Case(
+    "result file of a failed task with --to": Case(
         "taskd run --fetch m --to 'a b' --shell 'echo 1 >m; false'",
         "them in place: (.*)",
         "ADVICE; test -e 'a b/m'",

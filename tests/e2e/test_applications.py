@@ -245,7 +245,8 @@ def test_crashing_call_fails_alone_and_99_others_succeed(app: Application) -> No
 
 
 @pytest.mark.parametrize(
-    ("blocks_s", "grace_s"), [pytest.param(3600, 0, id="killed"), pytest.param(9, 60, id="spared")]
+    ("blocks_s", "grace_s"),
+    [pytest.param(3600, 0, id="killed"), pytest.param(9, 60, id="unblocks within grace period")],
 )
 def test_blocking_call_fails_alone_and_99_others_succeed(app: Application, blocks_s: int, grace_s: int) -> None:
     gate = app.gate()

@@ -61,7 +61,7 @@ SCRIPTS = {
     "streams joined": "exec 2>&1; echo one; echo two >&2; echo three",
     "streams swapped": "exec 3>&1 1>&2 2>&3; echo err; echo out >&2",
     "streams closed early": "echo before; exec >&- 2>&-; sleep 0.1; echo after > file",
-    "own descriptors": "exec 3> three 4> four 9> nine; echo 3 >&3; echo 4 >&4; echo 9 >&9",
+    "extra file descriptors": "exec 3> three 4> four 9> nine; echo 3 >&3; echo 4 >&4; echo 9 >&9",
     "no other descriptors": "ls /proc/self/fd",
     "here documents": "cat <<END\none $((1 + 1))\nEND\ncat <<< three",
     "noclobber": "set -C; echo one > /dev/stdout; echo two > words",
@@ -69,7 +69,7 @@ SCRIPTS = {
     # Standard input
     "input": "od -c",
     "input by name": "wc -c /dev/stdin | awk '{ print $1 }'",
-    "input in turns": "read -r first; echo $first; cat",
+    "stdin shared by two readers": "read -r first; echo $first; cat",
     "input not read": "echo done",
     # Process substitution
     "all output through tee": "exec > >(tee job.log) 2>&1; echo done; echo warning >&2",
@@ -84,7 +84,7 @@ SCRIPTS = {
     "errexit": "set -e; echo one; false; echo two",
     "trap on exit": "trap 'echo cleaned | tee cleaned' EXIT; exit 3",
     "trap on error": "trap 'echo failed in $LINENO' ERR; false; true",
-    "trap on its own TERM": "trap 'echo caught; exit 0' TERM; kill $$; sleep 5",
+    "trap on self-sent TERM": "trap 'echo caught; exit 0' TERM; kill $$; sleep 5",
     "trap on INT": "trap 'echo caught' INT; kill -INT $$; echo after",
     "dies of TERM": "echo before; kill $$",
     "dies of KILL": "echo before > file; kill -9 $$",
@@ -108,16 +108,16 @@ SCRIPTS = {
     "endless output into head": "yes | head -n 2; echo ${PIPESTATUS[@]}",
     "pipefail": "set -o pipefail; seq 1000000 | head -n 1",
     "binary output": "head -c 70000 /bin/sh; printf '\\0\\377\\r\\n\\033[2J' >&2",
-    "no line end": "printf abc; printf def >&2",
+    "no trailing newline": "printf abc; printf def >&2",
     "zeros": "head -c 300000 /dev/zero",
-    "much on both streams": "seq 400000 & seq 300000 >&2; wait",
+    "large output on both streams": "seq 400000 & seq 300000 >&2; wait",
     "many small writes": "for n in {1..5000}; do echo $n; done",
     # Files and environment
     "umask": "umask; touch file; mkdir folder; echo > folder/inner; stat -c %a file folder",
     "temporary files": 'file=$(mktemp); echo x > "$file"; ls -A; rm "$file"',
     "changed file": "sed -i s/apple/plum/ words",
     "odd names": "touch 'a b' $'line\\nbreak' -- -dash é; ln -s words link; mkdir -p d/e; echo > d/e/f",
-    "script that it writes": "printf '#!/bin/sh\\necho made' > made; chmod +x made; ./made",
+    "generated script": "printf '#!/bin/sh\\necho made' > made; chmod +x made; ./made",
     "changes that keep size and time": "cp -p words old; tr a-z A-Z < old > words; touch -r old words",
     "missing program in a script": "no-such-program",
     "tar": "tar c words bin | tar t | sort",
@@ -132,13 +132,13 @@ SCRIPTS = {
 # Each is a program with its arguments.
 PROGRAMS = {
     "arguments": ["bin/script", "", "a b", "$HOME", "*", "é", "'\"\\"],
-    "script without a first line": ["bin/no-first-line", "this"],
+    "script without a shebang": ["bin/no-first-line", "this"],
     "python opens stdout": [PYTHON, "-c", "print('one', flush=True); open('/dev/stdout', 'w').write('two')"],
     "python raises": [PYTHON, "-c", "print('before'); 1 / 0"],
     "python forks a pool": [PYTHON, "pool.py", "fork"],
     "python spawns a pool": [PYTHON, "pool.py", "spawn"],
     "python with a fork server": [PYTHON, "pool.py", "forkserver"],
-    "python knows its directory": [PYTHON, "-c", "import os; print(os.path.samefile(os.environ['PWD'], '.'))"],
+    "PWD matches the working directory": [PYTHON, "-c", "import os; print(os.path.samefile(os.environ['PWD'], '.'))"],
 }
 
 # The messages differ for these, because taskd reports the cause.

@@ -120,7 +120,7 @@ def frozen(pid: int) -> Iterator[None]:
 # -- Disk --------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("is_known", [True, False], ids=["long before", "just before"])
+@pytest.mark.parametrize("is_known", [True, False], ids=["detected before submission", "not yet detected"])
 def test_full_disk_fails_no_tasks(lab: Cluster, is_known: bool) -> None:
     lab.start(5, env=SLOTS)
     disk = broken_worker(lab).home

@@ -184,7 +184,7 @@ DELIVERED = {
     "memory": DeliveryScenario(TAKES_MEMORY, [], "oom", "failed", {"memory": "100M"}),
     "cancel": DeliveryScenario(SAVES_AT_TERM, [cancel], "preempted", "cancelled"),
     "cancel and KILL": DeliveryScenario(IGNORES_TERM, [cancel], "signal", "cancelled"),
-    "cancels that do not count twice": DeliveryScenario(
+    "repeated Ctrl-C and cancel by filter": DeliveryScenario(
         SAVES_AT_TERM, [interrupt_run, delivering, cancel_by_filter, interrupt_run], "preempted", "cancelled"
     ),
     "pause --stop": DeliveryScenario(SAVES_AT_TERM, [pause], "preempted", "queued"),
@@ -208,7 +208,7 @@ ABANDONED = {
     "shutdown": DeliveryScenario(
         EXITS, [delivering, shut_down], "preempted", "queued", {}, "the machine was shut down"
     ),
-    "stop of the supervisor": DeliveryScenario(
+    "supervisor stop": DeliveryScenario(
         EXITS, [delivering, drain, stop_supervisor], "preempted", "queued", {}, "the task supervisor on its machine"
     ),
     "no progress": DeliveryScenario(

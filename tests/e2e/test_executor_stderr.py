@@ -40,7 +40,7 @@ def crash(text="crashing\\n"):
 STANDARD = "from concurrent.futures import ProcessPoolExecutor as Pool; BACKEND = {}"
 TASKD = "import sys; from taskd import Executor as Pool; BACKEND = {'backend': 'taskd', 'python': sys.executable}"
 PROGRAMS = {
-    "ways": "with Pool(1) as pool: pool.submit(in_all_ways, 1).result()",
+    "logging, print, fd and subprocess": "with Pool(1) as pool: pool.submit(in_all_ways, 1).result()",
     "no newline": "with Pool(1) as pool: pool.submit(write, 'half')",
     "warning": "with Pool(1) as pool: pool.submit(warn)",
     "initializer": "with Pool(1, initializer=warn) as pool: pool.submit(int)",

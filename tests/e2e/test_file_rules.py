@@ -77,7 +77,7 @@ def test_output_arguments_get_no_hint(taskd: Taskd, command: str) -> None:
     assert "not sent" not in taskd(f"{command} --fetch in.csv -- false in.csv")[1]
 
 
-@pytest.mark.parametrize("size", [10, 100_000], ids=["in the record", "in the file store"])
+@pytest.mark.parametrize("size", [10, 100_000], ids=["stored inline", "in the file store"])
 def test_array_tasks_do_not_overwrite_local_file(taskd: Taskd, size: int) -> None:
     sweep = f"submit --wait --array 1-3 --fetch in.csv --shell 'head -c {size} /dev/urandom >in.csv'"
     for line, count in ((sweep, 3), ("retry last.2 --wait", 4), ("fetch last", 7)):

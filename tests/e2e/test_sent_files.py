@@ -303,7 +303,7 @@ def test_files_modified_during_upload_are_resent(shared: Cluster, here: Path) ->
             client.submit_command(["true"], send=["data"])
 
 
-@pytest.mark.parametrize("size", [10, 100_000], ids=["in the record", "in the file store"])
+@pytest.mark.parametrize("size", [10, 100_000], ids=["stored inline", "in the file store"])
 def test_small_and_large_results_are_fetched_via_client_and_api(shared: Cluster, here: Path, size: int) -> None:
     Path("data/factor").write_bytes(content := os.urandom(size))
     worker = shared.daemons[1]

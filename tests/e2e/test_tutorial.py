@@ -25,7 +25,7 @@ PAGES = ("README.md", "docs/tutorials/first-sweep.md", "docs/tutorials/reliable-
 NOT_RUN = {
     'uv tool install . && export PATH="$HOME/.local/bin:$PATH"': "it needs a package index; see tests/install/deploy",
     'sudo "$(which taskd)" install --role scheduler,worker --now': "it needs systemd; see tests/install/deploy",
-    "make demo": "it starts a cluster of its own, and checks its results itself",
+    "make demo": "it starts a separate cluster and checks the results itself",
     "make test": "it would run the tests inside a test",
 }
 # These commands show an eventually consistent state, so they are retried until the output matches.

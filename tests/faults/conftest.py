@@ -13,7 +13,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         report.nodeid.partition("[")[2].removesuffix("]"): _outcome(report)
         for status in ("passed", "skipped", "failed", "error")
         for report in terminalreporter.stats.get(status, ())
-        if "::test_cell[" in report.nodeid
+        if "::test_cluster_keeps_its_invariants_under_injected_fault[" in report.nodeid
     }
     names = [name for name, _ in faults() if name in outcomes]
     is_whole_table = len(names) == len(list(faults()))

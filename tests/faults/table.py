@@ -82,10 +82,10 @@ class Row(NamedTuple):
 
 
 STORES_NOTHING = "it stores nothing"
-CRASHES = "a damaged process crashes or hangs: see those cells"
+CRASHES = "a corrupted process crashes or hangs: see those cells"
 SEE_ITS_DISK = "see the rows of its disk"
-AUTHENTICATED = "TLS turns damaged packets into a broken connection: see `flaps`, and `make fuzz`"
-FLOODED = "`make bench NAME=flood` floods the port with foreign connections"
+AUTHENTICATED = "TLS turns corrupt packets into a broken connection: see `flaps`, and `make fuzz`"
+FLOODED = "`make bench NAME=flood` floods the port with unauthenticated connections"
 NO_DIRECTION = "a port has no such state; for one direction, see `hangs`"
 DISK_FLAPS = "files do not come and go by themselves; see `flaps` of the disk"
 USER_CODE = "it runs the user's code, and taskd cannot tell that from a long task; `--timeout` is the limit"
@@ -316,7 +316,7 @@ TABLE = {
         hangs=Hanging(WORKER, "worker/tasks"),
         full=Full(WORKER, "worker/tasks", may_fail=RUNNING),
         read_only=ReadOnly(WORKER, "worker/tasks"),
-        damaged="a command owns its directory, so taskd cannot tell damage from the command's own changes",
+        damaged="a command owns its directory, so taskd cannot tell corruption from the command's own changes",
         flaps=DISK_FLAPS,
     ),
     "output": Row(
@@ -324,7 +324,7 @@ TABLE = {
         hangs=Hanging(WORKER, "worker/running"),
         full=Full(WORKER, "worker/running", may_fail=RUNNING),
         read_only=ReadOnly(WORKER, "worker/running"),
-        damaged="output has no checksum, so taskd cannot notice it",
+        damaged="output has no checksum, so taskd cannot detect corruption",
         flaps=DISK_FLAPS,
     ),
     "software": Row(
@@ -412,7 +412,7 @@ TABLE = {
     "postgresql": Row(
         gone=DatabaseCrashed(),
         hangs=[DatabaseFrozen(variant="for_a_while"), FrozenUntilFailover(variant="failover")],
-        full="PostgreSQL then stops or refuses to write: see `gone` and `read_only`",
+        full="PostgreSQL then stops or rejects writes: see `gone` and `read_only`",
         read_only=DatabaseReadOnly(),
         damaged="its repair is a restore of PostgreSQL; for lost commits, see tests/postgres/test_shared.py",
         flaps=Flapping(DatabaseCrashed()),

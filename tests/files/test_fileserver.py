@@ -155,7 +155,7 @@ def test_download_fails_promptly_when_scheduler_is_lost(make: Make) -> None:
     assert (status, b"no files can be sent to or from n1" in response) == (503, True), response
 
 
-@pytest.mark.parametrize("fault", ["none", "the leader's copy is damaged", "the leader dies"])
+@pytest.mark.parametrize("fault", ["none", "leader replica is corrupt", "the leader dies"])
 def test_followed_download_streams_early_but_completes_only_if_intact(
     make: Make, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, fault: str
 ) -> None:
@@ -170,7 +170,7 @@ def test_followed_download_streams_early_but_completes_only_if_intact(
     monkeypatch.setattr(download, "FOLLOWED_BYTES_MIN", len(CONTENT))
     head, _, worker = cluster(make, 2, 1)
     assert head.request("PUT", NAME, CONTENT) == (200, b'{"copies": 2}')
-    if fault == "the leader's copy is damaged":
+    if fault == "leader replica is corrupt":
         (head.files / NAME).write_bytes(CONTENT[:-9] + b"!" * 9)
     with closing(HTTPConnection("files")) as connection:
         connection.sock = socket.socket(socket.AF_UNIX)
@@ -245,13 +245,13 @@ def test_prefetch_streams_result_during_upload_and_downloads_it_once(
         assert (prefetcher.files / f"{NAME}.sender").read_text() == (head.files / f"{NAME}.sender").read_text()
 
 
-@pytest.mark.parametrize("fault", ["the upload breaks off", "the upload is damaged", "the leader dies"])
+@pytest.mark.parametrize("fault", ["the upload is interrupted", "the upload is corrupt", "the leader dies"])
 def test_prefetch_of_failed_upload_is_cleaned_up_and_later_fetch_works(make: Make, fault: str) -> None:
     head, standby, worker, prefetcher = cluster(make, 2, 2)
     with half_uploaded(worker, head) as task:
         prefetch(prefetcher)
         eventually(lambda: has_half(prefetcher))
-        if fault == "the upload is damaged":
+        if fault == "the upload is corrupt":
             task.sendall(CONTENT[HALF:][::-1])
             assert b" 409 " in task.recv(100)
         elif fault == "the leader dies":

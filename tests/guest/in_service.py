@@ -117,7 +117,7 @@ def test_daemon_code_is_locked_in_memory(client: Client, role: str) -> None:
 
 def test_sweep_that_exhausts_memory_succeeds(client: Client, swap: None, stays_connected: None) -> None:
     exhaust_memory(client)
-    assert "global_oom" not in run("dmesg"), "the reserve is too small"
+    assert "global_oom" not in run("dmesg"), "too little memory is reserved for the system"
 
 
 def test_sweep_succeeds_while_another_program_uses_memory_reserve(client: Client) -> None:

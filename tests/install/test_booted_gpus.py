@@ -126,7 +126,9 @@ STATES = {
     "needs a reset": GpuState(lambda it: it.smi.gpus(said.RTX, said.NEEDS_RESET), "", "requires reset.*gpu-reset"),
     "hanging nvidia-smi": GpuState(lambda it: it.smi.before("sleep 600"), "0,1", "did not respond within 10 s"),
     "desktop": GpuState(open_desktop, "0,1", "healthy"),
-    "foreign training": GpuState(lambda it: it.smi.processes((0, 1, 9000, "python")), "1", "GPU 0: in use outside"),
+    "GPU used outside taskd": GpuState(
+        lambda it: it.smi.processes((0, 1, 9000, "python")), "1", "GPU 0: in use outside"
+    ),
     "no device file": GpuState(
         lambda it: it.machine.run("rm /usr/bin/nvidia-modprobe /dev/nvidia-uvm"),
         "",

@@ -26,7 +26,7 @@ CASES = {
         r"packages, add (--\w+)",
         "taskd run ADVICE python -c 'import advised'",
     ),
-    "a project without a list": Case(
+    "project without requirements file": Case(
         "imports advised", r"list its packages in ([\w.]+)", "echo advised >ADVICE; imports advised"
     ),
     "a module that is not listed": Case(
@@ -37,7 +37,7 @@ CASES = {
     "uv run with options": Case(
         LISTED + "run uv run -q python -c 'import advised'", "omit `uv run`", "imports advised"
     ),
-    "the home as a project": Case(
+    "home directory as project": Case(
         "rmdir .git; mkdir own; HOME=$PWD run true",
         "change to the directory of your project",
         "HOME=$PWD; cd own; run true",
@@ -48,12 +48,12 @@ CASES = {
         "run `(.*)`",
         "ADVICE && run true",
     ),
-    "another target of uv": Case(
+    "uv pip.target setting": Case(
         LISTED + """echo 'pip.target = "d"' >uv.toml; run true""",
         r"with `(\S+)` in .* remove it",
         "sed -i /ADVICE/d uv.toml; imports advised",
     ),
-    "a dependency outside": Case(
+    "dependency outside project": Case(
         'mkdir ../own; echo "$PYPROJECT" >../own/pyproject.toml; touch ../own/own.py; '
         "echo ../own >requirements.txt; run true",
         "move it into the project",
@@ -64,20 +64,20 @@ CASES = {
         "the line `(.*)` into requirements.txt",
         "echo 'ADVICE' >requirements.txt; imports advised",
     ),
-    "constraints of pip": Case(
+    "PIP_CONSTRAINT set": Case(
         LISTED + "echo 'advised<2' >c; PIP_CONSTRAINT=c run true",
         r"set (\w+) instead",
         """ADVICE=c imports 'importlib.metadata as m; assert m.version("advised") == "1.0"'""",
     ),
-    "variables of uv": Case(
+    "UV_ENV_FILE set": Case(
         "echo A=7 >e; UV_ENV_FILE=e run true", r"to the task with (\S+)", "run ADVICE $(<e) printenv A"
     ),
-    "a path file": Case(
+    "pth file in venv": Case(
         "mkdir src; touch src/own.py; uv venv; echo $PWD/src >$(echo .venv/lib/*/site-packages)/own.pth; imports own",
         "add (--env .*)",
         "imports own ADVICE 2>/dev/null",
     ),
-    "a table of another tool": Case(
+    "PDM dependency table": Case(
         r"""printf '%s\n[tool.pdm.dev-dependencies]\na = ["advised"]' "$PYPROJECT" >pyproject.toml; run true""",
         r"packages in (\S+) under `dev`",
         r"""printf '%s\nADVICE\ndev = ["advised"]' "$PYPROJECT" >pyproject.toml; imports advised""",
@@ -87,33 +87,33 @@ CASES = {
         r"ignores (\S+) .* remove it",
         "sed -i /ADVICE/d requirements.txt; imports advised",
     ),
-    "build settings outside": Case(
+    "uv.toml outside project": Case(
         LISTED + "echo 'no-build = true' >../uv.toml; run true",
         "move it to (.*)",
         "mv ../uv.toml ADVICE; imports advised",
     ),
-    "an index of pip": Case(
+    "pip-only index": Case(
         LISTED + ONLY_PIP + "run true",
         "write `(.*)` into requirements.txt",
         ONLY_PIP + r"printf 'elsewhere\nADVICE' >requirements.txt; imports elsewhere",
     ),
-    "an index of pip for a pyproject.toml": Case(
+    "pip-only index with pyproject.toml": Case(
         ONLY_PIP + """sed 's/= .]/= ["advised"]/' <<<"$PYPROJECT" >pyproject.toml; run true""",
         r"add it to (\S+) of",
         ONLY_PIP + r"""printf 'ADVICE\nurl = "%s"' $OTHER_INDEX >>pyproject.toml; """
         "sed -i s/advised/elsewhere/ pyproject.toml; imports elsewhere",
     ),
-    "a directory of wheels for pip": Case(
+    "PIP_FIND_LINKS set": Case(
         LISTED + "PIP_FIND_LINKS=/wheels run true",
         r"its directory (\S+)",
         DOWNLOAD + "-d ADVICE advised; PIP_FIND_LINKS=/wheels imports advised",
     ),
-    "a directory of wheels for uv": Case(
+    "find-links outside project": Case(
         LISTED + "mkdir ../w; echo --find-links ../w >>requirements.txt; run true",
         r"the directory (\S+) of the project",
         DOWNLOAD + "-d ADVICE advised; imports advised",
     ),
-    "a wheel that is missing": Case(
+    "wheel missing from wheelhouse": Case(
         LISTED + DOWNLOAD + "-d wheelhouse other; run true",
         "with `pip download`",
         DOWNLOAD + "-d wheelhouse advised; imports advised",
@@ -123,12 +123,12 @@ CASES = {
         r"The workers have (?:Python )?([\d.]+).* change what the project requires",
         "sed -i s/3.99/ADVICE/ pyproject.toml; imports advised",
     ),
-    "hashes that are missing": Case(
+    "missing hashes": Case(
         LISTED + "echo --require-hashes >>requirements.txt; run true",
         "example with `(.*)`",
         "ADVICE requirements.txt >hashed && echo --require-hashes | cat - hashed >requirements.txt && imports advised",
     ),
-    "files above the start": Case(
+    "results above working directory": Case(
         "mkdir d; cd d; run --shell 'echo | tee a ../b'; taskd fetch last .",
         "above `.`: add (.*)",
         "cd d; taskd fetch last . ADVICE && ls ../b",

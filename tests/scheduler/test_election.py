@@ -165,7 +165,7 @@ def test_wait_after_granted_claim_times_out(election: Election) -> None:
 def test_denied_claim_is_retried_later(election: Election) -> None:
     election.on_denied(AFTER_JOIN)
     assert not election.may_claim(AFTER_JOIN)
-    assert election.is_ready(AFTER_JOIN), "it stays ready, so other schedulers need not claim instead"
+    assert election.is_ready(AFTER_JOIN), "it stays ready, so other schedulers need not claim leadership instead"
     assert election.may_claim(AFTER_JOIN + DENIED_WAIT_S)
 
 

@@ -45,4 +45,4 @@ def test_peer_is_flapping_after_many_disconnects_until_stable() -> None:
     assert flaps.is_flapping(7, 48.0 + STEADY_S - 1)
     assert not flaps.is_flapping(7, 48.0 + STEADY_S)
     flaps.record_disconnect(7, 100.0)
-    assert not flaps.is_flapping(7, 100.0), "a single disconnect must not bring the problem back"
+    assert not flaps.is_flapping(7, 100.0), "a single disconnect must not count as flapping again"

@@ -125,7 +125,7 @@ def test_merge_is_associative_for_stale_rows(seed: int) -> None:
     assert_semilattice(stale_versions(seed))
 
 
-@pytest.mark.parametrize("ended_utc", [0.5, 3.0], ids=["clock behind", "clock right"])
+@pytest.mark.parametrize("ended_utc", [0.5, 3.0], ids=["clock behind", "clock correct"])
 def test_merge_is_associative_for_open_and_lost_attempts(ended_utc: float) -> None:
     versions = []
     for one in (attempt(1, LEFT), replace(attempt(1, LEFT), dispatched_utc=1.5), attempt(2, RIGHT)):

@@ -110,7 +110,9 @@ def test_scheduling_classes_have_per_owner_quota(state: str, monkeypatch: pytest
     assert accepted == [True] * 8 + [False] * 2
     restart(simulation)
     assert not try_submit(simulation, "bob", constraints=("rack=new",))
-    assert try_submit(simulation, "bob", constraints=("rack=0",)), "more tasks of a known shape are fine"
+    assert try_submit(simulation, "bob", constraints=("rack=0",)), (
+        "more tasks of an existing scheduling class are accepted"
+    )
     assert try_submit(simulation, "alice", constraints=("rack=new",))
     simulation.cancel(*simulation.hosts[1].rows)
     assert not simulation.scheduler.task_cache.counts.scheduling_classes

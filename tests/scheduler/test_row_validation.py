@@ -46,21 +46,21 @@ INVALID_ROWS: dict[str, tuple[Callable[[TaskRow], TaskRow], str]] = {
         lambda row: structs.replace(row, record=encode([[[1, [1, 2, 3], 4, 11, 5.0, 5.0, 6.0, 99]]])), "cannot be read",
     ),
     "an unknown state": (lambda row: structs.replace(row, state=99), "unknown state 99"),
-    "another queue": (lambda row: structs.replace(row, queue="other"), "columns"),
-    "another type": (lambda row: structs.replace(row, type="http"), "columns"),
+    "mismatched queue": (lambda row: structs.replace(row, queue="other"), "columns"),
+    "mismatched task type": (lambda row: structs.replace(row, type="http"), "columns"),
     "an invalid constraint": (lambda row: with_spec(row, constraints=("gpu", "a ~= b")), "constraint"),
-    "another priority": (lambda row: structs.replace(row, priority=1), "columns"),
+    "mismatched priority": (lambda row: structs.replace(row, priority=1), "columns"),
     "a priority out of range": (
         lambda row: with_spec(structs.replace(row, priority=1 << 63), priority=1 << 63), "priority",
     ),
     "a NaN time": (lambda row: structs.replace(row, changed_s=NAN), "time"),
     "an infinite time": (lambda row: with_spec(row, not_before_utc=INFINITE), "time"),
-    "an infinite wait": (lambda row: structs.replace(row, record=encode(Record([], due_utc=INFINITE))), "time"),
+    "an infinite due time": (lambda row: structs.replace(row, record=encode(Record([], due_utc=INFINITE))), "time"),
     "running without an attempt": (lambda row: structs.replace(row, state=int(TaskState.RUNNING)), "attempts"),
-    "running after its attempt": (
+    "running with a finished attempt": (
         lambda row: structs.replace(row, state=int(TaskState.RUNNING), record=CLOSED), "attempts",
     ),
-    "queued with an open attempt": (lambda row: structs.replace(row, record=OPEN), "attempts"),
+    "queued with an active attempt": (lambda row: structs.replace(row, record=OPEN), "attempts"),
 }  # fmt: skip
 
 

@@ -104,7 +104,7 @@ class Absences:
             "mark": bool(key[1]),  # Only the watermarks of schedules are ever removed.
         }
         if not is_requested[kind]:
-            raise Violation("22", f"{host.name} removes the {kind} {name}without a request")
+            raise Violation("22", f"{host.name} removes the {kind} {name} without a request")
 
     def after_write(self, host: Host) -> None:
         """Check that a scheduler with a removal's commit has no version of a row that the removing leader knew."""

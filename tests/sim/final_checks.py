@@ -52,8 +52,8 @@ def _leadership_problem(sim: Simulation) -> str:
     lowest = min(sim.schedulers, key=lambda host: host.node_id)
     leaders = sim.leaders()
     if leaders != [lowest]:
-        names = ", ".join(host.name for host in leaders) or "nobody"
-        return f"9 {names} leads, and not {lowest.name}"
+        names = ", ".join(host.name for host in leaders) or "no scheduler"
+        return f"9 {names} leads instead of {lowest.name}"
     for host in sim.members:
         if (host.leader, host.term) != (lowest.leader, lowest.term):
             return f"9 {host.name} follows {host.leader} under {host.term}, but {lowest.name} leads under {lowest.term}"
@@ -203,7 +203,7 @@ def _check_memory(sim: Simulation) -> None:
                     raise Violation("11", f"{host.name} keeps tasks in memory")
                 for known_worker in leader.registry:
                     if known_worker.assigned or any(known_worker.used.values()):
-                        raise Violation("11", f"{host.name} thinks that {known_worker.node_id} has work")
+                        raise Violation("11", f"{host.name} still counts tasks or resources on {known_worker.node_id}")
         if worker is not None:
             lists = (worker._run_queue, worker._running, worker._unacknowledged, worker._newly_started)
             if any(lists) or any(worker._run_queue._used.values()) or len(worker._attempt_deadlines):

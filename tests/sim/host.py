@@ -355,7 +355,7 @@ class Host:
         duration_s = self.sim.engine.now - self.paused_since
         self.paused_since = None
         self.awake_since = self.sim.engine.now
-        self.sim.log_trace(self, "goes on")
+        self.sim.log_trace(self, "resumes")
         if duration_s > STALL_S:
             if not self._is_drain_scheduled:  # Otherwise it may already be the leader without having announced it.
                 self.sim.checker.on_stalled(self)

@@ -248,14 +248,14 @@ class InvariantChecker:
         commit_id = self.commit_ids[host.index] = self._own_commit_id(host, commit)
         if commit_id is None:
             if commit.inserted or commit.updated:
-                raise Violation("3", f"{host.name} decides without a term of its own")
+                raise Violation("3", f"{host.name} writes tasks without being the leader of a term")
             for task_id in commit.purged:
                 if task_id not in self.purged:
                     raise Violation("8", f"{host.name} removes {short(task_id)}, but no leader purged it")
             return
         term_history = self.terms[commit_id.term]
         if commit_id.lsn != len(term_history.commits) + 1:
-            raise Violation("8", f"{host.name} gives commit number {commit_id.lsn} after {len(term_history.commits)}")
+            raise Violation("8", f"{host.name} assigns commit number {commit_id.lsn} after {len(term_history.commits)}")
         rows = [*commit.inserted, *commit.updated]
         term_history.commits[commit_id.lsn] = (self.sim.engine.now, rows, commit.purged)
         for row in commit.inserted:
@@ -303,9 +303,9 @@ class InvariantChecker:
             led = greatest if greatest is not None and greatest.node_id == host.node_id else None
             is_old = led is not None and report.term is not None and report.term.rank() < led.rank()
             if report.term is not None and report.term.node_id != host.node_id and not is_old:
-                raise Violation("9", f"{host.name} claims while {node_id} says that it follows {report.term}")
+                raise Violation("9", f"{host.name} claims leadership while {node_id} follows {report.term}")
             if report.may_lead and node_id < host.node_id and not knowledge.has_handed_over:
-                raise Violation("9", f"{host.name} claims while {node_id} is up and may lead")
+                raise Violation("9", f"{host.name} claims leadership while {node_id} is up and may lead")
         if knowledge.handed_over_term is None and not knowledge.has_handed_over:
             self._check_other_versions(host, decided_after)
         knowledge.handed_over_term, knowledge.has_handed_over = None, False
@@ -320,9 +320,11 @@ class InvariantChecker:
             if not is_fresh or node_id in host.peers.open:
                 continue
             if refusal.is_leader:
-                raise Violation("29", f"{host.name} claims while {refusal.name} leads with another version")
+                raise Violation("29", f"{host.name} claims leadership while {refusal.name} leads with another version")
             if refusal.is_newer and refusal.may_lead:
-                raise Violation("29", f"{host.name} claims while {refusal.name} would lead with a newer version")
+                raise Violation(
+                    "29", f"{host.name} claims leadership while {refusal.name} would lead with a newer version"
+                )
 
     def _check_own_row(self, host: Host, row: TaskRow, commit_id: CommitId) -> None:
         """Check a row that a leader writes in its own term."""
@@ -463,7 +465,7 @@ class InvariantChecker:
                 self.sim.results.on_row_written(host, new)
             if new is None:
                 if old is not None and task_id not in self.purged:
-                    raise Violation("8", f"{short(task_id)} vanishes at {host.name}without being purged")
+                    raise Violation("8", f"{short(task_id)} vanishes at {host.name} without being purged")
                 purged_rows[task_id] = greatest_seen
             elif old is None:
                 self._check_new(host, new, own_commit_id, greatest_seen)
@@ -487,7 +489,7 @@ class InvariantChecker:
         greatest, term = host.database.term, commit.term
         if term is not None and before is not None:
             if term.rank() < before.rank():
-                raise Violation("4", f"the greatest term at {host.name} goes back from {before} to {term}")
+                raise Violation("4", f"the highest term at {host.name} goes back from {before} to {term}")
             if term.epoch > before.epoch + EPOCH_JUMP_MAX:
                 raise Violation("4", f"{host.name} accepts an epoch far above its own")
         commit_id = self.commit_ids.get(host.index)
@@ -699,7 +701,7 @@ class InvariantChecker:
             return  # It only reports that it follows another leader, or an earlier process of this one.
         for key in host.processes.running:
             if key not in message.held:
-                raise Violation("17", f"{host.name} does not tell {to} that it runs {key}")
+                raise Violation("17", f"{host.name} does not report to {to} that it is running {key}")
         acknowledged = self.knowledge(host).acknowledged
         for key in host.journal.replay()[2]:
             if key not in message.unacknowledged and key not in acknowledged:
@@ -817,7 +819,9 @@ class InvariantChecker:
         processes = host.processes.running.values()
         deliveries = sum(it.is_delivering and it.launch.spec.owner == spec.owner for it in processes)
         if spec.returns_files and deliveries > 2 * offer.slots:
-            raise Violation("42", f"{host.name} starts a task whose owner has {deliveries} deliveries there")
+            raise Violation(
+                "42", f"{host.name} starts a task whose owner has {deliveries} result uploads in progress there"
+            )
         specs = [spec, *(process.launch.spec for process in processes if not process.is_delivering)]
         if sum(it.type == NOTIFY for it in specs) > NOTIFYING_MAX:
             raise Violation("27", f"{host.name} runs more than {NOTIFYING_MAX} notify tasks")
@@ -910,7 +914,7 @@ class InvariantChecker:
         if durability == "local" and host.settings.min_replicas:
             raise Violation("1", f"{host.name} accepts a task locally despite min_replicas")
         if durability == "replicated" and not self._is_on_another_disk(host, row.id):
-            raise Violation("1", f"{host.name} says that {short(row.id)} is replicated, but no other disk has it")
+            raise Violation("1", f"{host.name} reports that {short(row.id)} is replicated, but no other disk has it")
         self._check_replicated(host, accepted, "accepts a task")
 
     def _is_on_another_disk(self, host: Host, task_id: bytes) -> bool:

@@ -193,7 +193,7 @@ class Partitions:
             and key in self._live_processes()
             and _shows_running(host.database.rows.get(key.task_id), key)
         ):
-            raise Violation("52", f"{host.name} stops {key}, which is still open on its disk")
+            raise Violation("52", f"{host.name} stops {key}, which is still active according to its disk")
 
     def _live_processes(self) -> dict[AttemptKey, Process]:
         running = (item for host in self._sim.hosts for item in host.processes.running.items())

@@ -50,7 +50,9 @@ class Results:
         # The guarantee excludes schedulers that lost their disk or were unknown to the cluster.
         decider = decided.term.node_id
         if decider in known and decider not in self._lost_disks and not self.sim.is_id_shared(decider):
-            raise Violation("35", f"{reporter} has reported a result of {short(row.id)}, but {host.name} has another")
+            raise Violation(
+                "35", f"{reporter} reported a final result for {short(row.id)}, but {host.name} has a different one"
+            )
 
     def _poll(self) -> None:
         for host in self.sim.schedulers:

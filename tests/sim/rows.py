@@ -75,7 +75,7 @@ def missing_in(newer: TaskRow, older: TaskRow) -> str:
     if old.memory_bytes > new.memory_bytes:
         return "its memory requirement"
     if old.cancelled_by > new.cancelled_by:
-        return f"that {old.cancelled_by} has cancelled it"
+        return f"that {old.cancelled_by} cancelled it"
     if rank(older.state) > rank(newer.state):
         return f"the decision {TaskState(older.state).name}"
     attempts = {token_of(attempt): attempt for attempt in new.attempts}
@@ -113,15 +113,15 @@ def inconsistency(row: TaskRow) -> str:
     state, record = TaskState(row.state), record_of(row.record)
     open_count = sum(1 for attempt in record.attempts if attempt.outcome is None)
     if open_count != (state in OPEN):
-        return f"{state.name} with {open_count} open attempts"
+        return f"{state.name} with {open_count} active attempts"
     if (row.finished_s > 0) != state.is_final:
         return f"{state.name}, finished at {row.finished_s}"
     if len({token_of(attempt) for attempt in record.attempts}) != len(record.attempts):
-        return "one attempt twice"
+        return "a duplicate attempt"
     if (
         state is TaskState.SUCCEEDED
         and not is_array(row.id)
         and all(attempt.outcome is not Outcome.OK for attempt in record.attempts)
     ):
-        return "succeeded without a success"
+        return "succeeded without a successful attempt"
     return ""

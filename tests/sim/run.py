@@ -119,7 +119,7 @@ def _wait_for_convergence(sim: Simulation, min_wait_s: float) -> None:
         sim.placement.check_no_stall(are_workers_healthy=now > started + min_wait_s and not sim.poison)
         if (count := len(sim.checker.announced) + sim.faults["obstacle"]) > decided:
             decided, progressed = count, now
-        awaits_hand_over = problem.startswith("9") and "leads, and not" in problem and "nobody" not in problem
+        awaits_hand_over = problem.startswith("9") and "leads instead of" in problem and "no scheduler" not in problem
         if awaits_hand_over:
             progressed = now  # The pending leader change causes work of its own.
         since = started if awaits_hand_over else progressed

@@ -797,7 +797,7 @@ def counts_surviving_tasks_as_free_capacity(sim: Simulation) -> None:
     wait_for_state(sim, s1, large, TaskState.RUNNING)
     w11.kill()
     w11.start()
-    wait_until(sim, lambda: w11.leader == 1, "the worker is back")
+    wait_until(sim, lambda: w11.leader == 1, "the worker reconnects")
     small = submit(sim, [s1], [Plan()] * 2, cpus=1)
     wait_for_attempts(sim, s1, small[1], 1)
     wait(sim, 1.0)
@@ -812,7 +812,7 @@ def kills_tasks_when_no_leader_was_found(sim: Simulation) -> None:
     w11.start()
     wait(sim, 120.0)
     s1.start()
-    wait_until(sim, lambda: w11.leader == 1, "the worker is back")
+    wait_until(sim, lambda: w11.leader == 1, "the worker reconnects")
 
 
 @scripted_case("3")

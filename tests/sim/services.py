@@ -81,7 +81,10 @@ class Services:
             return
         open_calls = 1 + sum(it.launch.spec.type in service.types for it in host.processes.running.values())
         if open_calls > service.max_concurrent:
-            raise Violation("55", f"{host.name} opens call {open_calls} to a service for {service.max_concurrent}")
+            raise Violation(
+                "55",
+                f"{host.name} makes {open_calls} concurrent calls to a service limited to {service.max_concurrent}",
+            )
         key = (host.node_id, service.name)
         self._peak_open_calls[key] = max(self._peak_open_calls[key], open_calls)
 
@@ -203,7 +206,7 @@ class Services:
         sim.placement.run_until(lambda: sim.checker.launch_count(training) > 0, SCENARIO_S)
         *bad, good = sim.placement.submit(replace(CALL, retries=retries), [BAD_INPUT] * BAD_CALLS + [INSTANT])
         if not sim.placement.run_until(lambda: good in sim.checker.announced, BAD_CALLS_S):
-            raise Violation("46", f"bad inputs keep {short(good)} from every available worker")
+            raise Violation("46", f"bad inputs prevent {short(good)} from running on any available worker")
         self._wait_for([training, *bad])
 
     def run_maintenance_scenario(self, length_s: float) -> None:

@@ -31,20 +31,20 @@ def test_invariants_hold_in_random_simulations(first: int) -> None:
 @pytest.mark.parametrize(
     "seed",
     [
-        pytest.param(452, id="a purge meets two retries of an unfinished sweep"),
-        pytest.param(840, id="a standby has taken a change of a purged task from another leader"),
-        pytest.param(1043, id="the checker looks just when an idle leader commits"),
-        pytest.param(1486, id="a second cancel comes while the first awaits a read"),
-        pytest.param(2418, id="a merge ends in the turn of a hand-over"),
-        pytest.param(2446, id="a leader gives up an attempt of its own worker"),
-        pytest.param(3034, id="a retry comes twice while its rows are read"),
-        pytest.param(3082, id="an attempt that the leader does not know takes a slot"),
-        pytest.param(3470, id="an array waits for a worker that only the other side has met"),
+        pytest.param(452, id="purge with two retries of an unfinished sweep"),
+        pytest.param(840, id="standby has another leader's update to a purged task"),
+        pytest.param(1043, id="convergence check coincides with an idle leader's commit"),
+        pytest.param(1486, id="second cancel arrives while the first awaits a read"),
+        pytest.param(2418, id="merge finishes in the same tick as a handover"),
+        pytest.param(2446, id="leader abandons an attempt on its local worker"),
+        pytest.param(3034, id="duplicate retry arrives while its rows are read"),
+        pytest.param(3082, id="attempt unknown to the leader occupies a slot"),
+        pytest.param(3470, id="array waits for a worker known only across the partition"),
         pytest.param(3897, id="a shared database loses the last commits of two leaders"),
-        pytest.param(4132, id="a merge closes an attempt that a connected worker runs"),
-        pytest.param(5591, id="a merge purges a task that counted for its queue"),
-        pytest.param(6309, id="a merge resumes a drained worker"),
-        pytest.param(7759, id="a standby leads after it has followed only a part of a purge"),
+        pytest.param(4132, id="merge abandons an attempt running on a connected worker"),
+        pytest.param(5591, id="merge purges a task that counted toward its queue limit"),
+        pytest.param(6309, id="merge undrains a worker"),
+        pytest.param(7759, id="standby becomes leader after replicating only part of a purge"),
         pytest.param(65689, id="a merge reopens an attempt that is being stopped"),
     ],
 )
@@ -69,7 +69,7 @@ def drawn_fields() -> set[str]:
 @pytest.mark.parametrize("field", [name for name in TaskSpec.__struct_fields__ if name != "runs_alone"])
 def test_every_spec_field_is_generated(field: str) -> None:
     """Except `runs_alone`, which is never stored."""
-    assert field in drawn_fields(), "give it a value in FIELDS of tests/sim/payloads.py"
+    assert field in drawn_fields(), "add a value for it to FIELDS in tests/sim/payloads.py"
 
 
 @pytest.mark.parametrize("seed", [3, 17, 62])

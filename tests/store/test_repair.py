@@ -23,16 +23,21 @@ def ours(*lsns: int) -> tuple[CommitId, ...]:
     [
         pytest.param(CommitId(OURS, 3), ours(2, 3), RepairPlan(), id="nothing is lost"),
         pytest.param(CommitId(LATER, 1), ours(2, 3), RepairPlan(deposed_by=LATER), id="another scheduler leads"),
-        pytest.param(CommitId(OURS, 1), ours(2, 3), RepairPlan(resend=ours(2, 3)), id="our last commits"),
-        pytest.param(FOLLOWS, ours(1, 2, 3), RepairPlan(resend=ours(1, 2, 3)), id="our whole term"),
+        pytest.param(
+            CommitId(OURS, 1), ours(2, 3), RepairPlan(resend=ours(2, 3)), id="last commits of this leader are lost"
+        ),
+        pytest.param(FOLLOWS, ours(1, 2, 3), RepairPlan(resend=ours(1, 2, 3)), id="whole term of this leader is lost"),
         pytest.param(
             CommitId(OURS, 1),
             ours(3),
             RepairPlan(skip_to_lsn=2, resend=ours(3), vacant_term=VACANT),
-            id="more than we kept",
+            id="more commits are lost than the leader retained",
         ),
         pytest.param(
-            CommitId(EARLIER, 8), ours(1, 2, 3), RepairPlan(resend=ours(1, 2, 3), vacant_term=VACANT), id="earlier term"
+            CommitId(EARLIER, 8),
+            ours(1, 2, 3),
+            RepairPlan(resend=ours(1, 2, 3), vacant_term=VACANT),
+            id="commits of the previous term are lost too",
         ),
         pytest.param(
             CommitId(OURS, 1),

@@ -193,7 +193,7 @@ Slice = tuple[list[TaskRow] | list[bytes], bytes]
         lambda connection, end: queries.scan(connection, Query(before=end, by_position=True), 10),
         lambda connection, end: queries.purgeable_ids(connection, 1e9, ALL_OLD, end, 10),
     ],
-    ids=["list", "failed", "unfinished", "short ids", "by position", "purge"],
+    ids=["list", "failed", "unfinished", "id suffix", "by position", "purge"],
 )
 def test_scans_skip_large_array_without_visiting_its_tasks(
     path: Path, monkeypatch: pytest.MonkeyPatch, read: Callable[[apsw.Connection, bytes], Slice]
@@ -308,7 +308,7 @@ def test_full_disk_fails_only_the_current_commit(writer: process.Writer, path: P
     assert reserve.stat().st_blocks * 512 >= reserve.stat().st_size > 0
     with pytest.raises(DatabaseFull, match="full"):
         writer.commit(write(*(task_row(number, record=bytes(50_000)) for number in range(2, 10))))
-    assert not reserve.exists(), "the reserve was released, but was not enough"
+    assert not reserve.exists(), "the reserved disk space was released, but was not enough"
     assert not writer.connection.in_transaction
     assert ids_in(path) == [1]
     writer.connection.pragma("max_page_count", 1 << 30)  # Space has been freed.

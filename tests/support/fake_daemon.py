@@ -188,7 +188,7 @@ async def _broken(stream: AsyncIterator[bytes], lines_left: int) -> AsyncIterato
             lines = part.splitlines(keepends=True)[:lines_left]
             lines_left -= len(lines)
             yield b"".join(lines)
-    raise Unavailable("the test breaks this stream")
+    raise Unavailable("stream interrupted by the test")
 
 
 @contextmanager

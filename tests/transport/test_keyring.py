@@ -140,7 +140,7 @@ async def test_reload_rejects_key_of_another_cluster(peers: Peers) -> None:
 
 @pytest.mark.parametrize(
     "keys", [Keys(OLD).rotated_to(NEW, None), overlapping_keys().without_previous(), Keys(NEW, OLD, time.time() - 1.0)],
-    ids=["without a grace", "with a grace that was ended", "with a grace that is over"],
+    ids=["no grace period", "grace period ended early", "grace period expired"],
 )  # fmt: skip
 async def test_reload_without_grace_period_revokes_old_key_immediately(peers: Peers, keys: Keys) -> None:
     head = await peers.start(1, "scheduler", key=OLD)

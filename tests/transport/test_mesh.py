@@ -607,12 +607,12 @@ async def test_member_without_hello_times_out(peers: Peers, monkeypatch: pytest.
 
 
 PROTOCOL_VIOLATIONS: dict[str, bytes] = {
-    "a scheduler's message": encode(msg.Cancel(TERM, ())),
-    "a leader's claim": encode(msg.Claim(TERM, ())),
-    "a frame too large": (0xFFFFFFF0).to_bytes(4, "big"),
-    "an empty frame": bytes(4),
-    "no message": b"\x00\x00\x00\x01\xc1",
-    "a second hello": encode(msg.Hello(1, "home", msg.NodeInfo(66, "odd", ("worker",), bytes(16), 1, "1.0"))),
+    "scheduler-only message": encode(msg.Cancel(TERM, ())),
+    "leadership claim": encode(msg.Claim(TERM, ())),
+    "oversized frame": (0xFFFFFFF0).to_bytes(4, "big"),
+    "empty frame": bytes(4),
+    "undecodable frame": b"\x00\x00\x00\x01\xc1",
+    "second hello": encode(msg.Hello(1, "home", msg.NodeInfo(66, "odd", ("worker",), bytes(16), 1, "1.0"))),
 }
 
 

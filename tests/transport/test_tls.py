@@ -251,7 +251,7 @@ WORKER_URI = x509.UniformResourceIdentifier(f"taskd://{KEY.fingerprint}/worker/2
         [x509.UnrecognizedExtension(x509.SubjectAlternativeName.oid, b"\x00garbage")],
         [x509.UnrecognizedExtension(x509.SubjectAlternativeName.oid, b"\x30\x05\xa3\x03\x01\x02\x03")],
     ],
-    ids=["nothing", "no URI", "two", "garbage", "an odd kind of name"],
+    ids=["no extensions", "no URI", "two URIs", "garbage", "unsupported name type"],
 )
 def test_certificates_with_malformed_names_are_rejected(extensions: list[x509.ExtensionType]) -> None:
     with pytest.raises(Refused, match="does not identify a node"):

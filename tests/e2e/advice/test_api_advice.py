@@ -15,23 +15,23 @@ from typing import Annotated, Any
 from taskd import Client, Executor, task
 """
 EXECUTOR = {
-    "files of a call": Case(
+    "Executor with fetch": Case(
         "Executor(fetch=['m'])",
         "return the contents",
         "assert Executor().submit(Path('/proc/version').read_text).result()",
     ),
-    "input for a call": Case(
+    "Executor with input": Case(
         "Executor(input=b'ab')", "as an argument", "assert Executor().submit(len, b'ab').result() == 2"
     ),
-    "a notification about calls": Case(
+    "Executor with notify": Case(
         "Executor(notify='json://127.0.0.1:1')",
         "submit a command",
         "Client().submit_command(['true'], notify='json://127.0.0.1:1').result()",
     ),
-    "a call that resumes": Case(
+    "Executor with resume": Case(
         "Executor(resume=True)", "submit a command", "Client().submit_command(['true'], resume=True).result()"
     ),
-    "new processes": Case(
+    "max_tasks_per_child": Case(
         "Executor(max_tasks_per_child=1)",
         "create a new Executor",
         "assert len({Executor().submit(os.getpid).result() for _ in 'ab'}) == 2",
@@ -46,12 +46,12 @@ EXECUTOR = {
         "create a new one here",
         "pool = Executor()\nassert (os.wait()[1] if os.fork() else Executor().submit(abs, 0).result()) == 0",
     ),
-    "a context that forks": Case(
+    "fork mp_context": Case(
         "Executor(mp_context=multiprocessing.get_context('fork'))",
         "omit mp_context",
         "Executor().submit(abs, 1).result()",
     ),
-    "arguments for no initializer": Case(
+    "initargs without initializer": Case(
         "Executor(initargs=['/'])",
         r"requires an (\w+): pass one",
         "Executor(ADVICE=print, initargs=['/']).submit(abs, 1).result()",
@@ -71,7 +71,7 @@ EXECUTOR = {
         r"either `(\w+)` or `cwd`",
         "Executor(ADVICE=['f']).submit(os.stat, 'f').result()",
     ),
-    "a variable that cannot be sent": Case(
+    "unpicklable variable": Case(
         "items = (n for n in [7]); Executor().submit(lambda: next(items)).result()",
         "Create it inside the function",
         "assert Executor().submit(lambda: next(n for n in [7])).result() == 7",
@@ -94,14 +94,14 @@ EXECUTOR = {
         "import numpy; "
         "Executor(python=sys.executable).submit(lambda array: ADVICE.fill(1), numpy.memmap('f')).result()",
     ),
-    "a package that the worker lacks": Case(
+    "package missing on worker": Case(
         "Executor(python=os.path.realpath(sys.executable)).submit(exec, 'import cronsim').result()",
         "shared disk, use (.*)",
         "ADVICE.submit(exec, 'import cronsim').result()",
     ),
 }
 CLIENT = {
-    "a retry before the end": Case(
+    "retry of unfinished task": Case(
         "Client().submit_command(['true'], delay='1h').retry()",
         r"or (\w+) it before",
         "handle = Client().find('last'); handle.ADVICE(); handle.retry()",
@@ -125,25 +125,25 @@ CLIENT = {
         "async def main(): return Client().submit('double', n=ADVICE asyncio.sleep(0, 2))\n"
         "assert asyncio.run(main()).result() == 4",
     ),
-    "a secret of pydantic": Case(
+    "pydantic SecretStr": Case(
         "import pydantic; Client().submit('any', a=pydantic.create_model('Login', key=pydantic.SecretStr)(key='k'))",
         "or plain text",
         "import pydantic; Client().submit('any', a=pydantic.create_model('Login', key=str)(key='k')).cancel()",
     ),
 }
 HANDLERS = {
-    "a timeout in words": Case(
+    "invalid timeout": Case(
         "@task(timeout='long')\ndef f(): ...", r"such as (\S+),", "@task(timeout=ADVICE)\ndef f(): ..."
     ),
-    "a backoff in words": Case(
+    "invalid backoff": Case(
         "@task(backoff='slow')\ndef f(): ...",
         r"such as (\S+), or a dict like (.*)",
         "@task(backoff=ADVICE)\ndef f(): ...",
     ),
-    "concurrency of a plain function": Case(
+    "concurrency on sync function": Case(
         "@task(concurrency=2)\ndef f(): ...", "only for `(.*)`", "@task(concurrency=2)\nADVICE f(): ..."
     ),
-    "two handlers of a type": Case(
+    "duplicate task type": Case(
         "@task('a')\ndef f(): ...\n@task('a')\ndef g(): ...",
         "name one with (.*)",
         "@task('a')\ndef f(): ...\nADVICE\ndef g(): ...",
@@ -151,12 +151,12 @@ HANDLERS = {
     "a built-in type": Case(
         "@task('http')\ndef f(): ...", r"1 to (\d+) printable", "@task('h' * ADVICE)\ndef f(): ..."
     ),
-    "handlers from a function": Case(
+    "handlers from a factory": Case(
         "def make(name):\n  @task\n  def f(): ...\nmake('a'); make('b')",
         r"name each with (@\w+)",
         "def make(name):\n  ADVICE(name)\n  def f(): ...\nmake('a'); make('b')",
     ),
-    "a Struct beside pydantic": Case(
+    "Struct mixed with pydantic": Case(
         "import msgspec, pydantic\nclass A(msgspec.Struct): ...\nclass B(pydantic.BaseModel): ...\n@task\n"
         "def f(n: tuple[A, B]): ...",
         r"make it a (\w+)",
@@ -168,12 +168,12 @@ HANDLERS = {
         "Write `(.*)`",
         "from pydantic import Field\ndefault = 1\n@task\ndef f(ADVICE): ...",
     ),
-    "a hint that is not imported": Case(
+    "unresolvable type hint": Case(
         "@task\ndef f(n: 'date'): ...",
         "Import or define it at the top",
         "from datetime import date\n@task\ndef f(n: 'date'): ...",
     ),
-    "a hint without a form in JSON": Case(
+    "non-JSON type hint": Case(
         "@task\ndef f(n: threading.Thread): ...", r"or `(\w+)` to get", "@task\ndef f(n: ADVICE): ..."
     ),
 }

@@ -17,36 +17,36 @@ INTERRUPT = """interrupt() {
 }; interrupt """
 USAGE = {
     "a short id": Case("taskd run true; taskd wait 7", r"or `(\w+)` for your newest", "taskd wait ADVICE"),
-    "a key that was used": Case(
+    "reused idempotency key": Case(
         "taskd submit --idempotency-key a true; taskd submit --idempotency-key a echo",
         "a new Idempotency-Key",
         "taskd submit --idempotency-key b --wait echo",
     ),
-    "several tasks to enter": Case(SWEEP + "taskd exec last.1-2 true", "specify one", "taskd exec last.1 true"),
+    "exec into several tasks": Case(SWEEP + "taskd exec last.1-2 true", "specify one", "taskd exec last.1 true"),
     "an argument that is not UTF-8": Case(
         r"taskd run --send . touch m; taskd exec last echo $'\xff'",
         "inside the task, with (.*)",
         r"""test $(taskd exec last -- ADVICE 'printf "\377"') = $'\xff'""",
     ),
-    "a port of a task that has ended": Case(
+    "port forward to finished task": Case(
         f"taskd run --send . touch m; taskd exec last --port {free_port()}",
         "taskd exec ID (.*) CMD",
         "taskd exec last ADVICE ls m",
     ),
-    "a task for no machine": Case(
+    "unschedulable task": Case(
         "taskd explain $(taskd submit --gpus 9 true); taskd cancel last", "change the task", "taskd run --gpus 2 true"
     ),
-    "a misspelt queue": Case(
+    "misspelled queue": Case(
         "taskd submit --queue night --delay 1h true; taskd queue pause nigth",
         r"you mean (\w+)",
         "taskd queue pause ADVICE | grep '1 task waiting'",
     ),
-    "two forms of results": Case(
+    "results with two output formats": Case(
         SWEEP + "taskd results last --csv --json",
         r"(--\w+) and (--\w+) cannot be combined: pass only one",
         "taskd results last ADVICE | grep succeeded",
     ),
-    "two forms of usage": Case(
+    "usage with two output formats": Case(
         "taskd usage --csv --json", r"(--\w+) and (--\w+) cannot be combined: pass only one", "taskd usage ADVICE"
     ),
     "a shell without a terminal": Case(
@@ -59,10 +59,12 @@ USAGE = {
         r"and (timeout \S+) instead",
         "script -qec 'ADVICE 20 taskd run -t tty; true' | grep /dev/pts",
     ),
-    "input beside a terminal": Case(
+    "--input with -t": Case(
         "echo >in; script -qec 'taskd run -t --input in tty'", "omit --input", "script -qec 'taskd run -t tty'"
     ),
-    "a guessed shell": Case("taskd shell", r"on a worker: (.*)\. For", "script -qec 'ADVICE -c tty' | grep /dev/pts"),
+    "unknown command shell": Case(
+        "taskd shell", r"on a worker: (.*)\. For", "script -qec 'ADVICE -c tty' | grep /dev/pts"
+    ),
     "a long result": Case(
         "taskd run --shell 'echo [$(seq -s, 3000)] >$TASKD_RESULT_FILE'; taskd show last",
         r"characters; see (--\w+)",
@@ -76,7 +78,7 @@ USAGE = {
         r"(\S+) was passed .* before the command",
         "taskd submit ADVICE echo ran | grep ran",
     ),
-    "a trial of several tasks": Case(
+    "dry run of several tasks": Case(
         r"""printf '{"shell": "true", "retries": 7}\n%.0s' 1 2 >t; taskd submit --from-json t --dry-run""",
         r"(\S+) shows all options",
         """taskd submit --from-json t --dry-run ADVICE | grep '"retries": *7'""",
@@ -92,8 +94,8 @@ USAGE = {
         "later: (.*);",
         "taskd queue resume held; taskd wait last && ADVICE && test -e 'a b/m'",
     ),
-    "Ctrl-C in a wait to give up": Case(INTERRUPT, "; or: (.*)", "ADVICE && ! taskd wait last"),
-    "an input that does not end": Case(
+    "Ctrl-C in a wait, then cancel": Case(INTERRUPT, "; or: (.*)", "ADVICE && ! taskd wait last"),
+    "stdin never closes": Case(
         "mkfifo pipe; taskd run true <pipe 2>&1 | grep -m 1 waiting 3>pipe", "add (<.*)", "taskd run true <>pipe ADVICE"
     ),
     "two values after an option": Case(
@@ -110,12 +112,10 @@ USAGE = {
         "to see all, add (.*)",
         "COLUMNS=80 taskd results last ADVICE | grep column40",
     ),
-    "a guessed report": Case(
+    "unknown command report": Case(
         SWEEP + "taskd report", "`(.*) ID` shows .* `taskd usage`", "ADVICE last | grep succeeded && taskd usage"
     ),
-    "a guessed way to change settings": Case(
-        "taskd config set", "`(.*)` prints its path", "ADVICE 2>&1 | grep taskd.toml"
-    ),
+    "unknown command config set": Case("taskd config set", "`(.*)` prints its path", "ADVICE 2>&1 | grep taskd.toml"),
     "the short help": Case(
         "taskd --help", "`(.*)` lists the other commands", "test $(ADVICE | grep -cE '^ +(wait|show|schedule) ') = 3"
     ),
@@ -137,12 +137,12 @@ USAGE = {
         r"(\S+) specifies a local daemon .* pass only one",
         "taskd list ADVICE $TASKD_SOCKET",
     ),
-    "both in variables": Case(
+    "socket and access file in environment": Case(
         "TASKD_ACCESS=a taskd list",
         r"make it empty, or choose with (\S+)",
         "TASKD_ACCESS= taskd list && TASKD_ACCESS=a taskd list ADVICE $TASKD_SOCKET",
     ),
-    "a socket that is not there": Case(
+    "missing socket": Case(
         "TASKD_SOCKET=none taskd list", "another socket .*(--socket)", "TASKD_SOCKET=none taskd list ADVICE $WORKER"
     ),
     "a file without a task": Case(
@@ -159,7 +159,7 @@ USAGE = {
         "{ read path; read line; read last; } < <(grep . <<<'ADVICE'); mkdir -p ${path%/*}; echo $line >${path%:}; "
         "${last#*: } && taskd submit --notify --dry-run true",
     ),
-    "a misspelt type": Case(
+    "misspelled task type": Case(
         "taskd explain $(taskd submit --type duoble); taskd cancel last",
         r"you mean (\S+)\?",
         """taskd submit --type ADVICE --params '{"n": 21}' --wait | grep 42""",
@@ -171,18 +171,18 @@ USAGE = {
         "type `(.*)` on worker1",
         "ADVICE --socket $WORKER && taskd resume --socket $WORKER && taskd node resume worker1 && taskd wait last",
     ),
-    "a result in the form of Python": Case(
+    "result printed as Python repr": Case(
         "taskd submit --each n=1 --wait python3 -c 'print(dict(loss={n}))'; taskd results last; taskd show last.1",
         r"print it with (\S+),",
         "taskd submit --each n=1 --wait python3 -c 'import json; print(ADVICE(dict(loss={n})))' && "
         "taskd results last --csv | grep loss",
     ),
-    "a line as a program": Case(
+    "shell line as argv": Case(
         """echo '{"argv": ["echo 7"]}' | taskd submit --from-json - --wait""",
         r"command line, use (--\w+)",
         "taskd run ADVICE 'echo 7' | grep 7",
     ),
-    "a process of a handler": Case(
+    "handler leaves child process": Case(
         "taskd submit --type spawn --wait; taskd show last",
         "Wait for them in the handler",
         """taskd submit --type spawn --params '{"waits": true}' --wait && taskd show last""",
@@ -200,7 +200,7 @@ SECRETS = {
         "passwords use (.*)",
         "taskd run ADVICE DB_PASSWORD=t --shell 'test $DB_PASSWORD = abc'",
     ),
-    "a secret that a handler lacks": Case(
+    "undeclared secret in handler": Case(
         SECRET + "taskd submit --type secret --wait",
         r"add it to its `(\w+)`",
         """echo '{"type": "secret", "ADVICE": {"T": "t"}}' | taskd submit --from-json - --wait && """
@@ -211,7 +211,7 @@ SECRETS = {
         r"store it in (\w+)",
         r"printf '\377' | ADVICE >$SECRETS/t; taskd run --secret T=t true",
     ),
-    "a secret for nobody": Case(
+    "secret without access list": Case(
         SECRET + "rm t.*; taskd run --secret T=t true",
         "add (.*) to t.access and set its mode to 600",
         "cd $SECRETS; sed s/NAME/$(id -un)/ <<<'ADVICE' >t.access; chmod 600 t.access; taskd run --secret T=t true",
@@ -233,7 +233,7 @@ SWEEPS = {
         "the rest into a file",
         "taskd submit --array 1-2 --send n --wait grep -x {} n",
     ),
-    "braces beside a parameter": Case(
+    "placeholder in shell line": Case(
         "taskd submit --each n=1 --shell 'echo $n {n}'",
         "literal braces, use (.*)",
         "taskd submit --each n=1 --wait --shell 'echo $n ADVICE' && taskd logs last.1 | grep -x '1 {n}'",
@@ -263,7 +263,7 @@ SWEEPS = {
         r"skip it: (.*) \.\.\.",
         "ADVICE --wait test {} = 7",
     ),
-    "two uses of the input": Case(
+    "stdin used twice": Case(
         "echo 7 | taskd submit --each-line - --input - grep {}",
         "a file for (.*)",
         "echo 7 >in; echo 7 | taskd submit --each-line - ADVICE in --wait grep {}",
@@ -273,10 +273,10 @@ SWEEPS = {
         "their output: +(.*)",
         """line='ADVICE'; eval "${line/300/3}" | grep 'ran 3'""",
     ),
-    "the jobs of parallel": Case(
+    "GNU parallel --jobs": Case(
         SIM + "echo a >FILE; taskd submit --jobs 8 ./sim", "concurrently: +(.*)", "ADVICE && taskd wait last"
     ),
-    "the tasks of Slurm": Case(
+    "Slurm --ntasks": Case(
         SIM + "taskd run --ntasks 4 ./sim",
         "--cpus 4; for several tasks: +(.*)",
         "ADVICE && taskd wait last && taskd run --cpus 4 ./sim",
@@ -284,12 +284,12 @@ SWEEPS = {
     "values with spaces between": Case(
         "taskd submit --each n=1 2 -- echo {n}", "with commas", "taskd submit --each n=1,2 --wait -- echo {n}"
     ),
-    "files for a falling range": Case(
+    "descending range": Case(
         "touch f{1..400}; taskd submit --array 4-1 --send f{} cat f{}",
         r"such as (\S+)",
         "taskd submit --array ADVICE --send f{} --dry-run cat f{}",
     ),
-    "a parameter that the line lacks": Case(
+    "parameter unused in shell line": Case(
         "taskd submit --each n=7 --shell true",
         r"has no (\S+),",
         "taskd submit --each n=7 --wait --shell 'test ADVICE = 7'",
@@ -299,7 +299,7 @@ SWEEPS = {
         "rename it",
         "mv *.in a.in; taskd submit --each 'f=*.in' --wait cat {f}",
     ),
-    "a range of bash": Case(
+    "bash-style range": Case(
         "taskd submit --each n=1..5 --dry-run echo {n}",
         r"as in (\S+) or (\S+)",
         "taskd submit --each n=ADVICE --dry-run echo {n} 2>&1 | grep -E '(5|11) tasks'",
@@ -322,7 +322,7 @@ SCHEDULES = {
         "whole pattern in quotes",
         "taskd schedule add bare --cron '0 3 1 6 1' true",
     ),
-    "a long step of cron": Case(
+    "cron step too large": Case(
         "taskd schedule add step --cron '*/90 * * * *' true",
         "do: use (.*)",
         "taskd schedule add step ADVICE 90m true && taskd schedule remove step",
@@ -341,7 +341,7 @@ FILES = {
         "again first: (.*)",
         "ADVICE --wait && taskd run --after last --after-files find inputs/ | grep /m",
     ),
-    "earlier tasks of one name": Case(
+    "dependencies with same name": Case(
         "made() { taskd submit --name same --fetch m touch m; }; taskd run --after $(made),$(made) --after-files true",
         "names with (.*)",
         "for name in x y; do taskd submit ADVICE $name --fetch m touch m; done; "
@@ -357,7 +357,7 @@ FILES = {
         "rename it",
         "mv inputs d; taskd run --after last --after-files --data d ls d inputs",
     ),
-    "a sent file in the place of earlier files": Case(
+    "input file collides with dependency files": Case(
         "taskd run --name first --fetch m touch m; mkdir -p inputs/first; touch inputs/first/a; "
         "taskd run --after first --after-files --send inputs true",
         "rename one",
@@ -368,7 +368,7 @@ FILES = {
         r"or (--fetch \S+) if it writes",
         "taskd run --send . ADVICE cp -t out .taskdignore && ls out/.taskdignore",
     ),
-    "a value that hides a directory": Case(
+    "parameter creates hidden directory": Case(
         "taskd submit --each v=. --fetch m --wait --shell 'echo $v >m'; taskd fetch last --to 'o/{v}x'",
         r"would become .*: use (\S+)",
         "taskd fetch last --to 'o/ADVICEx' && ls o/1x/m",
@@ -376,7 +376,7 @@ FILES = {
     "output that cannot be written": Case(
         "taskd run echo 7 >/dev/full", "`(.*)` has its output", "ADVICE last | grep 7"
     ),
-    "line ends of Windows": Case(
+    "CRLF line endings": Case(
         r"printf 'true\r\n' >s; taskd run --send s sh s",
         "with LF line endings",
         "echo true >s; taskd run --send s sh s",
@@ -406,27 +406,27 @@ FILES = {
         "only once",
         "taskd submit --array 1 --data d --wait cat d/{}",
     ),
-    "a file of a task with a common name": Case(
+    "per-task file collides with shared file": Case(
         "mkdir d; touch f1 d/f1; cd d; taskd submit --array 1 --send ../f1 --send f{} cat f{}",
         "rename one",
         "mv f1 g; cd d; taskd submit --array 1 --send ../g --send f{} --wait cat g f{}",
     ),
-    "a value that leads out": Case(
+    "parameter escapes destination": Case(
         "taskd submit --each v=../a.x --fetch m --wait --shell 'echo $v >m'; taskd fetch last --to 'o/{v}'",
         r"use (\S+), or the value's .stem",
         "taskd fetch last --to 'o/ADVICE' && taskd fetch last --to 'o/{v.stem}' && ls o/1/m o/a/m",
     ),
-    "a link out of data": Case(
+    "symlink escapes data directory": Case(
         "mkdir -p top/d; touch top/t; ln -s ../t top/d/l; taskd run --data top/d cat d/l",
         r"pass (\S+) a directory that also contains the target",
         "taskd run ADVICE top cat top/d/l",
     ),
-    "a link out of a sent directory": Case(
+    "symlink escapes input directory": Case(
         "mkdir here d; touch t; ln -s ../t d/l; cd here; taskd run --send ../d true",
         r"with a copy, or exclude it in (\S+)",
         "echo l >d/ADVICE; cd here; taskd run --send ../d true",
     ),
-    "two sent files of one name": Case(
+    "input files with same name": Case(
         "mkdir here a b; touch {a,b}/f; cd here; taskd run --send ../a/f --send ../b/f true",
         "send their directories",
         "cd here; taskd run --send ../a --send ../b cat a/f b/f",
@@ -447,7 +447,7 @@ FILES = {
         r"list it in (\S+)",
         "echo m >ADVICE; taskd submit --array 1-2 --send . --resume --fetch m --wait --shell 'test ! -e m && touch m'",
     ),
-    "data of one name": Case(
+    "data directories with same name": Case(
         "mkdir -p here {a,b}/d; cd here; taskd run --data ../a/d --data ../b/d true",
         "rename one",
         "mv b/d b/e; cd here; taskd run --data ../a/d --data ../b/e ls d e",
@@ -462,7 +462,7 @@ FILES = {
         r"wildcard such as (\S)",
         "taskd run --fetch 'mADVICE' touch m1 && ls m1",
     ),
-    "a program that the worker lacks": Case(
+    "program missing on worker": Case(
         SIM + "taskd run --cwd / ./sim",
         r"full path, or send it with (--\w+)",
         "taskd run --cwd / $PWD/sim && taskd run ADVICE sim ./sim",

@@ -69,7 +69,7 @@ KEYS = {
         r"use (\S+) to replace",
         "taskd key import ADVICE <other && cmp key other",
     ),
-    "half a key": Case(
+    "truncated key": Case(
         OTHER_KEY + "head -c 40 other | taskd key import", "copy the whole key", "taskd key import <other"
     ),
     "a key as a setting": Case(
@@ -77,10 +77,10 @@ KEYS = {
         r"file with mode (\d+)",
         "install -m ADVICE other f; TASKD_NODE_KEY_FILE=f taskd key show",
     ),
-    "a damaged key": Case(
+    "corrupt key": Case(
         KEY + "cp key good; echo x >key; taskd doctor", "key again: (.*)", "ADVICE <good && taskd key show"
     ),
-    "no key in the doctor": Case(OTHER_KEY + "taskd doctor", "worker needs: (.*)", "ADVICE <other && taskd key show"),
+    "doctor without key": Case(OTHER_KEY + "taskd doctor", "worker needs: (.*)", "ADVICE <other && taskd key show"),
 }
 HTTPS = """echo "api.listen = ['127.0.0.1:$PORT']" >c; scheduler; """
 TOKEN = HTTPS + "taskd token create t --role admin --config c --output a; "
@@ -95,12 +95,12 @@ TOKENS = {
         r"header `(.*) \.\.\.`",
         """curl -skf -H "ADVICE $(grep ^token a | cut -d'"' -f2)" https://127.0.0.1:$PORT/v1/me""",
     ),
-    "a second token of a name": Case(
+    "duplicate token name": Case(
         "taskd token create t; taskd token create t",
         r"already exists: (\w+) it first",
         "taskd token ADVICE t && taskd token create t",
     ),
-    "a token without an end": Case(
+    "token with zero lifetime": Case(
         "taskd token create t --expires 0",
         "omit --expires",
         "taskd token create t && taskd token list | grep never",
@@ -136,7 +136,7 @@ TOKENS = {
         "`(.*)` writes such",
         "ADVICE t --config c >a && taskd list --access a",
     ),
-    "a pause from afar": Case(
+    "remote pause": Case(
         TOKEN + "taskd pause --access a",
         "another one: (.*) NAME",
         "stop; both --name w && taskd run true && ADVICE w --access a",
@@ -161,7 +161,7 @@ TOKENS = {
 BACKUP = "scheduler; taskd submit --name kept true; taskd backup b; "
 IS_KEPT = " && scheduler && taskd show kept"
 STATE = {
-    "a restore over a state": Case(
+    "restore over existing state": Case(
         BACKUP + "stop; taskd restore b", r"pass (\S+) to move it", "taskd restore b ADVICE" + IS_KEPT
     ),
     "the backup of another node": Case(
@@ -174,7 +174,7 @@ STATE = {
         "Run `(.*)` first",
         "ADVICE <saved && taskd restore b" + IS_KEPT,
     ),
-    "the key beside a backup": Case(
+    "key not included in backup": Case(
         BACKUP,
         "separately. See `(.*)`",
         "ADVICE >saved; stop; rm -r key state; taskd key import <saved && taskd restore b" + IS_KEPT,
@@ -200,7 +200,7 @@ STATE = {
         "a good one: .* restore a backup",
         "stop; taskd restore b --force && scheduler && taskd backup new",
     ),
-    "a damaged marker": Case(
+    "corrupt first-commit marker": Case(
         BACKUP + "stop; echo x >state/scheduler/first-commit.json; scheduler",
         r"(\S+) cannot be read .* remove this file",
         "rm ADVICE" + IS_KEPT,
@@ -210,7 +210,7 @@ STATE = {
         "`taskd backup FILE`. Then stop it, run `(.*?)`",
         "taskd backup FILE && stop && ADVICE" + IS_KEPT,
     ),
-    "a damaged database": Case(
+    "corrupt database": Case(
         BACKUP + "stop; seq 9999 >state/scheduler/taskd.db; scheduler",
         "restore a backup, or move",
         "taskd restore b --force" + IS_KEPT,
@@ -220,21 +220,23 @@ STATE = {
         "its own directory",
         "scheduler --state-dir own",
     ),
-    "an empty name of the cluster": Case(
+    "empty cluster name file": Case(
         BACKUP + "stop; : >state/scheduler/cluster-name; scheduler",
         r"(\S+) is empty .* remove the file",
         "rm ADVICE" + IS_KEPT,
     ),
-    "a state that others can change": Case(
+    "world-writable state directory": Case(
         "mkdir -p 'a b/scheduler'; chmod 777 'a b/scheduler'; scheduler --state-dir 'a b'",
         "private with (.*)",
         "ADVICE && scheduler --state-dir 'a b'",
     ),
-    "a state in use": Case("scheduler; taskd start --role scheduler", "uses .*: stop it first", "stop; scheduler"),
+    "state directory in use": Case(
+        "scheduler; taskd start --role scheduler", "uses .*: stop it first", "stop; scheduler"
+    ),
     "another node id": Case(
         "scheduler; stop; scheduler --node-id 5", r"its own directory with (\S+)", "scheduler --node-id 5 ADVICE own"
     ),
-    "a damaged identity": Case(
+    "corrupt node identity": Case(
         "scheduler --node-id 5; stop; echo x >state/scheduler/node.json; scheduler",
         r"(\S+) is corrupt .* start once with --node-id",
         "rm ADVICE; scheduler --node-id 5",
@@ -263,7 +265,7 @@ DAEMONS = {
         r"another path with (\S+)",
         "TASKD_SOCKET=s scheduler --state-dir own ADVICE s",
     ),
-    "a long path of the socket": Case(
+    "socket path too long": Case(
         "scheduler --socket $(seq -s x 50)", r"shorter one with (\S+)", "scheduler ADVICE sock"
     ),
     "no tasks yet": Case("scheduler; taskd list", "submit one: (.*)", "ADVICE && taskd list | grep hostname"),
@@ -275,20 +277,20 @@ DAEMONS = {
         "start one: (.*)",
         "TASKD_SOCKET=w serve ADVICE --socket w --join 127.0.0.1:$PORT && taskd wait last",
     ),
-    "handlers that all can change": Case(
+    "world-writable handler path": Case(
         """mkdir -m 777 'a b'; echo "worker.handler_path = ['$PWD/a b']" >c; taskd config check --config c""",
         "run it: (.*)",
         "ADVICE && taskd config check --config c",
     ),
-    "wrong settings in the doctor": Case(
+    "doctor with invalid config": Case(
         "echo x >c; taskd doctor --config c", "variable, then: (?:sudo )?(.*)", ": >c; ADVICE | grep -w c"
     ),
-    "open secrets": Case(
+    "world-readable secrets": Case(
         "mkdir -m 755 'a b'; TASKD_WORKER_SECRETS_DIR='a b' taskd doctor",
         "(chmod .*)",
         "ADVICE && ! TASKD_WORKER_SECRETS_DIR='a b' taskd doctor | grep 'other users'",
     ),
-    "settings that have become wrong": Case(
+    "config invalid after start": Case(
         "scheduler; echo x >c; reported 'correct it'", "there, then: (.*)", ": >c; ADVICE && cured 'correct it'"
     ),
     "a setting that needs a restart": Case(
@@ -296,7 +298,7 @@ DAEMONS = {
         "restart taskd there",
         "stop; scheduler && cured crash_limit",
     ),
-    "no standby for a copy": Case(
+    "min_replicas without standby": Case(
         "scheduler; echo 'scheduler.min_replicas = 1' >c; taskd reload; reported min_replicas",
         "or set (.*)",
         "echo 'scheduler.ADVICE' >c; taskd reload && taskd submit true",
@@ -317,7 +319,7 @@ DAEMONS = {
         r"see \[worker\] (\w+)",
         "echo 'worker.ADVICE = true' >c; taskd reload && taskd exec last true && taskd cancel last",
     ),
-    "a handler with a mistake": Case(
+    "handler import error": Case(
         "echo 1/0 >h.py; both --handlers h; reported 'correct it'",
         "that machine: (.*)",
         ": >h.py; ADVICE && cured 'correct it'",
@@ -359,7 +361,7 @@ DAEMONS = {
     ),
 }
 AS_ROOT = {
-    "settings that all can change": Case(
+    "world-writable config": Case(
         "install -m 666 c 'a b'; taskd config check --config 'a b'",
         "its settings: (.*)",
         "ADVICE && taskd config check --config 'a b'",
@@ -374,7 +376,7 @@ AS_ROOT = {
         "(chown .*)",
         "ADVICE && taskd key show --key-file 'a b'",
     ),
-    "a state behind a foreign link": Case(
+    "state behind symlink of another user": Case(
         "mkdir state d; ln -s ../d state/scheduler; chown -h nobody state/scheduler; scheduler",
         r"(\S+) is a link .* in its place",
         "rm ADVICE; mv d ADVICE; scheduler",

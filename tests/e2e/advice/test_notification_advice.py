@@ -12,12 +12,10 @@ ADDRESS = (
 )
 STEPS = r"""printf '[task.%s]\nshell = "test -e %s/go"\n' a $PWD b $PWD >t; taskd submit --notify --from-toml t"""
 CASES = {
-    "a look at one task": Case("taskd submit --notify echo 7", "Details: (.*)", "test $(ADVICE) = 7"),
-    "a look at steps": Case(STEPS, "Details: (taskd list --label .*)", "test $(ADVICE | grep -c failed) = 2"),
+    "details of one task": Case("taskd submit --notify echo 7", "Details: (.*)", "test $(ADVICE) = 7"),
+    "details of pipeline steps": Case(STEPS, "Details: (taskd list --label .*)", "test $(ADVICE | grep -c failed) = 2"),
     "the files of a task": Case("taskd submit --notify --fetch m touch m", "Get the files: (.*)", "ADVICE && ls m"),
-    "steps that have failed": Case(
-        STEPS, "Run again: (.*)", "touch go; ADVICE --wait && taskd show a | grep succeeded"
-    ),
+    "retry of failed steps": Case(STEPS, "Run again: (.*)", "touch go; ADVICE --wait && taskd show a | grep succeeded"),
 }
 
 

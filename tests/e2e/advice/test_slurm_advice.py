@@ -31,10 +31,10 @@ CASES = {
         "data into a separate file",
         r"printf '#!/bin/sh\nwc -l <data' | sbatch -W -o out && grep 900000 out",
     ),
-    "scancel with questions": Case(
+    "interactive scancel": Case(
         PENDING + "scancel -i --me", r"jobs with (\w+) first", "scancel $(ADVICE -h -o %i)" + IS_CANCELLED
     ),
-    "scancel by a key": Case(PENDING + "scancel --wckey=k", "jobs by (.*)", "scancel ADVICE later" + IS_CANCELLED),
+    "scancel --wckey": Case(PENDING + "scancel --wckey=k", "jobs by (.*)", "scancel ADVICE later" + IS_CANCELLED),
     "scancel of a step": Case(PENDING + "scancel $(<id).0", "specify the whole job", "scancel $(<id)" + IS_CANCELLED),
     "scancel of a name": Case(PENDING + "scancel later", "number that sbatch printed", "scancel $(<id)" + IS_CANCELLED),
     "an update": Case(
@@ -57,7 +57,7 @@ CASES = {
         "run (.*) JOB",
         "ADVICE $(<id) && until grep stopped /proc/$(<pid)/status; do sleep 0.1; done && kill -KILL $(<pid)",
     ),
-    "the end of a suspension": Case(
+    "scontrol resume": Case(
         RUNNING + "kill -STOP $(<pid); scontrol resume $(<id)",
         "run (.*) JOB",
         "ADVICE $(<id) && until grep sleeping /proc/$(<pid)/status; do sleep 0.1; done && scancel $(<id)",
@@ -93,9 +93,7 @@ CASES = {
     "licenses in squeue": Case("squeue --licenses=a", "remove the option", "squeue"),
     "an unknown state": Case("squeue -t x", r"such as (\w+), (\w+) and (\w+), or (\w+)", "squeue -t ADVICE"),
     "srun alone": Case("srun", "Example: (.*)", "test $(ADVICE | wc -l) = 4"),
-    "a step of two parts": Case(
-        "srun true : true", "one srun per program", "sbatch -W --wrap 'srun true && srun true'"
-    ),
+    "heterogeneous step": Case("srun true : true", "one srun per program", "sbatch -W --wrap 'srun true && srun true'"),
     "srun without a terminal": Case("srun --pty echo 7", "remove the option", "srun echo 7 | grep 7"),
     "a step from outside": Case(
         "srun --jobid=1 true", "put srun in the script", "sbatch -W --wrap 'srun --jobid=$SLURM_JOB_ID true'"
@@ -103,7 +101,7 @@ CASES = {
     "a removed directory": Case(
         "mkdir d; cd d; rmdir ../d; sbatch --wrap true", "change to another directory", "sbatch -W --wrap true"
     ),
-    "a silent input": Case("mkfifo pipe; srun cat <>pipe", "use a file", "echo 7 >in; srun cat <in | grep 7"),
+    "stdin never closes": Case("mkfifo pipe; srun cat <>pipe", "use a file", "echo 7 >in; srun cat <in | grep 7"),
     "a large input of srun": Case(
         "truncate -s 17000000 FILE; srun wc -c <FILE", "pass (.*)", "srun ADVICE wc -c | grep 17000000"
     ),
@@ -136,7 +134,7 @@ CASES = {
         r"pass (\S+)TIME",
         "squeue -j $(sbatch --parsable ADVICEtomorrow --wrap true) | grep BeginTime",
     ),
-    "a start in words": Case(
+    "invalid begin time": Case(
         "sbatch -b soon", r"such as (\S+), (\S+), (\S+) or (\S+)", "sbatch --test-only -b ADVICE --wrap true"
     ),
     "a license": Case(
@@ -167,8 +165,8 @@ CASES = {
     "several programs": Case(
         "srun --multi-prog f", "program by (.*)", "echo 'touch mADVICE' >s; srun -n2 sh s && ls m0 m1"
     ),
-    "a part of a job": Case("srun --het-group=0 true", "remove the option", "srun true"),
-    "a trial of srun": Case(
+    "srun --het-group": Case("srun --het-group=0 true", "remove the option", "srun true"),
+    "srun --test-only": Case(
         "srun --test-only echo 7", "run (.*)", """eval "$(sed 's/COMMAND/echo 7/' <<<"ADVICE")" | grep accepted"""
     ),
     "a program outside of PATH": Case("mkdir d; cp /bin/true d/own; srun own", "specify a path", "srun d/own"),
@@ -191,7 +189,7 @@ CASES = {
     "a step on another machine": Case(
         "sbatch -W -o out --wrap 'srun -w other true'; cat out", "remove --nodelist", "sbatch -W --wrap 'srun true'"
     ),
-    "a step that cannot start at once": Case(
+    "step that cannot start immediately": Case(
         r"""mkfifo up; printf '#!/bin/sh\nsrun sh -c "echo >up; """
         r"""cat up" & cat up\nsrun -I $1 touch m\necho >up' >job; sbatch -W -o out job; cat out""",
         "or add (.*)",

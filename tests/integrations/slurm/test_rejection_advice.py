@@ -16,7 +16,7 @@ REMEDIES = {
         "after the start of a job": Remedy(
             f"-d after:{JOB}", r"use (\w+) to wait", f"-d ADVICE:{JOB}", [[f"any:{JOB}"]]
         ),
-        "after the same entry": Remedy(
+        "aftercorr dependency": Remedy(
             f"-d aftercorr:{JOB}", r"or (\w+):JOB_INDEX", f"-d ADVICE:{JOB}_7", [[f"{JOB}.7"]]
         ),
         "an unknown dependency": Remedy(
@@ -25,7 +25,7 @@ REMEDIES = {
             f"-d ADVICE:{JOB}",
             [[JOB], [f"any:{JOB}"], [f"failed:{JOB}"]],
         ),
-        "one of two dependencies": Remedy(
+        "dependencies joined with OR": Remedy(
             f"-d afterok:{JOB}_1?afterok:{JOB}_2",
             "separate them with commas",
             f"-d afterok:{JOB}_1,afterok:{JOB}_2",
@@ -33,18 +33,18 @@ REMEDIES = {
         ),
     },
     "constraints": {
-        "half an expression": Remedy("-C ssd&", "such as (.*)", "-C ADVICE", [["ssd", "a100|h100"]]),
+        "incomplete expression": Remedy("-C ssd&", "such as (.*)", "-C ADVICE", [["ssd", "a100|h100"]]),
         "a long expression": Remedy(
             "-C (a&b&c)|(d&e&f)|(g&h&i)", "a common label, and use that label", "-C fits", [["fits"]]
         ),
-        "half a range of hosts": Remedy(
+        "incomplete host range": Remedy(
             "-x lab[1-", "such as (.*)", "-x ADVICE", [["node not in lab1,lab2,lab3,lab4,lab7,big"]]
         ),
         "many hosts": Remedy("-N1 -w lab[1-99]", r"pass (\S+)", "-N1 ADVICE", [["LABEL"]]),
         "a reservation": Remedy("--reservation=big", r"with (\S+) or (\S+)", "ADVICE=big", [["node in big"], ["big"]]),
-        "a kind of cluster": Remedy("-C a --cluster-constraint=b", "remove the option", "-C a", [["a"]]),
-        "a file of hosts": Remedy("--nodefile=hosts", "machines as (.*)", "ADVICE", [["node in lab1,lab2,lab3,lab4"]]),
-        "the machine of the script": Remedy("--batch=ssd", "pass (.*)", "ADVICE=ssd", [["ssd"]]),
+        "cluster constraint": Remedy("-C a --cluster-constraint=b", "remove the option", "-C a", [["a"]]),
+        "node file": Remedy("--nodefile=hosts", "machines as (.*)", "ADVICE", [["node in lab1,lab2,lab3,lab4"]]),
+        "batch host constraint": Remedy("--batch=ssd", "pass (.*)", "ADVICE=ssd", [["ssd"]]),
     },
     "gpus": {
         "two types of GPU": Remedy("--gpus=a:b:1", r"such as (\S+) or (\S+)", "ADVICE", [2, 2]),
@@ -53,52 +53,54 @@ REMEDIES = {
         "an unknown binding": Remedy(
             "-G2 --gpu-bind=x", r"(\w+):N, (\w+):N, (\w+):LIST or (\w+):LIST", "-G2 --gpu-bind=ADVICE:1", [2] * 4
         ),
-        "GPUs for each socket": Remedy("--gpus-per-socket=2", r"pass (\S+)N", "ADVICE2", [2]),
-        "GPUs of two machines": Remedy("--gpus=8 --gpus-per-node=4", "pass only (.*)", "ADVICE=8", [8]),
+        "GPUs per socket": Remedy("--gpus-per-socket=2", r"pass (\S+)N", "ADVICE2", [2]),
+        "GPUs spanning two nodes": Remedy("--gpus=8 --gpus-per-node=4", "pass only (.*)", "ADVICE=8", [8]),
     },
     "cpus": {
         "a stray word": Remedy("-c 2 cores", "start comments with (.)", "-c 2 ADVICE cores", [2]),
-        "a job of two parts": Remedy("-c 2\n#SBATCH hetjob\n#SBATCH -c 4", "each part as a separate job", "-c 2", [2]),
-        "tasks of two machines": Remedy(
+        "heterogeneous job": Remedy("-c 2\n#SBATCH hetjob\n#SBATCH -c 4", "each part as a separate job", "-c 2", [2]),
+        "tasks spanning two nodes": Remedy(
             "-n 4 --ntasks-per-node=2", r"(\S+) exceeds (\S+), .* only one of them", "ADVICE=4", [4, 4]
         ),
         "a reboot": Remedy("-c 2 --reboot", "remove the option", "-c 2", [2]),
         "an ambiguous option": Remedy("-G2 --cpus=3", r"pass (\S+) or (\S+)", "-G2 ADVICE=3", [6, 3]),
-        "an unknown letter": Remedy("-Zc2", "'-Z' in -Zc2: remove it", "-c2", [2]),
-        "tasks for no GPU": Remedy("--ntasks-per-gpu=2", r"add (\S+)N", "--ntasks-per-gpu=2 ADVICE3", [6]),
+        "unknown short option": Remedy("-Zc2", "'-Z' in -Zc2: remove it", "-c2", [2]),
+        "tasks per GPU without GPUs": Remedy("--ntasks-per-gpu=2", r"add (\S+)N", "--ntasks-per-gpu=2 ADVICE3", [6]),
         "a fraction": Remedy("-c 1.5", "specify an integer", "-c 2", [2]),
         "a negative number": Remedy("--mincpus=-2", "non-negative", "--mincpus=0", [1]),
         "no CPU": Remedy("-c 0", r"of (\d+) or more", "-c ADVICE", [1]),
     },
     "memory": {
-        "memory twice": Remedy(
+        "conflicting memory options": Remedy(
             "-c2 -G3 --mem=1G --mem-per-cpu=1G",
             r"(\S+), (\S+) and (\S+) are mutually exclusive: keep only one",
             "-c2 -G3 ADVICE=1G",
             [1 << 30, 2 << 30, 3 << 30],
         ),
-        "memory in words": Remedy("--mem=much", r"such as (\S+) or (\S+)", "--mem=ADVICE", [500 << 20, 4 << 30]),
+        "non-numeric memory": Remedy("--mem=much", r"such as (\S+) or (\S+)", "--mem=ADVICE", [500 << 20, 4 << 30]),
     },
     "timeout": {
         "an early deadline": Remedy(
             "--deadline=now+1hour -t 90", "shorten (.*)", "--deadline=now+1hour ADVICE=30", [1800]
         ),
-        "a limit in words": Remedy("-t long", r"such as (\S+), (\S+) or (\S+)", "-t ADVICE", [5400, 5400, 60 * 3600]),
-        "a limit of decades": Remedy("-t 9999-0", "ten years, or (.*)", "-t ADVICE", [0]),
+        "non-numeric time limit": Remedy(
+            "-t long", r"such as (\S+), (\S+) or (\S+)", "-t ADVICE", [5400, 5400, 60 * 3600]
+        ),
+        "excessive time limit": Remedy("-t 9999-0", "ten years, or (.*)", "-t ADVICE", [0]),
     },
     "name": {
-        "an open quotation": Remedy("-J 'a b", "unmatched (.): add", "-J 'a bADVICE", ["a b"]),
+        "unclosed quote": Remedy("-J 'a b", "unmatched (.): add", "-J 'a bADVICE", ["a b"]),
         "a tab in a name": Remedy("-J 'a\tb'", "printable characters", "-J 'a b'", ["a b"]),
         "a missing value": Remedy("-J", "pass (.*)", "ADVICE", ["NAME"]),
     },
     "array": {
-        "a falling range": Remedy(
+        "descending range": Remedy(
             "-a 3-1",
             r"such as (\S+), (\S+),",
             "-a ADVICE",
             [{"numbers": "1-300", "max_concurrent": 0}, {"numbers": "1,5,8", "max_concurrent": 0}],
         ),
-        "a limit without numbers": Remedy(
+        "concurrency limit without indexes": Remedy(
             "-a %x", r"or (\S+)$", "-a ADVICE", [{"numbers": "1-300", "max_concurrent": 20}]
         ),
     },
@@ -112,7 +114,7 @@ REMEDIES = {
         "an unknown mode": Remedy("--open-mode=w", r"use (\w+) or (\w+)", "--open-mode=ADVICE", [True, False]),
     },
     "environment": {
-        "a file of variables": Remedy("--export-file=f", "pass (.*)", "ADVICE", [{"NAME": "value"}]),
+        "export file": Remedy("--export-file=f", "pass (.*)", "ADVICE", [{"NAME": "value"}]),
     },
     "signal": {
         "an unknown signal": Remedy("-t 9 --signal=X", "such as (.*)", "-t 9 --signal=ADVICE", [10]),

@@ -16,23 +16,23 @@ from tests.support.advice import Remedy
 
 # Python expressions whose values are sent as JSON.
 REMEDIES = {
-    "a file name that is not Unicode": Remedy(r"'\udcff'", r"with (\S+)\(\)", r"ADVICE('\udcff')", ["/w=="]),
-    "equal keys": Remedy("{1: 0, '1': 0}", "rename one", "{1: 0, 'one': 0}", [{"1": 0, "one": 0}]),
-    "not a number": Remedy("[float('nan')]", r"use (\w+) or text", "[ADVICE, 'nan']", [[None, "nan"]]),
+    "non-Unicode file name": Remedy(r"'\udcff'", r"with (\S+)\(\)", r"ADVICE('\udcff')", ["/w=="]),
+    "duplicate keys": Remedy("{1: 0, '1': 0}", "rename one", "{1: 0, 'one': 0}", [{"1": 0, "one": 0}]),
+    "NaN": Remedy("[float('nan')]", r"use (\w+) or text", "[ADVICE, 'nan']", [[None, "nan"]]),
     "a tuple as a key": Remedy(
         "{(1, 2): 0}", "text or a number as the key", "{'1,2': 0, 1.5: 0}", [{"1,2": 0, "1.5": 0}]
     ),
     "a class": Remedy("dict", "an instance of it, or its name", "[dict(), dict.__name__]", [[{}, "dict"]]),
-    "dates of NumPy": Remedy(
+    "NumPy dates": Remedy(
         "numpy.array([0], 'M8[D]')", "with (.*)", "numpy.array([0], 'M8[D]')ADVICE", [["1970-01-01"]]
     ),
     "a table": Remedy("table", "with (.*)", "tableADVICE", [{"a": 1}]),
     "an iterator": Remedy("iter('ab')", r"with (\w+)", "ADVICE(iter('ab'))", [["a", "b"]]),
     "any other object": Remedy("2j", "convert it to a dict, a list, text", "str(2j)", ["2j"]),
-    "three fields of cron": Remedy(
+    "cron pattern with three fields": Remedy(
         "find_next('1 2 3', 'UTC', 0)", "Example: (.*) is 02:30", "find_next(ADVICE, 'UTC', 0)", [2.5 * 3600]
     ),
-    "a day that never comes": Remedy(
+    "cron pattern with impossible date": Remedy(
         "find_next('0 0 31 2 *', 'UTC', 0)", "Example: (.*) is 02:30", "find_next(ADVICE, 'UTC', 0)", [2.5 * 3600]
     ),
     "a user name with an at sign": Remedy(
@@ -41,7 +41,7 @@ REMEDIES = {
         "load_notify_service('json://aADVICEb:c@host').user",
         ["a@b"],
     ),
-    "the query of a webhook": Remedy(
+    "webhook query string": Remedy(
         "load_notify_service('json://host/?token=SECRET')",
         "as in (.*)",
         "load_notify_service('json://host/ADVICE').params",
@@ -53,7 +53,7 @@ REMEDIES = {
         "[Grid([half, 'b=1-1000']).count for half in ('a=1-1000', 'a=1001-2000')]",
         [[1_000_000] * 2],
     ),
-    "a name in a grid": Remedy(
+    "invalid grid parameter name": Remedy(
         "Grid(['1st-rate=1'])", "letters, digits, _ and dots", "Grid(['a.rate_1=1']).names", [["a.rate_1"]]
     ),
 }

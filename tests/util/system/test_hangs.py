@@ -27,7 +27,7 @@ def running(script: str) -> Iterator[subprocess.Popen[bytes]]:
             process.kill()
 
 
-@pytest.mark.parametrize("script", ["while :; do :; done", "while :; do sleep 0.1; done"], ids=["computes", "is slow"])
+@pytest.mark.parametrize("script", ["while :; do :; done", "while :; do sleep 0.1; done"], ids=["busy", "slow"])
 async def test_busy_or_slow_process_is_not_hung_until_stopped(script: str) -> None:
     hung = asyncio.Event()
     with running(script) as process, closing(HangDetector(lambda: 1, hung.set, process.pid)) as detector:

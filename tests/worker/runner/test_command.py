@@ -138,7 +138,7 @@ async def test_array_task_gets_index_and_item_variables(stage: CommandHarness) -
         "cd ..; rm -r work $TMPDIR; ln -s /etc work",
         f'{PYTHON} -c \'import os\nfor _ in range(3000): os.mkdir("deep"); os.chdir("deep")\'',
     ],
-    ids=["closed", "planted", "replaced", "deep"],
+    ids=["no permissions", "leftover files", "replaced by symlink", "deeply nested"],
 )
 async def test_each_task_gets_empty_private_removable_directories(stage: CommandHarness, leave: str) -> None:
     names = "pwd; echo $TMPDIR $TASKD_FENCE"
@@ -358,7 +358,7 @@ WITHIN_LIMIT = {
     "threads": "[threading.Thread(target=time.sleep, args=(1,)).start() for _ in range(200)]",
     "shared with forks": "data = b'x' * (50 << 20); os.fork(); os.fork()",
     "shared with forks that are not dumpable": "libc.prctl(4, 0); data = b'x' * (50 << 20); os.fork(); os.fork()",
-    "shared as after vfork": (
+    "shared via CLONE_VM": (
         "data = b'x' * (60 << 20); stack = ctypes.create_string_buffer(1 << 16); CLONE_VM = 0x100; "
         "libc.clone(libc.sleep, ctypes.byref(stack, 1 << 15), CLONE_VM | signal.SIGCHLD, 2); os.wait()"
     ),
@@ -366,9 +366,9 @@ WITHIN_LIMIT = {
 }
 BEYOND_LIMIT = {
     "one process": "data = b'x' * (150 << 20)",
-    "the sum of three": "os.fork() and os.fork(); data = b'x' * (40 << 20)",
+    "three processes combined": "os.fork() and os.fork(); data = b'x' * (40 << 20)",
     "a daemon": "os.fork() and time.sleep(99); os.setsid(); os.fork() and os._exit(0); data = b'x' * (150 << 20)",
-    "after the end of the main thread": (
+    "after main thread exits": (
         "data = b'x' * (20 << 20); threading.Timer(0.1, lambda: (data * 7, time.sleep(99))).start(); "
         "libc.pthread_exit(None)"
     ),

@@ -73,7 +73,7 @@ async def test_only_long_calls_are_reported_as_started(
     await harness.wait_finished(waiting)
 
 
-@pytest.mark.parametrize("calls_before", [0, 100], ids=["of an unknown type", "of a short type"])
+@pytest.mark.parametrize("calls_before", [0, 100], ids=["duration unknown", "known to be fast"])
 async def test_results_do_not_wait_behind_a_slow_call(
     harness: HandlerHarness, tmp_path: Path, calls_before: int
 ) -> None:

@@ -43,7 +43,7 @@ async def harness(shared_handlers: HandlerHarness) -> HandlerHarness:
         ({"how": "kill"}, (Outcome.SIGNAL, None, signal.SIGKILL)),
         ({"how": "crash"}, (Outcome.SIGNAL, None, signal.SIGSEGV)),
     ],
-    ids=["os._exit(3)", "os._exit(0)", "SIGKILL", "a crash in C"],
+    ids=["os._exit(3)", "os._exit(0)", "SIGKILL", "segfault"],
 )
 async def test_process_death_fails_call_and_process_is_replaced(
     harness: HandlerHarness, params: dict[str, Any], expected: tuple[Outcome, int | None, int | None]

@@ -599,7 +599,7 @@ def test_restart_keeps_commands_running_and_requeues_the_rest() -> None:
     (offering,) = select(msg.Offering, effects)
     assert isinstance(offering, msg.Offering)
     assert (offering.offer.slots, offering.offer.types) == (0, ("command", "http")), (
-        "a restarting worker keeps its types but offers no slots"
+        "a restarting worker still advertises its task types, but no slots"
     )
     assert not driver.worker.has_stopped
     driver.worker.on_ticked(ev.Ticked(), NOW + 30.0)

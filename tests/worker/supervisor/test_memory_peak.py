@@ -64,10 +64,10 @@ else:
     ("sizes", "growth"),
     [
         pytest.param([1000], 909, id="new"),
-        pytest.param([1000] * 90, 100, id="for 90 s"),
-        pytest.param([1000] * 3600, 0, id="for an hour"),
-        pytest.param([1000] * 3600 + [1500], 500, id="old, and just grown"),
-        pytest.param(range(7200), 600, id="a leak counts with its last ten minutes"),
+        pytest.param([1000] * 90, 100, id="stable for 90 s"),
+        pytest.param([1000] * 3600, 0, id="stable for an hour"),
+        pytest.param([1000] * 3600 + [1500], 500, id="sudden growth after an hour"),
+        pytest.param(range(7200), 600, id="only last ten minutes of a leak count"),
     ],
 )
 def test_growth_is_memory_above_steady_size(sizes: Sequence[int], growth: int) -> None:
