@@ -54,12 +54,12 @@ endif
 
 # What `make test-sample` runs: always the same tests, so that a failure points at the change.
 SAMPLE = \
-	tests/install/deploy/test_installations.py::test_reinstall_is_idempotent_and_repairs_command \
+	tests/install/deploy/test_installations.py::test_reinstall_is_idempotent_and_repairs_broken_taskd_symlink \
 	tests/install/deploy/test_installations.py::test_readme_setup_keeps_service_available_after_leader_stops \
 	tests/install/test_booted.py::test_package_install_starts_no_service \
-	tests/install/test_booted.py::test_service_starts_immediately_and_reports_what_it_waits_for \
+	tests/install/test_booted.py::test_worker_unit_starts_without_cluster_key_and_shows_that_in_systemd_status \
 	tests/install/test_booted.py::test_task_runs_as_unprivileged_user \
-	tests/dashboard/test_pages.py::test_leader_is_marked_while_healthy \
+	tests/dashboard/test_pages.py::test_machines_page_marks_leader_of_healthy_cluster \
 	tests/dashboard/test_pages.py::test_page_resumes_updates_after_failover \
 	tests/packaging/test_binary.py \
 	tests/e2e/test_every_option.py \

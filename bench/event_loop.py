@@ -143,7 +143,9 @@ def test_leader_messages_do_not_block_worker(busy_cluster: CoreSimulation, make:
 RARE_SCHEDULE = {"tasks": {"argv": ["true"]}, "cron": "* * */28 2 6#5"}
 
 
-def test_many_schedules_and_shapes_do_not_block_event_loops(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_schedules_and_scheduling_classes_do_not_block_event_loops(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Use the per-user schedule quota and the cluster-wide shape limit. The test runs as an administrator."""
     monkeypatch.setattr(Daemon, "module", "bench.slow_iterations")
     monkeypatch.setattr(Daemon, "is_forked", False)

@@ -90,7 +90,7 @@ def postgres(directory: Path, scale: float) -> Iterator[Figure]:
         return
     count, samples = max(client.BATCH, int(40_000 * scale)), max(100, int(1_000 * scale))
     rates: dict[bool, list[float]] = {True: [], False: []}
-    singles: dict[bool, list[float]] = {True: [], False: []}
+    latencies_ms: dict[bool, list[float]] = {True: [], False: []}
     for round_index in range(2 * DATABASE_ROUNDS):
         with ExitStack() as stack:
             is_shared, env = round_index % 2 == 1, {**HANDLERS, "TASKD_WORKER_SLOTS": "2"}
@@ -102,9 +102,9 @@ def postgres(directory: Path, scale: float) -> Iterator[Figure]:
             assert store_of(lab.head).exists() != is_shared
             client.throughput(lab.head, NOOP, WARMUP_TASKS)
             rates[is_shared].append(client.throughput(lab.head, NOOP, count))
-            singles[is_shared].append(median(client.latencies_s(lab.head, NOOP, samples)) * 1e3)
+            latencies_ms[is_shared].append(median(client.latencies_s(lab.head, NOOP, samples)) * 1e3)
     yield Figure("no-ops, tasks in PostgreSQL", median(rates[True]), "/s", median(rates[False]), "SQLite")
-    yield Figure("  sequential, p50", median(singles[True]), "ms", median(singles[False]), "SQLite")
+    yield Figure("  sequential, p50", median(latencies_ms[True]), "ms", median(latencies_ms[False]), "SQLite")
 
 
 def limits(directory: Path, scale: float) -> Iterator[Figure]:

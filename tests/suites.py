@@ -170,8 +170,8 @@ def print_report(suites: list[str], completed: dict[str, list[SuiteResult]], dir
             print(f"{suite:<20}not run")
             continue
         result = completed[suite][-1]
-        verdict = "ok" if result.has_passed else "FAILED"
-        print(f"{suite:<20}{verdict:<8}{result.duration_s:>6.0f} s  {result.summary}")
+        status_text = "ok" if result.has_passed else "FAILED"
+        print(f"{suite:<20}{status_text:<8}{result.duration_s:>6.0f} s  {result.summary}")
     total_s = sum(history[-1].duration_s for history in completed.values())
     print(f"{total_s / 60:.0f} minutes in total. The results and logs are in {directory}.")
 
@@ -179,8 +179,8 @@ def print_report(suites: list[str], completed: dict[str, list[SuiteResult]], dir
     for suite, history in completed.items():
         for number, result in enumerate(history, 1):
             if not result.has_passed:
-                verdict = "was interrupted" if result.has_passed is None else "failed"
-                print(f"\n{suite} {verdict} in run {number} of {len(history)}: {result.log}")
+                status_text = "was interrupted" if result.has_passed is None else "failed"
+                print(f"\n{suite} {status_text} in run {number} of {len(history)}: {result.log}")
                 for line in result.failed_tests:
                     print(f"  {line}")
 

@@ -54,7 +54,7 @@ def test_classes_document_constructor_arguments():
         assert undocumented(inspect.signature(cls.__init__).parameters, cls) == [], cls
 
 
-def test_each_option_is_documented():
+def test_each_keyword_option_of_public_api_is_documented():
     for options in filter(is_typeddict, PUBLIC):
         names = options.__annotations__.keys()
         if options is taskd.client.HttpOptions:

@@ -137,7 +137,7 @@ def setting_keys(text: str) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("path", documents(r"TASKD_[A-Z]+_"), ids=name_of)
-def test_documented_setting_variables_exist(path):
+def test_documented_config_environment_variables_exist(path):
     from taskd.config.settings import SETTINGS
 
     known = {"TASKD_" + key.replace(".", "_").upper() for key in SETTINGS}
@@ -162,7 +162,7 @@ def test_task_environment_variables_are_documented():
     assert {*documented} == {*variables, "TASKD_INPUTS", "TASKD_PORT"}
 
 
-def test_guide_command_blocks_are_tested_or_exempt():
+def test_shell_blocks_in_how_to_guides_are_tested_or_explicitly_exempt():
     scenarios = IN_THE_CLUSTER | ON_NEW_MACHINES
     with_commands = {path.name for path in GUIDES.glob("*.md") if steps_of(path.read_text())}
     assert with_commands == scenarios.keys() | TESTED_ELSEWHERE.keys()
@@ -176,7 +176,7 @@ def test_generated_pages_are_not_stale():
     assert stale == [], "run `make docs`, or `python docs/generate.py`"
 
 
-def test_every_problem_kind_is_documented():
+def test_every_kind_of_cluster_health_problem_is_documented():
     """Covers only kinds written as string literals, which is nearly all of them."""
     sources = "".join(path.read_text() for path in (ROOT / "taskd").rglob("*.py"))
     kinds = set(re.findall(r'\bProblem\(\s*"(\w+)"', sources))
@@ -198,7 +198,7 @@ def test_nothing_suggests_installing_taskd_from_pypi():
     assert not _PYPI_INSTALL.search("pip install ./taskd_cluster-*.whl")
 
 
-def test_main_documents_are_checked():
+def test_doc_checks_cover_readme_changelog_and_other_main_pages():
     assert {"README.md", "CHANGELOG.md", "CONTRIBUTING.md", "docs/how-to/configuration.md"} <= {
         *map(name_of, DOCUMENTS)
     }
@@ -217,7 +217,7 @@ def test_main_documents_are_checked():
         ("`taskd <role>`, `systemctl stop taskd@scheduler`, `pip install taskd`", []),
     ],
 )
-def test_commands_are_found_in_code_only(text, expected):
+def test_doc_checker_extracts_commands_only_from_shell_blocks_and_inline_code(text, expected):
     assert [found[1].split() for line in code_lines(text) for found in _COMMAND.finditer(line)] == expected
 
 
@@ -236,6 +236,6 @@ def test_modules_mentioned_in_docs_and_docstrings_exist():
             assert is_known, f"{name_of(path)}: there is no {name}"
 
 
-def test_decision_numbers_are_unique():
+def test_architecture_decision_record_numbers_are_unique():
     numbers = [path.name[:4] for path in (ROOT / "docs" / "decisions").glob("*.md")]
     assert len(numbers) == len(set(numbers)), sorted(numbers)

@@ -241,7 +241,7 @@ def is_pure(module: str) -> bool:
 
 
 @pytest.mark.parametrize("path", [path for path in MODULES if is_pure(name_of(path))], ids=name_of)
-def test_state_machines_and_protocol_are_pure(path):
+def test_state_machines_and_protocol_import_no_io_clock_or_random_modules(path):
     assert impure_imports(name_of(path), path.read_text()) == []
 
 
@@ -255,7 +255,7 @@ def nonportable_names(source: str) -> list[str]:
     return [name for name in (*names, *(it.module for it in imports(source))) if name.startswith(NONPORTABLE_NAMES)]
 
 
-def test_no_module_uses_names_missing_from_conda_python():
+def test_no_module_uses_stdlib_functions_missing_from_conda_python():
     assert {name_of(path): found for path in MODULES if (found := nonportable_names(path.read_text()))} == {}
     assert len(nonportable_names("from os import pidfd_open\nos.memfd_create('a', os.MFD_CLOEXEC)")) == 3
 
@@ -298,7 +298,7 @@ def test_supervisor_imports_no_event_loop_library():
     assert subprocess.check_output([sys.executable, "-c", code], text=True, timeout=60).split() == []
 
 
-def test_root_supervisor_imports_only_allowlisted_shim_functions():
+def test_privileged_supervisor_imports_only_allowlisted_unprivileged_shim_functions():
     """The code in worker/supervisor/shim follows paths that a task controls. That is safe only as the task's user."""
     found = [it.module for path in (PACKAGE / "worker/supervisor").glob("*.py") for it in imports(path.read_text())]
     assert {name for name in found if is_below(name, "taskd.worker.supervisor.shim")} == {
@@ -315,7 +315,7 @@ def test_no_test_imports_another_test():
     assert [f"{name_of(path)} imports {module}" for path, module in found if ".test_" in module] == []
 
 
-def test_quick_suite_does_not_import_cluster_starters(pytestconfig: pytest.Config):
+def test_fast_test_suite_does_not_import_helpers_that_start_real_clusters(pytestconfig: pytest.Config):
     """Each daemon takes a second. This rule keeps `make test` short: see "Tests" in CONTRIBUTING.md."""
     starters = {f"tests.support.{name}" for name in ("cluster.Cluster", "cluster.cluster", "replicas.replicas")}
     paths = [path for directory in pytestconfig.getini("testpaths") for path in (ROOT / directory).rglob("*.py")]
@@ -333,7 +333,7 @@ def test_every_layer_has_modules_and_every_module_a_layer():
     assert set(ALLOWED) == {layer_of(name_of(path)) for path in MODULES}
 
 
-def test_every_exception_is_used():
+def test_every_exception_to_the_import_rules_is_still_needed():
     used = {
         (layer_of(name_of(path)), imported)
         for path in MODULES
@@ -355,7 +355,7 @@ def test_every_exception_is_used():
         ("taskd.protocol.frames", "import taskd.core.tasks.task, uuid"),
     ],
 )
-def test_impure_import_is_detected(module, source):
+def test_io_clock_or_random_import_in_pure_module_is_detected(module, source):
     assert impure_imports(module, source)
 
 
@@ -404,7 +404,7 @@ def test_permitted_import_is_accepted(module, source):
     assert not is_pure(module) or impure_imports(module, source) == []
 
 
-def test_shim_uses_no_lazily_imported_encoding():
+def test_task_launcher_shim_uses_no_lazily_imported_text_codec():
     """The task user may not be allowed to read this Python's files."""
     sources = {path.name: path.read_text() for path in (PACKAGE / "worker/supervisor/shim").glob("*.py")}
     assert [name for name, source in sources.items() if '"ascii"' in source or '"latin' in source] == []

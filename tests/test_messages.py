@@ -74,7 +74,7 @@ def test_no_code_branches_on_message_text() -> None:
     assert EXEMPT_MODULES.keys() <= found.keys(), "an exemption is no longer needed"
 
 
-def test_client_never_searches_its_request_body() -> None:
+def test_client_code_never_string_matches_serialized_request_body() -> None:
     assert inspections_in(PACKAGE / "client", re.compile(r"(call\.)?body")) == {}
 
 
@@ -90,5 +90,5 @@ def test_client_never_searches_its_request_body() -> None:
         'str(error).endswith("is full")',
     ],
 )
-def test_message_inspection_is_detected(line: str) -> None:
+def test_lint_detects_code_that_parses_error_message_text(line: str) -> None:
     assert list(text_inspections(line, MESSAGE_EXPRESSION))

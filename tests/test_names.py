@@ -135,7 +135,7 @@ def test_no_dynamic_attribute_lookups(package: str):
     assert {name: lines for name, tree in trees.items() if (lines := dynamic_lookups(tree))} == {}
 
 
-def test_dynamic_lookup_is_detected():
+def test_getattr_with_computed_name_is_detected():
     source = "getattr(a, 'b')\ngetattr(a, b)\ngetattr(a, 'on_' + b, None)\nattrgetter(b)\nattrgetter('b')"
     assert dynamic_lookups(ast.parse(source)) == [2, 3, 4]
 
@@ -172,10 +172,10 @@ def misnamed_times(tree: ast.Module) -> Iterator[str]:
                     yield name
 
 
-def test_time_variable_suffix_matches_its_clock():
+def test_timestamp_variable_suffix_shows_whether_clock_is_utc_or_monotonic():
     assert [f"{module}: {name}" for module, tree in parsed().items() for name in misnamed_times(tree)] == []
 
 
-def test_misnamed_time_is_detected():
+def test_timestamp_variable_with_wrong_clock_suffix_is_detected():
     source = "sent_s = time.time()\nself.due_utc = now + 1\ndue_at = now + 1\ntook_s = now - began_at"
     assert list(misnamed_times(ast.parse(source))) == ["sent_s", "due_utc"]

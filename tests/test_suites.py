@@ -56,7 +56,9 @@ def runs() -> list[str]:
     return Path("build/runs").read_text().split()
 
 
-def test_failure_does_not_hide_other_suites_or_failures(checkout: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failing_suite_does_not_stop_later_suites_and_all_failures_are_listed(
+    checkout: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("MAKEFLAGS", "--ignore-errors")
     completed = gate("bad", "good")
     assert completed.returncode == 1
@@ -75,7 +77,7 @@ def test_rerun_repeats_only_failed_suite_and_reports_earlier_failure(checkout: N
     assert "the cause" in Path(log).read_text()
 
 
-def test_interrupted_run_resumes(checkout: None) -> None:
+def test_interrupted_release_gate_resumes_without_rerunning_passed_suites(checkout: None) -> None:
     os.mkfifo("build/pipe")
     command = [sys.executable, ROOT / "tests/suites.py", "good", "hangs"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as first, open("build/pipe", "w"):
@@ -115,11 +117,13 @@ def test_suite_never_runs_concurrently_with_itself(checkout: None) -> None:
         assert gate("good").returncode == 0
 
 
-def test_directory_name_is_rejected_as_suite() -> None:
+def test_make_test_all_rejects_directory_name_as_suite_name() -> None:
     assert "unknown suite: tests" in run("make", "--dry-run", "-C", ROOT, "test-all", "SUITES=tests").stderr
 
 
-def test_result_is_reused_only_for_same_commit_and_options(checkout: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_suite_result_is_reused_only_for_same_git_commit_and_options(
+    checkout: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("ARGS", "-k one")
     gate("good")
     assert "unset ARGS" in gate("--strict", "good").stderr
@@ -132,7 +136,7 @@ def test_result_is_reused_only_for_same_commit_and_options(checkout: None, monke
     assert runs() == ["STRICT="] * 2 + ["STRICT=1"] * 3
 
 
-def test_results_with_uncommitted_changes_are_not_reused(checkout: None) -> None:
+def test_suite_results_are_not_reused_with_uncommitted_changes(checkout: None) -> None:
     assert "its result is discarded" in gate("good", "edits").stderr
     assert "uncommitted changes" in gate("--strict", "good").stderr
     gate("good")
@@ -148,7 +152,9 @@ def test_results_with_uncommitted_changes_are_not_reused(checkout: None) -> None
         ("WEEKLY=1", "1 passed, 4 skipped"),
     ],
 )
-def test_gate_mode_controls_skipped_and_weekly_tests(checkout: None, mode: str, counts: str) -> None:
+def test_strict_mode_fails_skipped_tests_and_weekly_mode_enables_weekly_tests(
+    checkout: None, mode: str, counts: str
+) -> None:
     Path("pytest.ini").write_text("[pytest]\nmarkers = weekly\naddopts = -q --continue-on-collection-errors")
     Path("test_module.py").write_text("import pytest\npytest.importorskip('missing')")
     Path("test_cases.py").write_text(

@@ -19,7 +19,7 @@ def quoted_fragments() -> list[str]:
     return [fragment for message in messages for fragment in message.split("…")]
 
 
-def test_each_quoted_message_occurs_in_the_code():
+def test_each_message_quoted_in_troubleshooting_guide_exists_in_source():
     sources = "\n".join(path.read_text() for path in (ROOT / "taskd").rglob("*.py"))
     joined = _BREAK_IN_A_STRING.sub("", sources)
     fragments = quoted_fragments()

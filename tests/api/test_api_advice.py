@@ -179,7 +179,9 @@ def parse_request(fields: str) -> dict[str, object]:
 
 
 @pytest.mark.parametrize(("field", "name"), [(field, name) for field in REMEDIES for name in REMEDIES[field]])
-async def test_following_rejection_advice_yields_intended_task(service: FakeService, field: str, name: str) -> None:
+async def test_fix_suggested_in_submission_error_yields_intended_task(
+    service: FakeService, field: str, name: str
+) -> None:
     remedy = REMEDIES[field][name]
     _, rejection = await service.call("POST", "/v1/tasks", parse_request(remedy.invalid_input))
     specs = [

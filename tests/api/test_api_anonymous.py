@@ -28,7 +28,7 @@ def test_evicts_oldest_connection_of_address_with_most_connections() -> None:
         anonymous.evict()
 
 
-def test_concurrent_starts_create_matching_certificate_and_key(tmp_path: Path) -> None:
+def test_concurrent_daemon_starts_create_matching_tls_certificate_and_key(tmp_path: Path) -> None:
     for number in range(5):
         directory = tmp_path / str(number)
         barrier = threading.Barrier(4)
@@ -45,7 +45,7 @@ def test_concurrent_starts_create_matching_certificate_and_key(tmp_path: Path) -
         server_context(*ensure_self_signed_certificate(directory))  # Raises unless the key matches the certificate.
 
 
-def test_certificate_without_key_is_replaced(tmp_path: Path) -> None:
+def test_self_signed_certificate_is_regenerated_if_private_key_is_missing(tmp_path: Path) -> None:
     certificate, key = ensure_self_signed_certificate(tmp_path)
     before = certificate.read_text()
     key.unlink()

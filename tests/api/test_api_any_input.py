@@ -133,7 +133,7 @@ bodies = st.one_of(
 @fuzz_settings
 @given(st.sampled_from(ROUTES), st.sampled_from(["@TASK@", "last", "7", "head"]), queries, bodies,
        st.sampled_from([ALICE, BOB, READER, ROOT]))  # fmt: skip
-def test_no_request_exceeds_permissions_of_its_role(
+def test_arbitrary_request_cannot_exceed_permissions_of_caller(
     route: Any, name: str, query: dict[str, str], body: Any, caller: Caller
 ) -> None:
     service = FakeService()

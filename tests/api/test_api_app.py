@@ -196,7 +196,7 @@ async def test_incomplete_body_times_out(service: FakeService, path: Path, monke
         assert b"too_slow" in raw
 
 
-async def test_upload_of_stored_archive_works_without_expect_header(service: FakeService, path: Path) -> None:
+async def test_reuploading_existing_archive_works_without_expect_100_continue(service: FakeService, path: Path) -> None:
     content = bytes(1 << 20)
     async with connected(service, path, body_bytes_max=1000) as http:
         for _ in range(2):
@@ -357,7 +357,7 @@ async def test_client_disconnect_closes_stream(service: FakeService, path: Path)
 
 
 @on_both_loops
-async def test_client_disconnect_cancels_wait(service: FakeService, path: Path) -> None:
+async def test_client_disconnect_cancels_wait_for_task_result(service: FakeService, path: Path) -> None:
     task = await service.add()
     async with serving(service, path):
         http = await RawHttpClient.open(path)
@@ -368,7 +368,9 @@ async def test_client_disconnect_cancels_wait(service: FakeService, path: Path) 
 
 
 @on_both_loops
-async def test_failed_stream_is_aborted_without_final_chunk(service: FakeService, path: Path) -> None:
+async def test_error_during_output_stream_closes_connection_without_final_http_chunk(
+    service: FakeService, path: Path
+) -> None:
     task = await service.add()
     service.start(task)
     output = service.outputs[1, "stdout"] = GrowingOutput()
@@ -439,7 +441,7 @@ async def test_http_1_0_stream_ends_by_closing_connection(service: FakeService, 
         assert (status, await http.reader.read()) == (200, b"hello")
 
 
-async def test_large_bodies_share_per_user_quota(
+async def test_concurrent_large_request_bodies_over_per_user_quota_get_429(
     service: FakeService, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     user_limits = UserLimits(0)
@@ -465,7 +467,7 @@ async def test_large_bodies_share_per_user_quota(
         await slow.close()
 
 
-async def test_client_waiting_for_results_releases_body_quota(
+async def test_request_body_memory_quota_is_released_while_client_waits_for_results(
     service: FakeService, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A task may run for hours."""

@@ -39,7 +39,7 @@ async def submit_array_specs(service: FakeService, *numbers: int, **task: Any) -
 # -- Arrays ------------------------------------------------------------------------------------------------------------
 
 
-async def test_index_ranges_and_limits_are_parsed(service: FakeService) -> None:
+async def test_array_index_ranges_max_concurrent_and_max_failures_are_parsed(service: FakeService) -> None:
     spec = await submit_spec(
         service, argv=["sim", "{}"], array={"numbers": "7, 1-5", "max_concurrent": 2, "max_failures": 0}
     )
@@ -51,7 +51,7 @@ async def test_index_ranges_and_limits_are_parsed(service: FakeService) -> None:
     "before",
     ["sh -c", "/bin/bash -lc", "bash -ec", "bash -o pipefail -c", "bash -c -e", "env A=1 bash -c", "timeout 9 zsh -c"],
 )
-async def test_item_is_never_substituted_into_shell_code(service: FakeService, before: str) -> None:
+async def test_array_item_is_never_substituted_into_shell_code(service: FakeService, before: str) -> None:
     shell = before.split()
     _, _, message = await submit_rejected(service, {"argv": [*shell, "echo {}"], "array": {"items": ["a; id"]}})
     assert "could run as code" in message
@@ -61,7 +61,7 @@ async def test_item_is_never_substituted_into_shell_code(service: FakeService, b
     assert array_task.argv[-3:] == ('echo "$1" 1', "-", "a; id")
 
 
-async def test_doubled_braces_are_literal(service: FakeService) -> None:
+async def test_doubled_braces_escape_placeholders_in_array_command(service: FakeService) -> None:
     argv = ["run", '{"options":{{}}}', "{{#}}", "{}{#}"]
     (array_task,) = await submit_array_specs(service, 1, argv=argv, array={"items": ["{#}"]})
     assert array_task.argv == ("run", '{"options":{}}', "{#}", "{#}1")
@@ -69,7 +69,7 @@ async def test_doubled_braces_are_literal(service: FakeService) -> None:
     assert array_task.shell == "find 1 -exec wc {} + ${#}"
 
 
-async def test_items_fill_command_placeholders_and_handler_params(service: FakeService) -> None:
+async def test_array_items_fill_command_placeholders_and_handler_params(service: FakeService) -> None:
     names = [f"{number}.png" for number in range(1, 1502)]
     plain = await submit_array_specs(service, 1, 1501, argv=["show", "{}"], name="{#}", array={"items": names})
     packed = {"packed": [pack_block(*names[:BLOCK_ITEMS]), pack_block(*names[BLOCK_ITEMS:])]}
@@ -151,7 +151,7 @@ async def test_too_deeply_nested_items_are_rejected(service: FakeService) -> Non
     assert (await submit_rejected(service, {"type": "sim", "array": {"packed": [deep]}}))[0] == 400
 
 
-async def test_items_are_validated_as_handler_params(service: FakeService) -> None:
+async def test_array_items_are_validated_as_handler_params(service: FakeService) -> None:
     service.wrong_params["resize"] = "width is missing"
     task = {"type": "resize", "array": {"items": [{}]}}
     assert (await submit_rejected(service, {"argv": ["true"]}, task)) == (400, "[1].params.width", "width is missing")
@@ -202,7 +202,7 @@ async def test_invalid_dependencies_are_rejected(
     assert error_field in ("[2].after[0]", "[2].after")
 
 
-async def test_batch_with_internal_dependencies_must_fit_one_write(service: FakeService) -> None:
+async def test_batch_with_internal_dependencies_is_rejected_above_atomic_write_limit(service: FakeService) -> None:
     tasks: list[dict[str, Any]] = [{"argv": ["a"], "name": "first"}, *[{"argv": ["a"]}] * (ATOMIC_TASKS_MAX - 1)]
     tasks[-1] = {"argv": ["a"], "after": ["@first"]}
     status, error_field, message = await submit_rejected(service, {"argv": ["a"]}, *tasks)
@@ -231,7 +231,7 @@ async def test_results_have_one_line_per_array_task(service: FakeService) -> Non
     ]
 
 
-async def test_unmaterialized_array_task_is_visible(service: FakeService) -> None:
+async def test_array_task_can_be_queried_before_it_has_a_database_row(service: FakeService) -> None:
     array = await service.add({"argv": ["sim", "{}"], "array": {"items": ["a", "b"]}})
     status, payload = await service.call("GET", f"/v1/tasks/{array}.2")
     assert (status, payload["state"], payload["argv"]) == (200, "queued", ["sim", "b"])
@@ -265,7 +265,7 @@ async def test_purged_array_task_is_not_found_rather_than_cancelled(service: Fak
     assert (await service.call("GET", "/v1/tasks"))[1]["tasks"] == []
 
 
-async def test_explain_shows_position_of_unmaterialized_task(service: FakeService) -> None:
+async def test_explain_shows_how_many_array_tasks_are_ahead_of_queued_one(service: FakeService) -> None:
     array = await service.add({"argv": ["a"], "array": {"numbers": "5-9,20-30", "max_concurrent": 2}})
     service.counts[raw_id(array)] = COUNT
     status, payload = await service.call("GET", f"/v1/tasks/{array}.21/explain")
@@ -312,7 +312,7 @@ async def test_array_tasks_are_selected_by_parameter_values(service: FakeService
     assert ([line["index"] for line in payload] if status == 200 else payload["error"]["message"]) == found
 
 
-async def test_array_name_may_look_like_parameter_selector(service: FakeService) -> None:
+async def test_array_whose_name_contains_key_equals_value_is_found_by_name(service: FakeService) -> None:
     sweep = {"argv": ["a"], "array": {"names": ["model", "seed"], "items": [["a", "1"], ["a", "2"]]}}
     array = await service.add({**sweep, "name": "train model=a"})
     await service.add({**sweep, "name": "train"})
@@ -321,7 +321,7 @@ async def test_array_name_may_look_like_parameter_selector(service: FakeService)
         assert (task["array"], task["index"]) == (array, 2)
 
 
-async def test_wait_includes_retry_submitted_while_waiting(service: FakeService) -> None:
+async def test_wait_for_array_also_waits_for_retry_submitted_meanwhile(service: FakeService) -> None:
     array = await service.add({"argv": ["a"], "array": {"numbers": "1-2"}})
     first, second = service.write(array, 1, 2)
     waiting = asyncio.create_task(service.call("POST", "/v1/tasks/wait", {"ids": [array]}))
@@ -337,7 +337,7 @@ async def test_wait_includes_retry_submitted_while_waiting(service: FakeService)
     assert [(result["id"], result["state"]) for result in (await waiting)[1]["results"]] == [(array, "succeeded")]
 
 
-async def test_prefer_succeeded_returns_results_from_before_pending_retry(service: FakeService) -> None:
+async def test_prefer_succeeded_option_returns_previous_result_while_rerun_is_pending(service: FakeService) -> None:
     array = await service.add({"argv": ["a"], "array": {"numbers": "1-2"}})
     array_tasks = service.write(array, 1, 2)
     for task_id in (*array_tasks, array):
@@ -347,7 +347,7 @@ async def test_prefer_succeeded_returns_results_from_before_pending_retry(servic
     assert [line["id"] for line in lines] == array_tasks
 
 
-async def test_wait_accepts_unmaterialized_array_tasks(service: FakeService) -> None:
+async def test_wait_accepts_array_tasks_that_have_no_database_row_yet(service: FakeService) -> None:
     array = await service.add({"argv": ["a"], "array": {"numbers": "1-3"}})
     waiting = asyncio.create_task(service.call("POST", "/v1/tasks/wait", {"ids": [f"{array}.1-2"]}))
     await service.has_waiter.wait()

@@ -40,7 +40,7 @@ async def test_duplicate_node_name_is_ambiguous(service: FakeService) -> None:
 
 
 @pytest.mark.parametrize(("body", "reason"), [(None, ""), ({}, ""), ({"reason": "kernel update"}, "kernel update")])
-async def test_drain_and_resume(service: FakeService, body: object, reason: str) -> None:
+async def test_admin_can_drain_and_resume_worker(service: FakeService, body: object, reason: str) -> None:
     status, node = await service.call("POST", "/v1/nodes/worker-a/drain", body, ROOT)
     assert (status, node["state"], node["drain_reason"]) == (200, "drained", reason)
     status, node = await service.call("POST", "/v1/nodes/8/resume", None, ROOT)
@@ -64,7 +64,7 @@ async def test_only_admins_can_reload_node_or_set_handler_environment(service: F
         assert (await service.call("POST", "/v1/tasks", {"type": "resize", **option}, ROOT))[0] < 300
 
 
-async def test_pause_requires_admin_or_pause_group(service: FakeService) -> None:
+async def test_pausing_node_requires_admin_or_pause_group_membership(service: FakeService) -> None:
     assert (await service.call("POST", "/v1/node/pause", None, ALICE))[0] == 403, "any task could send this request"
     pause_user = replace(ALICE, may_pause=True)
     status, payload = await service.call("POST", "/v1/node/pause", {"duration": 60}, pause_user)
@@ -77,7 +77,7 @@ async def test_pause_requires_admin_or_pause_group(service: FakeService) -> None
     assert service.pause == PauseRequest(8 * 3600)
 
 
-async def test_only_lost_node_can_be_forgotten(service: FakeService) -> None:
+async def test_forget_endpoint_removes_node_only_if_its_state_is_lost(service: FakeService) -> None:
     assert (await service.call("POST", "/v1/nodes/worker-a/forget", None, ALICE))[0] == 403
     status, payload = await service.call("POST", "/v1/nodes/worker-a/forget", None, ROOT)
     assert (status, payload["error"]["code"]) == (409, "conflict")
@@ -88,7 +88,7 @@ async def test_only_lost_node_can_be_forgotten(service: FakeService) -> None:
     assert (await service.call("POST", "/v1/nodes/worker-a/forget", None, ROOT))[0] == 404
 
 
-async def test_forget_by_name_removes_both_nodes_of_machine(service: FakeService) -> None:
+async def test_forget_endpoint_removes_both_scheduler_and_worker_with_given_name(service: FakeService) -> None:
     for node_id, roles in ((21, ["scheduler"]), (22, ["worker"])):
         view = msgspec.structs.replace(service.nodes_by_id[8], node_id=node_id, name="old", roles=roles, state="lost")
         service.nodes_by_id[node_id] = view
@@ -128,7 +128,7 @@ async def test_invalid_queue_settings_are_rejected(service: FakeService, body: o
 @pytest.mark.parametrize(
     ("caller", "details"), [(ROOT, ["password 1234", "nightly"]), (ALICE, ["", "nightly"]), (BOB, ["", ""])]
 )
-async def test_only_admins_and_owners_see_problem_details(
+async def test_cluster_health_problem_details_are_visible_only_to_admins_and_owner(
     service: FakeService, monkeypatch: pytest.MonkeyPatch, caller: Caller, details: list[str]
 ) -> None:
     module = ProblemView("handlers", 8, "worker-a", 1.0, "module shop", "", "password 1234")
@@ -142,7 +142,7 @@ async def test_only_admins_and_owners_see_problem_details(
     assert (view.health, view.reason) == ("degraded", "worker-a: module shop; a schedule")
 
 
-async def test_cluster_status_and_handler_list(service: FakeService) -> None:
+async def test_cluster_and_handlers_endpoints_return_leader_health_and_handler_list(service: FakeService) -> None:
     status, payload = await service.call("GET", "/v1/cluster")
     assert (status, payload["leader_name"], payload["health"]) == (200, "head", "ok")
     status, payload = await service.call("GET", "/v1/handlers")

@@ -21,7 +21,7 @@ READER = Caller("alice", False, may_change=False)
 
 
 @pytest.mark.parametrize("route", ROUTES, ids=lambda route: f"{route.method} {route.path}")
-def test_every_route_is_found(route: Any) -> None:
+def test_router_matches_every_route_and_url_decodes_its_id(route: Any) -> None:
     found, argument = find_route(route.method, route.path.replace("{id}", "a%20b"))
     assert found is route
     assert argument == ("a b" if "{id}" in route.path else "")
@@ -66,7 +66,7 @@ FULLY_LOCAL_ROUTES = [route for route in LOCAL_ROUTES if route.path != "/v1/task
 
 
 @pytest.mark.parametrize("route", LEADER_ROUTES, ids=lambda route: f"{route.method} {route.path}")
-async def test_leader_only_requests_are_relayed_unchanged(route: Any) -> None:
+async def test_follower_relays_leader_only_requests_unchanged(route: Any) -> None:
     follower = FakeService(is_leader=False)
     path = route.path.replace("{id}", "last")
     status, payload = await follower.call(route.method, path, b"{}", ROOT)
@@ -76,7 +76,7 @@ async def test_leader_only_requests_are_relayed_unchanged(route: Any) -> None:
 
 
 @pytest.mark.parametrize("route", FULLY_LOCAL_ROUTES, ids=lambda route: f"{route.method} {route.path}")
-async def test_local_requests_are_not_relayed(route: Any) -> None:
+async def test_node_local_endpoints_are_not_relayed_to_leader(route: Any) -> None:
     follower = FakeService(is_leader=False)
     target = route.path + ("?own=1" if any(parameter.name == "own" for parameter in route.parameters) else "")
     is_registration = route.path.startswith("/v1/node/services/")
@@ -88,12 +88,12 @@ async def test_local_requests_are_not_relayed(route: Any) -> None:
 
 
 @pytest.mark.parametrize("route", LOCAL_ROUTES, ids=lambda route: f"{route.method} {route.path}")
-async def test_local_routes_reject_relayed_requests(service: FakeService, route: Any) -> None:
+async def test_node_local_endpoints_reject_requests_relayed_by_other_nodes(service: FakeService, route: Any) -> None:
     status, _ = await service.call(route.method, route.path, caller=ROOT, is_relayed=True)
     assert status == (200 if route.path == "/v1/cluster" else 403)
 
 
-async def test_follower_responds_like_leader(service: FakeService) -> None:
+async def test_requests_through_follower_keep_caller_identity_and_get_leader_response(service: FakeService) -> None:
     follower = FakeService(is_leader=False)
     follower.leader = service
     _, accepted = await follower.call("POST", "/v1/tasks", {"argv": ["true"]}, BOB)
@@ -127,7 +127,7 @@ async def test_request_is_relayed_at_most_once() -> None:
 # -- Unexpected errors -------------------------------------------------------------------------------------------------
 
 
-async def test_unexpected_error_is_logged_and_client_gets_reference(
+async def test_internal_error_is_logged_and_client_gets_only_log_reference_id(
     service: FakeService, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def boom() -> None:
@@ -176,7 +176,7 @@ async def test_every_backup_request_is_audited(service: FakeService) -> None:
     ]  # fmt: skip
 
 
-async def test_only_modifying_requests_are_audited(service: FakeService) -> None:
+async def test_audit_log_records_mutating_requests_but_not_reads(service: FakeService) -> None:
     await service.call("POST", "/v1/tasks", {"argv": ["a"]})
     await service.call("POST", "/v1/nodes/8/drain")
     await service.call("POST", "/v1/tasks/cancel", {"states": ["unfinished"]})

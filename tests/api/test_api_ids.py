@@ -13,7 +13,7 @@ from taskd.errors import InvalidRequest
 NOW_UTC = 1_800_000_000.0
 
 
-def test_ids_are_consecutive_from_first_id() -> None:
+def test_task_ids_of_request_are_ordered_and_derived_only_from_its_first_id() -> None:
     first = IdSource().next(NOW_UTC)
     ids = [RequestIds(first, NOW_UTC).id(position) for position in range(1000)]
     assert ids[0] == first
@@ -40,6 +40,6 @@ def test_id_with_maximum_random_bits_has_valid_successor() -> None:
     [b"", b"x", bytes(16), IdSource().next(NOW_UTC)[:15], IdSource().next(NOW_UTC + 7200)],
     ids=["none", "short", "no version", "cut", "future timestamp"],
 )
-def test_invalid_first_id_is_rejected(first: bytes) -> None:
+def test_malformed_or_future_first_task_id_of_request_is_rejected(first: bytes) -> None:
     with pytest.raises(InvalidRequest):
         RequestIds(first, NOW_UTC)

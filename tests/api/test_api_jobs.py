@@ -23,7 +23,7 @@ async def add_job(service: FakeService, **fields: Any) -> str:
     return task_id
 
 
-async def test_job_number_resolves_to_job_and_its_array_tasks(service: FakeService) -> None:
+async def test_slurm_job_number_resolves_to_job_and_its_array_tasks(service: FakeService) -> None:
     array = await add_job(service, array={"numbers": "5-9"})
     _, job = await service.call("GET", f"/v1/tasks/{NUMBER}")
     _, array_task = await service.call("GET", f"/v1/tasks/{NUMBER}.7")
@@ -71,7 +71,7 @@ async def list_jobs(service: FakeService, **selection: Any) -> list[dict[str, An
     return cast(list[dict[str, Any]], lines)
 
 
-async def test_job_list_has_wait_reasons_and_hides_other_users_env(service: FakeService) -> None:
+async def test_slurm_job_list_shows_pending_reason_and_hides_other_users_env(service: FakeService) -> None:
     await add_job(service, labels={"slurm": "job"}, cpus=2, env={"SLURM_EXPORT_ENV": "PASSWORD=1"})
     await service.add({"argv": ["other"], "labels": {"slurm": "job"}})
     for selection in ({}, {"numbers": [NUMBER, 5]}, {"ended_within": 0}):
@@ -85,7 +85,7 @@ async def test_job_list_has_wait_reasons_and_hides_other_users_env(service: Fake
     assert await list_jobs(service, numbers=[NUMBER], owners=["me"]) == []
 
 
-async def test_hidden_job_exposes_state_and_worker_but_not_name(service: FakeService) -> None:
+async def test_other_users_private_job_shows_state_and_worker_but_not_name(service: FakeService) -> None:
     service.reads_only_own_tasks = True
     service.start(await add_job(service, name="train", labels={"slurm": "job"}))
     assert await list_jobs(service) == []
@@ -103,7 +103,7 @@ async def test_only_owner_can_signal_or_requeue_job(service: FakeService, path: 
     assert (status, response["ids"]) == (200, [])
 
 
-async def test_task_can_depend_on_failure(service: FakeService) -> None:
+async def test_task_can_depend_on_failure_of_another_task(service: FakeService) -> None:
     job = await add_job(service)
     for after in ([f"failed:{job}"], [job, f"failed:{job}"]):
         _, task = await service.call("GET", f"/v1/tasks/{await service.add({'argv': ['true'], 'after': after})}")

@@ -81,7 +81,9 @@ def test_no_leader_responses_are_recognized(response: ApiResponse, says: bool) -
     assert is_no_leader_response(response) is says
 
 
-async def test_resent_retry_request_is_idempotent(service: FakeService, standby: FakeService) -> None:
+async def test_task_retry_request_resent_to_leader_creates_no_duplicates(
+    service: FakeService, standby: FakeService
+) -> None:
     one, two = await service.add(), await service.add()
     service.finish(one)
     selection = b'{"states": ["finished"]}'
@@ -109,7 +111,9 @@ async def _dispatch_relayed(request: ApiRequest, service: FakeService) -> tuple[
 
 
 @pytest.mark.parametrize("durability", ["local", "replicated"])
-async def test_submit_response_reports_durability(service: FakeService, durability: Any) -> None:
+async def test_submit_response_reports_whether_tasks_are_replicated_or_only_local(
+    service: FakeService, durability: Any
+) -> None:
     service.durability = durability
     _, payload = await service.call("POST", "/v1/tasks", {"argv": ["true"]})
     assert payload["durability"] == durability
@@ -119,7 +123,7 @@ async def test_submit_response_reports_durability(service: FakeService, durabili
     assert (payload["durability"], payload["existing"]) == (durability, 1)
 
 
-async def test_results_that_may_be_superseded_are_marked_provisional(service: FakeService) -> None:
+async def test_results_that_another_leader_could_override_are_marked_provisional(service: FakeService) -> None:
     task = await service.add()
     service.provisional_leaders.add(TERM.node_id)
     assert (await service.call("GET", f"/v1/tasks/{task}"))[1]["provisional"] is False, "it has not finished"
@@ -157,7 +161,9 @@ async def test_in_sync_standby_serves_finished_tasks_locally(
         standby.relayed.clear()
 
 
-async def test_standby_relays_reads_of_provisional_results(service: FakeService, standby: FakeService) -> None:
+async def test_standby_relays_read_to_leader_if_task_result_is_still_provisional(
+    service: FakeService, standby: FakeService
+) -> None:
     standby.allowed_reads = LocalReads.SETTLED
     standby.provisional_leaders.add(TERM.node_id)
     task = await service.add()
@@ -194,7 +200,9 @@ async def test_leaderless_scheduler_serves_reads_from_its_store(service: FakeSer
     assert standby.relayed == []
 
 
-async def test_leaderless_scheduler_relays_reads_of_unknown_tasks(service: FakeService, standby: FakeService) -> None:
+async def test_scheduler_without_known_leader_tries_to_relay_reads_of_tasks_not_in_its_store(
+    service: FakeService, standby: FakeService
+) -> None:
     standby.allowed_reads, standby.stored = LocalReads.ALL, {}
     task = await service.add()
     assert (await standby.call("GET", f"/v1/tasks/{task}"))[1]["id"] == task
@@ -262,7 +270,7 @@ async def test_unknown_fields_from_a_newer_leader_are_ignored(standby: FakeServi
     assert (payload["by_leader"], payload["name"], "new" in payload) == (True, "second", False)
 
 
-async def test_node_that_becomes_leader_during_relay_responds_itself(standby: FakeService) -> None:
+async def test_node_that_becomes_leader_while_relaying_status_request_serves_it_locally(standby: FakeService) -> None:
     async def become_leader(request: ApiRequest) -> ApiResponse:
         standby.has_leadership = True
         raise NoLeader()

@@ -12,12 +12,12 @@ from tests.support.fake_service import ALICE, BOB, NOW_UTC, ROOT, FakeService
 OOM = Report(exit_code=1, stderr_tail=b"starting\nCUDA out of memory at 0x7f31\n")
 
 
-async def test_me_returns_user_and_permissions() -> None:
+async def test_me_endpoint_returns_current_user_and_permissions() -> None:
     _, payload = await FakeService().call("GET", "/v1/me", caller=ROOT)
     assert payload == {"user": "root", "is_admin": True, "may_change": True, "restricted_to": None}
 
 
-async def test_live_summary_is_stream_of_ticks() -> None:
+async def test_live_endpoint_streams_server_sent_tick_events() -> None:
     response = await FakeService().response("GET", "/v1/live")
     assert response.stream is not None
     assert b"".join([part async for part in response.stream]) == b"retry: 1000\n\nevent: tick\ndata: {}\n\n"
@@ -62,7 +62,9 @@ async def test_failures_exclude_retried_array_tasks() -> None:
     assert sorted(failure["ids"]) == sorted([first[2], *again])
 
 
-async def test_other_users_failures_do_not_crowd_out_callers(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failure_list_keeps_callers_failures_when_other_users_exceed_its_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(live, "FAILURES_MAX", 2)
     monkeypatch.setattr(live, "FAILURES_BATCH_SIZE", 2)
     service = FakeService()
@@ -73,7 +75,7 @@ async def test_other_users_failures_do_not_crowd_out_callers(monkeypatch: pytest
     assert [failure["owner"] for failure in payload["failures"]] == ["alice", "bob"]
 
 
-async def test_old_failures_are_excluded() -> None:
+async def test_failure_list_excludes_failures_older_than_max_age() -> None:
     service = FakeService()
     task = await service.add()
     service.start(task)
@@ -82,7 +84,7 @@ async def test_old_failures_are_excluded() -> None:
     assert (await service.call("GET", "/v1/failures"))[1]["failures"] == []
 
 
-async def test_ended_within_excludes_old_finished_tasks() -> None:
+async def test_ended_within_filter_excludes_tasks_that_finished_earlier() -> None:
     service = FakeService()
     old, waiting, new = [await service.add() for _ in range(3)]
     service.finish(old)
@@ -101,7 +103,7 @@ async def test_search_that_runs_out_of_time_returns_cursor(monkeypatch) -> None:
     assert (len(full_page["tasks"]), full_page["cursor"]) == (110, ids[10])
 
 
-async def test_task_list_is_cached_until_next_tick(monkeypatch) -> None:
+async def test_task_list_is_cached_per_dashboard_refresh_tick(monkeypatch) -> None:
     monkeypatch.setattr(tasks, "TICK_S", 600.0)
     service = FakeService()
     first = await service.add()
@@ -116,7 +118,7 @@ async def test_task_list_is_cached_until_next_tick(monkeypatch) -> None:
     assert [await list_ids("tick=2&owner=me", caller) for caller in (ALICE, BOB)] == [[first], [second]]
 
 
-async def test_cached_list_does_not_reveal_hidden_fields(monkeypatch) -> None:
+async def test_cached_task_list_does_not_leak_private_fields_to_other_users(monkeypatch) -> None:
     monkeypatch.setattr(tasks, "TICK_S", 600.0)
     service = FakeService()
     service.reads_only_own_tasks = True

@@ -28,7 +28,7 @@ def fail(service: FakeService, *ids: str) -> None:
         service.finish(task_id, Report(exit_code=1), Outcome.EXIT_NONZERO, TaskState.FAILED)
 
 
-async def test_tasks_of_one_request_share_one_notify_task(service: FakeService) -> None:
+async def test_tasks_submitted_together_share_one_notification_task(service: FakeService) -> None:
     ids, _ = await submit(service, TASK, {"argv": ["true"]}, TASK)
     (accepted,) = service.submissions
     assert [id_text(task.id) for task in accepted[:-1]] == ids
@@ -40,7 +40,7 @@ async def test_tasks_of_one_request_share_one_notify_task(service: FakeService) 
     )
 
 
-async def test_resent_request_adds_no_second_notify_task(service: FakeService) -> None:
+async def test_resent_submission_adds_no_second_notification_task(service: FakeService) -> None:
     task = {**TASK, "id": new_id()}
     first = await submit(service, task)
     assert await submit(service, task) == first
@@ -48,7 +48,7 @@ async def test_resent_request_adds_no_second_notify_task(service: FakeService) -
     assert len((await service.call("GET", "/v1/tasks"))[1]["tasks"]) == 2
 
 
-async def test_responses_never_contain_notify_address(service: FakeService) -> None:
+async def test_responses_never_leak_notification_url_credentials(service: FakeService) -> None:
     (task_id,), notify_id = await submit(service, TASK)
     for path in ("/v1/tasks", f"/v1/tasks/{task_id}", f"/v1/tasks/{notify_id}"):
         for response in (await service.call("GET", path), await service.call("GET", path, None, BOB)):
@@ -59,7 +59,7 @@ async def test_responses_never_contain_notify_address(service: FakeService) -> N
 @pytest.mark.parametrize(
     "tasks", [[{"type": "notify"}], [{**TASK, "notify": "macosx://s3cret"}], [TASK] * 2000], ids=["type", "url", "many"]
 )
-async def test_rejected_request_queues_nothing_and_hides_address(
+async def test_invalid_notify_submission_queues_nothing_and_does_not_echo_url_credentials(
     service: FakeService, tasks: list[dict[str, Any]]
 ) -> None:
     status, response = await service.call("POST", "/v1/tasks", tasks)
@@ -68,13 +68,13 @@ async def test_rejected_request_queues_nothing_and_hides_address(
     assert not service.submissions
 
 
-async def test_cancel_filter_matches_notify_task_only_by_type(service: FakeService) -> None:
+async def test_cancel_by_filter_skips_notification_tasks_unless_their_task_type_is_given(service: FakeService) -> None:
     ids, notify_id = await submit(service, TASK)
     assert (await service.call("POST", "/v1/tasks/cancel", {"owners": ["me"]}))[1]["ids"] == ids
     assert (await service.call("POST", "/v1/tasks/cancel", {"types": ["notify"]}))[1]["ids"] == [notify_id]
 
 
-async def test_retry_adds_one_notify_task_even_if_old_one_failed(service: FakeService) -> None:
+async def test_retry_adds_exactly_one_notification_task_even_if_previous_one_failed(service: FakeService) -> None:
     ids, notify_id = await submit(service, TASK)
     fail(service, *ids, notify_id)
     _, response = await service.call("POST", "/v1/tasks/retry", {"states": ["failed"]})
@@ -86,7 +86,7 @@ async def test_retry_adds_one_notify_task_even_if_old_one_failed(service: FakeSe
     )
 
 
-async def test_failed_notify_task_can_be_retried_alone(service: FakeService) -> None:
+async def test_failed_notification_can_be_retried_without_rerunning_its_task(service: FakeService) -> None:
     (task_id,), notify_id = await submit(service, TASK)
     service.finish(task_id, Report(exit_code=0))
     fail(service, notify_id)

@@ -84,7 +84,7 @@ def test_every_component_is_used(document: dict[str, Any]) -> None:
         assert {f"#/components/{group}/{name}" for name in components} <= used
 
 
-def test_operations_are_complete(document: dict[str, Any]) -> None:
+def test_every_operation_documents_summary_parameters_body_and_responses(document: dict[str, Any]) -> None:
     for path, method, operation in operations(document):
         assert operation["summary"]
         in_path = [parameter for parameter in operation.get("parameters", ()) if parameter["in"] == "path"]

@@ -50,7 +50,7 @@ async def open_stream(service: FakeService, target: str) -> AsyncIterator[bytes]
 # -- Existing output ---------------------------------------------------------------------------------------------------
 
 
-async def test_short_output_comes_from_record(service: FakeService) -> None:
+async def test_short_output_is_served_from_task_record_without_querying_worker(service: FakeService) -> None:
     task = await service.add()
     service.finish(task, make_report(b"hello\n", b"oh\n"))
     for target, data in [
@@ -66,7 +66,7 @@ async def test_short_output_comes_from_record(service: FakeService) -> None:
     assert service.output_calls == [], "no worker is queried"
 
 
-async def test_long_output_comes_from_worker(service: FakeService) -> None:
+async def test_output_longer_than_stored_tail_is_fetched_from_worker(service: FakeService) -> None:
     task = await service.add()
     service.outputs[1, "stdout"] = written(LONG)
     service.finish(task, make_report(LONG))
@@ -78,15 +78,19 @@ async def test_long_output_comes_from_worker(service: FakeService) -> None:
 
 
 @pytest.mark.parametrize("worker", [None, failing_output(Unavailable()), failing_output(NotFound())])
-async def test_recorded_tail_replaces_lost_output(service: FakeService, worker: AsyncBytes | None) -> None:
+async def test_stored_output_tail_is_served_when_worker_cannot_provide_full_output(
+    service: FakeService, worker: AsyncBytes | None
+) -> None:
     task = await service.add()
     if worker is not None:
         service.outputs[1, "stdout"] = worker
     service.finish(task, make_report(LONG))
     status, data = await read_stream(service, f"/v1/tasks/{task}/output")
-    note, tail = data.split(b"\n", 1)
+    gap_message, tail = data.split(b"\n", 1)
     assert status == 200
-    assert note == b"[taskd: %d bytes are missing here: the worker did not keep them]" % (len(LONG) - OUTPUT_TAIL_BYTES)
+    assert gap_message == b"[taskd: %d bytes are missing here: the worker did not keep them]" % (
+        len(LONG) - OUTPUT_TAIL_BYTES
+    )
     assert tail == LONG[-OUTPUT_TAIL_BYTES:]
 
 
@@ -117,7 +121,7 @@ async def test_each_attempt_has_separate_output(service: FakeService) -> None:
         assert (status, payload["error"]["field"]) == (404 if number == 3 else 400, "attempt")
 
 
-async def test_both_streams_are_returned_as_json_lines(service: FakeService) -> None:
+async def test_stdout_and_stderr_together_are_returned_as_json_lines(service: FakeService) -> None:
     task = await service.add()
     service.finish(task, make_report(b"out\xff", b"err"))
     lines = [
@@ -143,7 +147,7 @@ async def test_invalid_output_queries_are_rejected(service: FakeService, query: 
     assert (status, payload["error"]["field"]) == (400, field)
 
 
-async def test_output_comes_from_worker_if_report_is_unreadable(service: FakeService) -> None:
+async def test_output_is_fetched_from_worker_if_stored_attempt_report_is_corrupt(service: FakeService) -> None:
     task = await service.add()
     service.finish(task, b"\xc1")
     service.outputs[1, "stdout"] = written(b"hello")
@@ -170,7 +174,7 @@ async def test_follow_waits_for_start_and_ends_when_task_finishes(service: FakeS
     assert (service.watches, service.open_streams) == ([], 0)
 
 
-async def test_follow_reads_record_if_task_finishes_immediately(service: FakeService) -> None:
+async def test_following_output_uses_stored_tail_if_task_finishes_immediately(service: FakeService) -> None:
     task = await service.add()
     stream = await open_stream(service, f"/v1/tasks/{task}/output?follow=1")
     chunk = asyncio.ensure_future(anext(stream))
@@ -181,7 +185,7 @@ async def test_follow_reads_record_if_task_finishes_immediately(service: FakeSer
     assert service.output_calls == []
 
 
-async def test_follow_continues_with_next_attempt(service: FakeService) -> None:
+async def test_following_output_continues_with_next_attempt_after_retry(service: FakeService) -> None:
     task = await service.add()
     first = service.outputs[1, "stdout"] = GrowingOutput()
     second = service.outputs[2, "stdout"] = GrowingOutput()
@@ -224,7 +228,9 @@ async def test_follow_survives_brief_worker_outage(service: FakeService) -> None
     assert output.read_from == [0, 3]
 
 
-async def test_follow_with_negative_offset_resumes_at_absolute_offset(service: FakeService) -> None:
+async def test_following_output_from_negative_offset_resumes_at_absolute_offset_after_outage(
+    service: FakeService,
+) -> None:
     task = await service.add()
     service.start(task)
     written, offsets = bytearray(b"0123456789"), []
@@ -245,7 +251,7 @@ async def test_follow_with_negative_offset_resumes_at_absolute_offset(service: F
     assert offsets == [-4, 10]
 
 
-async def test_tail_of_both_streams_comes_from_record(service: FakeService) -> None:
+async def test_negative_offset_returns_stdout_and_stderr_tails_from_task_record(service: FakeService) -> None:
     task = await service.add()
     service.finish(task, make_report(b"12345", b"6"))
     for follow in (0, 1):
@@ -253,7 +259,7 @@ async def test_tail_of_both_streams_comes_from_record(service: FakeService) -> N
         assert sorted(base64.b64decode(line.split(b'"')[7]) for line in lines.splitlines()) == [b"45", b"6"]
 
 
-async def test_follow_skips_lost_attempt(service: FakeService) -> None:
+async def test_following_output_moves_to_next_attempt_when_worker_is_lost(service: FakeService) -> None:
     task = await service.add()
     service.start(task)
     service.outputs[1, "stdout"] = failing_output(Unavailable())
@@ -280,7 +286,7 @@ async def test_follow_waits_for_attempt_not_yet_started_on_worker(service: FakeS
     assert await anext(stream, None) is None
 
 
-async def test_dropped_bytes_are_counted_and_resume_offset_includes_them(service: FakeService) -> None:
+async def test_output_bytes_dropped_by_worker_are_reported_and_included_in_resume_offset(service: FakeService) -> None:
     task = await service.add()
     service.start(task)
     output = service.outputs[1, "stdout"] = GrowingOutput()
@@ -297,7 +303,7 @@ async def test_dropped_bytes_are_counted_and_resume_offset_includes_them(service
     assert output.read_from == [0, 100]
 
 
-async def test_output_not_streamed_before_finish_comes_from_record(service: FakeService) -> None:
+async def test_following_output_reads_remainder_from_task_record_after_task_finishes(service: FakeService) -> None:
     task = await service.add()
     service.start(task)
     output = service.outputs[1, "stdout"] = GrowingOutput()
@@ -309,7 +315,7 @@ async def test_output_not_streamed_before_finish_comes_from_record(service: Fake
     assert [chunk async for chunk in stream] == [b"two"]
 
 
-async def test_follow_interleaves_both_streams(service: FakeService) -> None:
+async def test_following_output_interleaves_stdout_and_stderr(service: FakeService) -> None:
     task = await service.add()
     out = service.outputs[1, "stdout"] = GrowingOutput()
     err = service.outputs[1, "stderr"] = GrowingOutput()
@@ -326,7 +332,9 @@ async def test_follow_interleaves_both_streams(service: FakeService) -> None:
 
 
 @pytest.mark.parametrize("stream_name", ["stdout", "both"])
-async def test_disconnected_reader_leaks_no_watch_or_stream(service: FakeService, stream_name: str) -> None:
+async def test_client_disconnect_releases_task_watchers_and_output_streams(
+    service: FakeService, stream_name: str
+) -> None:
     task = await service.add()
     for name in ("stdout", "stderr"):
         service.outputs[1, name] = GrowingOutput()
@@ -353,7 +361,7 @@ async def test_daemon_shutdown_aborts_raw_stream(service: FakeService) -> None:
         await chunk
 
 
-async def test_daemon_shutdown_ends_line_stream_with_error(service: FakeService) -> None:
+async def test_daemon_shutdown_ends_json_lines_output_stream_with_error_line(service: FakeService) -> None:
     task = await service.add()
     request = asyncio.create_task(service.call("GET", f"/v1/tasks/{task}/output?follow=1&stream=both"))
     await service.has_waiter.wait()

@@ -21,7 +21,7 @@ ARRAY = {
 TASK_WITH_FILES = {"argv": ["true"], "fetch": ["out"]}
 
 
-async def test_array_references_all_archives_but_task_only_its_own(service: FakeService) -> None:
+async def test_array_task_references_only_archives_containing_its_input_files(service: FakeService) -> None:
     array = await service.add(ARRAY)
     task = service.submissions[-1][0]
     files = ArrayTaskBuilder(task.id, task.spec).spec(2).files
@@ -60,7 +60,7 @@ async def test_incomplete_per_task_files_are_rejected(service: FakeService, chan
         ([TASK_WITH_FILES | {"array": {"numbers": "1-3"}}] * 2, "several sweeps"),
     ],
 )
-async def test_upstream_files_must_exist_and_not_collide(
+async def test_after_files_option_requires_dependencies_with_non_colliding_result_files(
     service: FakeService, earlier: list[dict[str, Any]], text: str
 ) -> None:
     after = [await service.add(task) for task in earlier]
@@ -86,7 +86,7 @@ async def test_user_cannot_use_files_of_another_users_task(service: FakeService)
     ],
     ids=["send_each", "argv", "paths", "variable"],
 )
-async def test_arrays_that_would_stall_leader_or_ignore_value_are_rejected(
+async def test_arrays_with_too_many_placeholders_or_paths_or_conflicting_env_are_rejected(
     service: FakeService, task: dict[str, Any], text: str
 ) -> None:
     _, response = await service.call("POST", "/v1/tasks", task)

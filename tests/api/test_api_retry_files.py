@@ -32,7 +32,7 @@ async def add_failed_task(service: FakeService, task: dict[str, Any], snapshot: 
 
 
 @pytest.mark.parametrize(("resume", "earlier_s"), [(True, 3000), (False, 0)])
-async def test_run_time_includes_earlier_attempts_only_with_resume(
+async def test_run_time_includes_earlier_attempts_only_for_resumable_tasks(
     service: FakeService, resume: bool, earlier_s: int
 ) -> None:
     task = await service.add({**TASK, "resume": resume})
@@ -50,7 +50,7 @@ async def test_run_time_includes_earlier_attempts_only_with_resume(
     assert elapsed_s(msgspec.convert(view, TaskView), service.now) == earlier_s + 60
 
 
-async def test_replacing_project_files_replaces_project_constraints(service: FakeService) -> None:
+async def test_retry_with_new_project_files_updates_python_version_constraints(service: FakeService) -> None:
     project = {"environment": OLD, "pythons": ["3.11", "3.12"]}
     task = await add_failed_task(service, {**TASK, "project": project, "constraints": ["os=debian"]})
     files = {"ids": [task], "send": [NEW], "project": {"environment": NEW, "pythons": ["3.13"]}}
@@ -91,7 +91,7 @@ async def test_replacement_files_are_validated_like_submission(
 
 
 @pytest.mark.parametrize(("name", "is_used"), [(NEW, True), ("../../key", False)])
-async def test_snapshot_needs_valid_digest_and_is_hidden_from_other_users(
+async def test_retry_resumes_only_from_snapshot_with_valid_digest_and_hides_it_from_others(
     service: FakeService, name: str, is_used: bool
 ) -> None:
     task = await add_failed_task(service, TASK, DirectorySnapshot(1, name, (), OLD, 10240, 1.0, 1.0, is_final=True))
@@ -101,14 +101,16 @@ async def test_snapshot_needs_valid_digest_and_is_hidden_from_other_users(
     assert (await service.call("GET", f"/v1/tasks/{again}/checkpoint", caller=BOB))[0] == 403
 
 
-async def test_resume_task_has_at_most_one_ongoing_retry(service: FakeService) -> None:
+async def test_resumable_task_is_not_retried_again_while_its_retry_is_unfinished(service: FakeService) -> None:
     task = await add_failed_task(service, TASK)
     _, first = await service.call("POST", f"/v1/tasks/{task}/retry")
     _, second = await service.call("POST", f"/v1/tasks/{task}/retry")
     assert (second["ids"], second["ongoing"]) == ([], first["ids"])
 
 
-async def test_snapshot_survives_retry_cancelled_before_task_ran(service: FakeService) -> None:
+async def test_retry_resumes_from_snapshot_even_if_previous_retry_was_cancelled_before_start(
+    service: FakeService,
+) -> None:
     sweep = await service.add({**TASK, "array": {"numbers": "1"}})
     (array_task,) = service.write(sweep, 1)
     snapshot = DirectorySnapshot(1, NEW, (), OLD, 10240, 1.0, 1.0, is_final=True)

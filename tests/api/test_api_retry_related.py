@@ -45,7 +45,9 @@ def specs(service: FakeService, response: Any) -> list[TaskSpec]:
     return [decode_spec(service.stored[raw_id(task)].spec) for task in response["ids"]]
 
 
-async def test_retried_dependents_keep_options_and_start_times(service: FakeService) -> None:
+async def test_dependent_tasks_retried_with_failed_task_keep_their_timeouts_and_start_times(
+    service: FakeService,
+) -> None:
     first = fail(service, await add(service, delay=50))
     second = cancel(service, await add(service, first, timeout=10, delay=500))
     third = cancel(service, await add(service, second, timeout=20, delay=600, array={"numbers": "1-2"}))
@@ -96,7 +98,7 @@ async def test_rerun_of_succeeded_task_includes_no_dependents(service: FakeServi
     assert (response["retry_of"], reasons(response)) == ([first], {handler: "cancelled"})
 
 
-async def test_provisionally_cancelled_dependent_is_not_retried(service: FakeService) -> None:
+async def test_dependent_task_is_not_retried_while_its_cancellation_is_unconfirmed(service: FakeService) -> None:
     first = fail(service, await add(service))
     second = cancel(service, await add(service, first))
     service.provisional_leaders.add(TERM.node_id)
@@ -124,7 +126,7 @@ async def test_retry_waits_for_pending_cancellation_of_dependent(service: FakeSe
     assert request.result()["retry_of"] == [first, second]
 
 
-async def test_partial_retry_reports_only_dependents_it_makes_stale(service: FakeService) -> None:
+async def test_retrying_one_array_task_reports_only_its_finished_dependents_as_stale(service: FakeService) -> None:
     sweep = await add(service, array={"numbers": "1-3"})
     one, two, _ = service.write(sweep, 1, 2, 3)
     service.finish(one)
@@ -136,7 +138,7 @@ async def test_partial_retry_reports_only_dependents_it_makes_stale(service: Fak
     assert reasons(await retry(service, one)) == {after_one: "stale"}
 
 
-async def test_admin_retry_includes_only_owners_dependents(service: FakeService) -> None:
+async def test_retry_by_admin_includes_only_dependent_tasks_of_same_owner(service: FakeService) -> None:
     first = fail(service, await add(service))
     second = cancel(service, await add(service, first))
     admin_task = cancel(service, await add(service, first, caller=ROOT))
@@ -144,7 +146,7 @@ async def test_admin_retry_includes_only_owners_dependents(service: FakeService)
     assert (response["retry_of"], reasons(response)) == ([first, second], {admin_task: "other_owner"})
 
 
-async def test_hidden_dependents_are_not_revealed(service: FakeService) -> None:
+async def test_retry_response_does_not_reveal_other_users_private_dependent_tasks(service: FakeService) -> None:
     service.reads_only_own_tasks = True
     first = fail(service, await add(service))
     cancel(service, await add(service, first, caller=BOB))
@@ -162,7 +164,7 @@ async def test_retry_includes_failed_prerequisites(service: FakeService) -> None
     assert (response["retry_of"], response["added"]) == ([first, second, third], response["ids"][:2])
 
 
-async def test_failed_prerequisite_of_another_user_is_conflict(service: FakeService) -> None:
+async def test_retry_returns_409_if_failed_prerequisite_belongs_to_another_user(service: FakeService) -> None:
     first = fail(service, await add(service, caller=BOB))
     second = cancel(service, await add(service, first))
     status, response = await service.call("POST", f"/v1/tasks/{second}/retry")
@@ -190,7 +192,7 @@ async def test_new_leader_completes_partial_retry_without_duplicates(service: Fa
     assert again["not_retried"] == []
 
 
-async def test_many_failures_share_one_dependents_query(service: FakeService) -> None:
+async def test_retrying_many_tasks_finds_their_dependents_with_one_database_query(service: FakeService) -> None:
     count = 4 * dependents.PREFIXES_MAX
     failed = [fail(service, await add(service)) for _ in range(count)]
     cancelled = [cancel(service, await add(service, task)) for task in failed]
@@ -199,7 +201,7 @@ async def test_many_failures_share_one_dependents_query(service: FakeService) ->
     assert len([query for query in service.queries if query.after_prefixes]) == 1
 
 
-async def test_long_chain_needs_one_dependents_query(service: FakeService) -> None:
+async def test_retrying_long_dependency_chain_finds_dependents_with_one_database_query(service: FakeService) -> None:
     chain = [fail(service, await add(service))]
     for _ in range(20):
         chain.append(cancel(service, await add(service, chain[-1])))
@@ -207,7 +209,7 @@ async def test_long_chain_needs_one_dependents_query(service: FakeService) -> No
     assert len([query for query in service.queries if query.after_prefixes]) == 1
 
 
-async def test_chain_submitted_over_several_days_is_retried(service: FakeService) -> None:
+async def test_dependency_chain_submitted_over_several_days_is_retried_completely(service: FakeService) -> None:
     chain = [fail(service, await add(service))]
     for _ in range(3):
         service.now += 86_400
@@ -216,7 +218,9 @@ async def test_chain_submitted_over_several_days_is_retried(service: FakeService
 
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0), (0, 0)])
-async def test_retrying_steps_sequentially_runs_each_once(service: FakeService, order: tuple[int, int]) -> None:
+async def test_separate_retry_requests_for_dependency_chain_rerun_each_task_once(
+    service: FakeService, order: tuple[int, int]
+) -> None:
     first = fail(service, await add(service))
     steps = [first, cancel(service, await add(service, first))]
     new = (await retry(service, steps[order[0]]))["ids"]
@@ -224,7 +228,7 @@ async def test_retrying_steps_sequentially_runs_each_once(service: FakeService, 
     assert (len(new), again["ids"], again["ongoing"]) == (2, [], [new[order[1]]])
 
 
-async def test_new_options_for_an_ongoing_retry_are_a_conflict(service: FakeService) -> None:
+async def test_retry_with_changed_options_returns_409_while_earlier_retry_is_unfinished(service: FakeService) -> None:
     first = fail(service, await add(service))
     await retry(service, first)
     status, response = await service.call("POST", "/v1/tasks/retry", {"ids": [first], "timeout": 99})
@@ -232,7 +236,9 @@ async def test_new_options_for_an_ongoing_retry_are_a_conflict(service: FakeServ
 
 
 @pytest.mark.parametrize("is_provisional", [False, True])
-async def test_cancelled_prerequisite_is_retried_only_if_selected(service: FakeService, is_provisional: bool) -> None:
+async def test_cancelled_prerequisite_is_retried_only_if_explicitly_requested(
+    service: FakeService, is_provisional: bool
+) -> None:
     first = await add(service)
     if is_provisional:
         cancel(service, first)
@@ -245,7 +251,9 @@ async def test_cancelled_prerequisite_is_retried_only_if_selected(service: FakeS
     assert (await retry(service, first, second))["retry_of"] == [first, second]
 
 
-async def test_retry_on_scheduler_restores_origin_of_selected_task(service: FakeService) -> None:
+async def test_retry_via_scheduler_restores_trust_level_lowered_by_earlier_retry_via_worker(
+    service: FakeService,
+) -> None:
     first = fail(service, await add(service))
     body = json.dumps({"ids": [first]}).encode()
     request = ApiRequest("POST", "/v1/tasks/retry", {}, ALICE, body, first_id=service.new_task_id(), origin="worker")
@@ -255,7 +263,7 @@ async def test_retry_on_scheduler_restores_origin_of_selected_task(service: Fake
     assert [spec.origin for spec in specs(service, demoted) + specs(service, restored)] == ["worker", "scheduler"]
 
 
-async def test_retry_can_disable_default_call_timeout(service: FakeService) -> None:
+async def test_retry_with_zero_timeout_disables_default_http_call_timeout(service: FakeService) -> None:
     call = fail(service, await service.add({"http": {"url": "http://localhost/"}}))
     unlimited = await retry(service, call, timeout=0)
     fail(service, unlimited["ids"][0])
@@ -265,7 +273,9 @@ async def test_retry_can_disable_default_call_timeout(service: FakeService) -> N
 
 
 @pytest.mark.parametrize("by", ["path", "ids", "filter"])
-async def test_concurrent_requests_retry_each_step_once(service: FakeService, by: str) -> None:
+async def test_concurrent_retry_requests_rerun_each_task_of_dependency_chain_once(
+    service: FakeService, by: str
+) -> None:
     first = fail(service, await add(service))
     second = cancel(service, await add(service, first))
     requests = {

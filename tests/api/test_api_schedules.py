@@ -32,7 +32,7 @@ def scheduled_run(service: FakeService, at_utc: float, last_utc: float = 0.0) ->
     return ScheduledRun("alice", "nightly", row.commit_id, at_utc, last_utc)
 
 
-async def test_users_access_own_schedules_and_admins_access_all(service: FakeService) -> None:
+async def test_users_can_access_only_their_schedules_and_admins_can_access_all(service: FakeService) -> None:
     for caller in (ALICE, BOB):
         status, schedule = await service.call("PUT", PATH, NIGHTLY, caller)
         assert (status, schedule["owner"], schedule["tasks"]) == (200, caller.user, TASK)
@@ -52,7 +52,9 @@ async def test_users_access_own_schedules_and_admins_access_all(service: FakeSer
 
 
 @pytest.mark.parametrize("is_list", [False, True])
-async def test_schedule_stored_with_legacy_at_once_key_keeps_its_limit(service: FakeService, is_list: bool) -> None:
+async def test_schedule_stored_with_legacy_field_name_keeps_its_max_concurrent_limit(
+    service: FakeService, is_list: bool
+) -> None:
     sweep = {"argv": ["echo", "{}"], "env": {"at_once": "1"}, "array": {"numbers": "1-9", "max_concurrent": 2}}
     tasks = [TASK, sweep] if is_list else sweep
     await service.call("PUT", PATH, {**NIGHTLY, "tasks": tasks})
@@ -91,7 +93,7 @@ async def test_invalid_schedule_is_rejected(service: FakeService, change: dict[s
     assert (status, response["error"]["field"]) == (400, field)
 
 
-async def test_run_ids_derive_from_scheduled_time_and_overlap_is_skipped(service: FakeService) -> None:
+async def test_scheduled_run_has_deterministic_task_ids_and_overlapping_run_is_skipped(service: FakeService) -> None:
     await service.call("PUT", PATH, {**NIGHTLY, "tasks": [TASK, {**TASK, "array": {"numbers": "1-3"}}]})
     first, second = scheduled_run(service, NOW_UTC + 10), scheduled_run(service, NOW_UTC + 20, NOW_UTC + 10)
     assert await start_run(first, service) is None
@@ -104,7 +106,7 @@ async def test_run_ids_derive_from_scheduled_time_and_overlap_is_skipped(service
     assert await start_run(second, service) == RunNotStarted(second, "skipped", "the previous run had not ended")
 
 
-async def test_deferred_failure_does_not_block_next_run(service: FakeService) -> None:
+async def test_lost_task_in_deferred_state_does_not_block_next_scheduled_run(service: FakeService) -> None:
     await service.call("PUT", PATH, NIGHTLY)
     await start_run(scheduled_run(service, NOW_UTC + 10), service)
     service.finish(id_text(*service.stored), b"", Outcome.LOST, TaskState.DEFERRED)
@@ -112,7 +114,7 @@ async def test_deferred_failure_does_not_block_next_run(service: FakeService) ->
     assert len(service.stored) == 2
 
 
-async def test_skipped_run_is_shown_until_next_run(service: FakeService) -> None:
+async def test_schedule_shows_skipped_run_and_reason_until_next_run_starts(service: FakeService) -> None:
     await service.call("PUT", PATH, NIGHTLY)
     run = scheduled_run(service, NOW_UTC)
     mark = MetadataRow(
@@ -125,7 +127,7 @@ async def test_skipped_run_is_shown_until_next_run(service: FakeService) -> None
         assert [view["skipped"], view["skipped_reason"]] == shown
 
 
-async def test_run_is_abandoned_only_on_permanent_error(service: FakeService) -> None:
+async def test_scheduled_run_is_marked_failed_only_on_permanent_submission_error(service: FakeService) -> None:
     await service.call("PUT", PATH, NIGHTLY)
     run = scheduled_run(service, NOW_UTC + 10)
     service.submit_error = Overloaded()
@@ -160,7 +162,7 @@ async def test_admin_cannot_change_tasks_of_another_users_schedule(service: Fake
     assert (response["every"], response["paused"], repr(response["tasks"])) == (3600, True, repr(task))
 
 
-async def test_admin_edit_does_not_elevate_schedule_origin(service: FakeService) -> None:
+async def test_admin_edit_does_not_raise_trust_level_of_schedule_created_via_worker(service: FakeService) -> None:
     await request_via_worker(service, "PUT", PATH, NIGHTLY)
     await pause_and_resume_as_root(service)
     await start_run(scheduled_run(service, NOW_UTC + 10), service)
@@ -170,7 +172,7 @@ async def test_admin_edit_does_not_elevate_schedule_origin(service: FakeService)
     assert (await service.call("PUT", PATH, NIGHTLY))[1]["origin"] == "scheduler"
 
 
-async def test_manual_run_origin_is_capped_by_request_origin(service: FakeService) -> None:
+async def test_schedule_triggered_manually_via_worker_gets_only_worker_trust_level(service: FakeService) -> None:
     await service.call("PUT", PATH, {**NIGHTLY, "paused": True})
     await request_via_worker(service, "POST", f"{PATH}/run", None)
     assert origins(service) == ["worker"]
@@ -191,7 +193,7 @@ async def test_schedule_is_paused_when_owner_loses_access(service: FakeService) 
 
 
 @pytest.mark.parametrize("keys", [(b"old",), (b"new", b"old")], ids=["before the rotation", "during the grace period"])
-async def test_schedule_created_with_worker_key_is_paused_after_rotation(
+async def test_schedule_created_via_worker_is_paused_after_cluster_key_rotation(
     service: FakeService, keys: tuple[bytes, ...]
 ) -> None:
     service.signer.set_secrets(keys)
@@ -204,7 +206,7 @@ async def test_schedule_created_with_worker_key_is_paused_after_rotation(
     assert "that key was replaced" in (await service.call("GET", PATH))[1]["paused_reason"]
 
 
-async def test_manual_run_is_rejected_after_schedule_key_is_replaced(service: FakeService) -> None:
+async def test_schedule_created_via_worker_cannot_be_triggered_after_cluster_key_rotation(service: FakeService) -> None:
     await request_via_worker(service, "PUT", PATH, NIGHTLY)
     service.signer.set_secrets((b"new",))
     for _ in ("before the schedule is paused", "after that"):
@@ -218,7 +220,7 @@ async def test_manual_run_is_rejected_after_schedule_key_is_replaced(service: Fa
 
 @pytest.mark.parametrize("stolen", ["key", "token"])
 @pytest.mark.parametrize(("argv", "is_paused"), [(["steal"], True), (["mine"], False)])
-async def test_owner_reauthorizes_schedule_only_by_changing_its_tasks(
+async def test_schedule_made_with_revoked_credentials_runs_only_after_owner_changes_its_tasks(
     service: FakeService, stolen: str, argv: list[str], is_paused: bool
 ) -> None:
     # The CLI sends the same tasks back with different whitespace.
@@ -236,7 +238,9 @@ async def test_owner_reauthorizes_schedule_only_by_changing_its_tasks(
     assert len(service.stored) == (0 if is_paused else 1)
 
 
-async def test_task_cannot_add_change_or_resume_schedule(service: FakeService, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_request_from_inside_running_task_cannot_create_change_or_resume_schedule(
+    service: FakeService, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A stolen token may have submitted the task, and the schedule would outlive that token."""
     monkeypatch.setattr(Leases, "get", lambda _self, _user: Lease("alice", "scheduler"))
     task = unix_auth._caller_for_pool_user("taskd-task-01")
@@ -268,5 +272,7 @@ async def test_other_requests_are_served_while_schedules_are_listed(
 @pytest.mark.parametrize(
     ("caller", "origin", "may"), [(ROOT, "scheduler", True), (ROOT, "worker", False), (ALICE, "scheduler", False)]
 )
-def test_reserve_requires_admin_with_scheduler_origin(caller: Caller, origin: Role, may: bool) -> None:
+def test_admin_quota_is_available_only_to_admins_connected_to_a_scheduler(
+    caller: Caller, origin: Role, may: bool
+) -> None:
     assert ApiRequest("PUT", PATH, {}, caller, origin=origin).may_use_reserve == may

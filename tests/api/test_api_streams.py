@@ -30,7 +30,7 @@ async def test_only_owner_can_attach_to_task(service: FakeService, caller: Calle
 
 
 @pytest.mark.parametrize("caller", [BOB, ROOT, replace(ALICE, origin="worker")])
-async def test_only_owner_can_access_retained_directory(service: FakeService, caller: Caller) -> None:
+async def test_only_owner_can_access_working_directory_of_failed_task(service: FakeService, caller: Caller) -> None:
     task_id = await service.add({"argv": ["false"]})
     service.finish(task_id, Report(1), Outcome.EXIT_NONZERO, TaskState.FAILED)
     for request in (
@@ -57,14 +57,18 @@ async def test_only_owner_can_read_exec_output(service: FakeService, caller: Cal
         assert "private" not in str(await service.call("GET", f"/v1/tasks/{task_id}{suffix}", None, caller))
 
 
-async def test_directory_read_is_forbidden_for_origin_that_worker_now_rejects(service: FakeService) -> None:
+async def test_reading_task_directory_gets_403_if_its_worker_no_longer_accepts_the_submitter(
+    service: FakeService,
+) -> None:
     from_worker = replace(ALICE, origin="worker")
     task_id = await service.add({"argv": ["false"]}, from_worker)
     service.finish(task_id, Report(1), Outcome.EXIT_NONZERO, TaskState.FAILED)
     assert (await service.call("GET", f"/v1/tasks/{task_id}/directory", None, from_worker))[0] == 403
 
 
-async def test_lower_origin_cannot_change_files_or_constraints_of_retry(service: FakeService) -> None:
+async def test_retry_via_worker_cannot_change_files_or_constraints_of_task_submitted_on_scheduler(
+    service: FakeService,
+) -> None:
     task_id = await service.add({"argv": ["false"]})
     service.finish(task_id)
     files = [{"ids": [task_id], "send": ["a" * 64]}]
@@ -73,7 +77,7 @@ async def test_lower_origin_cannot_change_files_or_constraints_of_retry(service:
         assert (await service.call("POST", "/v1/tasks/retry", body, replace(ALICE, origin="worker")))[0] == status
 
 
-async def test_task_with_worker_origin_allows_attach_from_worker(service: FakeService) -> None:
+async def test_task_submitted_via_worker_can_be_attached_to_via_worker(service: FakeService) -> None:
     from_worker = replace(ALICE, origin="worker")
     task_id = await service.add({"argv": ["sleep", "9"]}, from_worker)
     status, response = await service.call("POST", f"/v1/tasks/{task_id}/streams", None, from_worker)
@@ -89,5 +93,7 @@ async def test_task_with_worker_origin_allows_attach_from_worker(service: FakeSe
         {"argv": ["sh"], "port": True, "on_lost": "retry"},
     ],
 )
-async def test_only_single_attempt_commands_can_be_interactive(service: FakeService, task: dict[str, Any]) -> None:
+async def test_terminal_and_port_options_are_rejected_for_handlers_arrays_and_retried_tasks(
+    service: FakeService, task: dict[str, Any]
+) -> None:
     assert (await service.call("POST", "/v1/tasks", task))[0] == 400

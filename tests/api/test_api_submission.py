@@ -27,13 +27,13 @@ HOUR = 3600.0
 # -- Valid submissions -------------------------------------------------------------------------------------------------
 
 
-async def test_own_prefix_scopes_limit_to_user(service: FakeService) -> None:
+async def test_concurrency_limit_name_starting_with_own_slash_is_scoped_per_user(service: FakeService) -> None:
     for caller in (ALICE, BOB):
         await service.call("POST", "/v1/tasks", {"argv": ["a"], "limits": ["own/scan:1"]}, caller)
     assert [tasks[0].spec.limits for tasks in service.submissions] == [{"own/alice/scan": 1}, {"own/bob/scan": 1}]
 
 
-async def test_parent_must_be_full_id(service: FakeService) -> None:
+async def test_parent_field_must_be_full_task_id(service: FakeService) -> None:
     parent = bytes(range(16))
     assert (await submit_spec(service, argv=["true"], parent=id_text(parent))).parent == parent
     status, response = await service.call("POST", "/v1/tasks", {"argv": ["true"], "parent": "last"})
@@ -58,7 +58,7 @@ async def test_minimal_command_is_accepted(service: FakeService) -> None:
         ({"timeout": ""}, 3, 0.0),
     ],
 )
-async def test_omitted_options_use_handler_defaults_and_zero_means_zero(
+async def test_handler_default_retries_and_timeout_apply_when_omitted_but_not_when_zero(
     service: FakeService, given: dict[str, Any], retries: int, timeout_s: float
 ) -> None:
     service.defaults["resize"] = HandlerDefaults(3, 60.0)
@@ -108,7 +108,7 @@ async def test_all_command_fields_are_mapped_to_spec(service: FakeService) -> No
         ({"type": "python", "argv": [], "send": ["0" * 64]}, True),
     ],
 )
-async def test_only_simple_commands_and_functions_start_in_submit_directory(
+async def test_submit_dir_is_ignored_for_handlers_and_commands_with_cwd_or_fetch(
     service: FakeService, task: dict[str, Any], starts_there: bool
 ) -> None:
     submit_dir = {"path": "/home/alice/sim", "inode": (1 << 64) - 1, "uid": 1000, "required": True}
@@ -129,13 +129,13 @@ async def test_params_accept_any_json_and_default_to_empty_object(service: FakeS
     assert (await submit_spec(service, type="resize")).params == b"{}"
 
 
-async def test_many_multiplies_handler_timeout_by_call_count(service: FakeService) -> None:
+async def test_batched_handler_calls_multiply_default_timeout_by_call_count(service: FakeService) -> None:
     service.defaults["resize"] = HandlerDefaults(timeout_s=2.0)
     assert (await submit_spec(service, type="resize", params=[{}] * 8, many=True)).timeout_s == 16
     assert (await submit_spec(service, type="resize", params=[{}] * 8, many=True, timeout=5)).timeout_s == 5
 
 
-async def test_many_requires_handler_task_with_params_list(service: FakeService) -> None:
+async def test_batched_calls_option_requires_handler_task_with_list_of_params(service: FakeService) -> None:
     assert (await submit_spec(service, type="resize", params=[{}], many=True)).many
     service.submissions.clear()
     for task, field in (
@@ -165,11 +165,11 @@ async def test_http_call_is_mapped_to_spec(service: FakeService) -> None:
         (0, 0.0),
     ],
 )
-async def test_at_sets_earliest_start(service: FakeService, at: Any, not_before_utc: float) -> None:
+async def test_at_field_sets_earliest_start_time(service: FakeService, at: Any, not_before_utc: float) -> None:
     assert (await submit_spec(service, argv=["true"], at=at)).not_before_utc == not_before_utc
 
 
-async def test_zero_values_are_not_stored(service: FakeService) -> None:
+async def test_zero_resources_delay_and_deadline_are_omitted_from_task_spec(service: FakeService) -> None:
     spec = await submit_spec(
         service,
         argv=["true"],
@@ -239,7 +239,9 @@ async def test_two_leaders_derive_same_ids_from_idempotency_key(service: FakeSer
     assert one["ids"] == two["ids"]
 
 
-async def test_keyed_tasks_are_listed_in_submission_order_with_distinct_short_ids(service: FakeService) -> None:
+async def test_tasks_with_idempotency_keys_are_listed_in_submission_order_with_distinct_short_ids(
+    service: FakeService,
+) -> None:
     ids = []
     for number in range(600):
         service.now += 2.5
@@ -283,7 +285,7 @@ async def test_idempotency_key_survives_cluster_key_rotation(service: FakeServic
     assert (again["ids"], again["existing"]) == (first["ids"], 1)
 
 
-async def test_keyed_ids_depend_on_cluster_secret(service: FakeService) -> None:
+async def test_task_ids_derived_from_idempotency_key_depend_on_cluster_secret(service: FakeService) -> None:
     """Otherwise a user could claim the ID that another user's next idempotency key maps to."""
     other = FakeService()
     other.signer = Signer(b"of another cluster")
@@ -309,7 +311,7 @@ async def test_idempotency_key_reused_for_different_tasks_is_conflict(service: F
     assert (status, again["ids"], again["existing"]) == (200, first["ids"], 2)
 
 
-async def test_keyed_ids_differ_by_key_and_user(service: FakeService) -> None:
+async def test_task_ids_derived_from_idempotency_key_differ_by_key_and_user(service: FakeService) -> None:
     responses = [
         await service.call("POST", "/v1/tasks?idempotency_key=a", {"argv": ["true"]}, ALICE),
         await service.call("POST", "/v1/tasks?idempotency_key=a", {"argv": ["true"]}, BOB),
@@ -318,7 +320,7 @@ async def test_keyed_ids_differ_by_key_and_user(service: FakeService) -> None:
     assert len({response["ids"][0] for _, response in responses}) == 3
 
 
-async def test_keyed_ids_are_uuid7_with_recent_timestamp(service: FakeService) -> None:
+async def test_task_ids_derived_from_idempotency_key_are_uuid7_with_recent_timestamp(service: FakeService) -> None:
     _, response = await service.call("POST", "/v1/tasks?idempotency_key=x", {"argv": ["true"]})
     task_id = raw_id(response["ids"][0])
     assert task_id[6] >> 4 == 7
@@ -504,7 +506,7 @@ async def test_too_many_tasks_in_one_request_are_rejected(service: FakeService) 
     assert service.submissions == []
 
 
-async def test_nested_objects_do_not_count_toward_task_limit(service: FakeService) -> None:
+async def test_objects_in_params_do_not_count_toward_tasks_per_request_limit(service: FakeService) -> None:
     status, _ = await service.call("POST", "/v1/tasks", {"type": "a", "params": [{}] * (TASKS_MAX + 1)})
     assert status == 200
     status, _ = await service.call("POST", "/v1/tasks", [{"type": "a", "params": [{}] * (TASKS_MAX + 1)}])
@@ -549,7 +551,7 @@ def test_huge_list_of_tiny_items_is_rejected_with_little_memory(item: bytes, wor
         tracemalloc.stop()
 
 
-def test_duplicate_key_detection_is_linear() -> None:
+def test_duplicate_json_key_detection_takes_linear_time() -> None:
     """Regression test: a request can hold 8,000 keys, which once blocked the leader for a second."""
     compared = 0
 
@@ -592,7 +594,7 @@ async def test_overload_error_is_returned_to_client(service: FakeService) -> Non
 # -- Plans -------------------------------------------------------------------------------------------------------------
 
 
-async def test_plan_returns_normalized_values_without_submitting(service: FakeService) -> None:
+async def test_dry_run_endpoint_returns_normalized_tasks_without_submitting(service: FakeService) -> None:
     task = {"shell": "make", "memory": "1GiB", "delay": "1h", "timeout": "90s", "constraints": ["zone == a"]}
     status, response = await service.call("POST", "/v1/tasks/plan", [task, {"type": "resize", "params": {"a": 1}}])
     assert status == 200
@@ -603,7 +605,7 @@ async def test_plan_returns_normalized_values_without_submitting(service: FakeSe
     assert service.submissions == []
 
 
-async def test_plan_rejects_invalid_and_oversized_requests(service: FakeService) -> None:
+async def test_dry_run_endpoint_rejects_invalid_and_oversized_requests(service: FakeService) -> None:
     status, response = await service.call(
         "POST", "/v1/tasks/plan", [{"argv": ["a"]}, {"memory": "lots", "argv": ["a"]}]
     )
@@ -630,7 +632,9 @@ async def test_responses_redact_password_in_url(service: FakeService) -> None:
 
 
 @pytest.mark.parametrize("body", [b'{"command": "ls"}', b'[{"cmd": ["ls"]}]'])
-async def test_guessed_command_field_suggests_argv_and_shell(service: FakeService, body: bytes) -> None:
+async def test_error_for_unknown_command_or_cmd_field_suggests_argv_and_shell(
+    service: FakeService, body: bytes
+) -> None:
     status, response = await service.call("POST", "/v1/tasks", body)
     assert status == 400
     assert "`argv`, or as one line in `shell`" in response["error"]["advice"]

@@ -214,7 +214,7 @@ async def test_result_json_is_returned_verbatim(service: FakeService) -> None:
         (b"\xc1garbage", "error", {"type": "UnreadableReport"}),
     ],
 )
-async def test_corrupt_report_does_not_break_result_response(
+async def test_corrupt_worker_report_does_not_break_result_endpoint(
     service: FakeService, report: bytes, key: str, value: Any
 ) -> None:
     task = await service.add({"type": "resize"})
@@ -225,7 +225,7 @@ async def test_corrupt_report_does_not_break_result_response(
     assert actual == value or actual["type"] == value["type"]
 
 
-async def test_unreadable_report_does_not_break_list(service: FakeService) -> None:
+async def test_corrupt_worker_report_does_not_break_task_list(service: FakeService) -> None:
     service.finish(await service.add(), b"\xc1garbage")
     status, payload = await service.call("GET", "/v1/tasks")
     assert (status, payload["tasks"][0]["exit_code"]) == (200, None)
@@ -261,7 +261,7 @@ def test_commands_are_formatted_for_display(spec: TaskSpec, text: str | None) ->
 # -- Task references ---------------------------------------------------------------------------------------------------
 
 
-async def test_task_is_found_by_id_suffix_or_last(service: FakeService) -> None:
+async def test_task_is_found_by_id_suffix_or_by_last_keyword(service: FakeService) -> None:
     task = await service.add()
     await service.add(caller=BOB)
     for name in (task, task.upper(), task.replace("-", ""), task[-4:], task[-15:], task[-4:].upper(), "last"):
@@ -280,7 +280,7 @@ async def test_ambiguous_id_suffix_is_conflict(service: FakeService) -> None:
 
 
 @pytest.mark.parametrize("name", ["abc", "xyzw", "----", "a b c d", "%2e%2e", "1" * 33, "{id}"])
-async def test_non_id_references_are_looked_up_as_names(service: FakeService, name: str) -> None:
+async def test_task_reference_that_is_not_an_id_is_looked_up_as_task_name(service: FakeService, name: str) -> None:
     status, payload = await service.call("GET", f"/v1/tasks/{name}")
     assert (status, error_code_and_field(payload)) == (404, ("not_found", "id"))
 
@@ -297,7 +297,7 @@ async def test_unknown_tasks_are_not_found(service: FakeService, name: str) -> N
 # -- Explain -----------------------------------------------------------------------------------------------------------
 
 
-async def test_explain_covers_queued_and_finished_tasks(service: FakeService) -> None:
+async def test_explain_endpoint_describes_both_queued_and_finished_tasks(service: FakeService) -> None:
     task = await service.add()
     status, payload = await service.call("GET", f"/v1/tasks/{task}/explain")
     assert (status, payload["reason"], payload["nodes"][0]["ever"]) == (200, "Resources", True)
@@ -369,7 +369,7 @@ async def test_cancel_by_filter_affects_matching_unfinished_tasks(service: FakeS
     ("owners", "changed"),
     [([], ["root"]), (["me"], ["root"]), (["bob"], ["bob"]), (["all"], ["alice", "bob", "root"])],
 )
-async def test_filter_affects_other_users_tasks_only_with_explicit_owners(
+async def test_cancel_or_retry_by_filter_affects_other_users_tasks_only_with_owners_field(
     service: FakeService, action: str, owners: list[str], changed: list[str]
 ) -> None:
     tasks = {await service.add({"argv": ["a"], "name": "train"}, caller): caller.user for caller in (ALICE, BOB, ROOT)}
@@ -382,7 +382,9 @@ async def test_filter_affects_other_users_tasks_only_with_explicit_owners(
     assert sorted(tasks[task] for task in payload.get("retry_of", payload["ids"])) == changed
 
 
-async def test_retry_of_another_users_array_fails_instead_of_skipping(service: FakeService) -> None:
+async def test_retry_of_another_users_array_returns_error_instead_of_silently_matching_nothing(
+    service: FakeService,
+) -> None:
     array = await service.add({"argv": ["a"], "array": {"numbers": "1-2"}}, ALICE)
     assert (await service.call("POST", "/v1/tasks/retry", {"in": array}, BOB))[0] == 403
     _, payload = await service.call("POST", "/v1/tasks/retry", {"in": array}, ROOT)
@@ -425,7 +427,7 @@ async def test_unknown_id_rejects_whole_cancel_request(service: FakeService) -> 
     ],
 )
 @pytest.mark.parametrize("what", ["cancel", "retry"])
-async def test_invalid_selections_are_rejected(
+async def test_invalid_task_filters_for_cancel_and_retry_are_rejected(
     service: FakeService, what: str, body: Any, status: int, field: str | None
 ) -> None:
     actual_status, payload = await service.call("POST", f"/v1/tasks/{what}", body)
@@ -443,7 +445,9 @@ async def test_too_many_ids_or_id_suffixes_are_rejected(service: FakeService, mo
     assert (status, error_code_and_field(payload)) == (413, ("too_large", "ids[1]"))
 
 
-async def test_large_selection_continues_from_cursor(service: FakeService, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_bulk_retry_over_per_request_limit_continues_from_cursor(
+    service: FakeService, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(selection, "ROW_BATCH_SIZE", 2)
     monkeypatch.setattr(retry, "SELECTED_MAX", 4)
     ids = [await service.add() for _ in range(7)]
@@ -465,7 +469,9 @@ async def test_large_selection_continues_from_cursor(service: FakeService, monke
 
 
 @pytest.mark.parametrize("action", ["cancel", "retry"])
-async def test_empty_field_never_widens_selection(service: FakeService, action: str) -> None:
+async def test_empty_cancel_or_retry_filter_is_rejected_instead_of_matching_everything(
+    service: FakeService, action: str
+) -> None:
     await service.add()
     lists: dict[str, object] = {name: [] for name in ("ids", "states", "queues", "types", "owners", "names")}
     for field, empty in (lists | {"labels": {}, "in": ""}).items():
@@ -474,14 +480,14 @@ async def test_empty_field_never_widens_selection(service: FakeService, action: 
         assert (status, error_code_and_field(payload)) == (400, ("invalid", field))
 
 
-async def test_body_that_would_be_ignored_is_rejected(service: FakeService) -> None:
+async def test_single_task_cancel_and_retry_reject_non_empty_request_body(service: FakeService) -> None:
     task = await service.add()
     assert (await service.call("POST", f"/v1/tasks/{task}/cancel", {"grace": 0}))[0] == 400
     assert (await service.call("POST", f"/v1/tasks/{task}/cancel", {}))[0] == 200
     assert (await service.call("POST", f"/v1/tasks/{task}/retry", {"timeout": 77}))[0] == 400
 
 
-async def test_error_after_first_batch_returns_partial_result_with_cursor(
+async def test_bulk_cancel_that_fails_midway_returns_cancelled_ids_and_cursor(
     service: FakeService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(selection, "ROW_BATCH_SIZE", 2)
@@ -520,7 +526,9 @@ async def test_retry_creates_new_task(service: FakeService) -> None:
 
 @pytest.mark.parametrize("first", ["scheduler", "worker"])
 @pytest.mark.parametrize("again", ["scheduler", "worker"])
-async def test_retry_never_elevates_origin(service: FakeService, first: Role, again: Role) -> None:
+async def test_retry_keeps_scheduler_trust_level_only_if_neither_request_came_via_worker(
+    service: FakeService, first: Role, again: Role
+) -> None:
     request = ApiRequest("POST", "/v1/tasks", {}, ALICE, b'{"argv": ["a"]}', origin=first)
     await dispatch(request, service)
     ((task,),) = service.submissions
@@ -549,7 +557,7 @@ async def test_retries_preserve_submission_order(service: FakeService) -> None:
     assert again == [raw_id(task) for task in ids]
 
 
-def test_last_line_does_not_decode_whole_output() -> None:
+def test_extracting_last_output_line_does_not_decode_whole_output() -> None:
     """Regression test: a page of 1,000 tasks with 64 KiB of binary output each took the leader 0.7 s."""
     output = b"\xff" * OUTPUT_TAIL_BYTES
     tracemalloc.start()
@@ -569,7 +577,7 @@ async def test_list_truncates_exception_messages(service: FakeService) -> None:
     assert len(page["tasks"][0]["reason"]) == COMMAND_CHARS_MAX
 
 
-async def test_large_page_is_read_in_bounded_batches(service: FakeService) -> None:
+async def test_large_task_list_page_is_read_from_database_in_small_batches(service: FakeService) -> None:
     """Regression test: 1,000 tasks with 1 MiB of params each took a gigabyte."""
     ids = [await service.add() for _ in range(130)]
     _, first = await service.call("GET", "/v1/tasks?limit=120")

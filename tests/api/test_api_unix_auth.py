@@ -93,7 +93,7 @@ async def test_group_membership_determines_admin_status(groups: dict[str, int], 
     assert await authenticator().admit(peer) == Caller(str(UNKNOWN_UID), is_admin)
 
 
-async def test_users_outside_groups_are_rejected(groups: dict[str, int]) -> None:
+async def test_users_outside_taskd_and_admin_groups_are_rejected(groups: dict[str, int]) -> None:
     with pytest.raises(Forbidden, match=r"the user 54321 may not use this socket; .*sudo gpasswd -a 54321 taskd"):
         await authenticator().admit(FakePeer(UNKNOWN_UID, groups=(1, 2)))
 
@@ -103,7 +103,7 @@ async def test_world_writable_socket_admits_every_user(groups: dict[str, int]) -
     assert await authenticator(0o666).admit(FakePeer(UNKNOWN_UID, groups=(ADMINS,))) == Caller(str(UNKNOWN_UID), True)
 
 
-async def test_missing_groups_admit_no_user(groups: dict[str, int]) -> None:
+async def test_regular_users_are_rejected_if_taskd_groups_do_not_exist(groups: dict[str, int]) -> None:
     groups.clear()
     with pytest.raises(Forbidden):
         await authenticator().admit(FakePeer(UNKNOWN_UID, groups=(MEMBERS, ADMINS)))
@@ -123,7 +123,7 @@ async def test_group_created_later_applies_after_cache_expires(
     assert await auth.admit(peer) == Caller(str(UNKNOWN_UID), False)
 
 
-async def test_groups_fall_back_to_user_database_without_kernel_support(
+async def test_group_lookup_falls_back_to_user_database_if_kernel_cannot_report_peer_groups(
     groups: dict[str, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls = []
@@ -175,7 +175,7 @@ def request_as_user(uid: int, gid: int, path: Path, start_fd: int, response_fd: 
         ((0o660, "daemon"), 1, b"HTTP/1.1 200 OK"),
     ],
 )
-def test_socket_permissions_agree_with_authenticator(
+def test_socket_file_mode_and_group_determine_which_users_can_connect(
     service: FakeService, path: Path, access: tuple[int, str], gid: int, words: bytes
 ) -> None:
     path.parent.chmod(0o755)
@@ -267,7 +267,9 @@ def test_unusable_socket_paths_raise_config_error(path: Path, make: Callable[[Pa
     assert not path.exists() or path.read_text() == "precious"
 
 
-def test_access_ends_with_account_or_group_membership(groups: dict[str, int], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_user_loses_access_when_account_is_deleted_or_removed_from_group(
+    groups: dict[str, int], monkeypatch: pytest.MonkeyPatch
+) -> None:
     gids = {"member": MEMBERS, "admin": ADMINS, "former": UNKNOWN_UID}
     accounts = {name: pwd.struct_passwd((name, "", UNKNOWN_UID, gid, "", "/", "")) for name, gid in gids.items()}
     monkeypatch.setattr(pwd, "getpwnam", accounts.__getitem__)
@@ -276,7 +278,7 @@ def test_access_ends_with_account_or_group_membership(groups: dict[str, int], mo
     assert [user for user in users if not authenticator(0o666).may_connect(user)] == ["deleted"]
 
 
-async def test_only_pause_group_members_can_pause(groups: dict[str, int]) -> None:
+async def test_only_members_of_configured_pause_group_may_pause_node(groups: dict[str, int]) -> None:
     groups["desk"] = 5002
     member, other = FakePeer(UNKNOWN_UID, groups=(MEMBERS, 5002)), FakePeer(UNKNOWN_UID, groups=(MEMBERS,))
     auth = UnixAuthenticator(UserDirectory(), "taskd", 0o660, "desk")

@@ -39,7 +39,7 @@ async def test_invalid_query_is_rejected(service: FakeService, query: str) -> No
     assert (await service.call("GET", f"/v1/usage?{query}"))[0] == 400
 
 
-async def test_queues_over_row_limit_are_merged_into_one_row(
+async def test_usage_report_merges_queues_beyond_row_limit_into_others_row(
     service: FakeService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("taskd.api.endpoints.usage.ROWS_MAX", 2)

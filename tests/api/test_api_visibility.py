@@ -119,7 +119,7 @@ async def collect_responses(route: Route, service: FakeService, names: list[str]
 
 
 @pytest.mark.parametrize("route", ROUTES, ids=lambda route: f"{route.method} {route.path}")
-async def test_other_users_cannot_see_what_a_task_does(route: Route) -> None:
+async def test_no_endpoint_leaks_private_task_contents_to_other_users(route: Route) -> None:
     service, names = await set_up_service()
     assert f"{route.method} {route.path}" not in ROUTES_WITH_CANARY or CANARY in await collect_responses(
         route, service, names, ALICE
@@ -158,7 +158,7 @@ async def test_finish_reason_is_hidden_from_other_users() -> None:
     assert (record.reason, record.reason_code) == ("", "")
 
 
-async def test_attempt_origin_is_hidden_from_other_users() -> None:
+async def test_snapshot_an_attempt_resumed_from_is_hidden_from_other_users() -> None:
     service = FakeService()
     service.reads_only_own_tasks = True
     task = await service.add()
@@ -172,7 +172,7 @@ async def test_attempt_origin_is_hidden_from_other_users() -> None:
         assert [attempt["origin"] for attempt in detail["attempts"]] == [origin]
 
 
-async def test_other_users_output_is_forbidden_before_task_starts() -> None:
+async def test_reading_output_of_another_users_private_task_is_forbidden_even_before_it_starts() -> None:
     service = FakeService()
     service.reads_only_own_tasks = True
     task = await service.add()
@@ -181,7 +181,7 @@ async def test_other_users_output_is_forbidden_before_task_starts() -> None:
         assert (status, "belongs to alice" in rejection["error"]["message"]) == (403, True)
 
 
-async def test_cluster_view_reports_differing_read_settings() -> None:
+async def test_cluster_status_lists_both_task_visibility_settings_if_node_and_leader_differ() -> None:
     service, leader = FakeService(is_leader=False), FakeService()
     service.leader = leader
     assert (await service.call("GET", "/v1/cluster"))[1]["read"] == ["all"]

@@ -98,7 +98,7 @@ def test_redacted_record_exposes_only_public_fields() -> None:
     }  # fmt: skip
 
 
-def test_redacted_change_exposes_only_public_fields() -> None:
+def test_redacted_task_state_change_exposes_only_public_fields() -> None:
     changes = [_redact_change(change, VIEWER) for change in examples(Change)]
     assert set(differing_fields(*changes)) == {"id", "state", "at_utc", "attempt", "worker", "commit_id", "owner"}
 

@@ -72,7 +72,7 @@ async def test_result_wait_returns_when_task_finishes(service: FakeService, wait
     assert service.watches == []
 
 
-async def test_long_wait_starts_response_immediately(service: FakeService) -> None:
+async def test_long_poll_sends_response_headers_before_task_finishes(service: FakeService) -> None:
     task = await service.add()
     response = await service.response("GET", f"/v1/tasks/{task}/result?wait=1h")
     assert response.status == 200
@@ -119,7 +119,7 @@ async def test_wait_returns_partial_results_on_timeout(service: FakeService) -> 
         assert (status, payload) == (200, {"results": [expected_result(one, exit_code=0)], "pending": 1})
 
 
-async def test_wait_accepts_id_suffixes_and_last(service: FakeService) -> None:
+async def test_wait_accepts_id_suffixes_and_last_keyword(service: FakeService) -> None:
     one = await service.add()
     service.finish(one)
     status, payload = await service.call("POST", "/v1/tasks/wait", {"ids": [one[-6:], "last"]})

@@ -42,17 +42,17 @@ CASES: list[tuple[object, object, str]] = [
 
 
 @pytest.mark.parametrize(("type_", "value", "words"), CASES, ids=[row[2] for row in CASES])
-def test_decoder_errors_are_translated(type_: object, value: object, words: str) -> None:
+def test_msgspec_validation_errors_are_rewritten_as_readable_messages(type_: object, value: object, words: str) -> None:
     with pytest.raises(msgspec.ValidationError) as caught:
         msgspec.json.decode(msgspec.json.encode(value), type=type_)
     assert humanize_message(str(caught.value)) == words
 
 
-def test_unknown_message_is_unchanged() -> None:
+def test_unrecognized_msgspec_error_is_passed_through_unchanged() -> None:
     assert humanize_message("Something new") == "Something new"
 
 
-def test_every_request_pattern_has_a_description() -> None:
+def test_every_regex_in_request_schemas_has_human_readable_description() -> None:
     from taskd.api.error_messages import _PATTERNS
 
     schema = str(msgspec.json.schema_components([types.Submission, types.Selection, types.WaitRequest])[1])

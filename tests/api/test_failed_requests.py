@@ -16,7 +16,7 @@ async def submit(service: FakeService, error: Exception | None, times: int) -> N
 
 
 @pytest.mark.parametrize("error", [StoreError("no disk"), Unavailable(), DiskFull(), Overloaded(), KeyError("a bug")])
-async def test_three_consecutive_failures_report_problem_until_next_success(
+async def test_three_consecutive_request_failures_raise_health_alert_until_next_success(
     service: FakeService, error: Exception
 ) -> None:
     await submit(service, error, 2)
@@ -37,12 +37,16 @@ async def test_three_consecutive_failures_report_problem_until_next_success(
     "error",
     [InvalidRequest(), NoLeader(), Overloaded(details={"owner": "ana"}), Unavailable(details={"node": "lab2"})],
 )
-async def test_externally_caused_errors_report_no_problem(service: FakeService, error: TaskdError) -> None:
+async def test_request_failures_caused_by_client_or_other_nodes_raise_no_health_alert(
+    service: FakeService, error: TaskdError
+) -> None:
     await submit(service, error, 5)
     assert service.failures.problems() == []
 
 
-async def test_problem_expires_without_further_requests(service: FakeService, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_requests_health_alert_expires_without_further_requests(
+    service: FakeService, monkeypatch: pytest.MonkeyPatch
+) -> None:
     now = 100.0
     monkeypatch.setattr(failed_requests, "monotonic", lambda: now)
     await submit(service, Unavailable(), 3)

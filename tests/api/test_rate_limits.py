@@ -24,7 +24,7 @@ def test_low_rate_allows_first_request() -> None:
     assert UserLimits(1).try_acquire("ana", 0.0)
 
 
-def test_buckets_of_idle_users_are_evicted() -> None:
+def test_token_buckets_of_idle_users_are_evicted() -> None:
     user_limits = UserLimits(1)
     for number in range(10 * BUCKETS_MAX):
         user_limits.try_acquire(f"user {number}", float(number))

@@ -69,6 +69,8 @@ def dict_of_size(count: int) -> dict[str, str]:
     ],
     ids=["env", "headers"],
 )
-async def test_mapping_size_is_checked_before_its_items(service: FakeService, task: Any, field: str) -> None:
+async def test_env_and_headers_with_too_many_keys_are_rejected_before_each_key_is_validated(
+    service: FakeService, task: Any, field: str
+) -> None:
     status, response = await service.call("POST", "/v1/tasks", task)
     assert (status, response["error"]["field"]) == (400, field)

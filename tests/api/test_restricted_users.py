@@ -85,7 +85,7 @@ async def add_before_restriction(node: FakeService, task: dict[str, Any], caller
 @pytest.mark.parametrize(
     "route", [route for route in ROUTES if route_name(route) not in ALLOWED_ROUTES], ids=route_name
 )
-async def test_unlisted_routes_are_denied_even_to_restricted_admin(route: Route) -> None:
+async def test_routes_outside_allowlist_are_denied_to_restricted_user_even_if_admin(route: Route) -> None:
     leader = FakeService()
     task_id = await leader.add(MAIL, WWW)
     leader.restricted_users = RESTRICTIONS
@@ -96,7 +96,7 @@ async def test_unlisted_routes_are_denied_even_to_restricted_admin(route: Route)
 
 
 @pytest.mark.parametrize("field", sorted(set(Submission.__struct_fields__) - ALLOWED_FIELDS))
-async def test_unlisted_submission_fields_are_denied(node: FakeService, field: str) -> None:
+async def test_submission_fields_outside_allowlist_are_denied(node: FakeService, field: str) -> None:
     for body, path in ((MAIL | {field: VALUES[field]}, field), ([MAIL, MAIL | {field: VALUES[field]}], f"[1].{field}")):
         status, response = await node.call("POST", "/v1/tasks", body, WWW)
         assert (status, response["error"]["field"]) == (403, path)
@@ -106,19 +106,19 @@ async def test_unlisted_submission_fields_are_denied(node: FakeService, field: s
 @pytest.mark.parametrize(
     "field", sorted(set(RetryRequest.__struct_fields__) - {*Selection.__struct_fields__, "timeout", "constraints"})
 )
-async def test_unlisted_retry_options_are_denied(node: FakeService, field: str) -> None:
+async def test_retry_options_outside_allowlist_are_denied(node: FakeService, field: str) -> None:
     assert (await node.call("POST", "/v1/tasks/retry", {"states": ["failed"], field: VALUES[field]}, WWW))[0] == 403
 
 
 @pytest.mark.parametrize("type", [*BUILT_IN_TYPES, ""])
-async def test_wildcard_does_not_match_built_in_types(type: str) -> None:
+async def test_wildcard_in_allowed_task_types_does_not_match_built_in_task_types(type: str) -> None:
     leader = FakeService()
     leader.restricted_users = {"www-data": ("*",)}
     assert (await leader.call("POST", "/v1/tasks", {"type": type}, WWW))[0] == 403
 
 
 @pytest.mark.parametrize("type", ["bank.pay", "shop", "Shop.mail", "x.shop.mail"])
-async def test_types_not_matching_pattern_are_denied(node: FakeService, type: str) -> None:
+async def test_task_types_not_matching_allowed_pattern_are_denied(node: FakeService, type: str) -> None:
     assert (await node.call("POST", "/v1/tasks", {"type": type}, WWW))[0] == 403
 
 
@@ -133,7 +133,9 @@ async def test_restrictions_of_receiving_node_and_leader_both_apply() -> None:
 
 @pytest.mark.parametrize("owner", [WWW, ALICE], ids=["own", "of another user"])
 @pytest.mark.parametrize("task", [{"argv": ["id"]}, {"type": "bank.pay"}], ids=["command", "other type"])
-async def test_no_route_exposes_task_of_disallowed_type(node: FakeService, task: dict[str, Any], owner: Caller) -> None:
+async def test_no_route_exposes_task_whose_task_type_is_not_allowed(
+    node: FakeService, task: dict[str, Any], owner: Caller
+) -> None:
     leader = leader_of(node)
     task_id = await add_before_restriction(node, task, owner)
     leader.finish(task_id, Report(result=b'"secret"'), Outcome.EXCEPTION, TaskState.FAILED)
@@ -159,7 +161,7 @@ async def test_retry_of_task_with_now_forbidden_option_is_denied(node: FakeServi
     assert (await node.call("POST", f"/v1/tasks/{task_id}/retry", None, WWW))[0] == 403
 
 
-async def test_permitted_types_are_readable_but_only_own_tasks_are_mutable(node: FakeService) -> None:
+async def test_restricted_user_can_read_but_not_modify_others_tasks_of_allowed_task_types(node: FakeService) -> None:
     leader = leader_of(node)
     own_task = await node.add(MAIL | {"params": {"to": "anna"}, "retries": 2, "labels": {"a": "b"}}, WWW)
     other = await node.add(MAIL, ALICE)
@@ -173,7 +175,7 @@ async def test_permitted_types_are_readable_but_only_own_tasks_are_mutable(node:
         assert (await node.call("POST", f"/v1/tasks/{other}/{action}", None, WWW))[0] == 403
 
 
-async def test_cached_list_is_not_shared_with_restricted_user() -> None:
+async def test_cached_task_list_is_not_shared_with_restricted_user() -> None:
     leader = FakeService()
     leader.restricted_users = RESTRICTIONS
     await leader.add()
@@ -181,7 +183,7 @@ async def test_cached_list_is_not_shared_with_restricted_user() -> None:
     assert not (await leader.call("GET", "/v1/tasks?tick=1", None, WWW))[1]["tasks"]
 
 
-async def test_cursor_does_not_reveal_hidden_task() -> None:
+async def test_pagination_cursor_does_not_leak_id_of_hidden_task() -> None:
     leader = FakeService()
     own_task = await leader.add(MAIL | {"name": "acme"}, WWW)
     hidden = [await leader.add({"argv": ["true"], "name": "acme"}) for _ in range(4)]
@@ -192,16 +194,16 @@ async def test_cursor_does_not_reveal_hidden_task() -> None:
 
 
 @pytest.mark.parametrize("is_admin", [False, True], ids=["member", "in taskd-admin"])
-async def test_uid_without_name_cannot_bypass_restrictions(node: FakeService, is_admin: bool) -> None:
+async def test_uid_without_user_name_cannot_bypass_restrictions(node: FakeService, is_admin: bool) -> None:
     assert (await node.call("POST", "/v1/tasks", {"argv": ["id"]}, Caller("100001", is_admin)))[0] == 403
 
 
-async def test_daemon_uid_without_name_is_not_restricted(node: FakeService) -> None:
+async def test_daemon_uid_is_not_restricted_even_without_user_name(node: FakeService) -> None:
     own_user = Caller(str(os.geteuid()), is_admin=True)
     assert (await node.call("POST", "/v1/tasks", {"argv": ["id"]}, own_user))[0] == 200
 
 
-async def test_forwarding_scheduler_enforces_its_restrictions() -> None:
+async def test_scheduler_checks_user_restrictions_before_forwarding_service_registration() -> None:
     scheduler = FakeService()
     scheduler.restricted_users = RESTRICTIONS
     assert (await scheduler.call("PUT", "/v1/node/services/payroll", {"url": "http://127.0.0.1/"}, WWW))[0] == 403
@@ -215,7 +217,7 @@ async def test_schedule_cannot_run_command_for_restricted_user() -> None:
     assert (await leader.call("POST", "/v1/schedules/nightly/run?owner=www-data", None, ROOT))[0] == 403
 
 
-async def test_service_list_shows_only_permitted_types_and_no_urls(node: FakeService) -> None:
+async def test_service_list_shows_only_allowed_task_types_and_no_urls(node: FakeService) -> None:
     types = ["shop.mail", "bank.pay"]
     instance = InstanceView("both", "service", "lab1", 8, "http://host/secret", types, "up", 0, 2, 2, 1.0, 0, None)
     views = [TypeView(type, "up", 1, 1, 0, 2, 0, None) for type in types]
@@ -238,7 +240,7 @@ async def test_service_list_shows_only_permitted_types_and_no_urls(node: FakeSer
         (Caller("www-data", is_admin=False, is_task=True), "", None),
     ],
 )
-async def test_service_registration_permissions_depend_on_caller(
+async def test_only_local_admins_and_restricted_users_can_register_services(
     method: str, caller: Caller, query: str, owner: str | None
 ) -> None:
     scheduler = FakeService()
@@ -258,20 +260,20 @@ def may_register(url: str, type: str = "shop.mail") -> bool:
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.8.0.255:80", "[::1]:8080", "localhost", "shop:p%40ss@localhost"])
-def test_restricted_user_can_register_permitted_types_on_loopback(host: str) -> None:
+def test_restricted_user_can_register_loopback_service_for_allowed_task_types(host: str) -> None:
     assert may_register(f"http://{host}/run?a=b@c")
     assert not may_register(f"http://{host}/", "bank.pay")
 
 
 @pytest.mark.parametrize("host", ["10.0.0.1", "0.0.0.0", "127.0.0.999", "127.1", "localhost.example.org", "[::]"])
-def test_non_loopback_hosts_are_denied(host: str) -> None:
+def test_restricted_user_cannot_register_service_on_non_loopback_host(host: str) -> None:
     assert not may_register(f"http://{host}/")
 
 
 @given(
     st.lists(st.sampled_from(["127.0.0.1", "[::1]", "localhost", "evil", ":80", *"@/\\?#:.;[]%\t", "%2f", "\uff20"]))
 )
-def test_every_permitted_url_parses_to_loopback_host(parts: list[str]) -> None:
+def test_every_accepted_service_url_parses_to_loopback_host(parts: list[str]) -> None:
     url = "http://" + "".join(parts)
     if may_register(url):
         assert URL(url).host in ("127.0.0.1", "::1", "localhost")

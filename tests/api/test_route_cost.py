@@ -84,7 +84,9 @@ async def assert_no_stall(service: FakeService, method: str, target: str, body: 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("route", ROUTES, ids=lambda route: f"{route.method} {route.path}")
-async def test_no_field_of_any_route_stalls_leader(service: FakeService, route: Route) -> None:
+async def test_huge_value_in_any_request_field_does_not_block_leader_event_loop(
+    service: FakeService, route: Route
+) -> None:
     task_id = await service.add(caller=ROOT)
     service.start(task_id)
     service.finish(task_id)
@@ -121,5 +123,5 @@ COSTLY_SUBMISSIONS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", COSTLY_SUBMISSIONS)
-async def test_costly_plan_requests_do_not_stall_leader(service: FakeService, name: str) -> None:
+async def test_expensive_dry_run_submissions_do_not_block_leader_event_loop(service: FakeService, name: str) -> None:
     await assert_no_stall(service, "POST", "/v1/tasks/plan", msgspec.json.encode(COSTLY_SUBMISSIONS[name]), READER)

@@ -12,7 +12,7 @@ from taskd.api import time_slicing as turns_module
 from taskd.api.time_slicing import SMALL_BATCH_ITEMS, FairShare, TimeSlicer
 
 
-async def test_time_slicer_yields_after_each_step(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_time_slicer_yields_to_event_loop_after_each_step(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(turns_module, "STEP_S", 0.0)
     time_slicer, done = TimeSlicer(), list[int]()
 
@@ -30,7 +30,7 @@ async def test_time_slicer_yields_after_each_step(monkeypatch: pytest.MonkeyPatc
     assert await lists[1] == [-number for number in range(1000, 1100)]
 
 
-async def test_small_batch_does_not_wait_for_time_slice(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_small_batch_runs_immediately_while_time_slicer_is_busy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(turns_module, "SMALL_BATCH_S_MAX", 60.0)
     time_slicer = TimeSlicer()
     async with time_slicer._step_lock:
@@ -42,7 +42,7 @@ async def _spin_event_loop() -> None:
         await asyncio.sleep(0)
 
 
-async def test_user_at_quota_waits_and_waiters_are_served_in_order() -> None:
+async def test_fair_share_blocks_user_at_quota_and_serves_waiters_in_fifo_order() -> None:
     fair_share, order = FairShare(size=10, share=4), list[str]()
 
     async def use(name: str, amount: int, release: asyncio.Event) -> None:
@@ -69,7 +69,7 @@ async def test_user_at_quota_waits_and_waiters_are_served_in_order() -> None:
 
 
 @pytest.mark.parametrize("is_granted", [False, True])
-async def test_cancelled_waiter_releases_its_share(is_granted: bool) -> None:
+async def test_cancelled_fair_share_waiter_does_not_leak_capacity(is_granted: bool) -> None:
     fair_share = FairShare(size=1, share=1)
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(fair_share.hold("a", 1))
@@ -84,7 +84,7 @@ async def test_cancelled_waiter_releases_its_share(is_granted: bool) -> None:
         assert dict(fair_share._held) == {"c": 1}
 
 
-async def test_cancelled_waiter_does_not_block_queue() -> None:
+async def test_cancelled_fair_share_waiter_does_not_block_later_waiters() -> None:
     fair_share = FairShare(size=10, share=10)
     async with fair_share.hold("a", 6):
         large = asyncio.create_task(fair_share.acquire("b", 5))
@@ -96,7 +96,7 @@ async def test_cancelled_waiter_does_not_block_queue() -> None:
         assert small.done()
 
 
-async def test_concurrent_requests_share_one_result():
+async def test_concurrent_requests_with_same_cache_key_share_one_computation():
     time_slicer, calls = TimeSlicer(), []
 
     async def compute() -> int:
@@ -110,7 +110,7 @@ async def test_concurrent_requests_share_one_result():
     assert await time_slicer.shared("a", 60.0, compute) == 1
 
 
-async def test_shared_work_is_cancelled_with_its_last_request() -> None:
+async def test_shared_computation_is_cancelled_when_all_waiting_requests_are_cancelled() -> None:
     time_slicer = TimeSlicer()
     results: asyncio.Queue[asyncio.Future[str]] = asyncio.Queue()
 

@@ -189,7 +189,7 @@ def test_size_round_trips_approximately(size: int) -> None:
         ("tomorrow", utc(2026, 3, 2)),
     ],
 )
-def test_parse_instant(text: str, seconds: float) -> None:
+def test_parse_timestamp(text: str, seconds: float) -> None:
     assert parse_time_utc(text, NOW_UTC) == pytest.approx(seconds)
 
 
@@ -209,19 +209,19 @@ def test_parse_instant(text: str, seconds: float) -> None:
         "+-5s",
     ],
 )
-def test_invalid_instants_are_rejected(text: str) -> None:
+def test_invalid_timestamps_are_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r"is not a point in time|is not a duration"):
         parse_time_utc(text, NOW_UTC)
 
 
-def test_out_of_range_instants_are_rejected() -> None:
+def test_out_of_range_timestamps_are_rejected() -> None:
     with pytest.raises(ValueError, match="before 1970"):
         parse_time_utc("1969-12-31T23:59:59Z", NOW_UTC)
     with pytest.raises(ValueError, match="the year 5138"):
         parse_time_utc("@1767225600000", NOW_UTC)
 
 
-def test_default_zone_applies_when_text_has_none() -> None:
+def test_default_time_zone_applies_to_timestamps_without_offset() -> None:
     berlin = ZoneInfo("Europe/Berlin")
     assert parse_time_utc("2026-03-01 09:00", NOW_UTC, berlin) == utc(2026, 3, 1, 8)
     assert parse_time_utc("2026-07-01 09:00", NOW_UTC, berlin) == utc(2026, 7, 1, 7)
@@ -232,7 +232,7 @@ def test_default_zone_applies_when_text_has_none() -> None:
     assert parse_time_utc("today 09:00", utc(2026, 3, 1, 23, 30), berlin) == utc(2026, 3, 2, 8)
 
 
-def test_zone_none_uses_local_time_zone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_local_time_zone_is_used_when_zone_argument_is_none(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TZ", "America/New_York")
     time.tzset()
     try:
@@ -244,11 +244,11 @@ def test_zone_none_uses_local_time_zone(monkeypatch: pytest.MonkeyPatch) -> None
         time.tzset()
 
 
-def test_format_instant() -> None:
+def test_format_timestamp() -> None:
     assert format_instant(NOW_UTC + 0.9) == "2026-03-01T12:00:00Z"
     assert format_instant(NOW_UTC, timezone(timedelta(hours=1))) == "2026-03-01T13:00:00+01:00"
 
 
 @given(st.integers(0, 4_000_000_000))
-def test_instant_round_trips(seconds: int) -> None:
+def test_timestamp_round_trips(seconds: int) -> None:
     assert parse_time_utc(format_instant(seconds), NOW_UTC) == seconds

@@ -87,7 +87,9 @@ SHOPS = {
 
 
 @pytest.mark.parametrize("framework", SHOPS)
-def test_committed_request_submits_task_even_after_restarts(framework: str, database: Server, tmp_path: Path):
+def test_web_request_submits_task_on_commit_even_after_database_or_daemon_restart(
+    framework: str, database: Server, tmp_path: Path
+):
     module, server = SHOPS[framework]
     directory = Path(shutil.copytree(ROOT / f"examples/{framework}_shop", tmp_path / "shop"))
     variables = {"DATABASE_URL": database.url(ADMIN), "TASKD_WORKER_SLOTS": "1"}
@@ -149,7 +151,7 @@ class InTransaction(TestCase):
 """
 
 
-def test_async_calls_use_separate_connections_except_in_django_tests(database: Server, tmp_path: Path):
+def test_async_handlers_use_separate_database_connections_except_in_django_tests(database: Server, tmp_path: Path):
     directory = Path(shutil.copytree(ROOT / "examples/django_shop", tmp_path / "shop"))
     (directory / "queries.py").write_text(ASYNC_QUERIES)
     variables = {"DATABASE_URL": database.url(ADMIN), "DJANGO_SETTINGS_MODULE": "shop.settings"}
@@ -214,7 +216,7 @@ with tracer.start_as_current_span("request"):
 """
 
 
-def test_recipes_report_exceptions_to_sentry_and_propagate_trace(tmp_path: Path) -> None:
+def test_documented_sentry_and_opentelemetry_setups_report_exceptions_and_propagate_trace(tmp_path: Path) -> None:
     directory = tmp_path / "app"
     directory.mkdir()
     files = {"reporting": recipe("Sentry"), "tracing": recipe("OpenTelemetry"), "tasks": TRACED_TASKS}

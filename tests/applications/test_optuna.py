@@ -25,7 +25,7 @@ time.sleep(0 if is_good else 600)
 """
 
 
-def test_documented_study_prunes_bad_runs(tmp_path: Path) -> None:
+def test_optuna_example_from_docs_prunes_bad_trials(tmp_path: Path) -> None:
     (study,) = (code for code in re.findall("```python\n(.*?)```", GUIDE.read_text(), re.S) if "optuna" in code)
     project = tmp_path / "project"
     project.mkdir()

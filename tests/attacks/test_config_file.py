@@ -134,7 +134,7 @@ def test_config_check_reports_each_hostile_file(row: str, tmp_path: Path, check_
     ],
     ids=["none", "a directory", "symlink loop", "endless zeros", "nothing", "dangling symlink"],
 )
-def test_config_check_handles_unusual_paths(
+def test_config_check_handles_missing_files_directories_devices_and_broken_symlinks(
     make: Callable[[Path], object], says: str, tmp_path: Path, check_config: ConfigChecker
 ) -> None:
     path = tmp_path / "taskd.toml"
@@ -201,5 +201,5 @@ def test_daemon_does_not_start_with_hostile_config(tmp_path: Path) -> None:
     assert not (tmp_path / "state").exists()
 
 
-def test_at_least_25_cases_are_covered() -> None:
+def test_hostile_config_table_has_at_least_25_cases() -> None:
     assert len(CASES) >= 25

@@ -56,7 +56,7 @@ async def request_as_user(lab: Dashboard, user: str, request: str) -> str:
 
 
 @needs_root
-async def test_other_user_gets_no_response_even_with_secret(lab: Dashboard) -> None:
+async def test_other_local_user_gets_no_response_even_with_valid_session_secret(lab: Dashboard) -> None:
     secret = lab.browser.headers["Authorization"]
     request = f"GET /v1/tasks HTTP/1.1\r\nHost: 127.0.0.1:{lab.gateway.port}\r\nAuthorization: {secret}\r\n\r\n"
     assert (await request_as_user(lab, "root", request)).startswith("HTTP/1.1 200 OK")
@@ -66,7 +66,7 @@ async def test_other_user_gets_no_response_even_with_secret(lab: Dashboard) -> N
     assert lab.printed == [f'refused a connection from {USER}. Start "taskd dashboard" as {USER}']
 
 
-def test_closed_connection_is_not_attributed_to_root() -> None:
+def test_peer_uid_of_closed_connection_is_none_rather_than_root() -> None:
     """The kernel reports UID 0 for sockets that no process owns."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         with socket.create_connection(listener.getsockname()) as client:
@@ -104,7 +104,9 @@ async def test_sign_in_code_is_single_use_and_expires(lab: Dashboard, monkeypatc
         ("", 421),
     ],
 )
-async def test_foreign_host_header_is_rejected(lab: Dashboard, host: str, status: int) -> None:
+async def test_non_localhost_host_header_is_rejected_to_prevent_dns_rebinding(
+    lab: Dashboard, host: str, status: int
+) -> None:
     """With DNS rebinding, the browser would treat this server as the origin evil.example."""
     for path in ("/", "/v1/tasks"):
         async with lab.browser.get(path, headers={"Host": host.format(lab.gateway.port)}) as response:
@@ -131,7 +133,7 @@ async def test_cross_origin_requests_are_rejected(lab: Dashboard, headers: dict[
     assert (await lab.request("POST", "/session", json={"code": lab.code}, headers=headers))[0] == status
 
 
-async def test_foreign_page_can_link_to_dashboard_but_not_embed_it(lab: Dashboard) -> None:
+async def test_cross_site_page_can_link_to_dashboard_but_not_embed_it(lab: Dashboard) -> None:
     for kind, status in (("document", 200), ("iframe", 403), ("script", 403)):
         headers = {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Dest": kind}
         async with lab.browser.get("/", headers=headers) as response:

@@ -80,7 +80,7 @@ def is_responding(path: Path) -> bool:
 @pytest.mark.parametrize("send", [send_with_request, send_out_of_band, send_after_another])
 @pytest.mark.parametrize("make", [lingering_socket, locked_pipe])
 @pytest.mark.parametrize("target", ["api", "files"])
-def test_descriptor_that_blocks_on_close_does_not_hang_server(
+def test_client_passing_file_descriptor_that_blocks_on_close_does_not_hang_server(
     daemon: Daemon, target: str, make: Callable[[ExitStack], int], send: Callable[[socket.socket, int], None]
 ) -> None:
     path = daemon.socket if target == "api" else Path(paths.files_socket(str(daemon.socket)))

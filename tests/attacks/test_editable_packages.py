@@ -71,7 +71,7 @@ def install_attack(workspace: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", ["path", "hook"])
-def test_install_rejects_and_doctor_reports_editable_package(workspace: Path, kind: str) -> None:
+def test_install_and_doctor_both_flag_editable_package_writable_by_non_root_user(workspace: Path, kind: str) -> None:
     assert install(workspace).returncode == 0
     if kind == "path":
         (site_packages(workspace) / "shop.pth").write_text(f"{workspace}/checkout\n")
@@ -87,7 +87,7 @@ def test_install_rejects_and_doctor_reports_editable_package(workspace: Path, ki
 
 
 @pytest.mark.parametrize("linked", ["public", "public/deleted", "public/deleted/src"])
-def test_linked_code_in_world_writable_directory_is_rejected(workspace: Path, linked: str) -> None:
+def test_pth_file_pointing_into_world_writable_directory_is_rejected(workspace: Path, linked: str) -> None:
     (workspace / "public").mkdir()
     (workspace / "public").chmod(0o1777)
     (site_packages(workspace) / "shop.pth").write_text(f"{workspace}/{linked}\n")
@@ -112,7 +112,9 @@ def test_supervisor_ignores_pth_files_installed_later(workspace: Path) -> None:
 @pytest.mark.parametrize(
     ("unit", "key"), [("taskd@", "ExecStart"), ("taskd@", "ExecReload"), ("taskd-forward@", "ExecStart")]
 )
-def test_other_units_ignore_pth_files_installed_later(workspace: Path, unit: str, key: str) -> None:
+def test_daemon_and_forwarder_systemd_units_ignore_pth_files_installed_later(
+    workspace: Path, unit: str, key: str
+) -> None:
     assert install(workspace).returncode == 0
     install_attack(workspace)
     subprocess.run([*unit_command(workspace, unit, key), "--help"], check=True)

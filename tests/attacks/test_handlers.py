@@ -78,7 +78,7 @@ def run_attack(daemon: Daemon, name: str, on_lost: str = "fail") -> dict[str, ob
 
 
 @pytest.mark.parametrize(("name", "states"), ATTACKS.items(), ids=ATTACKS)
-def test_pool_recovers_from_hostile_handler(daemon: Daemon, name: str, states: set[str]) -> None:
+def test_process_pool_recovers_from_hostile_handler(daemon: Daemon, name: str, states: set[str]) -> None:
     eventually(lambda: run_attack(daemon, "nothing", "retry")["state"] == "succeeded")
     outcome = run_attack(daemon, name)
     assert outcome["state"] in states, outcome

@@ -157,7 +157,9 @@ def test_hostile_process_cannot_harm_worker_or_other_users(cluster: Replicas, se
     check_cluster_survives(cluster, service, kind, range(SEEDS))
 
 
-def test_function_cannot_freeze_or_flood_worker(cluster: Replicas, service: str) -> None:
+def test_hostile_python_function_task_cannot_hang_worker_or_exhaust_its_resources(
+    cluster: Replicas, service: str
+) -> None:
     acts = ("largest_response", "lingering_socket", "many_descriptors", "function_response")
     check_cluster_survives(
         cluster, service, "function", [seed for seed, act in enumerate(ACTIONS) if act.__name__ in acts]
@@ -165,7 +167,9 @@ def test_function_cannot_freeze_or_flood_worker(cluster: Replicas, service: str)
 
 
 @pytest.mark.timeout(120 + 2 * SEEDS)
-async def test_http_helper_process_cannot_block_worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_compromised_http_helper_process_cannot_block_worker(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The HTTP helper process is untrusted: it runs taskd's code, but as the same user as tasks."""
     context = WorkerContext(tmp_path, "", "0" * 32)
     supervisor = supervisor_client(context)

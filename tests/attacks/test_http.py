@@ -213,7 +213,7 @@ def test_hostile_request_gets_expected_status(row: str, target: Daemon) -> None:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="requires root to switch users")
 @pytest.mark.parametrize("row", UNPRIVILEGED_CASES)
-def test_unprivileged_user_gets_expected_status(row: str, target: Daemon) -> None:
+def test_unprivileged_user_can_read_but_gets_403_for_privileged_requests(row: str, target: Daemon) -> None:
     request, expected = UNPRIVILEGED_CASES[row]
     (task_id,) = target.submit({"argv": ["true"], "delay": 3600})
     request = request.replace(b"@TASK@", task_id.encode()).replace(b"@NODE@", b"7")

@@ -189,7 +189,7 @@ def test_unauthenticated_request_is_rejected(row: str, target: Target) -> None:
 
 
 @pytest.mark.parametrize("row", AUTHENTICATED_CASES)
-def test_token_grants_only_its_role(row: str, target: Target) -> None:
+def test_token_grants_only_permissions_of_its_role(row: str, target: Target) -> None:
     token, request, expected = AUTHENTICATED_CASES[row]
     (task_id,) = target.daemon.submit({"argv": ["true"], "delay": 3600})
     request = request.replace(b"@TASK@", task_id.encode())
@@ -347,5 +347,5 @@ def test_token_and_key_files_are_private(target: Target) -> None:
     assert target.send(get("/healthz"), "USER")[0] == 200
 
 
-def test_has_at_least_25_cases() -> None:
+def test_https_attack_tables_have_at_least_25_cases() -> None:
     assert len(UNAUTHENTICATED_CASES) + len(AUTHENTICATED_CASES) >= 25

@@ -141,7 +141,8 @@ ATTACKS: dict[str, tuple[Callable[[], Sequence[bytes]], list[tuple[int, int]]]] 
     "another cluster": (lambda: [announcement(cluster="f" * 16)], NO_HINTS),
     "no cluster": (lambda: [announcement(cluster=None)], NO_HINTS),
     "many clusters": (lambda: [announcement(cluster=",".join(["x"] * 50))], NO_HINTS),
-    "our cluster among several, as during key rotation": (lambda: [announcement(cluster=f"{'f' * 16},{CLUSTER}")], [(5, 1)]),
+    "our cluster among several, as during key rotation":
+        (lambda: [announcement(cluster=f"{'f' * 16},{CLUSTER}")], [(5, 1)]),
     "no id": (lambda: [announcement(node_id="")], NO_HINTS),
     "non-numeric ID": (lambda: [announcement(node_id="five")], NO_HINTS),
     "negative ID": (lambda: [announcement(node_id="-5")], NO_HINTS),
@@ -163,7 +164,8 @@ ATTACKS: dict[str, tuple[Callable[[], Sequence[bytes]], list[tuple[int, int]]]] 
     "forty addresses": (
         lambda: [announcement(addresses=[f"10.0.1.{number}" for number in range(40)])], [(5, ADDRESSES_PER_NAME_MAX)],
     ),
-    "oversized and truncated TXT strings": (lambda: [announcement(extra_txt=b"\xff" + b"x" * 255 + b"\x05abc")], [(5, 1)]),
+    "oversized and truncated TXT strings":
+        (lambda: [announcement(extra_txt=b"\xff" + b"x" * 255 + b"\x05abc")], [(5, 1)]),
     "duplicate ID in TXT record": (lambda: [announcement(extra_txt=b"\x04id=9")], [(5, 1)]),
     "goodbye from unknown node": (lambda: [announcement(ttl=0)], NO_HINTS),
     "empty packet": (lambda: [b""], NO_HINTS),
@@ -178,7 +180,7 @@ ATTACKS: dict[str, tuple[Callable[[], Sequence[bytes]], list[tuple[int, int]]]] 
 
 @on_one_loop
 @pytest.mark.parametrize(("attack", "expected"), ATTACKS.values(), ids=ATTACKS)
-async def test_hostile_announcement_yields_expected_hints(
+async def test_hostile_mdns_announcement_yields_only_valid_peer_addresses(
     lan: Lan, attack: Callable[[], Sequence[bytes]], expected: list[tuple[int, int]]
 ) -> None:
     async with asyncio.timeout(WAIT_S):
@@ -188,7 +190,7 @@ async def test_hostile_announcement_yields_expected_hints(
 
 
 @on_one_loop
-async def test_hint_is_removed_when_name_moves_to_another_node(lan: Lan) -> None:
+async def test_discovered_peer_address_is_removed_when_mdns_name_moves_to_another_node(lan: Lan) -> None:
     async with asyncio.timeout(WAIT_S):
         assert await lan.collect_hints(announcement(LABEL, "5")) == [(5, 1)]
         assert (6, 1) in await lan.collect_hints(announcement(LABEL, "6"))
@@ -206,5 +208,5 @@ async def test_announcement_flood_stops_discovery(lan: Lan, monkeypatch: pytest.
             await asyncio.sleep(0.05)
 
 
-def test_has_at_least_25_cases() -> None:
+def test_mdns_attack_table_has_at_least_25_cases() -> None:
     assert len(ATTACKS) >= 25

@@ -104,7 +104,7 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
 
 
 @pytest.mark.parametrize("name", ROUTES_BY_NAME)
-def test_responses_match_schema_and_role(name: str, target: Target) -> None:
+def test_responses_match_openapi_schema_and_each_role_gets_only_its_permissions(name: str, target: Target) -> None:
     check_operation(name, target, is_valid=True)
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from tests.support.cluster import cluster, eventually
 
 
-def test_total_output_limit_is_enforced(tmp_path: Path) -> None:
+def test_worker_enforces_disk_limit_on_total_stored_task_output(tmp_path: Path) -> None:
     with cluster(tmp_path, env={"TASKD_WORKER_OUTPUT_BYTES_MAX": "4MiB"}) as nodes:
         nodes.head.wait(nodes.head.submit(*[{"shell": "yes | head -c 1000000"}] * 20))
 

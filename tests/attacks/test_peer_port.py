@@ -161,11 +161,11 @@ WITHOUT_KEY: dict[str, Callable[[Target], str]] = {
 
 
 @pytest.mark.parametrize("attack", WITHOUT_KEY.values(), ids=WITHOUT_KEY)
-def test_peer_without_key_is_disconnected(target: Target, attack: Callable[[Target], str]) -> None:
+def test_peer_without_cluster_key_is_disconnected(target: Target, attack: Callable[[Target], str]) -> None:
     assert attack(target) == CLOSED
 
 
-def test_daemon_is_healthy_after_keyless_attacks(target: Target) -> None:
+def test_daemon_is_healthy_after_unauthenticated_attacks(target: Target) -> None:
     target.assert_unharmed()
     assert len(target.head.ok("GET", "/v1/nodes")["nodes"]) == 2, "an attacker was registered as a node"
 
@@ -322,8 +322,10 @@ WITH_WORKER_KEY: dict[str, tuple[Any, str]] = {
     "NaN timestamp": (as_worker(msg.Ping(1, float("nan"))), "not a message"),
     "infinite timestamp": (as_worker(msg.Pong(1, float("inf"))), "not a message"),
     "unsolicited Pong": (as_worker(msg.Pong(INT64_MAX, 1e11)), STAYS_OPEN),
-    "registers with a higher term": (as_worker(msg.Register(OFFER, (), (), msg.Term(1 << 20, 1, 1), b"x" * 16)), STAYS_OPEN),
-    "registers with an impossible term": (as_worker(msg.Register(OFFER, (), (), msg.Term((1 << 48) - 1, 1, 1))), STAYS_OPEN),
+    "registers with a higher term":
+        (as_worker(msg.Register(OFFER, (), (), msg.Term(1 << 20, 1, 1), b"x" * 16)), STAYS_OPEN),
+    "registers with an impossible term":
+        (as_worker(msg.Register(OFFER, (), (), msg.Term((1 << 48) - 1, 1, 1))), STAYS_OPEN),
     "follows a higher term": (as_worker(msg.Leading(msg.Term(1 << 20, 666, 7), True, b"x" * 16)), STAYS_OPEN),
     "follows a nonexistent leader": (as_worker(msg.Leading(msg.Term(2, 5, 7))), STAYS_OPEN),
     "volunteers to lead": (as_worker(msg.Leading(None, True)), STAYS_OPEN),
@@ -441,5 +443,5 @@ def test_daemon_is_healthy_after_invalid_scheduler_messages(target: Target) -> N
     target.assert_unharmed()
 
 
-def test_each_table_has_at_least_25_cases() -> None:
+def test_each_peer_port_attack_table_has_at_least_25_cases() -> None:
     assert min(map(len, (WITHOUT_KEY, WITH_WORKER_KEY, WITH_SCHEDULER_KEY))) >= 25

@@ -99,7 +99,9 @@ def hostile(target: Target) -> Iterator[Intruder]:
 
 
 @pytest.mark.parametrize("attack", ATTACKS.values(), ids=ATTACKS)
-def test_task_stays_readable_after_hostile_result(target: Target, hostile: Intruder, attack: Any) -> None:
+def test_task_stays_readable_via_api_after_worker_reports_malformed_result(
+    target: Target, hostile: Intruder, attack: Any
+) -> None:
     outcome, started_utc, ended_utc, encoded_report, states = attack
     (task_id,) = target.head.submit({"argv": ["true"], "constraints": ["kind=hostile"], "on_lost": "fail"})
     (assignment,) = hostile.receive(msg.Run).assignments
@@ -121,5 +123,5 @@ def test_daemon_is_healthy_after_hostile_results(target: Target) -> None:
     assert "\x1b" not in target.head.log.read_text()
 
 
-def test_has_at_least_25_cases() -> None:
+def test_hostile_result_table_has_at_least_25_cases() -> None:
     assert len(ATTACKS) >= 25

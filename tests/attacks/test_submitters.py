@@ -85,7 +85,7 @@ def unschedulable_reason(daemon: Daemon, task: str) -> str:
     return str(explanation["text"])
 
 
-def test_stolen_worker_key_cannot_run_tasks_as_user(lab: Lab) -> None:
+def test_stolen_worker_key_cannot_be_used_to_impersonate_submitter(lab: Lab) -> None:
     genuine = lab.submit(shell="id -un; exit 3")
     assert lab.head.wait([genuine])[genuine]["exit_code"] == 3
     assert lab.head.ok("GET", f"/v1/tasks/{genuine}")["attempts"][0]["stdout_tail"] == f"{USER}\n"
@@ -99,12 +99,12 @@ def test_stolen_worker_key_cannot_run_tasks_as_user(lab: Lab) -> None:
         assert "trust_workers_about_users" in unschedulable_reason(lab.head, task)
 
 
-def test_no_task_runs_as_root(lab: Lab) -> None:
+def test_worker_that_runs_tasks_as_their_submitter_refuses_tasks_from_root(lab: Lab) -> None:
     (task,) = lab.head.submit({"argv": ["id"]})
     assert "none as root" in unschedulable_reason(lab.head, task)
 
 
-def test_users_cannot_reach_the_supervisor(lab: Lab) -> None:
+def test_regular_users_cannot_connect_to_supervisor_socket(lab: Lab) -> None:
     """Otherwise they could join the accept queue in which a restarted worker waits."""
     with as_other_user(NOBODY.pw_uid), socket.socket(socket.AF_UNIX) as connection, pytest.raises(PermissionError):
         connection.connect(str(lab.socket))

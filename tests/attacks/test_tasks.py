@@ -218,7 +218,7 @@ ATTACKS: dict[str, tuple[str, Expected]] = {
 
 
 @pytest.mark.parametrize("attack", ATTACKS)
-def test_attack_from_task_fails(attack: str, target: Target) -> None:
+def test_malicious_task_cannot_harm_daemon_or_escalate_privileges(attack: str, target: Target) -> None:
     script, is_as_expected = ATTACKS[attack]
     result, output = target.run(shell=target.expand_placeholders(script), timeout=30)
     assert is_as_expected(result, output), (attack, result, output[-2000:])
@@ -251,7 +251,7 @@ def test_task_runs_as_configured_user(target: Target) -> None:
     assert (result["state"], output) == ("succeeded", f"{USER}\n"), "otherwise the attack cases prove nothing"
 
 
-def test_forged_taskd_variables_are_rejected_or_overridden(target: Target) -> None:
+def test_spoofed_taskd_env_variables_are_rejected_or_overridden(target: Target) -> None:
     for name in ("TASKD_TASK_ID", "TASKD_FENCE", "TASKD_ERROR_FILE"):
         status, response = target.daemon.request("POST", "/v1/tasks", [{"argv": ["env"], "env": {name: "/etc/shadow"}}])
         assert (status, response["error"]["field"]) == (400, f"[0].env.{name}")
@@ -276,7 +276,7 @@ def test_secret_is_visible_only_in_task_environment(target: Target) -> None:
     ("secret", "why"),
     [("closed", "no user may use"), ("missing", "no secret 'missing'"), ("token.access", "cannot be")],
 )
-def test_forbidden_secret_fails_task(target: Target, secret: str, why: str) -> None:
+def test_task_requesting_forbidden_or_missing_secret_fails(target: Target, secret: str, why: str) -> None:
     result, output = target.run(argv=["env"], secrets={"TOKEN": secret})
     assert (result["state"], output, result["error"]["type"]) == ("failed", "", "SecretRefused")
     assert why in result["error"]["message"]

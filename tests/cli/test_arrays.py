@@ -46,7 +46,7 @@ def test_array_option_submits_index_ranges_and_limits(taskd: Taskd, daemon: Fake
 
 
 @pytest.mark.parametrize("text", [b"a b\nc\n", b"a b\r\nc\r\n\r\n", b"\xef\xbb\xbfa b\nc", b"a b\nc\n\n\n"])
-def test_each_line_submits_one_item_per_line(
+def test_each_line_option_submits_one_array_item_per_line(
     taskd: Taskd, daemon: FakeDaemon, stdin: Callable[[bytes], None], text: bytes
 ) -> None:
     stdin(text)
@@ -61,7 +61,7 @@ def test_each_line_submits_one_item_per_line(
         (("-0",), b"two\nlines\r\n\0b\0", ["two\nlines\r\n", "b"]),
     ],
 )
-def test_each_line_preserves_whitespace_in_items(
+def test_each_line_option_preserves_whitespace_in_items(
     taskd: Taskd, daemon: FakeDaemon, tmp_path: Path, options: tuple[str, ...], text: bytes, expected: list[str]
 ) -> None:
     (tmp_path / "items").write_bytes(text)
@@ -69,7 +69,9 @@ def test_each_line_preserves_whitespace_in_items(
     assert items(daemon.bodies[0]) == expected
 
 
-def test_lines_are_packed_in_blocks(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path) -> None:
+def test_each_line_option_sends_large_input_in_compressed_blocks(
+    taskd: Taskd, daemon: FakeDaemon, tmp_path: Path
+) -> None:
     (tmp_path / "lines").write_text("".join(f'{{"value": {n}}}\n' for n in range(2500)))
     assert taskd("submit", "--each-line", str(tmp_path / "lines"), "--type", "echo").code == 0
     assert len(daemon.bodies[0]["array"]["packed"]) == 3
@@ -98,7 +100,7 @@ def test_lines_are_packed_in_blocks(taskd: Taskd, daemon: FakeDaemon, tmp_path: 
         (("--after", "afterok:7", "--", "x"), b"", "use --after 7, --after any:7 or"),
     ],
 )
-def test_invalid_array_options_get_hint(
+def test_invalid_array_options_exit_2_with_explanatory_error(
     taskd: Taskd, daemon: FakeDaemon, stdin: Callable[[bytes], None], args: tuple[str, ...], text: bytes, answer: str
 ) -> None:
     stdin(text)
@@ -108,7 +110,7 @@ def test_invalid_array_options_get_hint(
     assert not daemon.tasks
 
 
-def test_after_expands_to_full_task_ids(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_after_option_expands_short_references_to_full_task_ids(taskd: Taskd, daemon: FakeDaemon) -> None:
     sweep = taskd("submit", "--array", "1-3", "--", "exit", "{}").out.strip()
     first = daemon.bodies[0]["id"]
     assert taskd("submit", "--after", "last", "--after", f"any:{sweep[-8:]}.2", "--", "true").code == 0
@@ -158,7 +160,9 @@ def test_ctrl_c_leaves_array_running(start: Start, daemon: FakeDaemon) -> None:
 # -- Inspecting --------------------------------------------------------------------------------------------------------
 
 
-def test_commands_accept_arrays_and_array_tasks(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path) -> None:
+def test_list_logs_show_explain_and_wait_accept_arrays_and_array_tasks(
+    taskd: Taskd, daemon: FakeDaemon, tmp_path: Path
+) -> None:
     array = taskd("submit", "--array", "1-3", "--name", "sweep", "--", "print", "{}", "oh").out.strip()
     name = array[-8:]
     assert len(taskd("list").out.splitlines()) == 2
@@ -188,7 +192,9 @@ def test_commands_accept_arrays_and_array_tasks(taskd: Taskd, daemon: FakeDaemon
     assert len(taskd("wait", "last.2-3", "--json").out.splitlines()) == 2
 
 
-def test_last_resolves_to_newest_array_despite_later_task(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_last_keyword_resolves_to_newest_array_even_if_newer_single_task_exists(
+    taskd: Taskd, daemon: FakeDaemon
+) -> None:
     name = taskd("submit", "--array", "1-3", "--", "hold", "{}").out.strip()[-8:]
     taskd("submit", "--after", "last", "--", "true")
     assert len(taskd("list", "--in", "last").out.splitlines()) == 4
@@ -196,7 +202,9 @@ def test_last_resolves_to_newest_array_despite_later_task(taskd: Taskd, daemon: 
     assert taskd("logs", name).err == "taskd: 3 tasks had not finished, so output is missing\n"
 
 
-def test_logs_continues_past_unavailable_output(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path) -> None:
+def test_logs_of_array_continues_when_output_of_one_task_is_unavailable(
+    taskd: Taskd, daemon: FakeDaemon, tmp_path: Path
+) -> None:
     taskd("submit", "--array", "1-3", "--", "print", "{}")
     second = next(task_id for task_id, task in daemon.tasks.items() if task.index == 2)
     for options in ((), ("--to", str(tmp_path))):
@@ -256,7 +264,7 @@ def test_from_toml_submits_tasks_with_dependencies(taskd: Taskd, daemon: FakeDae
     assert daemon.bodies[-1]["states"] == ["failed", "timed_out", "expired"]
 
 
-def test_task_file_paths_are_relative_to_the_file(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path) -> None:
+def test_paths_in_toml_task_file_are_relative_to_that_file(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path) -> None:
     (tmp_path / "sim.py").write_text("print(1)")
     (tmp_path / "sims.toml").write_text("""
         [defaults]

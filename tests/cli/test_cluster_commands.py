@@ -107,7 +107,7 @@ def store_schedule(daemon: FakeDaemon, owner: str, name: str, **fields: Any) -> 
     return daemon.service.named_rows["schedule", owner, name]
 
 
-def test_schedules_lists_summary_and_show_gives_skip_reason(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_schedules_lists_skipped_run_and_schedule_show_gives_reason(taskd: Taskd, daemon: FakeDaemon) -> None:
     poll = store_schedule(daemon, "ann", "poll", last_run_utc=1.0)
     skipped = replace(poll, kind="mark", name=watermark_name("dealt", poll), value=b"so", number=2.0)
     daemon.service.named_rows[skipped.key] = skipped
@@ -122,7 +122,7 @@ def test_schedules_lists_summary_and_show_gives_skip_reason(taskd: Taskd, daemon
 # -- Nodes -------------------------------------------------------------------------------------------------------------
 
 
-def test_machine_with_stopped_role_is_listed_once(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_node_list_shows_machine_once_if_its_scheduler_is_stopped(taskd: Taskd, daemon: FakeDaemon) -> None:
     daemon.service.change_node(HEAD, name="arm", roles=["scheduler", "worker"], state="stopped", is_leader=False)
     (line,) = taskd("node", "list").out.splitlines()[1:]
     assert (line.split()[:2], line.endswith("its scheduler is stopped")) == (["arm", "up"], True)
@@ -295,7 +295,9 @@ def test_cluster_status_escapes_control_characters(taskd: Taskd, daemon: FakeDae
 # -- Keys --------------------------------------------------------------------------------------------------------------
 
 
-def test_key_show_rotate_and_import_on_worker(taskd: Taskd, home: Path, stdin: Callable[[str], None]) -> None:
+def test_cluster_key_can_be_shown_rotated_and_imported_as_worker_key(
+    taskd: Taskd, home: Path, stdin: Callable[[str], None]
+) -> None:
     from taskd.transport.tls import SchedulerKey
 
     path = home / "config" / "taskd" / "cluster.key"
@@ -356,7 +358,7 @@ def test_key_import_overwrites_only_with_force(taskd: Taskd, home: Path, stdin: 
 # -- Tokens ------------------------------------------------------------------------------------------------------------
 
 
-def test_token_create_warns_if_token_is_not_usable_yet(
+def test_token_create_warns_if_https_is_off_or_cluster_key_is_missing(
     taskd: Taskd, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     result = taskd("token", "create", "laptop")
@@ -463,7 +465,9 @@ def test_doctor_reports_config_key_and_daemon_problems(
     assert "taskd start" in findings["daemon"][1]
 
 
-def test_doctor_checks_node_keys_and_task_users(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
+def test_doctor_reports_mismatched_cluster_keys_and_task_origin_restriction(
+    taskd: Taskd, daemon: FakeDaemon, home: Path
+) -> None:
     daemon.service.change_node(HEAD, fingerprint="aa")
     daemon.service.change_node(ARM, fingerprint="bb")
     findings = run_doctor(taskd)[1]
@@ -478,7 +482,9 @@ def test_doctor_checks_node_keys_and_task_users(taskd: Taskd, daemon: FakeDaemon
     assert findings["keys"] == ("ok", "aa: arm, head")
 
 
-def test_doctor_fails_on_cluster_problem(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
+def test_doctor_fails_if_cluster_status_reports_handler_import_error(
+    taskd: Taskd, daemon: FakeDaemon, home: Path
+) -> None:
     daemon.service.change_cluster(
         problems=[problem("handlers", "module shop", "arm", advice="restart it", detail="ImportError")]
     )
@@ -492,7 +498,7 @@ def test_schedule_resume_shows_automatic_pause_reason(taskd: Taskd, daemon: Fake
     assert "poll was paused, because bob has left" in taskd("schedule", "resume", "poll", "--owner", "bob").err
 
 
-def test_doctor_warns_if_owners_share_system_user(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
+def test_doctor_warns_if_all_users_tasks_run_as_one_system_user(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
     supervisor = SupervisorView(VERSION, no_limits_reason="")
     daemon.service.change_cluster(supervisor=supervisor)
     assert "task user" not in run_doctor(taskd)[1]

@@ -83,7 +83,7 @@ WITHOUT_JSON = {
 }
 
 
-def test_every_data_command_has_json_option() -> None:
+def test_every_command_that_prints_data_has_json_option() -> None:
     groups = {args[0] for args in all_commands() if len(args) > 1}
     commands = [" ".join(args) for args in all_commands() if " ".join(args) not in groups]
     without = {name for name in commands if not has_option(name, "--json")}
@@ -145,7 +145,9 @@ def test_mistyped_command_gets_suggestion(taskd: Taskd) -> None:
         (("schedule", "add", "x", "--every", "0", "--", "x"), "one second"),
     ],
 )
-def test_syntax_from_other_tools_gets_hint(taskd: Taskd, words: tuple[str, ...], answer: str) -> None:
+def test_command_or_option_from_other_schedulers_suggests_taskd_equivalent(
+    taskd: Taskd, words: tuple[str, ...], answer: str
+) -> None:
     result = taskd(*words)
     assert result.code == 2
     assert answer in result.err
@@ -178,7 +180,7 @@ def test_socket_option_overrides_environment(taskd: Taskd, daemon: FakeDaemon, m
     assert (result.code, "at most 107" in result.err) == (1, True)
 
 
-def test_non_http_listener_is_reported(taskd: Taskd, tmp_path: Path) -> None:
+def test_socket_that_does_not_speak_http_gets_clear_error(taskd: Taskd, tmp_path: Path) -> None:
     import socket
     import threading
 
@@ -265,7 +267,7 @@ def test_broken_pipe_is_silent(start: Start, daemon: FakeDaemon, taskd: Taskd) -
     assert process.stderr.read() == b""
 
 
-def test_full_disk_is_reported(start: Start, daemon: FakeDaemon) -> None:
+def test_stdout_write_to_full_disk_exits_with_error_message(start: Start, daemon: FakeDaemon) -> None:
     with open("/dev/full", "wb") as full:
         process = start("submit", "--", "true", stdout=full)
         _, err = process.communicate(timeout=20)
@@ -346,7 +348,7 @@ def test_running_task_shows_progress(daemon: FakeDaemon, taskd: Taskd) -> None:
     assert "epoch" not in wait(lambda *words: taskd(*words).err)
 
 
-def test_state_and_reason_stay_visible_at_80_columns(daemon: FakeDaemon, taskd: Taskd) -> None:
+def test_task_state_and_failure_reason_stay_visible_at_80_columns(daemon: FakeDaemon, taskd: Taskd) -> None:
     daemon.service.change_node(
         ARM, name="workstation-in-room-17", state="lost", seen=1_767_225_600.0,
         capacity={"cpus": 64.0, "memory": float(500 << 30), "gpus": 8.0, "licences": 12.0},
@@ -369,7 +371,7 @@ def test_piped_table_aligns_wide_characters(daemon: FakeDaemon, taskd: Taskd) ->
     assert header.index("MACHINE") == row.index("arm") + 3, "three characters take two cells each"
 
 
-def test_hints_are_shown_in_terminal(
+def test_terminal_shows_next_step_suggestions_and_missing_input_file_warning(
     daemon: FakeDaemon, taskd: Taskd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -393,7 +395,7 @@ def test_hints_are_shown_in_terminal(
         assert run_in_terminal("logs", *options, loud) == "hi\r\n"
 
 
-def test_stray_glob_arguments_and_unsent_programs_are_rejected(
+def test_extra_option_values_and_script_without_send_option_are_rejected(
     daemon: FakeDaemon, taskd: Taskd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -434,7 +436,7 @@ def test_stray_glob_arguments_and_unsent_programs_are_rejected(
         (("--array", "1-2"), "{}.avi"),
     ],
 )
-def test_unsent_per_task_file_gets_hint(
+def test_sweep_suggests_send_option_for_local_file_named_by_placeholder(
     daemon: FakeDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, array: tuple[str, str], word: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -460,7 +462,7 @@ def test_wait_for_multiple_tasks_shows_progress(daemon: FakeDaemon, taskd: Taskd
 @pytest.mark.parametrize(
     ("shell", "mark"), [("bash", "complete -o nosort"), ("zsh", "#compdef taskd"), ("fish", "complete --no-files")]
 )
-def test_completion_scripts(taskd: Taskd, shell: str, mark: str) -> None:
+def test_completion_command_prints_script_for_each_shell(taskd: Taskd, shell: str, mark: str) -> None:
     result = taskd("completion", shell)
     assert result.code == 0
     assert mark in result.out
@@ -475,7 +477,7 @@ def completions(start: Start, monkeypatch: pytest.MonkeyPatch, command_line: str
     return [line.partition(",")[2] for line in out.decode().split()]
 
 
-def test_completion_offers_commands_tasks_nodes_and_states(
+def test_shell_completion_suggests_commands_task_ids_nodes_and_states(
     start: Start, daemon: FakeDaemon, taskd: Taskd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     task_id = taskd("submit", "--", "true").out.strip()
@@ -504,7 +506,7 @@ def test_submit_avoids_heavy_imports(daemon: FakeDaemon) -> None:
 
 
 @pytest.mark.parametrize("pattern", ["*.toml", "tasks.tom?", "a,empty/*", "day-??.csv"])
-def test_schedule_rejects_file_glob(
+def test_schedule_add_rejects_file_glob_in_each_option(
     taskd: Taskd, daemon: FakeDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pattern: str
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -80,7 +80,7 @@ def test_dashboard_requires_daemon(taskd: Taskd, monkeypatch: pytest.MonkeyPatch
         (None, "ssh -N -L 7799:127.0.0.1:7799 ana@lab1"),
     ],
 )
-def test_ssh_session_is_detected_and_gets_tunnel_command(
+def test_dashboard_suggests_ssh_tunnel_command_in_ssh_session(
     monkeypatch: pytest.MonkeyPatch, connection: str | None, expected: str
 ) -> None:
     monkeypatch.setattr("taskd.dashboard.socket_owner.user_name", lambda user: "ana")

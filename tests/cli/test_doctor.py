@@ -65,13 +65,13 @@ def findings_for(root: Path) -> dict[str, Finding]:
 
 
 @needs_root
-def test_root_finds_service_key_despite_invalid_config(machine: Path) -> None:
+def test_doctor_as_root_finds_cluster_key_despite_invalid_config(machine: Path) -> None:
     findings = findings_for(machine)
     assert (findings["settings"].level, findings["key"].level) == ("fail", "ok")
 
 
 @needs_root
-def test_non_root_user_sees_config_error_and_sudo_advice(machine: Path) -> None:
+def test_doctor_as_non_root_reports_config_error_and_suggests_sudo(machine: Path) -> None:
     findings_for(machine)  # Import the modules first, because the other user may be unable to read them.
     os.seteuid(pwd.getpwnam(USER).pw_uid)
     try:
@@ -83,7 +83,7 @@ def test_non_root_user_sees_config_error_and_sudo_advice(machine: Path) -> None:
     assert "key" not in findings
 
 
-def test_user_service_state_dir_is_read_from_unit(tmp_path: Path) -> None:
+def test_user_service_state_dir_is_read_from_systemd_unit(tmp_path: Path) -> None:
     directories = paths.BaseDirectories(str(tmp_path / "taskd"), "/usual", "/run")
     assert user_service(directories) is None
     host = paths.host_name()

@@ -9,14 +9,14 @@ import pytest
 from tests.cli.conftest import Taskd
 
 
-def test_sql_grants_privileges_to_quoted_roles(taskd: Taskd) -> None:
+def test_sql_option_prints_outbox_grants_with_quoted_role_names(taskd: Taskd) -> None:
     out = taskd("forward", "--sql", 'my"shop').out
     assert 'GRANT EXECUTE ON FUNCTION taskd_outbox.submit TO "my""shop";' in out
     assert 'ON taskd_outbox.tasks TO "taskd-forward";' in out
     assert 'ON taskd_outbox.tasks TO "anna";' in taskd("forward", "--sql", "shop", "postgresql://anna@/shop").out
 
 
-def test_missing_argument_or_driver_is_reported(taskd: Taskd, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_database_url_task_type_or_asyncpg_is_reported(taskd: Taskd, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "taskd forward postgresql:///shop" in taskd("forward", "--type", "confirm").err
     assert "--type is missing" in taskd("forward", "postgresql:///shop").err
     for name in [name for name in sys.modules if name.startswith("taskd.integrations.forwarder")]:

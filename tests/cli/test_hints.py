@@ -149,7 +149,7 @@ def bad_references(text: str) -> Iterator[str]:
     yield from (page for page in _PAGE.findall(text) if not (ROOT / page).exists())
 
 
-def test_everything_mentioned_in_messages_exists() -> None:
+def test_commands_options_settings_and_doc_pages_in_messages_exist() -> None:
     assert sum(bool(_COMMAND.search(text)) for _, text in messages()) > 300
     assert [f"{location}: {reference}" for location, text in messages() for reference in bad_references(text)] == []
 
@@ -167,12 +167,12 @@ def test_everything_mentioned_in_messages_exists() -> None:
         "see docs/how-to/nothing.md",
     ],
 )
-def test_invalid_hint_is_detected(text: str) -> None:
+def test_message_with_nonexistent_command_option_setting_or_doc_page_is_detected(text: str) -> None:
     assert list(bad_references(text))
 
 
 @pytest.mark.parametrize("name", ["run", "submit", "schedule add"])
-def test_foreign_option_hint_suggests_options_of_same_command(name: str) -> None:
+def test_error_for_other_schedulers_option_suggests_only_options_the_command_has(name: str) -> None:
     command = commands()[tuple(name.split())]
     for typed in FOREIGN_OPTION_ADVICE.keys() - options_of(command):
         with pytest.raises(click.UsageError) as rejection:

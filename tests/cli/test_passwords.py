@@ -57,7 +57,7 @@ def test_password_is_redacted_from_url_in_wrong_setting(taskd: Taskd, tmp_path: 
         ("MAX_TOKENS=5", False),
     ],
 )
-def test_password_like_variable_gets_secret_hint(
+def test_env_option_with_password_like_variable_suggests_secret_option(
     taskd: Taskd, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch, variable: str, has_hint: bool
 ) -> None:
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)

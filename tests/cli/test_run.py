@@ -44,7 +44,7 @@ def test_run_propagates_exit_code_and_output(
     assert daemon.bodies[0]["name"] == "x"
 
 
-def test_run_accepts_shell_and_rejects_invalid_usage(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_run_accepts_shell_option_and_rejects_missing_or_conflicting_command(taskd: Taskd, daemon: FakeDaemon) -> None:
     assert taskd("run", "--shell", "print hi").out == "hi\n"
     result = taskd("run")
     assert (result.code, result.err.splitlines()[-1]) == (
@@ -72,7 +72,7 @@ def test_stdin_from_file_or_pipe_becomes_task_input(start: Start, daemon: FakeDa
 
 
 @pytest.mark.parametrize("redirection", ["</dev/null", "<&-", "</dev/null | cat"])
-def test_empty_stdin_adds_no_input_field(daemon: FakeDaemon, redirection: str) -> None:
+def test_empty_stdin_submits_task_without_input(daemon: FakeDaemon, redirection: str) -> None:
     command = f"{sys.executable} -m taskd run -- print hi {redirection}"
     result = subprocess.run(["sh", "-c", command], cwd=ROOT, stdin=subprocess.PIPE, capture_output=True, check=False)
     assert (result.stdout, result.stderr) == (b"hi\n", b"")
@@ -95,7 +95,7 @@ def test_run_warns_while_blocked_on_stdin(taskd: Taskd, daemon: FakeDaemon, monk
     assert warnings == ["waiting for the end of standard input. If the task needs none, add < /dev/null"]
 
 
-def test_output_is_streamed(start: Start, daemon: FakeDaemon) -> None:
+def test_run_streams_stdout_and_stderr_while_task_runs(start: Start, daemon: FakeDaemon) -> None:
     process = start("run", "--", "hold")
     daemon.wait_for(lambda: states(daemon) == ["running"])
     assert process.stdout is not None

@@ -101,7 +101,7 @@ def disk_problem(node: str, text: str = "the disk is full") -> ProblemView:
     return ProblemView("disk", 1, node, NOW_UTC - 3600, text, "df -h")
 
 
-def test_identical_problems_are_grouped_and_long_lists_truncated() -> None:
+def test_status_groups_identical_node_problems_and_truncates_long_lists() -> None:
     problems = (
         *(disk_problem(f"lab{number}") for number in range(9)),
         *(disk_problem("ada", text) for text in "abcdef"),
@@ -137,7 +137,7 @@ def test_status_escapes_control_characters() -> None:
     assert text.count("owned") == 15
 
 
-def test_status_without_leader_shows_local_problem(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_status_without_leader_reports_cluster_down_and_exits_1(taskd: Taskd, daemon: FakeDaemon) -> None:
     daemon.service.change_cluster(
         leader=None, leader_name="", health="down", problems=[problem("no_leader", "none is connected")]
     )
@@ -163,7 +163,9 @@ def test_sse_comments_and_unrelated_events_are_ignored(taskd: Taskd, daemon: Fak
     assert "cluster lab" in taskd("status").out
 
 
-def test_watch_in_pipe_appends_plain_frames(start: Start, taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_status_watch_in_pipe_appends_output_without_escape_codes(
+    start: Start, taskd: Taskd, daemon: FakeDaemon
+) -> None:
     process = start("status", "-w")
     assert process.stdout is not None
     for name in (b"arm ", b"leg "):

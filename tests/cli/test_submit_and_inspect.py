@@ -130,7 +130,7 @@ def test_submit_handler_shell_and_http_tasks(taskd: Taskd, daemon: FakeDaemon, t
         (("--nonsense", "--", "x"), "No such option"),
     ],
 )
-def test_invalid_usage_gets_specific_error(
+def test_invalid_submit_option_gets_specific_usage_error(
     taskd: Taskd, daemon: FakeDaemon, args: tuple[str, ...], message: str
 ) -> None:
     result = taskd("submit", *args)
@@ -262,7 +262,7 @@ def test_idempotency_key_deduplicates_submission(
     assert (result.code, "in a file, give each task a unique `id`" in result.err) == (2, True)
 
 
-def test_submission_is_retried_with_same_id(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_submission_is_retried_with_same_task_id_while_there_is_no_leader(taskd: Taskd, daemon: FakeDaemon) -> None:
     daemon.stub_error("/v1/tasks", 503, "no_leader", "nobody leads just now", times=2, advice="try again")
     result = taskd("submit", "--", "true")
     assert result.code == 0
@@ -326,7 +326,7 @@ def test_list_and_show_escape_control_characters(taskd: Taskd, daemon: FakeDaemo
     assert taskd("logs", "last").out == "x\x1b[2Jy\n", "logs passes the output through unchanged"
 
 
-def test_list_is_limited_by_default(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_list_shows_30_tasks_by_default(taskd: Taskd, daemon: FakeDaemon) -> None:
     body = [{"argv": ["true"]}] * 1500
     file = daemon.path.with_name("tasks.json")
     file.write_text(json.dumps(body))
@@ -427,7 +427,7 @@ def test_logs_separates_stdout_and_stderr(taskd: Taskd, daemon: FakeDaemon) -> N
     assert taskd("logs", "ffffffff").code == 1
 
 
-def test_explain_gives_reason_per_node(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_explain_shows_why_queued_task_cannot_start_on_each_node(taskd: Taskd, daemon: FakeDaemon) -> None:
     daemon.service.is_busy = True
     taskd("submit", "--", "true")
     result = taskd("explain", "last")
@@ -469,7 +469,7 @@ def test_show_prints_reschedule_time_if_worker_is_disconnected(taskd: Taskd, dae
     assert taskd("show", "last").code == 0
 
 
-def test_explain_of_finished_task_gives_cause(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_explain_of_failed_task_prints_failure_reason(taskd: Taskd, daemon: FakeDaemon) -> None:
     taskd("submit", "--", "exit", "7", "\x1b")
     result = taskd("explain", "last")
     assert result.out == f"task {next(iter(daemon.tasks))[-8:]}: it has finished: failed (exit code 7: \\x1b)\n"
@@ -609,7 +609,7 @@ def test_cancel_rejects_empty_filter_value(taskd: Taskd, daemon: FakeDaemon, opt
     assert (result.code, "the value is empty" in result.err, daemon.bodies) == (2, True, [])
 
 
-def test_setting_both_socket_and_access_variables_is_rejected(
+def test_setting_both_taskd_socket_and_taskd_access_is_rejected(
     taskd: Taskd, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TASKD_ACCESS", "laptop.access")
@@ -617,7 +617,7 @@ def test_setting_both_socket_and_access_variables_is_rejected(
     assert not daemon.tasks
 
 
-def test_backup_requires_regular_file(taskd: Taskd, tmp_path: Path) -> None:
+def test_backup_destination_must_be_regular_file(taskd: Taskd, tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to("older.tar")
     os.mkfifo(tmp_path / "pipe")
     for file in ("-", f"{tmp_path}/link", f"{tmp_path}/pipe", f"{tmp_path}/new/"):

@@ -11,7 +11,7 @@ from tests.cli.conftest import Taskd
 from tests.support.fake_daemon import FakeDaemon
 
 
-def test_array_shorthand_works_in_defaults(tmp_path: Path) -> None:
+def test_array_range_in_defaults_merges_with_array_settings_of_task(tmp_path: Path) -> None:
     file = tmp_path / "tasks.toml"
     file.write_text('[defaults]\narray = "1-3"\n[task.a]\nshell = "true"\narray.max_concurrent = 2\n')
     (step,) = read_pipeline(str(file), TaskDraft()).steps
@@ -20,7 +20,9 @@ def test_array_shorthand_works_in_defaults(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("table", ["defaults", "task.b"])
 @pytest.mark.parametrize("field", ["env", "labels"])
-def test_string_in_place_of_table_is_rejected(tmp_path: Path, table: str, field: str) -> None:
+def test_env_or_labels_given_as_string_instead_of_toml_table_is_rejected(
+    tmp_path: Path, table: str, field: str
+) -> None:
     file = tmp_path / "tasks.toml"
     file.write_text(f'[{table}]\n{field} = "A=1"\n[task.a]\nshell = "true"\n')
     with pytest.raises(click.UsageError, match="'A=1' must be a table"):
@@ -30,7 +32,7 @@ def test_string_in_place_of_table_is_rejected(tmp_path: Path, table: str, field:
 @pytest.mark.sampled
 @pytest.mark.parametrize("value", ["5", "true", '"x"', "[5]", "[[5]]", "{x = 5}", "2030-01-01"])
 @pytest.mark.usefixtures("daemon")
-def test_no_field_value_causes_internal_error(taskd: Taskd, tmp_path: Path, value: str) -> None:
+def test_wrongly_typed_field_never_causes_internal_error(taskd: Taskd, tmp_path: Path, value: str) -> None:
     file = tmp_path / "tasks.toml"
     for field in FIELDS:
         file.write_text(f'[defaults]\nargv = ["echo", "{{n}}"]\neach = "n=1"\n[task.a]\n{field} = {value}')

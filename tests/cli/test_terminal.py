@@ -75,7 +75,7 @@ _output = st.lists(
 
 
 @given(_output)
-def test_filter_is_safe_regardless_of_chunk_boundaries(pieces: list[bytes]) -> None:
+def test_control_characters_are_escaped_regardless_of_chunk_boundaries(pieces: list[bytes]) -> None:
     written = filtered(*pieces)
     whole = b"".join(pieces)
     assert written == filtered(whole) == filtered(*(whole[index : index + 1] for index in range(len(whole))))
@@ -110,7 +110,7 @@ def terminal_output(start: Start, *args: str) -> bytes:
 
 
 @pytest.mark.parametrize("command", [("logs", "last"), ("logs", "-f", "last"), ("run", "--", "print", EVIL)])
-def test_terminal_gets_only_text_and_colors_unless_raw(
+def test_escape_sequences_other_than_colors_reach_terminal_only_with_raw_option(
     start: Start, taskd: Taskd, daemon: FakeDaemon, command: tuple[str, ...]
 ) -> None:
     taskd("submit", "--", "print", EVIL)
@@ -119,7 +119,7 @@ def test_terminal_gets_only_text_and_colors_unless_raw(
     assert terminal_output(start, name, "--raw", *rest) == EVIL.encode() + b"\r\n"
 
 
-def test_pipe_gets_raw_bytes(start: Start, taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_task_output_is_not_escaped_in_pipe(start: Start, taskd: Taskd, daemon: FakeDaemon) -> None:
     taskd("submit", "--", "print", EVIL)
     for command in (("logs", "last"), ("run", "--", "print", EVIL)):
         assert start(*command).communicate(timeout=20)[0] == EVIL.encode() + b"\n"
@@ -133,7 +133,9 @@ def test_stdout_is_escaped_for_any_command_in_terminal(start: Start, daemon: Fak
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "ascii"])
-def test_errors_are_escaped_in_pipes_too(start: Start, daemon: FakeDaemon, encoding: str) -> None:
+def test_control_characters_in_error_messages_are_escaped_even_in_pipes(
+    start: Start, daemon: FakeDaemon, encoding: str
+) -> None:
     process = start("node", "show", "\x1b]0;owned\x07", env={**os.environ, "PYTHONIOENCODING": encoding})
     assert rb"\x1b]0;owned\x07" in process.communicate(timeout=20)[1]
 

@@ -7,7 +7,7 @@ from taskd.cli.files import TransferBar
 MIB = 1 << 20
 
 
-def test_bar_shows_rate_and_is_erased_when_done() -> None:
+def test_progress_bar_shows_transfer_rate_and_is_erased_when_done() -> None:
     bar = TransferBar()
     assert bar.update(1, 80 * MIB, 10.0) is None
     assert bar.update(20 * MIB, 80 * MIB, 12.0) == "files [#####---------------] 20MiB of 80MiB  10MiB/s"
@@ -16,7 +16,7 @@ def test_bar_shows_rate_and_is_erased_when_done() -> None:
     assert bar.update(0, 0, 20.1) is None, "a short transfer writes nothing"
 
 
-def test_bar_redraws_at_most_ten_times_per_second() -> None:
+def test_progress_bar_redraws_at_most_ten_times_per_second() -> None:
     bar = TransferBar()
     texts = [bar.update(millisecond, 5000, millisecond / 1000) for millisecond in range(2500)]
     assert 15 <= len([text for text in texts if text]) <= 20

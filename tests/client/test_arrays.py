@@ -96,7 +96,7 @@ def test_interdependent_tasks_are_never_split_across_requests() -> None:
         list(batch_bodies([*[independent] * count, linked], iter([False] * count + [True]).__next__))
 
 
-def test_items_are_packed_in_blocks_of_1000(daemon: FakeDaemon) -> None:
+def test_array_items_are_compressed_in_blocks_of_1000(daemon: FakeDaemon) -> None:
     with Client(daemon.path) as client:
         client.array(["true", "{}"], each=(f"ü{n}" for n in range(1001)))
     first, last = (json.loads(zlib.decompress(b64decode(block))) for block in daemon.bodies[0]["array"]["packed"])

@@ -217,7 +217,7 @@ async def test_cancelled_calls_release_their_connections(client: AsyncClient, da
     await asyncio.gather(*(client.cluster() for _ in range(40)))
 
 
-async def test_streams_do_not_block_calls(client: AsyncClient, daemon: FakeDaemon) -> None:
+async def test_open_result_streams_do_not_block_other_requests(client: AsyncClient, daemon: FakeDaemon) -> None:
     held = [await client.submit("hold") for _ in range(40)]
     waits = [asyncio.ensure_future(handle.result()) for handle in held]
     await asyncio.to_thread(daemon.wait_for, lambda: daemon.requests.count("POST /v1/tasks/wait") == 40)
@@ -248,7 +248,7 @@ async def test_daemon_restart_is_transparent(client: AsyncClient, daemon: FakeDa
     assert await waiting == "kept"
 
 
-async def test_zero_retry_timeout_raises_immediately(daemon: FakeDaemon) -> None:
+async def test_zero_retry_timeout_raises_connection_errors_without_retrying(daemon: FakeDaemon) -> None:
     async with AsyncClient(daemon.path, retry_timeout=0) as client:
         handle = await client.submit("hold")
         daemon.break_stream(0)
@@ -274,7 +274,7 @@ async def test_stale_pooled_connection_is_replaced_transparently(daemon: FakeDae
     assert daemon.requests.count("POST /v1/tasks/retry") == 1
 
 
-async def test_large_bodies_are_sent_without_warning(client: AsyncClient, daemon: FakeDaemon) -> None:
+async def test_large_request_bodies_are_sent_and_rejected_above_16_mib(client: AsyncClient, daemon: FakeDaemon) -> None:
     text = "x" * 1_000_000
     assert [await handle for handle in await client.submit_many("echo", [{"value": text}] * 3)] == [text] * 3
     assert len(daemon.bodies[0]) == 3
@@ -307,7 +307,7 @@ async def test_non_http_server_raises_protocol_error(tmp_path: Path) -> None:
             await client.cluster()
 
 
-async def test_close_fails_pending_readers(client: AsyncClient, daemon: FakeDaemon) -> None:
+async def test_closing_client_raises_in_pending_output_reader(client: AsyncClient, daemon: FakeDaemon) -> None:
     follow = (await client.submit_command("hold")).follow()
     await asyncio.to_thread(daemon.write, "one")
     assert (await anext(follow)).data == b"one"
@@ -324,7 +324,7 @@ async def test_missing_daemon_is_reported_immediately(tmp_path: Path) -> None:
             await client.submit("echo")
 
 
-async def test_schedule_submits_task_template(client: AsyncClient, daemon: FakeDaemon) -> None:
+async def test_creating_schedule_sends_its_task_definition(client: AsyncClient, daemon: FakeDaemon) -> None:
     nightly = await client.schedule("nightly", cron="30 2 * * *").submit("backup")
     assert nightly.name == "nightly"
     assert daemon.bodies[-1]["tasks"] == {"type": "backup", "params": {}, "name": "nightly"}

@@ -52,7 +52,7 @@ def test_submit_sends_params_and_returns_result(client: Client, daemon: FakeDaem
     assert daemon.submitted[0]["id"] == handle.id
 
 
-def test_submit_accepts_declared_function_or_class(client: Client, daemon: FakeDaemon) -> None:
+def test_submit_accepts_task_function_or_handler_class(client: Client, daemon: FakeDaemon) -> None:
     def resize() -> None: ...
 
     resize.task_type = "echo"  # type: ignore[attr-defined]
@@ -63,7 +63,7 @@ def test_submit_accepts_declared_function_or_class(client: Client, daemon: FakeD
     assert client.submit(resize, value=1).result() == 1
     assert client.submit(Shout, value=2).result() == 2
     with pytest.raises(TypeError, match="is not a task"):
-        client.submit(test_submit_accepts_declared_function_or_class)
+        client.submit(test_submit_accepts_task_function_or_handler_class)
 
 
 def test_params_are_converted_to_json(client: Client) -> None:
@@ -184,7 +184,7 @@ def assert_notices_ctrl_c(block: Callable[[], object], after_s: float) -> None:
 
 
 @pytest.mark.timeout(20)
-def test_ctrl_c_is_noticed_without_interrupted_syscall(client: Client) -> None:
+def test_ctrl_c_interrupts_wait_even_if_signal_does_not_interrupt_syscall(client: Client) -> None:
     """This happens if the signal arrives just before the system call, or is delivered to another thread."""
     assert_notices_ctrl_c(client.submit("hold").wait, after_s=0.1)
 
@@ -244,7 +244,7 @@ def test_wait_times_out_if_daemon_is_unresponsive(tmp_path: Path, monkeypatch: p
             client.map("echo", [{}], timeout=0.05)
 
 
-def test_submit_timeout_warns_that_tasks_may_be_accepted(tmp_path: Path) -> None:
+def test_submit_timeout_error_says_that_tasks_may_still_be_accepted(tmp_path: Path) -> None:
     with silent_daemon(tmp_path / "silent.sock"), Client(tmp_path / "silent.sock") as client:
         with pytest.raises(NoDaemon, match="may still accept the tasks"):
             client.transport.request(endpoints.submit(b"{}")._replace(timeout_s=0.01))
@@ -339,7 +339,7 @@ def test_map_submits_eagerly(client: Client, daemon: FakeDaemon) -> None:
     assert len(daemon.tasks) == 1
 
 
-def test_large_map_is_chunked_and_bounded(client: Client, daemon: FakeDaemon) -> None:
+def test_large_map_submits_in_chunks_and_consumes_input_lazily(client: Client, daemon: FakeDaemon) -> None:
     consumed = 0
 
     def params() -> Iterator[dict[str, int]]:
@@ -401,7 +401,7 @@ def test_map_retries_when_daemon_is_overloaded(client: Client, daemon: FakeDaemo
         no_retry_client.map("echo", [{}])
 
 
-def test_submit_many_and_partial_wait(client: Client, daemon: FakeDaemon) -> None:
+def test_submit_many_batches_requests_and_wait_separates_done_from_pending(client: Client, daemon: FakeDaemon) -> None:
     handles = client.submit_many("echo", ({"value": value} for value in range(4500)))
     assert [len(body) for body in daemon.bodies] == [2000, 2000, 500]
     held = client.submit("hold")
@@ -451,7 +451,7 @@ def test_task_listing_is_paginated(client: Client, daemon: FakeDaemon) -> None:
     assert client.handle(task.id).info().attempts[0].worker_name == "arm"
 
 
-def test_schedule_sends_timing_zone_and_task(
+def test_schedule_sends_cron_or_interval_time_zone_and_task(
     client: Client, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TZ", "Europe/Berlin")
@@ -489,7 +489,7 @@ def test_cluster_node_and_handler_queries(client: Client, daemon: FakeDaemon) ->
     assert client.submit("hold").explain().nodes[0].reason == "all 4 slots are busy"
 
 
-def test_errors_carry_code_and_field(client: Client) -> None:
+def test_api_error_has_status_error_code_and_invalid_field(client: Client) -> None:
     with pytest.raises(ApiError) as caught:
         client.submit_command(["true"], memory="lots")
     error = caught.value
@@ -555,7 +555,7 @@ def test_submit_is_retried_during_failover(client: Client, daemon: FakeDaemon) -
         client.submit("echo")
 
 
-def test_zero_retry_timeout_raises_immediately(daemon: FakeDaemon) -> None:
+def test_zero_retry_timeout_raises_connection_errors_without_retrying(daemon: FakeDaemon) -> None:
     with Client(daemon.path, retry_timeout=0) as client:
         handle = client.submit("hold")
         daemon.break_stream(0)
@@ -601,7 +601,7 @@ def test_closed_client_raises_value_error(daemon: FakeDaemon) -> None:
         next(results)
 
 
-def test_close_fails_blocked_readers(daemon: FakeDaemon) -> None:
+def test_closing_client_raises_in_threads_waiting_for_output_or_result(daemon: FakeDaemon) -> None:
     client = Client(daemon.path)
     follow = client.submit_command("hold").follow()
     daemon.write("one")
@@ -627,7 +627,7 @@ def test_close_fails_blocked_readers(daemon: FakeDaemon) -> None:
     assert messages == ["the client is closed"] * 2
 
 
-def test_close_fails_idle_output_reader(daemon: FakeDaemon) -> None:
+def test_reading_task_output_after_closing_client_raises(daemon: FakeDaemon) -> None:
     client = Client(daemon.path)
     follow = client.submit_command("hold").follow()
     daemon.write("one")

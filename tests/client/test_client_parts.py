@@ -54,7 +54,7 @@ def test_current_directory_prefers_valid_pwd(tmp_path: Path, monkeypatch: pytest
     assert (current_directory(is_required=True) or {})["path"] == "/", "a Slurm job never runs elsewhere"
 
 
-def test_network_directory_is_required_unless_it_is_task_scratch(
+def test_submit_dir_on_nfs_is_required_on_worker_unless_it_is_task_scratch_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     device = tmp_path.stat().st_dev
@@ -83,7 +83,7 @@ def test_line_splitter_reassembles_lines_and_limits_length() -> None:
         splitter.feed(b"x" * (LINE_BYTES_MAX + 1))
 
 
-def test_reader_requests_only_missing_results() -> None:
+def test_result_reader_requests_only_missing_results_after_reconnect() -> None:
     reader = ResultReader(Chunk(["a", "b"], b"[1,2]"), decode_wait_line)
     no_deadline = Deadline(None)
     assert reader.next_request(no_deadline).target == "/v1/tasks?stream=1"
@@ -101,7 +101,7 @@ def test_reader_requests_only_missing_results() -> None:
     assert caught.value.code == "no_leader"
 
 
-def test_reader_polls_once_after_deadline() -> None:
+def test_result_reader_polls_once_even_if_deadline_has_passed() -> None:
     reader = ResultReader(Chunk(["a"], None), decode_wait_line)
     assert reader.next_request(Deadline(-1)).body == b'{"ids":["a"],"timeout":0.0,"stream":true}'
     with pytest.raises(TimeoutError):
@@ -110,7 +110,7 @@ def test_reader_polls_once_after_deadline() -> None:
         ResultReader(Chunk(["a"], b"[1]"), decode_wait_line).next_request(Deadline(0))
 
 
-def test_window_yields_in_order_and_blocks_when_full() -> None:
+def test_map_window_yields_results_in_order_and_limits_tasks_in_flight() -> None:
     window = MapWindow(make_chunks(b'{"type":"x"', ({"n": n} for n in range(20_000))), is_ordered=True)
     sent: list[str] = []
     while window.has_capacity:
@@ -126,7 +126,7 @@ def test_window_yields_in_order_and_blocks_when_full() -> None:
     assert window.has_capacity
 
 
-def test_window_bounds_buffered_results() -> None:
+def test_map_window_limits_buffered_out_of_order_results() -> None:
     window = MapWindow(chunk_ids(str(n) for n in range(150_000)), is_ordered=True)
     first = window.next_chunk()
     assert first is not None
@@ -168,7 +168,7 @@ def test_deadline_reports_remaining_time_or_raises() -> None:
         Deadline(0).remaining_s()
 
 
-def test_deadline_caps_request_timeout_and_pause() -> None:
+def test_deadline_caps_request_timeout_and_retry_delay() -> None:
     call = HttpRequest("GET", "/", timeout_s=30.0)
     assert NO_DEADLINE.limit_timeout(call) is call
     assert Deadline(60).limit_timeout(call) is call

@@ -90,7 +90,7 @@ def test_only_files_matching_fetch_patterns_are_written() -> None:
         fetch(task_result(""))
 
 
-def test_dotfile_matching_placeholder_goes_to_conflict_directory() -> None:
+def test_fetched_dotfile_matched_only_by_placeholder_goes_to_conflict_directory() -> None:
     assert fetch(array_task_result(1, ".bashrc"), pattern="{}").problem
     assert list(local_files()) == ["task-sweep/1/.bashrc"]
 
@@ -123,7 +123,7 @@ def test_colliding_array_results_get_separate_directories_in_any_order(order: li
     assert "may be incomplete: task-sweep/2/m." in failure_message
 
 
-def test_new_files_are_written_eagerly_and_overwrites_deferred() -> None:
+def test_sweep_fetch_writes_new_files_early_and_defers_overwrites_to_end() -> None:
     Path("c").write_text("mine")
     with FetchedFiles(FakeArchives(), Destination(["*"])) as fetched:
         fetched.fetch_result(array_task_result(1, "a"))
@@ -139,12 +139,14 @@ def test_new_files_are_written_eagerly_and_overwrites_deferred() -> None:
 @pytest.mark.parametrize(
     ("name", "to", "path"), [("m", ".", "task-sweep/1/m"), ("m", "{#}", "1/m"), ("m-1", ".", "m-1")]
 )
-def test_first_sweep_result_is_written_only_to_unique_path(state: str, name: str, to: str, path: str) -> None:
+def test_result_of_unfinished_or_failed_sweep_is_written_to_path_unique_to_its_task(
+    state: str, name: str, to: str, path: str
+) -> None:
     fetch(array_task_result(1, name), array_task_result(2, state=state), to=to)
     assert list(local_files()) == [path]
 
 
-def test_sibling_archives_are_downloaded_only_until_collision_is_found() -> None:
+def test_other_array_tasks_results_are_downloaded_only_until_name_collision_is_found() -> None:
     archives = FakeArchives()
     with FetchedFiles(archives, Destination(["*"])) as fetched:
         for index in range(1, 9):
@@ -169,7 +171,7 @@ def test_identical_content_is_neither_rewritten_nor_backed_up() -> None:
     assert (Path("a").stat().st_ino, Path("a").stat().st_mtime) == (inode, 0)  # `make` needs the result's mtime.
 
 
-def test_old_file_moved_in_after_submission_is_conflict() -> None:
+def test_fetch_does_not_overwrite_file_with_old_mtime_moved_in_after_submission() -> None:
     Path("a").write_text("mine")
     os.utime("a", (1, 1))
     with FetchedFiles(FakeArchives(), Destination(["*"], submitted_ns=2 * 10**9)) as fetched:
@@ -201,7 +203,7 @@ def test_fetch_failing_during_overwrite_reports_backup_once(
     assert f"{caplog.text}{raised.value}".count("replaced 1 file: a; backup in") == 1
 
 
-def test_file_blocking_directory_is_backed_up() -> None:
+def test_local_file_at_path_of_fetched_directory_is_backed_up() -> None:
     Path("a").write_text("mine")
     fetch(task_result("a/x"))
     assert (local_files(), backed_up()) == ({"a/x": "a/x"}, {"a": "mine"})
@@ -255,19 +257,19 @@ def test_interrupted_fetch_warns_if_its_backup_will_be_pruned_next(
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="requires root")
 def test_other_users_backups_are_neither_used_nor_pruned() -> None:
-    foreign_backup = Path(BACKUP_NAME, "20200101-000000-abcdef")
-    foreign_backup.mkdir(parents=True)
-    for path in (foreign_backup, foreign_backup.parent):
+    other_users_backup = Path(BACKUP_NAME, "20200101-000000-abcdef")
+    other_users_backup.mkdir(parents=True)
+    for path in (other_users_backup, other_users_backup.parent):
         path.chmod(0o777)
         os.chown(path, 65534, 65534)
     Path("a").write_text("mine")
     fetch(task_result("a"))
-    assert list(foreign_backup.parent.iterdir()) == [foreign_backup]
+    assert list(other_users_backup.parent.iterdir()) == [other_users_backup]
     assert [path.read_text() for path in Path(f"{BACKUP_NAME}-0").glob("*/a")] == ["mine"]
 
 
 @pytest.mark.parametrize("name", ["../victim", "out/../../victim", "/victim", "victim"])
-def test_manifest_cannot_delete_files_outside_fetch_patterns(name: str) -> None:
+def test_result_manifest_cannot_delete_local_files_outside_fetch_patterns(name: str) -> None:
     Path("here/out").mkdir(parents=True)
     for path in ("victim", "here/victim"):
         Path(path).write_text("mine")
@@ -298,7 +300,9 @@ def test_files_of_failed_task_go_to_conflict_directory(state: str) -> None:
 
 
 @pytest.mark.parametrize(("task_id", "force"), [("training", False), ("one", True)])
-def test_checkpoints_and_forced_files_of_failed_task_are_written_in_place(task_id: str, force: bool) -> None:
+def test_failed_task_files_are_fetched_in_place_if_task_is_resumable_or_fetch_is_forced(
+    task_id: str, force: bool
+) -> None:
     Path("a").write_text("old")
     with FetchedFiles(FakeArchives(), Destination(["*"], force=force)) as fetched:
         fetched.fetch_result(Result(task_id, "failed", files=FilesView("a b", 1, 1)))
@@ -311,7 +315,7 @@ def test_directory_of_failed_task_does_not_replace_local_file() -> None:
     assert Path("a").read_text() == "good"
 
 
-def test_missing_files_are_reported() -> None:
+def test_fetch_reports_tasks_that_returned_no_files_or_are_unfinished() -> None:
     Path("1.csv").mkdir()
     states = ("succeeded", "succeeded", "failed", "running", "queued")
     empty = (array_task_result(index, state=state) for index, state in enumerate(states))
@@ -337,7 +341,7 @@ def test_duplicate_names_and_special_files_are_rejected_before_upload(tmp_path: 
         files.named({"send": [one, other]})
 
 
-def test_input_is_inlined_unless_large() -> None:
+def test_task_stdin_is_inlined_in_request_unless_large() -> None:
     files = TaskFiles(Transport("/nowhere"))
     assert files.named({"input": b"5\n", "name": "x"}) == {"input": "NQo=", "name": "x"}
     assert files.named({"input": b""}) == files.named({"input": io.BytesIO()}) == {}

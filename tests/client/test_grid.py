@@ -65,7 +65,7 @@ def random_axis(rng: random.Random, directory: Path) -> tuple[str, list[str]]:
 @pytest.mark.skipif(not shutil.which("parallel"), reason="GNU parallel is not installed")
 @pytest.mark.sampled
 @pytest.mark.parametrize("seeds", [range(5), *(range(first, first + 15) for first in range(5, 200, 15))], ids=str)
-def test_commands_match_gnu_parallel(tmp_path: Path, seeds: range) -> None:
+def test_expanded_sweep_commands_match_gnu_parallel(tmp_path: Path, seeds: range) -> None:
     for seed in seeds:
         rng = random.Random(seed)
         each, taskd_argv, parallel_argv, sources = [], ["run", "n{#}"], ["run", "n{#}"], []
@@ -96,7 +96,7 @@ def test_only_declared_placeholders_are_substituted() -> None:
     )
 
 
-def test_csv_rows_form_product_with_other_axes(tmp_path: Path) -> None:
+def test_csv_rows_form_cartesian_product_with_other_sweep_parameters(tmp_path: Path) -> None:
     (tmp_path / "runs.csv").write_bytes(b'\xef\xbb\xbfsizes, note\r\n"[64,64]",\r\n\r\n1-5,*\r\n')
     grid = Grid(["runs.csv", "seed=08-10:2"], str(tmp_path))
     assert grid.names == ("sizes", "note", "seed")
@@ -114,7 +114,7 @@ def test_csv_rows_form_product_with_other_axes(tmp_path: Path) -> None:
         (["short.csv"], "line 3 has 1 values, but the first line has 2 names"),
     ],
 )
-def test_invalid_axes_are_rejected(tmp_path: Path, each: list[str], message: str) -> None:
+def test_invalid_each_arguments_are_rejected(tmp_path: Path, each: list[str], message: str) -> None:
     (tmp_path / "short.csv").write_text("a,b\n1,2\n3\n")
     with pytest.raises(ValueError, match=message):
         Grid(each, str(tmp_path))
@@ -135,7 +135,7 @@ def test_invalid_axes_are_rejected(tmp_path: Path, each: list[str], message: str
         ("1-2,2-3", ["1", "2", "2", "3"], "the ranges of a overlap"),
     ],
 )
-def test_unusual_values_are_accepted_with_note_if_suspicious(
+def test_unusual_each_values_are_accepted_with_warning_about_likely_typos(
     tmp_path: Path, listed: str, values: list[str], note: str
 ) -> None:
     (tmp_path / "4").touch()
@@ -144,7 +144,7 @@ def test_unusual_values_are_accepted_with_note_if_suspicious(
     assert (note in grid.note, bool(grid.note)) == (True, bool(note))
 
 
-def test_placeholder_in_unsupported_option_is_rejected() -> None:
+def test_sweep_placeholder_in_cwd_option_is_rejected() -> None:
     with pytest.raises(ValueError, match="is not replaced in --cwd"):
         check_parameter_use(["seed"], TaskDraft(argv=["run", "{seed}"], cwd="/runs/{seed}"))
 
@@ -161,7 +161,7 @@ def test_placeholder_in_unsupported_option_is_rejected() -> None:
         ({"argv": ["bash", "-ec", "run ${seed}0"]}, ""),
     ],
 )
-def test_unused_parameter_gets_note(task: dict[str, Any], message: str) -> None:
+def test_sweep_parameter_unused_or_misspelled_in_command_gets_warning(task: dict[str, Any], message: str) -> None:
     problem = check_parameter_use(["seed"], TaskDraft(**task))
     assert (problem[: len(message)], bool(problem)) == (message, bool(message))
 

@@ -120,7 +120,7 @@ def test_request_encoding() -> None:
 
 
 @given(st.text(max_size=20))
-def test_quoting_escapes_all_special_characters(text: str) -> None:
+def test_url_quoting_escapes_all_special_characters(text: str) -> None:
     from urllib.parse import unquote
 
     quoted = quote(text.encode("utf-8", "surrogatepass").decode("utf-8", "replace"))
@@ -128,6 +128,6 @@ def test_quoting_escapes_all_special_characters(text: str) -> None:
     assert quote(unquote(quoted)) == quoted
 
 
-def test_queries_omit_unset_values() -> None:
+def test_query_string_omits_none_and_empty_values() -> None:
     assert query(a=None, b="", c=0, d="x y") == "?c=0&d=x%20y"
     assert query() == ""

@@ -43,7 +43,7 @@ def test_checksum_mismatch_fails_and_caches_nothing(package: Path, monkeypatch: 
     assert not package.with_name("cache").exists()
 
 
-def test_new_pin_is_downloaded_once(package: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_micromamba_is_downloaded_once_per_pinned_checksum(package: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for content in ("old", "new"):
         publish_and_pin(package, content, monkeypatch)
         assert micromamba.find_micromamba().read_text() == content

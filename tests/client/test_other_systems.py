@@ -45,7 +45,7 @@ def test_client_imports_without_unix_only_modules() -> None:
     ("line", "code", "text"),
     [("start", 1, "runs on Linux only"), ("list", 3, "needs an access file"), ("doctor", 1, "needs an access file")],
 )
-def test_macos_gets_actionable_errors(
+def test_commands_on_macos_explain_that_linux_or_access_file_is_required(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], line: str, code: int, text: str
 ) -> None:
     monkeypatch.setattr(sys, "platform", "darwin")
@@ -64,10 +64,10 @@ def test_signal_names_match_linux() -> None:
     "name",
     [r"..\up", r"\\host\share", "C:drive", "a/file:stream", "NUL", "a/com1.txt/b", "con .x", "dot.", "a /b", "a\nb"],
 )
-def test_names_unsafe_on_windows_are_invalid(name: str, tmp_path: Path) -> None:
+def test_file_names_unsafe_on_windows_are_rejected(name: str, tmp_path: Path) -> None:
     assert "Windows" in invalid_name_reason(name, str(tmp_path))
 
 
 @pytest.mark.parametrize("name", ["console.log", "com10", ".env", "Film [1080p].mkv", "out/größe~1.txt"])
-def test_ordinary_names_are_valid_on_windows(name: str, tmp_path: Path) -> None:
+def test_ordinary_file_names_are_valid_on_windows(name: str, tmp_path: Path) -> None:
     assert invalid_name_reason(name, str(tmp_path)) == ""

@@ -65,7 +65,7 @@ def test_service_uses_systemd_unit_directories() -> None:
     assert paths.base_directories(environ, is_root=False) == ("/h/.config/taskd", "/var/lib/taskd", "/r/taskd")
 
 
-def test_session_daemon_is_found_without_xdg_runtime_dir(
+def test_user_daemon_socket_is_found_without_xdg_runtime_dir(
     user_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("XDG_RUNTIME_DIR")
@@ -81,7 +81,7 @@ def test_user_daemon_takes_precedence_over_system_daemon(user_runtime_dir: Path,
                 assert paths.find_socket() == str(user_runtime_dir / "taskd.sock")
 
 
-def test_explicit_socket_has_no_fallback(
+def test_missing_explicit_socket_does_not_fall_back_to_default_socket(
     user_runtime_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with listening(user_runtime_dir / "taskd.sock"), listening(tmp_path / "a"), listening(tmp_path / "b"):
@@ -104,7 +104,7 @@ def test_stale_socket_file_raises_no_daemon(user_runtime_dir: Path) -> None:
         paths.find_socket(str(user_runtime_dir / "taskd.sock"))
 
 
-def test_daemon_with_full_backlog_counts_as_alive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_daemon_with_full_listen_backlog_counts_as_alive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(paths, "CONNECT_TIMEOUT_S", 0.01)
     with socket.socket(socket.AF_UNIX) as server:
         server.bind(str(tmp_path / "s"))

@@ -68,7 +68,7 @@ def test_numeric_strings_sort_numerically_and_missing_values_last() -> None:
     assert [row["x"] for row in sort_rows(rows, "x", is_descending=True)][:4] == ["10", 2, "1e-3", "b"]
 
 
-def test_only_large_memory_overreservation_is_reported() -> None:
+def test_excess_memory_request_is_reported_only_if_far_above_peak_usage() -> None:
     results = [Result("", "succeeded", memory_peak=peak << 20) for peak in (100, 200)]
     assert memory_advice(results, 8 << 30).startswith("each task reserved 8GiB of memory, and the largest used 200MiB")
     assert memory_advice(results, 700 << 20) == ""
@@ -76,7 +76,7 @@ def test_only_large_memory_overreservation_is_reported() -> None:
 
 
 @pytest.mark.parametrize("value", ["..", "/etc", "a/../../b", ".ssh", "", "C:x"])
-def test_parameter_value_cannot_escape_destination(value: str) -> None:
+def test_sweep_parameter_cannot_escape_fetch_destination_directory(value: str) -> None:
     with pytest.raises(InvalidRequest, match="cannot be used in --to"):
         directory_for("{lr}", Result("", "succeeded", index=1, parameters={"lr": value}))
 
@@ -84,12 +84,14 @@ def test_parameter_value_cannot_escape_destination(value: str) -> None:
 @pytest.mark.parametrize(
     ("template", "first", "second"), [("{a}{b}", ".", "ssh"), ("{a}{b}", "x/.", "git"), (".{a}/{b}", ".", "x")]
 )
-def test_joined_values_cannot_form_hidden_or_parent_directory(template: str, first: str, second: str) -> None:
+def test_adjacent_placeholders_in_fetch_destination_cannot_form_hidden_or_parent_directory(
+    template: str, first: str, second: str
+) -> None:
     with pytest.raises(InvalidRequest, match="would become"):
         directory_for(template, Result("", "succeeded", index=1, parameters={"a": first, "b": second}))
 
 
-def test_literal_hidden_directory_in_template_is_allowed() -> None:
+def test_literal_hidden_directory_in_fetch_destination_is_allowed() -> None:
     result = Result("", "succeeded", index=1, parameters={"a": "./x"})
     assert directory_for("../.runs/{a}", result) == "../.runs/./x"
 

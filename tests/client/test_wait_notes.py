@@ -5,7 +5,7 @@ from __future__ import annotations
 from taskd.client.wait_notes import WaitNotes
 
 
-def test_short_phases_are_silent_and_long_ones_rate_limited() -> None:
+def test_wait_status_messages_skip_brief_phases_and_are_rate_limited() -> None:
     each_second = [
         *[("queued", "Resources", "it waits for a GPU")] * 200,
         *[("assigned", "Assigned", "it was sent to lab2")] * 2,

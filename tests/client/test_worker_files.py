@@ -78,14 +78,14 @@ def test_interrupted_download_is_retried(daemon: FakeDaemon) -> None:
     assert written() == WORKER_FILES
 
 
-def test_fetch_falls_back_to_returned_files_if_all_downloads_fail(daemon: FakeDaemon) -> None:
+def test_fetch_falls_back_to_uploaded_result_files_if_download_from_worker_keeps_failing(daemon: FakeDaemon) -> None:
     for _ in range(TRIES_MAX):
         stub_download(daemon, ApiResponse(stream=truncated_download()))
     assert f"did not arrive after {TRIES_MAX} tries" in fetch(daemon, "one").problem
     assert written() == {"one": "returned"}
 
 
-def test_announced_but_missing_file_is_reported(daemon: FakeDaemon) -> None:
+def test_file_listed_by_worker_but_missing_from_download_is_reported(daemon: FakeDaemon) -> None:
     stub_download(daemon, ApiResponse(body=archive_of({"log": "text"})))
     assert "removed on the worker" in fetch(daemon, "one").problem
     assert written() == {"log": "text"}

@@ -57,7 +57,7 @@ def test_zone_is_read_from_symlink_target(set_zone: SetZone, tmp_path: Path) -> 
     assert zone.local_zone() == "Europe/Berlin"
 
 
-def test_copied_zone_file_is_identified_by_its_offsets(set_zone: SetZone, tmp_path: Path) -> None:
+def test_copied_localtime_file_is_identified_by_its_utc_offsets(set_zone: SetZone, tmp_path: Path) -> None:
     (tmp_path / "localtime").write_bytes(BERLIN)
     set_zone(f":{tmp_path}/localtime")
     (tmp_path / "timezone").write_text("Europe/Berlin\n")

@@ -17,7 +17,7 @@ from taskd.transport.mesh import PORT_DEFAULT as MESH_PORT_DEFAULT
 from taskd.util.system import paths
 
 ROOT = Path(__file__).parents[2]
-SHIPPED = ROOT / "config" / "taskd.toml"
+BUNDLED_CONFIG = ROOT / "config" / "taskd.toml"
 DOCUMENT = ROOT / "docs" / "how-to/configuration.md"
 
 
@@ -42,12 +42,12 @@ def load_errors(path: Path | None = None, environ: dict[str, str] | None = None,
 
 
 @pytest.mark.parametrize("default", [paths.key_file, paths.secrets_directory])
-def test_shipped_file_documents_default_paths(default, monkeypatch):
+def test_bundled_config_file_documents_default_key_and_secrets_paths(default, monkeypatch):
     monkeypatch.setattr("os.geteuid", lambda: 0)
-    assert f"Empty: {default()} for root" in SHIPPED.read_text()
+    assert f"Empty: {default()} for root" in BUNDLED_CONFIG.read_text()
 
 
-def test_defaults_apply_without_any_source(tmp_path, monkeypatch):
+def test_defaults_apply_without_config_file_environment_or_flags(tmp_path, monkeypatch):
     monkeypatch.setattr(paths, "SYSTEM", paths.BaseDirectories(str(tmp_path), str(tmp_path), str(tmp_path)))
     assert load(None, {"HOME": str(tmp_path)}, {}) == Config()
 
@@ -138,12 +138,12 @@ def test_relative_paths_resolve_in_flags_but_are_rejected_in_file(write, tmp_pat
     assert config.node.state_dir == str(tmp_path.parent / "state")
     assert config.node.key_file == "/home/someone/key"
     assert config.worker.handler_path == (str(tmp_path / "a"), "/b")
-    (problem,) = load_errors(write('[node]\nstate_dir = "state"\n'))
-    assert "[node] state_dir" in problem
-    assert 'must be an absolute path, or one that begins with "~/"' in problem
+    (error_line,) = load_errors(write('[node]\nstate_dir = "state"\n'))
+    assert "[node] state_dir" in error_line
+    assert 'must be an absolute path, or one that begins with "~/"' in error_line
 
 
-def test_task_and_client_variables_are_ignored():
+def test_taskd_environment_variables_that_are_not_settings_are_ignored():
     from taskd.config.sources import OTHER_VARIABLES
 
     unrelated = (
@@ -169,7 +169,7 @@ def test_error_messages_match_documentation(write):
     assert f"```\n{text}\n```" in DOCUMENT.read_text()
 
 
-def test_error_field_is_first_invalid_key(write):
+def test_config_error_identifies_first_invalid_setting(write):
     with pytest.raises(ConfigError) as caught:
         load(write("[worker]\nslots = -1\n"), {}, {"node.id": -1})
     assert caught.value.field == "worker.slots"
@@ -227,9 +227,9 @@ def test_error_field_is_first_invalid_key(write):
 )
 def test_invalid_setting_gets_specific_error(write, text, expected):
     path = write(text)
-    (problem,) = load_errors(path)
-    assert problem.startswith(f"{path}: ")
-    assert expected in problem
+    (error_line,) = load_errors(path)
+    assert error_line.startswith(f"{path}: ")
+    assert expected in error_line
 
 
 @pytest.mark.parametrize(
@@ -251,19 +251,19 @@ def test_invalid_setting_gets_specific_error(write, text, expected):
     ],
 )  # fmt: skip
 def test_invalid_environment_variable_gets_specific_error(variable, text, expected):
-    (problem,) = load_errors(None, {variable: text})
-    assert problem.startswith("the environment: ")
-    assert expected in problem
-    assert problem.isprintable()
+    (error_line,) = load_errors(None, {variable: text})
+    assert error_line.startswith("the environment: ")
+    assert expected in error_line
+    assert error_line.isprintable()
 
 
 def test_peer_timeout_below_twice_heartbeat_is_rejected(write):
-    (problem,) = load_errors(write("[network]\npeer_timeout_s = 1.5\n"), network__heartbeat_s="1")
-    assert "network.heartbeat_s = 1.0 (the command line), network.peer_timeout_s = 1.5 (" in problem
-    assert "at least twice the heartbeat" in problem
+    (error_line,) = load_errors(write("[network]\npeer_timeout_s = 1.5\n"), network__heartbeat_s="1")
+    assert "network.heartbeat_s = 1.0 (the command line), network.peer_timeout_s = 1.5 (" in error_line
+    assert "at least twice the heartbeat" in error_line
 
 
-def test_key_given_as_key_file_is_rejected_without_leaking(write):
+def test_cluster_key_pasted_into_key_file_setting_is_rejected_without_echoing_it(write):
     key = "taskd-worker-key-v1:c2VjcmV0"
     for errors in (
         load_errors(write(f'[node]\nkey_file = "{key}"\n')),
@@ -318,7 +318,7 @@ def test_changes_are_split_into_reloadable_and_restart_required():
     assert set(SETTINGS) >= RELOADABLE
 
 
-def test_scheduler_defaults_match_core_settings():
+def test_scheduler_config_defaults_match_defaults_of_scheduling_core():
     scheduler = Config().scheduler
     for name, default in msgspec.structs.asdict(CoreSettings()).items():
         if name in ("window", "is_shared", "preemption_wait_s", "preemption_exempt_s") or name.startswith("history_"):
@@ -328,21 +328,21 @@ def test_scheduler_defaults_match_core_settings():
         assert getattr(scheduler, key) == default, name
 
 
-def test_default_port_matches_mesh():
+def test_default_port_setting_matches_transport_default_port():
     assert PORT_DEFAULT == MESH_PORT_DEFAULT
 
 
 # -- The bundled taskd.toml --------------------------------------------------------------------------------------------
 
 
-def test_shipped_file_equals_defaults(write):
-    assert load(SHIPPED, {}, {}) == load(write(""), {}, {})
+def test_bundled_config_file_equals_defaults(write):
+    assert load(BUNDLED_CONFIG, {}, {}) == load(write(""), {}, {})
 
 
-def test_shipped_file_documents_every_setting_and_default():
+def test_bundled_config_file_documents_every_setting_and_default():
     documented: list[str] = []
     section = previous_line = ""
-    for line in SHIPPED.read_text().splitlines():
+    for line in BUNDLED_CONFIG.read_text().splitlines():
         if line.startswith("["):
             section = line.strip("[]")
         elif line.startswith("#") and " = " in line and not line.startswith("# "):

@@ -43,6 +43,6 @@ def test_minutes_until_worker_is_available(hours: tuple[str, ...], day: str, tim
 
 
 @pytest.mark.parametrize("text", ["Mon-Fry", "19:00-07:00", "Mon,Wed 12:00-13:00", "Mon 19-07", "Mon 25:00-07:00", ""])
-def test_invalid_hours_are_rejected_with_example(text: str) -> None:
+def test_invalid_worker_hours_setting_is_rejected_with_example(text: str) -> None:
     with pytest.raises(ConfigError, match='"Mon-Fri 19:00-07:00" or "Sat-Sun"'):
         load(Path("/dev/null"), {}, {"worker.hours": [text]})

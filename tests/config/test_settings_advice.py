@@ -76,7 +76,7 @@ VARIABLE_CASES = {
 
 
 @pytest.mark.parametrize("name", FILE_CASES)
-def test_advice_for_config_file_error_works(tmp_path: Path, name: str) -> None:
+def test_fix_suggested_by_config_file_error_yields_valid_config(tmp_path: Path, name: str) -> None:
     def changed_by(text: str) -> dict[str, object]:
         (tmp_path / "taskd.toml").write_text(text)
         config = load(tmp_path / "taskd.toml", {})
@@ -91,7 +91,7 @@ def test_advice_for_config_file_error_works(tmp_path: Path, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", VARIABLE_CASES)
-def test_advice_for_environment_variable_works(name: str) -> None:
+def test_name_suggested_for_misspelled_environment_variable_works(name: str) -> None:
     remedy = VARIABLE_CASES[name]
     with pytest.raises(ConfigError) as caught:
         load("/dev/null", {remedy.invalid_input: "3"})

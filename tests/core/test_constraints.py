@@ -106,7 +106,7 @@ SIZES = st.tuples(st.sampled_from([1, 9, 40, 1024, 40960]), st.sampled_from(list
 
 
 @given(SIZES, SIZES)
-def test_sizes_are_compared_as_bytes(label, wanted):
+def test_gpu_memory_constraint_compares_sizes_in_bytes_across_units(label, wanted):
     labels = {"gpu.memory": f"{label[0]}{label[1]}"}
     difference = label[0] * FACTORS[label[1]] - wanted[0] * FACTORS[wanted[1]]
     for operator, is_met in {">=": difference >= 0, "=": difference == 0, "!=": difference != 0}.items():

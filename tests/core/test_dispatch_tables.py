@@ -22,7 +22,9 @@ TABLES = (
     ("kind", "function"),
     [pytest.param(*row, id=row[1].__qualname__) for table in TABLES for row in table.items()],
 )
-def test_each_handler_accepts_its_registered_type(kind: type, function: Callable[..., None]) -> None:
+def test_each_dispatch_table_handler_accepts_its_event_or_message_type(
+    kind: type, function: Callable[..., None]
+) -> None:
     hints: dict[str, Any] = get_type_hints(function)
     annotation = hints.get("event") or hints["message"]
     assert any(issubclass(kind, accepted) for accepted in get_args(annotation) or (annotation,))

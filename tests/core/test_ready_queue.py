@@ -35,7 +35,9 @@ TASKS = st.lists(
 
 
 @given(TASKS, st.data())
-def test_order_is_priority_age_id_after_any_removals(options: list[dict[str, object]], data: st.DataObject) -> None:
+def test_tasks_are_ordered_by_priority_then_age_then_id_after_any_removals(
+    options: list[dict[str, object]], data: st.DataObject
+) -> None:
     queue = ReadyQueue(10_000)
     tasks = [task(number, **option) for number, option in enumerate(options)]
     for it in tasks:
@@ -89,7 +91,7 @@ def test_scheduling_classes_with_queued_tasks_are_never_evicted() -> None:
     assert all(queue.class_of(it.spec) is it.scheduling_class for it in tasks)
 
 
-def test_task_can_be_requeued_after_its_class_is_evicted() -> None:
+def test_task_can_be_requeued_after_its_scheduling_class_is_evicted() -> None:
     queue = ReadyQueue(10_000)
     requeued = task(1, resources={"gpus": 7})
     queue.push(requeued)
@@ -100,7 +102,7 @@ def test_task_can_be_requeued_after_its_class_is_evicted() -> None:
     assert queue.pop(first_class_queue(queue)) is requeued
 
 
-def test_tasks_on_disk_can_have_any_number_of_classes() -> None:
+def test_scheduling_class_cache_limit_does_not_drop_tasks_queued_on_disk() -> None:
     queue = ReadyQueue(10_000)
     for number in range(2 * CLASSES_KEPT):
         spec = TaskSpec("command", resources={"cpus": number + 1}, submitted_s=1e9)
@@ -120,7 +122,7 @@ def test_removed_tasks_do_not_accumulate_in_heap() -> None:
     assert len(class_queue._heap) <= STALE_RANKS_MIN
 
 
-def test_mean_duration_is_moving_average_seeded_by_first_sample() -> None:
+def test_mean_task_duration_is_moving_average_seeded_by_first_sample() -> None:
     scheduling_class = SchedulingClass(TaskSpec("command"))
     assert scheduling_class.mean_s is None
     scheduling_class.record_duration(10.0)
@@ -129,7 +131,7 @@ def test_mean_duration_is_moving_average_seeded_by_first_sample() -> None:
     assert scheduling_class.mean_s == 9.0
 
 
-def test_page_is_filled_in_priority_order() -> None:
+def test_tasks_queued_on_disk_are_paged_into_memory_in_priority_order() -> None:
     queue = ReadyQueue(window=12)
     for index, priority in enumerate((1, 3, 2)):
         timed_ids = b"".join(pack_timed_id(1e9 + index + 10 * age, bytes([index, age]) * 8) for age in range(3))

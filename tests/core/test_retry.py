@@ -62,16 +62,16 @@ def test_zero_backoff_stays_zero_when_factor_overflows() -> None:
     assert retry.backoff_delay_s(Backoff(initial_s=0.0, factor=1e6), RETRIES_MAX, ConstantRandom(0.5)) == 0.0
 
 
-def test_only_task_failures_count_against_retries() -> None:
+def test_lost_and_preempted_attempts_do_not_count_against_retries() -> None:
     assert retry.count_failures(record(*Outcome, None)) == len(Outcome) - 5
     assert retry.count_failures(record(Outcome.OK, Outcome.LOST, Outcome.PREEMPTED, None)) == 0
 
 
-def test_only_started_attempts_count_as_worker_losses() -> None:
+def test_only_started_attempts_count_toward_lost_attempt_limit() -> None:
     assert retry.count_losses(record(Outcome.LOST, Outcome.SIGNAL, Outcome.LOST, None).attempts) == 2
     assert retry.count_losses(record(Outcome.LOST, Outcome.LOST, started_utc=0.0).attempts) == 0
 
 
-def test_many_unstarted_lost_attempts_count_as_one_loss() -> None:
+def test_attempts_lost_before_starting_count_fractionally_toward_lost_attempt_limit() -> None:
     assert retry.count_losses(record(*[Outcome.LOST] * 19, started_utc=0.0).attempts) == 1
     assert retry.count_losses(record(*[Outcome.LOST] * 20, started_utc=0.0).attempts) == 2

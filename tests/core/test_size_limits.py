@@ -100,7 +100,7 @@ def world() -> WiredWorld:
 # -- Worst-case sizes --------------------------------------------------------------------------------------------------
 
 
-def test_largest_row_fits_in_frame() -> None:
+def test_largest_task_row_fits_in_network_frame() -> None:
     growth_bytes = 1 << 10  # The leader adds a job number and a restart count to the spec.
     without_attempts = encode(Record([], True, 1.0, WIDE * 4096, COMMIT, COMMIT))
     assert size_limits.SPEC_BYTES_MAX + growth_bytes + size_limits.RECORD_BYTES_MAX <= ROW_BYTES_MAX
@@ -117,7 +117,7 @@ def test_largest_row_fits_in_frame() -> None:
     assert FINISHED_BYTES_MAX + size_limits.REPORT_BYTES_MAX < ROW_BYTES_MAX
 
 
-def test_largest_valid_report_is_not_truncated() -> None:
+def test_largest_valid_attempt_report_is_not_truncated() -> None:
     text = "\udc80" * ERROR_TEXT_CHARS_MAX  # Each character becomes six bytes.
     report = Report(
         result=b"1" * RESULT_BYTES_MAX,
@@ -143,7 +143,7 @@ def test_largest_valid_report_is_not_truncated() -> None:
     ],
     ids=["deepest", "wide", "text", "escapes"],
 )
-def test_only_nesting_counts_as_depth(world: WiredWorld, result: bytes) -> None:
+def test_result_depth_limit_ignores_sibling_values_and_brackets_in_strings(world: WiredWorld, result: bytes) -> None:
     (task,) = world.submit()
     world.report(Outcome.OK, encode(Report(result=result)))
     assert world.state(task) is TaskState.SUCCEEDED
@@ -153,7 +153,7 @@ def test_only_nesting_counts_as_depth(world: WiredWorld, result: bytes) -> None:
 
 
 @pytest.mark.parametrize("name", BAD_REPORTS)
-def test_worker_limits_report_before_journaling(world: WiredWorld, name: str) -> None:
+def test_worker_replaces_oversized_or_corrupt_attempt_report_before_journaling(world: WiredWorld, name: str) -> None:
     report, error = BAD_REPORTS[name]
     (task,) = world.submit()
     world.report(Outcome.OK, report)
@@ -165,7 +165,9 @@ def test_worker_limits_report_before_journaling(world: WiredWorld, name: str) ->
 
 @pytest.mark.parametrize("is_late", [False, True])
 @pytest.mark.parametrize("name", BAD_REPORTS)
-def test_leader_also_limits_reports(world: WiredWorld, name: str, is_late: bool) -> None:
+def test_leader_replaces_oversized_or_corrupt_attempt_report_with_error(
+    world: WiredWorld, name: str, is_late: bool
+) -> None:
     report, error = BAD_REPORTS[name]
     (task,) = world.submit(on_lost="fail")
     (key,) = world.hosts[11].running
@@ -180,7 +182,7 @@ def test_leader_also_limits_reports(world: WiredWorld, name: str, is_late: bool)
     assert world.is_replicated()
 
 
-def test_output_survives_oversized_result(world: WiredWorld) -> None:
+def test_stdout_tail_is_kept_when_oversized_result_is_dropped(world: WiredWorld) -> None:
     (task,) = world.submit()
     world.report(Outcome.OK, encode(Report(result=nested(1000), stdout_tail=b"done")))
     assert decode_report(world.record(task).attempts[-1].report).stdout_tail == b"done"
@@ -199,7 +201,7 @@ def test_worker_sanitizes_invalid_times_and_outcomes(world: WiredWorld, outcome:
 # -- Rows --------------------------------------------------------------------------------------------------------------
 
 
-def test_size_limit_drops_old_reports_but_keeps_checkpoint(world: WiredWorld) -> None:
+def test_task_record_size_limit_drops_old_attempt_reports_but_keeps_snapshot(world: WiredWorld) -> None:
     resuming = FilesSpec(fetch=("a",), resume=True)
     (task,) = world.submit(retries=9, backoff=NO_BACKOFF, files=resuming, input=bytes(size_limits.SPEC_BYTES_MAX - 300))
     snapshot = msg.DirectorySnapshot(1, "0" * 64, (), "1" * 64, 1, 1.0, 1.0, is_final=True)
@@ -234,7 +236,7 @@ def failed_row(task_id: bytes, term: msg.Term, reports: list[bytes]) -> msg.Task
     return replace(row, record=encode(replace(decode_record(row.record), attempts=attempts)))
 
 
-def test_merge_of_two_full_records_stays_within_limit() -> None:
+def test_merging_two_maximum_size_task_records_stays_within_size_limit() -> None:
     reports = [encode(Report(stdout_tail=bytes(size_limits.REPORT_BYTES_MAX - 200)))] * 3
     one, other = (failed_row(bytes(16), msg.Term(1, node_id, 1), reports) for node_id in (1, 2))
     assert len(merge_rows(one, other, COMMIT).record) <= size_limits.RECORD_BYTES_MAX
@@ -276,7 +278,7 @@ def test_node_and_metadata_rows_replicate_in_batches(world: WiredWorld) -> None:
         assert standby.metadata == world.hosts[1].metadata
 
 
-def test_worker_offers_only_handlers_that_fit_in_message(world: WiredWorld) -> None:
+def test_worker_advertises_only_handlers_that_fit_in_one_message(world: WiredWorld) -> None:
     handlers = tuple(msg.HandlerInfo(f"handler{number}", bytes(1 << 16)) for number in range(300))
     world.add(12, "worker", offer=replace(offer(), handlers=handlers))
     world.post(11, ev.OfferChanged(replace(offer(), handlers=handlers)))

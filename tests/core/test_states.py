@@ -99,131 +99,131 @@ def transitions(monkeypatch: pytest.MonkeyPatch) -> Iterator[set[tuple[TaskState
 
 
 def scheduled_and_queued() -> None:
-    world = CoreSimulation().cluster(0)
-    world.submit(not_before_utc=world.utc + 1)
-    world.cancel(*world.submit(not_before_utc=world.utc + 100))
-    world.submit(not_before_utc=world.utc + 100, deadline_utc=world.utc + 2)
-    world.cancel(*world.submit())
-    world.submit(deadline_utc=world.utc + 2)
-    world.run(3)
+    sim = CoreSimulation().cluster(0)
+    sim.submit(not_before_utc=sim.utc + 1)
+    sim.cancel(*sim.submit(not_before_utc=sim.utc + 100))
+    sim.submit(not_before_utc=sim.utc + 100, deadline_utc=sim.utc + 2)
+    sim.cancel(*sim.submit())
+    sim.submit(deadline_utc=sim.utc + 2)
+    sim.run(3)
 
 
 def prefetching() -> CoreSimulation:
     """Return a cluster whose single-slot worker already prefetches tasks."""
-    world = CoreSimulation().cluster(offer=offer(1))
-    world.work = lambda launch: Outcome.OK  # ASSIGNED -> SUCCEEDED: the task finishes before its start is reported.
-    world.submit()
-    world.work = lambda launch: None
-    return world
+    sim = CoreSimulation().cluster(offer=offer(1))
+    sim.work = lambda launch: Outcome.OK  # ASSIGNED -> SUCCEEDED: the task finishes before its start is reported.
+    sim.submit()
+    sim.work = lambda launch: None
+    return sim
 
 
 def assigned() -> None:
-    world = prefetching()
-    running, waiting, _, requeued = world.submit(4)
-    world.cancel(waiting)  # -> CANCELLING -> CANCELLED
-    world.request(lambda call: ev.DrainRequested(call, 11, "upkeep"))  # -> QUEUED
-    assert world.state(requeued) is S.QUEUED
-    world.cancel(running)
-    world.exit_task(running)  # CANCELLING -> SUCCEEDED: the task finished before the cancel took effect.
+    sim = prefetching()
+    running, waiting, _, requeued = sim.submit(4)
+    sim.cancel(waiting)  # -> CANCELLING -> CANCELLED
+    sim.request(lambda call: ev.DrainRequested(call, 11, "upkeep"))  # -> QUEUED
+    assert sim.state(requeued) is S.QUEUED
+    sim.cancel(running)
+    sim.exit_task(running)  # CANCELLING -> SUCCEEDED: the task finished before the cancel took effect.
     for outcome, retries in ((Outcome.EXCEPTION, 0), (Outcome.EXCEPTION, 1), (Outcome.TIMEOUT, 0)):
-        world = CoreSimulation().cluster()
-        world.work = lambda launch, outcome=outcome: outcome  # type: ignore[misc]
-        world.submit(retries=retries)
+        sim = CoreSimulation().cluster()
+        sim.work = lambda launch, outcome=outcome: outcome  # type: ignore[misc]
+        sim.submit(retries=retries)
 
 
 def running() -> None:
-    world = CoreSimulation().cluster(offer=offer(10))
-    ok, bad, retried, timed_out = (world.submit(retries=retries)[0] for retries in (0, 0, 1, 0))
-    world.exit_task(ok)
-    world.exit_task(bad, Outcome.EXIT_NONZERO)
-    world.exit_task(retried, Outcome.EXIT_NONZERO)
-    world.exit_task(timed_out, Outcome.TIMEOUT)
-    world.cancel(*world.submit())
-    world.submit()
-    world.crash(11)
-    world.run(6)  # -> QUEUED
+    sim = CoreSimulation().cluster(offer=offer(10))
+    ok, bad, retried, timed_out = (sim.submit(retries=retries)[0] for retries in (0, 0, 1, 0))
+    sim.exit_task(ok)
+    sim.exit_task(bad, Outcome.EXIT_NONZERO)
+    sim.exit_task(retried, Outcome.EXIT_NONZERO)
+    sim.exit_task(timed_out, Outcome.TIMEOUT)
+    sim.cancel(*sim.submit())
+    sim.submit()
+    sim.crash(11)
+    sim.run(6)  # -> QUEUED
 
 
 def retrying() -> None:
-    world = CoreSimulation().cluster()
-    world.work = lambda launch: Outcome.EXCEPTION
-    world.submit(retries=1)
-    world.run(5)
-    world.cancel(*world.submit(retries=1))
+    sim = CoreSimulation().cluster()
+    sim.work = lambda launch: Outcome.EXCEPTION
+    sim.submit(retries=1)
+    sim.run(5)
+    sim.cancel(*sim.submit(retries=1))
 
 
 def succeeded_late() -> None:
     """An attempt on a lost worker succeeds while its task is waiting to be rerun."""
     for retries_first in (False, True):
-        world = CoreSimulation().cluster()
-        (task,) = world.submit(retries=1)
-        world.cut(1, 11)
-        world.run(6)  # -> QUEUED
+        sim = CoreSimulation().cluster()
+        (task,) = sim.submit(retries=1)
+        sim.cut(1, 11)
+        sim.run(6)  # -> QUEUED
         if retries_first:
-            world.add(12, "worker")
-            key = next(key for key in world.hosts[12].running)
-            del world.hosts[12].running[key]
-            failed = AttemptEnded(key, Outcome.EXCEPTION, world.utc, world.utc, b"")
-            world.post(12, ev.Progressed([], [failed]))
-            world.settle()  # -> RETRYING
-        world.exit_task(task)
-        world.connect(1, 11)
-        world.settle()
+            sim.add(12, "worker")
+            key = next(key for key in sim.hosts[12].running)
+            del sim.hosts[12].running[key]
+            failed = AttemptEnded(key, Outcome.EXCEPTION, sim.utc, sim.utc, b"")
+            sim.post(12, ev.Progressed([], [failed]))
+            sim.settle()  # -> RETRYING
+        sim.exit_task(task)
+        sim.connect(1, 11)
+        sim.settle()
     # A leader whose clock was ahead ran a task that is not due yet.
-    world = CoreSimulation().cluster()
-    (task,) = world.submit(not_before_utc=world.utc + 100)
-    ended = AttemptEnded(foreign_attempt_key(task), Outcome.OK, world.utc, world.utc, b"")
-    world.post(1, ev.Received(11, [Finished((ended,))]), 11)
-    world.settle()
+    sim = CoreSimulation().cluster()
+    (task,) = sim.submit(not_before_utc=sim.utc + 100)
+    ended = AttemptEnded(foreign_attempt_key(task), Outcome.OK, sim.utc, sim.utc, b"")
+    sim.post(1, ev.Received(11, [Finished((ended,))]), 11)
+    sim.settle()
 
 
 def deferred() -> None:
     merged_with_a_stale_deferral()
     merged_with_an_unstarted_attempt(on_lost="fail")
-    world = cluster(CoreSimulation())
-    world.post(11, ev.OfferChanged(offer(5)))
-    succeeding, cancelled, failing, _adopted = world.submit(4, on_lost="fail")
-    (timing_out,) = world.submit()
-    world.kill(2)
-    world.cut(1, 11)
-    world.run(6)
-    world.exit_task(succeeding)
-    world.cancel(cancelled)
-    world.exit_task(failing, Outcome.EXIT_NONZERO)
-    world.exit_task(timing_out, Outcome.TIMEOUT)
-    world.work = lambda launch: Outcome.TIMEOUT
-    world.add(12, "worker")
-    world.connect(1, 11)
-    world.run(2)
+    sim = cluster(CoreSimulation())
+    sim.post(11, ev.OfferChanged(offer(5)))
+    succeeding, cancelled, failing, _adopted = sim.submit(4, on_lost="fail")
+    (timing_out,) = sim.submit()
+    sim.kill(2)
+    sim.cut(1, 11)
+    sim.run(6)
+    sim.exit_task(succeeding)
+    sim.cancel(cancelled)
+    sim.exit_task(failing, Outcome.EXIT_NONZERO)
+    sim.exit_task(timing_out, Outcome.TIMEOUT)
+    sim.work = lambda launch: Outcome.TIMEOUT
+    sim.add(12, "worker")
+    sim.connect(1, 11)
+    sim.run(2)
 
 
 def waiting() -> None:
-    world = CoreSimulation().cluster(0)
-    (first,) = world.submit()
+    sim = CoreSimulation().cluster(0)
+    (first,) = sim.submit()
     after = (Condition(first, allows_failure=True),)
-    soon = world.utc + 2
-    world.submit(after=after, deadline_utc=soon)
-    (known_elsewhere,) = world.submit(after=after)
-    ended = AttemptEnded(foreign_attempt_key(known_elsewhere), Outcome.OK, world.utc, world.utc, b"")
-    world.add(11, "worker", offer=offer(0))
-    world.post(1, ev.Received(11, [Finished((ended,))]), 11)
-    world.cancel(*world.submit(after=after))
-    world.run(3)
-    world.submit(after=after)
-    world.submit(after=after, not_before_utc=world.utc + 100)
-    submit_array(world, 1, after=after)
-    world.cancel(first)
+    soon = sim.utc + 2
+    sim.submit(after=after, deadline_utc=soon)
+    (known_elsewhere,) = sim.submit(after=after)
+    ended = AttemptEnded(foreign_attempt_key(known_elsewhere), Outcome.OK, sim.utc, sim.utc, b"")
+    sim.add(11, "worker", offer=offer(0))
+    sim.post(1, ev.Received(11, [Finished((ended,))]), 11)
+    sim.cancel(*sim.submit(after=after))
+    sim.run(3)
+    sim.submit(after=after)
+    sim.submit(after=after, not_before_utc=sim.utc + 100)
+    submit_array(sim, 1, after=after)
+    sim.cancel(first)
 
 
 def arrays() -> None:
     for outcome in (Outcome.OK, Outcome.EXCEPTION, None):
-        world = CoreSimulation().cluster()
-        world.work = lambda launch, outcome=outcome: outcome  # type: ignore[misc]
-        array = submit_array(world, 1, not_before_utc=world.utc + 1)
-        world.run(2)
+        sim = CoreSimulation().cluster()
+        sim.work = lambda launch, outcome=outcome: outcome  # type: ignore[misc]
+        array = submit_array(sim, 1, not_before_utc=sim.utc + 1)
+        sim.run(2)
         if outcome is None:
-            world.cancel(array)
-            world.exit_task(array_task_id(array, 1), Outcome.SIGNAL)
+            sim.cancel(array)
+            sim.exit_task(array_task_id(array, 1), Outcome.SIGNAL)
 
 
 def test_every_transition_is_exercised(transitions: set[tuple[TaskState, TaskState]]) -> None:
@@ -235,7 +235,7 @@ def test_every_transition_is_exercised(transitions: set[tuple[TaskState, TaskSta
 # -- Rows --------------------------------------------------------------------------------------------------------------
 
 
-def test_task_round_trips_through_row() -> None:
+def test_task_round_trips_through_database_row() -> None:
     term = Term(3, 1, 9)
     spec = TaskSpec("command", argv=("true",), priority=4, queue="night", name="x", owner="ann", submitted_s=5.0)
     task = Task(bytes(range(16)), spec, encode(spec), S.QUEUED, Record([]))
@@ -249,7 +249,7 @@ def test_task_round_trips_through_row() -> None:
     assert loaded.row(CommitId(Term(4, 1, 9), 8)) == row
 
 
-def test_loaded_task_without_open_attempt_has_no_key() -> None:
+def test_task_loaded_without_active_attempt_has_no_attempt_key() -> None:
     task = new_task()
     task.spec_bytes = encode(task.spec)
     task.record.attempts.append(Attempt(1, Term(1, 1, 1), 1, 11, 6.0, outcome=Outcome.LOST))
@@ -262,5 +262,5 @@ def test_loaded_task_without_open_attempt_has_no_key() -> None:
 @pytest.mark.parametrize(
     ("amount", "expected"), [(1, 1000), (0.5, 500), (0.0004, 0), (0.0006, 1), (1 << 40, 1000 << 40)]
 )
-def test_amounts_are_rounded_to_milli_units(amount: float, expected: int) -> None:
+def test_resource_quantities_are_rounded_to_milli_units(amount: float, expected: int) -> None:
     assert to_milli_units(amount) == expected

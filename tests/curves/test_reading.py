@@ -54,7 +54,7 @@ def epochs(first: int, last: int, loss: float = 1) -> str:
 
 
 @pytest.mark.parametrize("path", RECORDINGS, ids=lambda path: path.stem)
-def test_curves_from_recordings_match_logged_values(path: Path) -> None:
+def test_curves_parsed_from_recorded_training_output_match_values_logged_by_library(path: Path) -> None:
     recording = json.loads(path.read_text())
     outputs = "\n".join(recording["stdout"]), "\n".join(recording["stderr"])
     parsed = curves(*outputs)
@@ -94,7 +94,7 @@ def test_parsing_is_independent_of_chunk_boundaries(path: Path) -> None:
     assert bytewise.series == whole.series
 
 
-def test_curve_needs_three_points() -> None:
+def test_metric_needs_three_points_to_become_curve() -> None:
     assert (curves(epochs(1, 2)), latest_metrics(epochs(1, 2))) == ({}, {"epoch": 2, "loss": 1})
     assert latest_metrics("seed=1\n" + epochs(1, 3).rstrip()) == {"epoch": 3, "loss": 1}
 
@@ -148,7 +148,7 @@ def test_final_scores_are_parsed_unless_ambiguous(text: str, scores: dict[str, f
 
 
 @pytest.mark.parametrize("path", RECORDINGS, ids=lambda path: path.stem)
-def test_final_score_is_parsed_after_recorded_output(path: Path) -> None:
+def test_final_score_is_parsed_after_output_of_real_training_run(path: Path) -> None:
     recording = json.loads(path.read_text())
     for stream in ("stdout", "stderr"):
         assert latest_metrics("\n".join([*recording[stream], "ROC: 0.5"]))["ROC"] == 0.5
@@ -185,7 +185,7 @@ def test_downsampling_keeps_spikes_and_endpoints() -> None:
     assert all(y == values[int(x)] for x, y in zip(curve.x, curve.y, strict=True) if x not in spikes)
 
 
-def test_metric_name_flood_is_bounded_and_keeps_real_metric() -> None:
+def test_flood_of_unique_metric_names_is_capped_without_evicting_recurring_metric() -> None:
     reader = MetricReader()
     for step in range(3):
         reader.feed(f"loss={step}\nloss={step}.5\n".encode())
@@ -216,7 +216,7 @@ PIECES = [
 
 
 @given(st.lists(st.sampled_from(PIECES) | st.text(max_size=2)).map("".join))
-def test_any_output_yields_valid_wire_messages(line: str) -> None:
+def test_metrics_parsed_from_arbitrary_output_are_serializable(line: str) -> None:
     text = f'{line}\n{line}=1\n{{"{line}": 1}}\n' * 3
     latest_metrics(text)
     curves(text)
@@ -248,7 +248,9 @@ def test_multiline_progress_bar_adds_no_duplicate_points() -> None:
     assert {name: curve.y for name, curve in curves("".join(frames)).items()} == {"loss": [0, 1, 2]}
 
 
-def test_all_streams_are_read_despite_cache_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_metrics_are_read_from_all_output_streams_despite_cache_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(process, "STREAMS_MAX", 1)
     (tmp_path / "stdout").write_text(epochs(1, 10_000))
     sources = [StoredStream(f"{tmp_path}/stdout", f"{tmp_path}/{name}", has_ended=True) for name in "ab"]

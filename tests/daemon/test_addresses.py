@@ -50,7 +50,7 @@ async def run_and_shut_down(addresses: AddressPersister) -> None:
         await saver
 
 
-async def test_restarted_scheduler_admits_known_workers_during_flood(tmp_path: Path) -> None:
+async def test_restarted_scheduler_admits_known_workers_during_handshake_flood(tmp_path: Path) -> None:
     path = tmp_path / "addresses.json"
     handshake_limiter = load_limiter(path)
     handshake_limiter.on_hello("10.0.0.7", monotonic())

@@ -41,7 +41,7 @@ def stored_archives(lab: SimulatedLab) -> set[str]:
     return first
 
 
-async def test_results_outlive_retention_period_but_inputs_do_not(lab: SimulatedLab) -> None:
+async def test_result_files_outlive_retention_period_but_input_files_do_not(lab: SimulatedLab) -> None:
     sent = await lab.send("ana", b"code")
     unreferenced = await lab.send("ana", b"of a refused submission")
     await lab.run("ana", b"model", sent)
@@ -52,7 +52,7 @@ async def test_results_outlive_retention_period_but_inputs_do_not(lab: Simulated
     assert (await lab.leader.request("GET", sha256_hex(b"model"))).body == b"model"
 
 
-async def test_eviction_takes_oldest_result_of_largest_owner(lab: SimulatedLab) -> None:
+async def test_eviction_removes_oldest_result_of_user_using_most_space(lab: SimulatedLab) -> None:
     ana_archive = await store_result(lab, "ana", 100)
     first, second, third = [await store_result(lab, "bob", 200) for _ in range(3)]
     await lab.advance_days(9)
@@ -85,14 +85,14 @@ async def test_results_of_running_sweep_or_dependency_are_not_evictable(lab: Sim
     assert [it.name for it in lab.leader.files.access.store.list_evictable()] == [sha256_hex(b"for the next step")]
 
 
-async def test_clean_spares_inputs_pinned_by_inflight_submission(lab: SimulatedLab) -> None:
+async def test_taskd_clean_keeps_archive_needed_by_submission_in_progress(lab: SimulatedLab) -> None:
     task = await lab.run("ana", b"model")
     with lab.leader.files.deletion.pins.pin({sha256_hex(b"model")}):
         assert await lab.clean(task) == {sha256_hex(b"model")}
     assert await lab.clean(task) == set()
 
 
-async def test_clean_spares_archives_shared_with_another_user(lab: SimulatedLab) -> None:
+async def test_taskd_clean_keeps_archives_shared_with_another_user(lab: SimulatedLab) -> None:
     shared = await lab.send("ana", b"code")
     task = await lab.run("ana", b"model", shared, bob_archive := await lab.send("bob", b"not submitted yet"))
     await lab.run("bob", b"other model", shared)
@@ -101,7 +101,9 @@ async def test_clean_spares_archives_shared_with_another_user(lab: SimulatedLab)
 
 @pytest.mark.parametrize("age_days", [0, 9])
 @pytest.mark.parametrize("away", [1, 2], ids=["leader", "standby"])
-async def test_clean_propagates_to_scheduler_that_was_offline(lab: SimulatedLab, away: int, age_days: int) -> None:
+async def test_taskd_clean_also_deletes_archive_on_scheduler_that_was_offline(
+    lab: SimulatedLab, away: int, age_days: int
+) -> None:
     task = await lab.run("ana", b"confidential")
     await lab.advance_days(age_days)
     lab.world.crash(away)
@@ -129,7 +131,7 @@ async def test_old_tombstone_does_not_delete_identical_new_result(lab: Simulated
     assert stored_archives(lab) == {sha256_hex(b"model")}
 
 
-async def test_evicted_archive_is_not_declared_gone_if_peer_is_unresponsive(lab: SimulatedLab) -> None:
+async def test_evicted_archive_is_not_declared_deleted_if_other_scheduler_is_unresponsive(lab: SimulatedLab) -> None:
     name = await store_result(lab, "ana", 100)
     await lab.advance_days(9)
     files = lab.leader.files
@@ -139,7 +141,7 @@ async def test_evicted_archive_is_not_declared_gone_if_peer_is_unresponsive(lab:
     assert await files.deletion.find_absent({name}) == {name: None}
 
 
-async def test_empty_replica_also_receives_evictable_results(lab: SimulatedLab) -> None:
+async def test_wiped_standby_also_replicates_results_past_retention_period(lab: SimulatedLab) -> None:
     name = await store_result(lab, "ana", 100)
     await lab.advance_days(9)
     shutil.rmtree(lab.schedulers[1].directory)
@@ -148,7 +150,7 @@ async def test_empty_replica_also_receives_evictable_results(lab: SimulatedLab) 
     assert lab.schedulers[1].files.access.store.uploader(name).user == "ana"
 
 
-async def test_small_scheduler_evicts_only_local_replica_and_does_not_refetch(tmp_path: Path) -> None:
+async def test_scheduler_with_small_disk_evicts_only_its_replica_and_does_not_refetch_it(tmp_path: Path) -> None:
     async with simulated_lab(tmp_path, [1000 * KIB, 5000 * KIB]) as lab:
         small, large = lab.schedulers
         old = await store_result(lab, "ana", 600)
@@ -162,7 +164,7 @@ async def test_small_scheduler_evicts_only_local_replica_and_does_not_refetch(tm
         assert [scheduler.files.access.store.is_evictable(old) for scheduler in lab.schedulers] == [True, True]
 
 
-async def test_clean_deletes_archive_held_only_by_standby(tmp_path: Path) -> None:
+async def test_taskd_clean_deletes_archive_held_only_by_standby(tmp_path: Path) -> None:
     async with simulated_lab(tmp_path, [1000 * KIB, 5000 * KIB]) as lab:
         task = await lab.run("ana", os.urandom(600 * KIB))
         await lab.advance_days(9)
@@ -170,7 +172,7 @@ async def test_clean_deletes_archive_held_only_by_standby(tmp_path: Path) -> Non
         assert (await lab.clean(task), stored_archives(lab)) == (set(), {new})
 
 
-async def test_clean_applies_to_scheduler_that_ran_isolated_for_days(lab: SimulatedLab) -> None:
+async def test_taskd_clean_also_deletes_archive_on_scheduler_partitioned_for_days(lab: SimulatedLab) -> None:
     """By that scheduler's own clock the task is still recent, so it extends the archive's retention."""
     task = await lab.run("ana", b"confidential")
     lab.world.crash(2)
@@ -186,7 +188,7 @@ async def test_clean_applies_to_scheduler_that_ran_isolated_for_days(lab: Simula
     assert stored_archives(lab) == set()
 
 
-async def test_sequential_purges_do_not_resurrect_result(lab: SimulatedLab) -> None:
+async def test_replication_does_not_restore_result_that_schedulers_purge_one_after_another(lab: SimulatedLab) -> None:
     name = await store_result(lab, "ana", 1)
     await lab.advance_days(9)
     for scheduler in lab.running:
@@ -195,14 +197,14 @@ async def test_sequential_purges_do_not_resurrect_result(lab: SimulatedLab) -> N
     assert stored_archives(lab) == set()
 
 
-async def test_future_last_use_time_is_corrected(lab: SimulatedLab) -> None:
+async def test_archive_mtime_in_future_is_reset_to_now(lab: SimulatedLab) -> None:
     path = lab.leader.directory / await store_result(lab, "ana", 1)
     os.utime(path, (0, lab.world.utc + 365 * DAY_S))
     await lab.leader.retention.purge()
     assert path.stat().st_mtime <= lab.world.utc + 1
 
 
-async def test_released_archive_is_retained_only_for_unfinished_task_or_schedule(lab: SimulatedLab) -> None:
+async def test_deleted_input_archive_is_retained_only_for_unfinished_task_or_schedule(lab: SimulatedLab) -> None:
     finished, running, nightly = [await lab.send("ana", content) for content in (b"1", b"2", b"3")]
     await lab.run("ana", b"model", finished)
     lab.world.submit(files=FilesSpec((running,)))
@@ -214,7 +216,7 @@ async def test_released_archive_is_retained_only_for_unfinished_task_or_schedule
     assert stored_archives(lab) == {sha256_hex(b"model"), running, nightly}
 
 
-async def test_clean_spares_inputs_pinned_briefly_during_scan(
+async def test_taskd_clean_keeps_archive_pinned_by_submission_during_its_database_scan(
     lab: SimulatedLab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     task = await lab.run("ana", b"model")
@@ -228,7 +230,7 @@ async def test_clean_spares_inputs_pinned_briefly_during_scan(
     assert await lab.clean(task) == {sha256_hex(b"model")}
 
 
-async def test_remote_clean_spares_inputs_of_task_that_finished_later(lab: SimulatedLab) -> None:
+async def test_clean_from_other_scheduler_keeps_input_files_of_task_that_finished_later(lab: SimulatedLab) -> None:
     needed = await lab.send("ana", b"code")
     (task,) = lab.world.submit(owner="ana", files=FilesSpec((needed,)))
     unneeded = await store_result(lab, "ana", 1)

@@ -28,7 +28,7 @@ def lines(path: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text().splitlines()]
 
 
-def test_record_has_user_and_action_but_not_body(tmp_path: Path) -> None:
+def test_audit_record_has_user_and_action_but_not_request_body(tmp_path: Path) -> None:
     path = tmp_path / "audit.log"
     record(AuditLog(path, 1 << 20))
     (line,) = lines(path)
@@ -40,7 +40,7 @@ def test_record_has_user_and_action_but_not_body(tmp_path: Path) -> None:
     assert path.stat().st_mode & 0o777 == 0o640 & ~_umask()
 
 
-def test_forged_results_are_rate_limited_per_worker(tmp_path: Path) -> None:
+def test_audit_records_of_spoofed_task_results_are_rate_limited_per_worker(tmp_path: Path) -> None:
     path = tmp_path / "audit.log"
     audit = AuditLog(path, 1 << 20)
     key = AttemptKey(bytes(16), 2, Term(7, 1, 5), 9, b"x" * 16)
@@ -73,7 +73,7 @@ def test_audit_log_appends_and_rotates_to_one_backup(tmp_path: Path) -> None:
     assert sorted(file.name for file in tmp_path.iterdir()) == ["audit.log", "audit.log.1"]
 
 
-def test_moved_file_is_recreated_after_reload(tmp_path: Path) -> None:
+def test_moved_audit_log_is_recreated_after_reload(tmp_path: Path) -> None:
     path = tmp_path / "audit.log"
     audit = AuditLog(path, 1 << 20)
     record(audit)
@@ -112,7 +112,9 @@ def test_actions_other_than_submit_also_go_to_daemon_log(tmp_path: Path, caplog:
     assert not list(tmp_path.iterdir())
 
 
-def test_error_after_change_is_not_logged_as_rejection(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_request_that_fails_after_taking_effect_is_not_logged_as_rejected(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     request = ApiRequest("DELETE", "/v1/node/services/shop", {}, Caller("ann", False))
     drain_timed_out = ApiResponse(409, audit_note="deregistered the service shop")
     with caplog.at_level(logging.INFO, "taskd"):

@@ -23,7 +23,9 @@ def paused(path: Path, for_s: float) -> Availability:
     return Availability(path)
 
 
-async def test_pause_expires(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_paused_worker_becomes_available_when_pause_expires(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(closing_module, "CHECK_S", 0.01)
     availability = paused(tmp_path / "pause.json", 0.2)
     first = availability.apply_to(OFFER, ())
@@ -42,7 +44,9 @@ async def test_corrupt_pause_file_is_ignored(tmp_path: Path) -> None:
     assert Availability(tmp_path / "pause.json").apply_to(OFFER, ()) == OFFER
 
 
-async def test_hours_apply_after_pause_expires(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_worker_stays_unavailable_outside_configured_hours_after_pause_expires(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(closing_module, "minutes_until_available", lambda hours, local: 3 * 24 * 60)
     assert (
         "paused by alice until " in paused(tmp_path / "pause.json", 3600).apply_to(OFFER, ("Sat",)).unavailable_reason

@@ -164,7 +164,7 @@ async def test_invalid_user_name_is_rejected_before_sending() -> None:
             await pair.worker.send(LEADER, ApiRequest("GET", "/v1/tasks", {}, Caller("ann\x1b", False)))
 
 
-async def test_request_preserves_first_id() -> None:
+async def test_forwarded_submission_preserves_preassigned_first_task_id() -> None:
     async def handler(request: ApiRequest) -> ApiResponse:
         return ApiResponse(body=request.first_id)
 
@@ -174,7 +174,7 @@ async def test_request_preserves_first_id() -> None:
 
 
 @pytest.mark.parametrize("key", ["worker", "scheduler"])
-async def test_request_origin_is_derived_from_peer_key(key: msg.Role) -> None:
+async def test_request_origin_role_comes_from_peer_key_not_from_request(key: msg.Role) -> None:
     async def handler(request: ApiRequest) -> ApiResponse:
         return ApiResponse(body=request.origin.encode())
 
@@ -213,7 +213,7 @@ async def test_stream_applies_backpressure_without_data_loss() -> None:
     assert source.is_closed.is_set()
 
 
-async def test_oversized_parts_are_split_into_chunks() -> None:
+async def test_oversized_response_parts_are_split_into_chunks() -> None:
     source = Source(bytes(WINDOW * 2 + 1), 2)
     async with connected_pair(source.handler) as pair:
         assert len(await read(await pair.request())) == 2 * (WINDOW * 2 + 1)
@@ -222,7 +222,7 @@ async def test_oversized_parts_are_split_into_chunks() -> None:
 
 
 @pytest.mark.parametrize("read_parts", [0, 1])
-async def test_closing_stream_closes_remote_source(read_parts: int) -> None:
+async def test_closing_response_stream_closes_it_on_remote_node(read_parts: int) -> None:
     source = Source(b"x" * 100, 10**9)
     async with connected_pair(source.handler) as pair:
         response = await pair.request()
@@ -256,7 +256,9 @@ async def test_cancelling_request_cancels_remote_handler() -> None:
             await request_task
 
 
-async def test_requests_abandoned_before_they_start_free_their_slots(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_requests_cancelled_before_handler_starts_do_not_count_against_call_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(inbox_module, "CALLS_PER_PEER_MAX", 3)
     async with connected_pair(echo) as pair:
         for _ in range(10):
@@ -287,7 +289,7 @@ async def test_per_peer_call_limit_returns_429(monkeypatch: pytest.MonkeyPatch) 
         assert [response.status for response in await asyncio.gather(*waiting)] == [201] * 3
 
 
-async def test_incomplete_bodies_are_size_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_partially_received_request_bodies_are_size_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inbox_module, "BODY_BYTES_MAX", 3 * CHUNK)
     monkeypatch.setattr(inbox_module, "BODIES_PER_PEER_BYTES_MAX", 4 * CHUNK)
     async with connected_pair(echo) as pair:
@@ -368,7 +370,7 @@ async def test_total_call_count_is_limited_across_peers(monkeypatch: pytest.Monk
         assert peers.statuses[3, 2] == 201
 
 
-async def test_stalled_bodies_are_dropped_to_free_space(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stalled_request_bodies_are_dropped_to_free_buffer_space(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inbox_module, "BODIES_BYTES_MAX", 4 * CHUNK)
     monkeypatch.setattr(inbox_module, "BODY_STALE_S", 0.0)
     release = asyncio.Event()

@@ -38,7 +38,7 @@ def machine(tmp_path: Path):
     return machine
 
 
-def test_unlimited_machine_offers_everything_minus_reserve(machine):
+def test_worker_without_cgroup_limits_advertises_all_cpus_and_memory_minus_system_overhead(machine):
     root = machine({"proc/self/cgroup": "0::/user.slice\n", "sys/fs/cgroup/user.slice/cpu.max": "max 100000\n"})
     assert usable_cpus(root) == AFFINITY
     assert usable_memory_bytes(root) == TASK_MEMORY_BYTES
@@ -105,11 +105,11 @@ def test_pid_capacity_comes_from_kernel_cgroup_or_settings(machine):
     assert build_offer(settings, (), machine(files)).capacity["pids"] == 50_000, "the configured value takes precedence"
 
 
-def test_unknown_distribution_has_no_label(machine):
+def test_unknown_linux_distribution_gets_no_distro_label(machine):
     assert "distro" not in default_labels(machine())
 
 
-def test_offer_uses_detected_capacity(machine):
+def test_worker_advertises_detected_capacity_by_default(machine):
     root = machine({"proc/self/cgroup": "0::/\n"})
     handler = HandlerInfo("resize", b"{}")
     worker_offer = build_offer(Config().worker, (handler,), root)

@@ -60,12 +60,12 @@ def test_task_environment_exposes_only_assigned_gpus() -> None:
     assert handler_env.keys() == {GPUS, UUIDS_VARIABLE}, "a handler process sees all GPUs"
 
 
-def test_worker_without_gpus_leaves_request_unchanged() -> None:
+def test_worker_without_gpus_leaves_launch_request_unchanged() -> None:
     request = launch_request(1)
     assert make_devices().assign_to(request) is request
 
 
-def test_named_resources_are_offered_as_devices() -> None:
+def test_custom_resources_with_device_names_are_advertised_as_devices() -> None:
     devices = make_devices(2, resources={"fpga": ("a", "b"), "tape": 2.0})
     assert devices.apply_to(EMPTY_OFFER).devices == {"gpus": ("0", "1"), "fpga": ("a", "b")}
     assert make_devices(resources={"fpga": ("a",)}).apply_to(EMPTY_OFFER).devices == {"fpga": ("a",)}
@@ -97,7 +97,7 @@ def test_task_does_not_start_if_its_gpu_is_unavailable() -> None:
     assert make_devices().assign_to(launch_request(3, "", 0.5)).type == MACHINE_ERROR
 
 
-def test_excluded_gpu_is_not_offered_or_double_counted() -> None:
+def test_unavailable_gpu_is_not_advertised_or_double_counted() -> None:
     devices = make_devices(2)
     full_offer = Offer(4, {"gpus": 2000}, {}, (), devices={"gpus": ("0", "1")})
     devices.assign_to(launch_request(1, "0", 0.5))

@@ -58,7 +58,7 @@ def put(directory: Path, content: bytes, age_s: float) -> str:
     return path.name
 
 
-async def test_submission_reports_missing_archives(files: Files, tmp_path: Path) -> None:
+async def test_submission_with_missing_input_archives_is_rejected_listing_them(files: Files, tmp_path: Path) -> None:
     both = TaskSpec("command", files=FilesSpec((put(tmp_path, b"new", 0), missing := sha256_hex(b"missing"))))
     with pytest.raises(FilesMissing) as caught:
         await files.deletion.protect_archives([NewTask(b"", both, b"")])
@@ -106,7 +106,9 @@ async def test_worker_starts_file_server_eagerly(tmp_path: Path) -> None:
         process.close()
 
 
-async def test_files_are_compared_again_after_standby_restart(standby: Node, files: Files, tmp_path: Path) -> None:
+async def test_archive_missing_on_standby_is_detected_after_standby_restart(
+    standby: Node, files: Files, tmp_path: Path
+) -> None:
     replica = standby.files / put(tmp_path, b"data", 0)
     replica.write_bytes(b"data")
     node = NodeInfo(2, "standby", ("scheduler",), b"s" * 16, 1, "1")
@@ -125,7 +127,7 @@ async def test_files_are_compared_again_after_standby_restart(standby: Node, fil
         running.cancel()
 
 
-async def test_one_owner_cannot_exhaust_replica_check_connections(
+async def test_one_user_cannot_exhaust_connections_for_input_file_replication(
     files: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     requested: list[str] = []

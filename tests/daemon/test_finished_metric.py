@@ -31,7 +31,7 @@ def test_cancelled_task_counts_as_cancelled_regardless_of_attempts() -> None:
     assert finished_by_outcome(lab) == {"cancelled": 4}
 
 
-def test_other_tasks_count_as_expired_or_by_last_attempt() -> None:
+def test_outcome_label_of_uncancelled_task_is_expired_or_that_of_last_attempt() -> None:
     lab = Lab(1)
     lab.submit(constraints=("os=none",), deadline_utc=lab.utc + 1)
     good, bad = lab.submit(2)

@@ -117,7 +117,7 @@ def test_broken_driver_excludes_all_gpus_until_it_recovers(machine, script, word
         "sed -i 's/1200, 35/[Not Supported], [N\\/A]/' gpus",
     ],
 )
-def test_warnings_and_unsupported_fields_are_tolerated(machine, script):
+def test_nvidia_smi_warnings_and_unsupported_fields_are_tolerated(machine, script):
     machine.load_nvidia_driver()
     machine.smi.before(script)
     machine.assert_offers(["0", "1"])
@@ -140,7 +140,7 @@ def test_gpus_are_excluded_until_first_check_completes_or_fails(machine):
     assert machine.inventory.usable == ["0"]
 
 
-def test_offer_follows_driver_load_and_unload(machine):
+def test_advertised_gpus_follow_driver_load_and_unload(machine):
     machine.smi.before(said.NO_DRIVER)
     machine.assert_offers([])  # No card is known, so nothing is missing.
     assert "CUDA_VISIBLE_DEVICES" in machine.inventory.gpu_set().variables
@@ -163,7 +163,7 @@ def test_vanished_gpu_is_reported(machine):
     machine.assert_offers(["0"])
 
 
-def test_configured_index_does_not_shift_to_excluded_gpu(machine):
+def test_configured_gpu_index_does_not_select_other_card_after_renumbering(machine):
     machine.assert_offers(["0", "1"])
     machine.smi.write("gpus", f"0, GPU-1f00d, {said.RTX}\n")
     machine.assert_offers(["0"], "what was GPU 0 (GPU-0f00d)")
@@ -173,7 +173,7 @@ def test_configured_index_does_not_shift_to_excluded_gpu(machine):
     machine.assert_offers(["0"])
 
 
-def test_gpu_in_prohibited_compute_mode_is_not_offered(machine):
+def test_gpu_in_prohibited_compute_mode_is_not_advertised(machine):
     machine.smi.gpus(said.RTX, compute_mode="Prohibited")
     machine.assert_offers([], "Prohibited", "nvidia-smi -i 0 -c DEFAULT")
     machine.smi.reset()
@@ -191,7 +191,7 @@ def test_worker_honors_cuda_visible_devices(machine, monkeypatch, visible, offer
     machine.assert_offers(["0"])
 
 
-def test_visible_index_does_not_shift_to_hidden_gpu(machine, monkeypatch):
+def test_cuda_visible_devices_index_does_not_select_hidden_card_after_renumbering(machine, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
     machine.assert_offers(["0"])
     machine.smi.write("gpus", f"0, GPU-1f00d, {said.RTX}\n")
@@ -222,7 +222,7 @@ def test_container_needs_only_device_files_of_its_gpus(machine):
     machine.assert_offers(["0"])
 
 
-def test_settings_are_trusted_without_nvidia_smi(machine):
+def test_gpus_setting_is_trusted_without_nvidia_smi(machine):
     machine.remove_nvidia_smi()
     machine.assert_offers([])
     assert machine.inventory.gpu_set().variables == ()
@@ -267,7 +267,7 @@ def test_task_keeps_its_amd_gpu_when_indexes_shift(machine):
     machine.assert_offers(["0", "2", "3"])
 
 
-def test_configured_index_does_not_shift_to_excluded_amd_gpu(machine):
+def test_configured_amd_gpu_index_does_not_select_other_card_after_renumbering(machine):
     machine.inventory.setting = ("0",)
     machine.add_amd_gpu(1, 16 << 30)
     machine.add_amd_gpu(2, 16 << 30)
@@ -285,7 +285,7 @@ def test_vanished_integrated_gpu_is_reported_if_configured(machine):
     machine.assert_offers(["0"], "does not list GPU 1")
 
 
-def test_group_is_required_only_if_it_grants_device_access(machine):
+def test_unix_group_is_required_only_if_it_grants_access_to_gpu_device_files(machine):
     machine.add_amd_gpu(1, 16 << 30)
     hardware = find_hardware(machine.root, are_gpus_configured=False)
     for mode, is_required in {0o666: False, 0o600: False, 0o660: True, 0o664: True}.items():
@@ -294,7 +294,7 @@ def test_group_is_required_only_if_it_grants_device_access(machine):
         assert bool(required_group_ids(hardware)) == is_required
 
 
-def test_mig_gpu_is_offered_only_as_existing_instances(machine):
+def test_gpu_in_mig_mode_is_advertised_only_as_its_existing_mig_instances(machine):
     machine.smi.gpus(said.A100_IN_MIG_MODE, said.T4)
     machine.assert_offers(["1"], "GPU 0 is in MIG mode", "nvidia-smi -L")
     assert machine.inventory.labels()["gpu.memory"] == "15GiB"
@@ -322,7 +322,7 @@ def test_gpu_is_detected_on_jetson(machine):
     machine.assert_offers(["0"])
 
 
-def test_gpu_labels_hold_for_every_offered_gpu(machine):
+def test_gpu_model_and_memory_constraints_match_only_if_true_for_every_gpu(machine):
     def labels(*names: str) -> dict[str, str]:
         machine.inventory.setting = names
         return machine.inventory.labels()

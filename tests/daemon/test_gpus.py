@@ -51,7 +51,9 @@ def make_monitor(supervisor: SupervisorClient, query_s_max: float = 60.0) -> tup
     return monitor, devices
 
 
-async def test_only_large_external_processes_make_gpu_unavailable(supervisor: SupervisorClient, smi: NvidiaSmi) -> None:
+async def test_only_non_taskd_processes_using_much_gpu_memory_make_gpu_unavailable(
+    supervisor: SupervisorClient, smi: NvidiaSmi
+) -> None:
     monitor, devices = make_monitor(supervisor)
     pid = os.getpid()
     harmless = [(0, pid, 900, "/usr/lib/xorg/Xorg"), (0, pid, 256, "ptyxis")]
@@ -89,7 +91,9 @@ async def test_small_process_makes_exclusive_mode_gpu_unavailable(supervisor: Su
     assert monitor.inventory.gpu_set().excluded == {"0"}
 
 
-async def test_dead_process_counts_only_if_its_memory_persists(supervisor: SupervisorClient, smi: NvidiaSmi) -> None:
+async def test_dead_process_makes_gpu_unavailable_only_if_its_gpu_memory_stays_allocated(
+    supervisor: SupervisorClient, smi: NvidiaSmi
+) -> None:
     monitor, devices = make_monitor(supervisor)
     smi.processes((0, NO_SUCH_PID, 9000, "[Not Found]"))
     await monitor.refresh()
@@ -98,7 +102,7 @@ async def test_dead_process_counts_only_if_its_memory_persists(supervisor: Super
     assert devices.unoffered_amount == (1000 if is_in_host_pid_namespace() else 0)
 
 
-def test_leftover_task_process_counts_as_external_use() -> None:
+def test_process_left_by_finished_task_counts_as_gpu_use_outside_taskd() -> None:
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
         gpu = msg.FoundGpu("0", "GPU-0", "T4", 15360, 9000, 0, False, (msg.GpuProcess(child.pid, "python", 9000),))
         report = msg.GpusChecked("nvidia", ("0",), listing=msg.GpuListing((gpu,)))
@@ -119,7 +123,7 @@ async def test_hung_nvidia_smi_is_killed(supervisor: SupervisorClient, smi: Nvid
         await monitor.refresh()
 
 
-async def test_concurrent_queries_share_one_check_and_all_get_responses(
+async def test_concurrent_gpu_queries_share_one_nvidia_smi_run_and_all_get_responses(
     supervisor: SupervisorClient, smi: NvidiaSmi
 ) -> None:
     os.mkfifo(smi.directory / "pipe")

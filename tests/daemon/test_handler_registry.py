@@ -16,7 +16,7 @@ def offer(registry: WorkerRegistry, node_id: int, *services: ServiceInfo, handle
     worker.set_offer(Offer(1, {}, {}, (), () if handler is None else (handler,), services=services))
 
 
-def test_service_of_same_type_does_not_override_handler_declaration() -> None:
+def test_service_with_same_task_type_does_not_override_handler_schema_and_timeout() -> None:
     schema = b'{"type": "object", "properties": {"path": {}}, "required": ["path"]}'
     registry = WorkerRegistry()
     offer(registry, 1, ServiceInfo("resize", ("resize",)))
@@ -29,7 +29,7 @@ def test_service_of_same_type_does_not_override_handler_declaration() -> None:
         check(b"{}")
 
 
-def test_default_retries_come_from_last_declaration_and_outlive_instance() -> None:
+def test_default_retries_come_from_last_registered_service_and_persist_after_it_leaves() -> None:
     registry = WorkerRegistry()
     assert not find_handler("mail", registry)[0].is_declared
     offer(registry, 1, ServiceInfo("shop", ("mail",), retries=5))
@@ -41,14 +41,14 @@ def test_default_retries_come_from_last_declaration_and_outlive_instance() -> No
     assert find_handler("mail", registry)[0].retries == 2
 
 
-def test_declaration_flood_does_not_reset_other_service_retries() -> None:
+def test_service_with_many_task_types_does_not_evict_default_retries_of_another() -> None:
     registry = WorkerRegistry()
     offer(registry, 1, ServiceInfo("billing", ("charge",), retries=3))
     offer(registry, 2, ServiceInfo("flood", tuple(f"shop.{number}" for number in range(DECLARATIONS_MAX))))
     assert find_handler("charge", registry)[0].retries == 3
 
 
-def test_new_leader_learns_retries_from_draining_instance() -> None:
+def test_new_leader_learns_default_retries_from_draining_service_instance() -> None:
     registry = WorkerRegistry()
     offer(registry, 1, ServiceInfo("shop", ("mail",), "draining", retries=2))
     offer(registry, 1)

@@ -33,7 +33,7 @@ def test_ids_follow_clock_after_large_backward_correction() -> None:
     assert int.from_bytes(source.next(NOW_UTC)[:6]) == int(NOW_UTC * 1000)
 
 
-def test_ids_of_two_sources_do_not_collide() -> None:
+def test_ids_from_two_generators_do_not_collide() -> None:
     one, other = IdSource(), IdSource()
     assert not {one.next(NOW_UTC) for _ in range(5000)} & {other.next(NOW_UTC) for _ in range(5000)}
 
@@ -43,7 +43,7 @@ def test_id_text_is_canonical_uuid_form() -> None:
     assert id_text(task_id) == str(UUID(bytes=task_id))
 
 
-def test_next_id_is_not_predictable_from_source_state() -> None:
+def test_next_id_is_not_predictable_from_generator_state() -> None:
     """Otherwise a user who reconstructed that state could claim the ID of another user's next task."""
     source = IdSource()
     assert copy.deepcopy(source).next(NOW_UTC) != copy.deepcopy(source).next(NOW_UTC)

@@ -115,13 +115,13 @@ async def test_inputs_file_lists_results_in_dependency_order(harness: InputsHarn
     assert harness.requests == [("ann", id_text(TWO)), ("ann", id_text(ONE))]
 
 
-async def test_stale_input_files_are_removed_on_open(harness: InputsHarness) -> None:
+async def test_stale_dependency_result_files_are_removed_at_startup(harness: InputsHarness) -> None:
     (harness.directory / "left").touch()
     await harness.inputs.open()
     assert list(harness.directory.iterdir()) == []
 
 
-async def test_array_tasks_share_inputs_file_until_last_finishes(harness: InputsHarness) -> None:
+async def test_array_tasks_share_dependency_results_file_until_last_finishes(harness: InputsHarness) -> None:
     array_tasks = [harness.start(ONE) for _ in range(3)]
     files = {await harness.inputs_file(array_task) for array_task in array_tasks}
     harness.finish(*array_tasks)
@@ -134,7 +134,9 @@ async def test_array_tasks_share_inputs_file_until_last_finishes(harness: Inputs
     assert len(list(harness.directory.iterdir())) == 1
 
 
-async def test_slow_fetch_does_not_block_others_and_can_be_cancelled(harness: InputsHarness) -> None:
+async def test_slow_dependency_result_fetch_does_not_block_other_tasks_and_can_be_cancelled(
+    harness: InputsHarness,
+) -> None:
     slow = harness.start(ONE, SLOW)
     await until(lambda: len(harness.requests) == 2)
     await harness.inputs_file(harness.start(TWO))
@@ -165,7 +167,9 @@ async def test_attempt_fails_if_dependency_results_are_too_large(
     assert (result.outcome, "more than 11 bytes" in result.error.message) == (Outcome.SPAWN_FAILED, True)
 
 
-async def test_attempt_is_rejected_while_there_is_no_leader(harness: InputsHarness) -> None:
+async def test_worker_rejects_attempt_that_needs_dependency_results_while_there_is_no_leader(
+    harness: InputsHarness,
+) -> None:
     harness.has_leader = False
     result = await harness.wait_finished(harness.start(ONE).key)
     assert (result.outcome, result.error.type) == (Outcome.SPAWN_FAILED, MACHINE_ERROR)

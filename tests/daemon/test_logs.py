@@ -60,7 +60,7 @@ def test_json_format_writes_one_object_per_line():
 
 
 @pytest.mark.parametrize("format", ["text", "json"])
-def test_untrusted_text_cannot_forge_log_line(format):
+def test_untrusted_text_cannot_inject_log_line(format):
     stream = capture_log(format)
     evil = 'x" level=error\n2026-01-01 error you were hacked \x1b[2J\r\u2028\x85\u202e'
     log("info", evil, peer=evil)
@@ -200,7 +200,7 @@ def test_write_errors_are_ignored(capsys):
     assert stream_errors == ""
 
 
-def test_lines_are_dropped_and_counted_while_pipe_is_full():
+def test_log_lines_are_dropped_and_counted_while_pipe_is_full():
     read_fd, write_fd = os.pipe()
     with open(read_fd, "rb", buffering=0) as reader, open(write_fd, "w") as stream:
         set_up_logging("info", "json", {}, stream)

@@ -44,7 +44,7 @@ def test_notifications_use_sd_notify_format(manager):
     assert int(monotonic) >= before_us
 
 
-def test_status_cannot_inject_other_notifications(manager):
+def test_status_text_cannot_inject_other_sd_notify_fields(manager):
     channel, environ = manager
     assert Notifier(environ).status("lost\nWATCHDOG=trigger\0" + "x" * 1000)
     received = channel.recv(4096).decode()
@@ -59,7 +59,7 @@ def test_notifier_is_noop_without_service_manager(name):
     assert notifier.watchdog_s is None
 
 
-def test_stalled_manager_does_not_block_notifier(manager, monkeypatch):
+def test_stalled_service_manager_does_not_block_sd_notify(manager, monkeypatch):
     channel, environ = manager
     monkeypatch.setattr("taskd.daemon.sd_notify.SEND_TIMEOUT_S", 0.01)
     notifier = Notifier(environ)

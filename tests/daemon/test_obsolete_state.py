@@ -57,7 +57,7 @@ def snapshot_tree(root: Path) -> dict[Path, tuple[int, int, bytes]]:
 
 @pytest.mark.parametrize("role", ["scheduler", "worker"])
 @pytest.mark.parametrize("make", [old_identity, old_journal, old_database])
-def test_single_obsolete_file_rejects_directory_untouched(
+def test_state_directory_with_any_obsolete_format_file_is_rejected_and_left_unchanged(
     tmp_path: Path, make: Callable[[Path], None], role: Role
 ) -> None:
     state = tmp_path / "state"
@@ -69,7 +69,7 @@ def test_single_obsolete_file_rejects_directory_untouched(
     assert FAIL in _check_state_dir(Config(node=NodeSection(state_dir=str(state))))
 
 
-def test_daemon_exits_without_restart_and_suggests_working_fix(tmp_path: Path) -> None:
+def test_daemon_with_obsolete_state_exits_2_and_prints_command_that_fixes_it(tmp_path: Path) -> None:
     state = tmp_path / "my state"
     for make in (old_identity, old_journal, old_database):
         make(state)
@@ -86,7 +86,7 @@ def test_daemon_exits_without_restart_and_suggests_working_fix(tmp_path: Path) -
     StateDirectory(state, ["scheduler", "worker"]).close()
 
 
-async def test_unrelated_files_and_current_state_are_accepted(tmp_path: Path) -> None:
+async def test_state_directory_with_unrelated_files_or_current_format_is_accepted(tmp_path: Path) -> None:
     for name in ("cluster.key", "scheduler/cluster.key", "worker/notes.txt"):
         write(tmp_path / name, b"put here before the first start")
     for _ in range(2):

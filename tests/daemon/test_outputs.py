@@ -30,7 +30,7 @@ class EndlessWorker:
             yield self.part
 
 
-async def test_endless_response_is_read_with_backpressure() -> None:
+async def test_endless_output_stream_from_worker_is_read_with_backpressure() -> None:
     worker = EndlessWorker(encode_frame(bytes(8) + b"x" * 1000))
     async with aclosing(cast(Any, read_output_response(ApiResponse(stream=worker.parts())))) as chunks:
         assert await anext(chunks) == (0, b"x" * 1000)

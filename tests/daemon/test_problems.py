@@ -27,21 +27,21 @@ def make_problem_list(reported: dict[int, list[Problem]], found_by_leader: Itera
     return ProblemList(shell, lambda: peers, str, cluster_problems)
 
 
-def test_noisy_nodes_do_not_hide_other_nodes_problems() -> None:
+def test_nodes_reporting_many_status_problems_do_not_crowd_out_other_nodes() -> None:
     noise = [Problem("disk", "x" * PROBLEM_CHARS_MAX, "", str(number)) for number in range(NODE_PROBLEMS_MAX)]
     listed = make_problem_list({**dict.fromkeys(range(100, 150), noise), 2: [Problem("gpu", "it hangs", "")]}).current()
     assert "2: it hangs" in [problem.line for problem in listed]
     assert (len(listed) < 300, listed[-1].kind) == (True, "more")
 
 
-def test_node_cannot_override_problem_found_by_leader() -> None:
+def test_node_cannot_override_clock_offset_warning_raised_by_leader() -> None:
     problems = make_problem_list(
         {2: [Problem("clock_offset", "all is fine", "")]}, [(2, Problem("clock_offset", "wrong", ""))]
     )
     assert [problem.text for problem in problems.current()] == ["wrong"]
 
 
-def test_crashing_check_is_reported_as_problem() -> None:
+def test_crashing_health_check_is_reported_as_bug_and_others_still_run() -> None:
     problems = make_problem_list({})
     problems.add_checks(lambda: [Problem("disk", str(1 / 0), "")], lambda: [Problem("gpu", "it hangs", "")])
     assert [problem.kind for problem in problems.current()] == ["bug", "gpu"]

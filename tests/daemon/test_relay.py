@@ -136,7 +136,7 @@ async def test_identical_request_is_resent_to_next_leader(cluster: Cluster, trou
     assert all(request == SUBMIT for _, request in cluster.requests)
 
 
-async def test_resent_request_waits_only_for_remaining_time(cluster: Cluster) -> None:
+async def test_resent_long_poll_request_waits_only_for_remaining_time(cluster: Cluster) -> None:
     cluster.responses[ONE] = [PeerLost(), DONE]
     await cluster.relay.forward(ApiRequest("GET", "/v1/tasks/last/result", {"wait": "30"}, CALLER))
     first_s, second_s = (float(request.query["wait"]) for _, request in cluster.requests)
@@ -161,7 +161,7 @@ async def test_aborted_response_is_not_retried_on_same_leader(
 
 
 @pytest.mark.parametrize("answer", [NOT_LEADING, PeerLost(), None], ids=["not leading", "lost", "no leader"])
-async def test_retries_time_out(
+async def test_forwarding_raises_no_leader_if_no_leader_responds_in_time(
     cluster: Cluster, answer: ScriptedResponse | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(relay_module, "LEADER_WAIT_S", 0.01)
@@ -175,7 +175,7 @@ async def test_retries_time_out(
 
 
 @pytest.mark.parametrize("error", [Unavailable("the worker does not answer"), NotFound()])
-async def test_other_errors_are_returned_without_retry(cluster: Cluster, error: Exception) -> None:
+async def test_errors_unrelated_to_failover_are_returned_without_retry(cluster: Cluster, error: Exception) -> None:
     response = error_response(error)  # type: ignore[arg-type]
     cluster.responses[ONE] = [response]
     assert await cluster.relay.forward(SUBMIT) is response
@@ -227,7 +227,7 @@ async def test_submission_ack_line_is_sent_once_across_failover(cluster: Cluster
     assert 0 < float(resent.query["wait"]) <= 30, "only the remaining time is requested"
 
 
-async def test_error_from_next_leader_becomes_last_line(cluster: Cluster) -> None:
+async def test_error_from_next_leader_becomes_last_line_of_result_stream(cluster: Cluster) -> None:
     cluster.responses[ONE] = [stream(line("a"), PeerLost())]
     cluster.responses[TWO] = [error_response(NotFound("there is no such task"))]
     response = await cluster.relay.forward(WAIT)
@@ -235,7 +235,7 @@ async def test_error_from_next_leader_becomes_last_line(cluster: Cluster) -> Non
     assert await read(response) == line("a") + error_body(NotFound("there is no such task")) + b"\n"
 
 
-async def test_other_trailing_stream_errors_are_forwarded(cluster: Cluster) -> None:
+async def test_error_unrelated_to_failover_at_end_of_result_stream_is_forwarded(cluster: Cluster) -> None:
     last = error_body(NotFound("the task no longer exists")) + b"\n"
     cluster.responses[ONE] = [stream(line("a"), last)]
     assert await read(await cluster.relay.forward(WAIT)) == line("a") + last

@@ -81,7 +81,7 @@ async def test_restore_yields_state_as_of_backup(backup, tmp_path):
     assert (restored.directory / "taskd.db").stat().st_mode & 0o777 == 0o600
 
 
-async def test_job_numbers_are_not_reused_after_restore(backup, tmp_path):
+async def test_slurm_job_numbers_are_not_reused_after_restore(backup, tmp_path):
     counts = [0.0]  # The first backup has no jobs.
     for name in ("first", "second"):
         restored = restore(backup, tmp_path / name, is_forced=False, is_new_node=False)
@@ -161,7 +161,7 @@ def flip_bit(content: bytes) -> bytes:
         (lambda content: content.replace(b"taskd.db", b"taskd.xx"), "is incomplete"),
     ],
 )
-async def test_corrupt_backup_changes_nothing(backup, tmp_path, spoil, says):
+async def test_restoring_corrupt_backup_leaves_existing_state_unchanged(backup, tmp_path, spoil, says):
     with contextlib.closing(await store_with(tmp_path / "state" / "scheduler" / "taskd.db", 8)):
         pass
     before = files_of(tmp_path / "state" / "scheduler")
@@ -172,7 +172,7 @@ async def test_corrupt_backup_changes_nothing(backup, tmp_path, spoil, says):
     assert {name: content for name, content in after.items() if name != "lock"} == before
 
 
-async def test_newer_schema_is_rejected(tmp_path):
+async def test_backup_with_newer_database_schema_is_rejected(tmp_path):
     with contextlib.closing(await store_with(tmp_path / "old" / "taskd.db", 1)) as store:
         path = store.path
     with contextlib.closing(apsw.Connection(os.fspath(path))) as connection:
@@ -196,7 +196,7 @@ async def test_missing_backup_file_raises_store_error(tmp_path):
         BackupFile(tmp_path / "none")
 
 
-async def test_backup_of_corrupt_database_replaces_nothing(backup, tmp_path):
+async def test_restoring_backup_of_corrupt_database_leaves_existing_state_unchanged(backup, tmp_path):
     directory = restore(backup, tmp_path / "new", is_forced=False, is_new_node=False).directory
     before = files_of(directory)
     database = tmp_path / "old" / "taskd.db"
@@ -206,7 +206,7 @@ async def test_backup_of_corrupt_database_replaces_nothing(backup, tmp_path):
         connection.execute(
             "UPDATE sqlite_schema SET sql = 'CREATE TABLE damaged (value NOT NULL)' WHERE name = 'damaged'"
         )
-    damaged = backup_of(database, tmp_path / "damaged.tar")
+    corrupt_backup = backup_of(database, tmp_path / "damaged.tar")
     with pytest.raises(StoreError, match="the database in the backup is corrupt"):
-        restore(damaged, tmp_path / "new", is_forced=True, is_new_node=False)
+        restore(corrupt_backup, tmp_path / "new", is_forced=True, is_new_node=False)
     assert files_of(directory) == before

@@ -56,14 +56,16 @@ class RestartedWorker:
         return plan.text
 
 
-async def test_recent_snapshot_replaces_possibly_corrupt_directory() -> None:
+async def test_task_resumes_from_recent_snapshot_instead_of_directory_after_power_loss() -> None:
     text = await RestartedWorker().resume()
     assert "continues from the snapshot" in text
     assert "taskd fetch 00000000 . --attempt 2" in text
 
 
 @pytest.mark.parametrize("change", [{"is_clean": True}, {"free_bytes": 0}], ids=["clean stop", "no space for both"])
-async def test_directory_is_reused_after_clean_stop_or_without_free_space(change: dict[str, Any]) -> None:
+async def test_task_resumes_in_its_directory_after_clean_shutdown_or_without_space_for_snapshot(
+    change: dict[str, Any],
+) -> None:
     worker = RestartedWorker()
     worker.use = replace(worker.use, **change)
     assert "continues in the directory" in await worker.resume()
@@ -78,7 +80,9 @@ async def test_directory_is_reused_after_clean_stop_or_without_free_space(change
         pytest.param(0, None, False, id="unknown and earlier"),
     ],
 )
-async def test_directory_newer_than_leader_state_is_trusted(lsn: int, origin: str | None, is_trusted: bool) -> None:
+async def test_task_resumes_in_directory_of_later_attempt_unknown_to_leader(
+    lsn: int, origin: str | None, is_trusted: bool
+) -> None:
     worker = RestartedWorker()
     worker.use = replace(worker.use, fence=fence(lsn))
     if origin is not None:
@@ -87,7 +91,7 @@ async def test_directory_newer_than_leader_state_is_trusted(lsn: int, origin: st
 
 
 @pytest.mark.parametrize("error", [NotFound("no scheduler has it"), DiskFull("the cache is too small")])
-async def test_directory_is_used_if_snapshot_cannot_be_fetched(error: TaskdError) -> None:
+async def test_task_resumes_in_its_directory_if_snapshot_cannot_be_fetched(error: TaskdError) -> None:
     worker = RestartedWorker()
     worker.open_archive.side_effect = error
     assert "continues in the directory" in await worker.resume()
@@ -108,7 +112,7 @@ async def test_busy_leader_is_not_treated_as_missing_snapshots(status: int) -> N
         await worker.resume()
 
 
-async def test_fallback_snapshot_without_directory_requires_manual_retry() -> None:
+async def test_previous_snapshot_is_used_only_on_manual_retry_if_task_directory_is_gone() -> None:
     worker = RestartedWorker()
     worker.state = replace(worker.state, fallback=worker.state.snapshots[0])
     assert "its previous snapshot. The displaced directory is kept" in await worker.resume()

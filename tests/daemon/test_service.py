@@ -267,7 +267,7 @@ async def test_drained_workers_are_counted_and_degrade_health_if_all_drained(har
     assert view.reason == "every connected worker is drained (w, w): no task can start"
 
 
-async def test_standby_reports_own_and_leader_replication_state(harness: ServiceHarness) -> None:
+async def test_standby_status_shows_replication_state_of_itself_and_leader(harness: ServiceHarness) -> None:
     harness.follow(OTHER)
     harness.connect(OTHER)
     harness.connect(THIRD)
@@ -389,7 +389,7 @@ async def test_reads_wait_briefly_for_leader(harness: ServiceHarness, monkeypatc
     assert await pending is LocalReads.ALL
 
 
-async def test_watch_on_standby_receives_replicated_results(harness: ServiceHarness) -> None:
+async def test_waiting_for_tasks_on_standby_receives_replicated_results(harness: ServiceHarness) -> None:
     harness.store.tasks = {one.id: one for one in (row(1), row(2, TaskState.RUNNING))}
     watch = await harness.service.api.tasks.watch([(1).to_bytes(16), (2).to_bytes(16), (3).to_bytes(16)])
     assert watch.open == 1
@@ -419,7 +419,7 @@ def new_tasks(*numbers: int) -> list[ev.NewTask]:
     return [ev.NewTask(number.to_bytes(16), spec, b"") for number in numbers]
 
 
-async def test_known_tasks_are_not_resubmitted_but_await_replication(harness: ServiceHarness) -> None:
+async def test_duplicate_task_ids_are_not_resubmitted_but_wait_for_replication(harness: ServiceHarness) -> None:
     harness.lead()
     harness.store.tasks = {row(1).id: row(1)}
     receipt = await harness.service.api.tasks.submit(new_tasks(5, 6))
@@ -459,7 +459,7 @@ async def test_submission_fails_if_term_changes_during_duplicate_lookup(
     assert harness.events == []
 
 
-async def test_ids_above_newest_id_skip_duplicate_lookup(harness: ServiceHarness) -> None:
+async def test_task_ids_newer_than_all_stored_ids_skip_duplicate_lookup(harness: ServiceHarness) -> None:
     harness.lead()
     harness.shell.latest_id = (4).to_bytes(16)
     await harness.service.api.tasks.submit(new_tasks(5, 6))
@@ -468,7 +468,7 @@ async def test_ids_above_newest_id_skip_duplicate_lookup(harness: ServiceHarness
     assert len(harness.store.lookups) == 1
 
 
-async def test_large_submission_is_batched_with_capacity_reserved_up_front(
+async def test_large_submission_is_batched_with_queue_capacity_reserved_up_front(
     harness: ServiceHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(task_service, "ATOMIC_TASKS_MAX", 100)
@@ -498,7 +498,7 @@ async def test_large_submission_is_batched_with_capacity_reserved_up_front(
         (Unavailable("no copy"), "^only the first 120 tasks .* accepted: no copy"),
     ],
 )
-async def test_partial_submission_releases_capacity_and_reports_accepted_tasks(
+async def test_partly_failed_submission_releases_queue_capacity_and_reports_accepted_tasks(
     harness: ServiceHarness, monkeypatch: pytest.MonkeyPatch, error: Exception, text: str
 ) -> None:
     monkeypatch.setattr(task_service, "ATOMIC_TASKS_MAX", 100)
@@ -516,7 +516,7 @@ async def test_partial_submission_releases_capacity_and_reports_accepted_tasks(
     assert harness.events[-1] == ev.ListEnded(1)
 
 
-async def test_full_disk_rejects_new_tasks_but_recognizes_known_ones(harness: ServiceHarness) -> None:
+async def test_full_disk_rejects_new_tasks_but_acknowledges_already_stored_ones(harness: ServiceHarness) -> None:
     harness.lead()
     harness.add_worker()
     harness.store.free = 0
@@ -537,7 +537,7 @@ async def test_full_disk_rejects_new_tasks_but_recognizes_known_ones(harness: Se
     assert harness.service.status().health == "ok"
 
 
-async def test_full_disk_rejects_large_submission_starting_with_known_tasks(
+async def test_full_disk_rejects_large_submission_even_if_first_batch_is_already_stored(
     harness: ServiceHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(task_service, "ATOMIC_TASKS_MAX", 100)
@@ -552,7 +552,7 @@ async def test_full_disk_rejects_large_submission_starting_with_known_tasks(
 
 
 @pytest.mark.parametrize(("count", "is_checked"), [(8, True), (9, False)])
-async def test_leader_skips_validation_if_type_has_too_many_schemas(
+async def test_leader_skips_params_validation_if_task_type_has_too_many_schemas(
     harness: ServiceHarness, count: int, is_checked: bool
 ) -> None:
     harness.lead()

@@ -164,12 +164,12 @@ async def test_commit_is_retried_while_disk_is_full(
     assert not head.exited.done()
 
 
-async def test_lost_store_stops_daemon_immediately(head: Shell) -> None:
+async def test_death_of_database_writer_stops_daemon_immediately(head: Shell) -> None:
     head.store_lost("the process that writes ended with status -9")
     assert await head.exited == (1, "the process that writes ended with status -9")
 
 
-async def test_close_fails_waiting_clients(head: Shell, store: FakeStore) -> None:
+async def test_shutdown_fails_client_requests_waiting_for_commit(head: Shell, store: FakeStore) -> None:
     store.is_held = True
     pending = asyncio.ensure_future(head.call(submitted(1)))
     await until(lambda: store.commits[-1][0].inserted)
@@ -181,7 +181,7 @@ async def test_close_fails_waiting_clients(head: Shell, store: FakeStore) -> Non
 # -- Bugs --------------------------------------------------------------------------------------------------------------
 
 
-async def test_node_exception_stops_daemon_and_discards_effects(
+async def test_state_machine_exception_stops_daemon_and_discards_pending_side_effects(
     head: Shell, store: FakeStore, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def fail_midway(event: ev.Event, now: float) -> None:
@@ -203,7 +203,7 @@ async def test_node_exception_stops_daemon_and_discards_effects(
         await pending
 
 
-async def test_failing_effect_stops_daemon(
+async def test_exception_while_launching_task_stops_daemon(
     worker: Shell, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def broken(begins: list[fx.LaunchRequest]) -> None:
@@ -279,7 +279,7 @@ def record_events(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> list[ev.Even
 
 
 @pytest.mark.parametrize("stood_still_s", [1.2, 1.3, 600.0])
-async def test_stall_is_reported_before_other_events(
+async def test_event_loop_stall_is_reported_to_state_machine_before_other_events(
     head: Shell, monkeypatch: pytest.MonkeyPatch, stood_still_s: float
 ) -> None:
     events = record_events(head, monkeypatch)
@@ -294,7 +294,7 @@ async def test_stall_is_reported_before_other_events(
         assert stood_still_s <= events[1].duration_s < stood_still_s + 10
 
 
-async def test_stall_is_detected_on_idle_node(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_event_loop_stall_is_detected_on_idle_node(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     events = record_events(head, monkeypatch)
     monkeypatch.setattr(shell_module, "CLOCK_CHECK_S", 0.001)
     real = shell_module.monotonic
@@ -303,7 +303,7 @@ async def test_stall_is_detected_on_idle_node(head: Shell, monkeypatch: pytest.M
     await until(lambda: any(isinstance(event, ev.Stalled) for event in events))
 
 
-async def test_slow_startup_is_not_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_startup_is_not_reported_as_event_loop_stall(monkeypatch: pytest.MonkeyPatch) -> None:
     info = msg.NodeInfo(HEAD, "head", ("scheduler",), bytes(16), 1, "1.0")
     shell = Shell(Node(info, Random(1), SchedulerSettings(), None), Subscriptions(), FakeMesh(), store=FakeStore())  # type: ignore[arg-type]
     events = record_events(shell, monkeypatch)
@@ -326,7 +326,9 @@ async def test_disconnect_effect_disconnects_peer(head: Shell, monkeypatch: pyte
     assert disconnects == [(7, "it lies")]
 
 
-async def test_newest_id_includes_tasks_from_other_schedulers(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_highest_task_id_is_updated_by_inserted_rows_but_not_by_updated_rows(
+    head: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def row(number: int) -> msg.TaskRow:
         return msg.TaskRow(number.to_bytes(16), 3, 0, "q", "t", "", "", 1.0, 1.0, 0.0, 1, 2, 3, 4, b"", b"")
 
@@ -378,7 +380,9 @@ async def test_journal_failure_is_logged_once_and_work_continues(
     assert messages == ["the journal cannot be written", "the journal can be written again"]
 
 
-async def test_unacknowledged_outcomes_are_synced_to_disk(worker: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_task_outcomes_unacknowledged_by_leader_are_fsynced_to_worker_journal(
+    worker: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert isinstance(worker.journal, FakeJournal)
     assert isinstance(worker.runner, FakeRunner)
     runner = worker.runner
@@ -395,7 +399,7 @@ async def test_unacknowledged_outcomes_are_synced_to_disk(worker: Shell, monkeyp
 # -- Failpoints --------------------------------------------------------------------------------------------------------
 
 
-async def test_failpoints_are_hit_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failpoints_fire_before_and_after_send_journal_write_and_commit(monkeypatch: pytest.MonkeyPatch) -> None:
     hits: list[str] = []
     monkeypatch.setenv(failpoints.VARIABLE, "some.point")
     monkeypatch.setattr(failpoints, "hit", lambda name, **fields: hits.append(name))
@@ -462,7 +466,9 @@ async def test_metrics_report_lag_per_standby(head: Shell, monkeypatch: pytest.M
         (FakeStore(), {**OTHER_HANDLERS, fx.Log: print}, "with two handlers: Log$"),
     ],
 )
-async def test_connect_requires_exactly_one_handler_per_effect(store: Any, handlers: Any, error: str) -> None:
+async def test_each_state_machine_effect_type_requires_exactly_one_handler(
+    store: Any, handlers: Any, error: str
+) -> None:
     info = msg.NodeInfo(HEAD, "head", ("scheduler",), bytes(16), 1, "1.0")
     shell = Shell(Node(info, Random(1), SchedulerSettings(), None), Subscriptions(), FakeMesh(), store=store)
     with pytest.raises(AssertionError, match=error):

@@ -149,7 +149,7 @@ async def test_snapshot_is_retained_for_five_minutes_after_use(pair: Pair, monke
     assert await leader.prune(rounds=1) == b"acd"
 
 
-async def test_shared_archive_is_retained_until_both_tasks_release_it(pair: Pair) -> None:
+async def test_archive_shared_by_two_tasks_snapshots_is_retained_until_neither_needs_it(pair: Pair) -> None:
     leader, _ = pair
     fast, slow = Training(1, leader), Training(2, leader)
     fast.save(b"a", b"b", b"c", b"d")
@@ -175,7 +175,7 @@ async def test_standby_prunes_nothing_until_it_has_newest_snapshot(pair: Pair) -
     assert (await leader.prune(rounds=0), await standby.prune()) == (b"bc", b"bc")
 
 
-async def test_only_result_is_retained_after_task_succeeds(pair: Pair) -> None:
+async def test_snapshots_are_pruned_and_only_result_files_retained_after_task_succeeds(pair: Pair) -> None:
     leader, _ = pair
     training = Training(1, leader)
     training.save(b"a", b"b", b"c")
@@ -191,7 +191,7 @@ def failed_training(leader: StoringScheduler) -> Training:
     return training
 
 
-async def test_pack_of_purged_task_is_pruned_when_retry_releases_it(pair: Pair) -> None:
+async def test_snapshot_data_inherited_from_purged_task_is_pruned_when_its_retry_succeeds(pair: Pair) -> None:
     leader, _ = pair
     retry = Training(2, leader, failed_training(leader))
     retry.save(b"b", b"c", b"d", pack=b"P")
@@ -202,7 +202,7 @@ async def test_pack_of_purged_task_is_pruned_when_retry_releases_it(pair: Pair) 
     assert await leader.prune() == b"r"
 
 
-async def test_snapshot_of_failed_task_stays_spare_after_retry_succeeds(pair: Pair) -> None:
+async def test_snapshot_of_failed_task_is_kept_but_evictable_after_retry_succeeds(pair: Pair) -> None:
     leader, _ = pair
     first = failed_training(leader)
     retry = Training(2, leader, first)
@@ -212,7 +212,7 @@ async def test_snapshot_of_failed_task_stays_spare_after_retry_succeeds(pair: Pa
 
 
 @pytest.mark.parametrize("has_failed", [False, True])
-async def test_latest_snapshot_of_second_retry_is_never_spare(pair: Pair, has_failed: bool) -> None:
+async def test_snapshot_needed_by_one_of_two_retries_is_never_marked_evictable(pair: Pair, has_failed: bool) -> None:
     leader, _ = pair
     first = failed_training(leader)
     ahead, behind = Training(2, leader, first), Training(3, leader, first)

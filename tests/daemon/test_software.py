@@ -30,7 +30,9 @@ def spec_with(software: Software, /, **options: object) -> TaskSpec:
     return launch.spec
 
 
-async def test_environment_bin_is_prepended_to_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_bin_directory_of_venv_or_conda_environment_is_prepended_to_path(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PATH", "/usr/bin")
     for name in ("venv", "conda"):
         (tmp_path / name / "bin").mkdir(parents=True)
@@ -56,7 +58,7 @@ async def test_wrapper_arguments_are_prepended_to_command() -> None:
     assert spec_with(software, shell="a | b") == TaskSpec("command", shell="a | b")
 
 
-async def test_missing_software_is_not_offered(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_missing_software_environment_is_not_advertised(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "bin").mkdir()
     known = {"it": str(tmp_path), "no": ("no-such-program",), "nothing": (), "empty": f"{tmp_path}/bin"}
     configured, empty = WorkerSection(software=known), WorkerSection()
@@ -69,7 +71,7 @@ async def test_missing_software_is_not_offered(tmp_path: Path, caplog: pytest.Lo
     assert "'it'" in problem.message
 
 
-async def test_image_must_exist_but_paths_inside_it_need_not(tmp_path: Path) -> None:
+async def test_container_image_must_exist_but_paths_inside_it_need_not(tmp_path: Path) -> None:
     image = tmp_path / "box.sif"
     software = await checked_software(
         WorkerSection(software={"box": ("env", "--pwd", "/in/box", str(image), "/in/box/run")})
@@ -80,7 +82,7 @@ async def test_image_must_exist_but_paths_inside_it_need_not(tmp_path: Path) -> 
     assert "software.box" in software.labels
 
 
-async def test_software_on_hung_disk_is_withdrawn_until_disk_responds(
+async def test_software_environment_on_hung_disk_is_not_advertised_until_disk_responds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("near", "far"):

@@ -26,7 +26,7 @@ CORE_ONLY = {
 RENAMED = {"finished_age_max": "finished_age_max_s"}
 
 
-def test_every_scheduler_setting_reaches_core() -> None:
+def test_every_scheduler_config_setting_is_passed_to_scheduling_core() -> None:
     config = Config()
     defaults = config.scheduler
     changed: dict[str, Any] = {

@@ -81,7 +81,7 @@ def test_second_daemon_of_same_role_fails_and_reports_lock_holder(tmp_path):
     third.close()
 
 
-def test_lock_is_released_on_exit_and_not_inherited(tmp_path):
+def test_state_dir_lock_is_released_on_exit_and_not_inherited_by_child_processes(tmp_path):
     code = (
         "import subprocess, sys, time; from pathlib import Path; from taskd.daemon.state_dir import StateDirectory\n"
         "state = StateDirectory(Path(sys.argv[1]), ('worker',))\n"
@@ -133,7 +133,7 @@ def test_lock_file_does_not_follow_symlink(tmp_path):
 # -- Identity ----------------------------------------------------------------------------------------------------------
 
 
-def test_identity_write_does_not_follow_symlink(tmp_path):
+def test_writing_node_identity_file_does_not_follow_symlink(tmp_path):
     """Root may restore into another user's directory, where that user could have created a symlink."""
     other = tmp_path / "other"
     other.write_text("precious")
@@ -156,7 +156,7 @@ def test_directory_symlink_owned_by_another_user_is_rejected(tmp_path):
         StateDirectory(tmp_path / "state", ("scheduler",))
 
 
-def test_identity_is_created_once_and_persisted(tmp_path):
+def test_node_identity_is_created_once_and_persisted(tmp_path):
     identity = new_identity(tmp_path, "worker")
     assert identity.node_id == 365 * 86400 * 1_000_000
     assert identity.first_start == "2026-01-01T00:00:00Z"
@@ -172,13 +172,13 @@ def test_earlier_node_gets_lower_id(tmp_path):
     assert ids == sorted(set(ids))
 
 
-def test_scheduler_identity_file_has_no_store_id(tmp_path):
+def test_daemon_with_both_roles_has_one_identity_file_without_database_id(tmp_path):
     assert new_identity(tmp_path, *BOTH_ROLES).store_id == ""
     assert (tmp_path / "scheduler" / "node.json").exists()
     assert not (tmp_path / "worker" / "node.json").exists()
 
 
-def test_requested_id_is_persisted_and_conflicting_id_rejected(tmp_path):
+def test_configured_node_id_is_persisted_and_different_one_later_rejected(tmp_path):
     assert new_identity(tmp_path, requested_id=5).node_id == 5
     with pytest.raises(ConfigError, match=r"node ID 6 was requested, but .* belongs to node 5") as caught:
         new_identity(tmp_path, requested_id=6)
@@ -186,7 +186,7 @@ def test_requested_id_is_persisted_and_conflicting_id_rejected(tmp_path):
     assert new_identity(tmp_path).node_id == 5
 
 
-def test_unset_clock_cannot_generate_node_id(tmp_path):
+def test_node_id_is_not_generated_while_system_clock_is_at_1970(tmp_path):
     with pytest.raises(ConfigError, match="the system clock reads 1970-01-01T00:00:05Z: set it"):
         new_identity(tmp_path, now_utc=5.0)
     assert new_identity(tmp_path, now_utc=5.0, requested_id=3).node_id == 3
@@ -205,7 +205,7 @@ def test_unset_clock_cannot_generate_node_id(tmp_path):
         b'{"node_id": 5, "first_start": "2026-01-01T00:00:00Z", "role": "king"}',
     ],
 )
-def test_corrupt_identity_is_never_replaced(tmp_path, content):
+def test_corrupt_node_identity_file_is_reported_and_never_overwritten(tmp_path, content):
     path = tmp_path / "scheduler" / "node.json"
     path.parent.mkdir(mode=0o700)
     path.write_bytes(content)
@@ -289,7 +289,7 @@ def test_only_one_of_two_concurrent_daemons_gets_socket(tmp_path, listener):
     reservation.close()
 
 
-def test_socket_of_foreign_listener_is_not_removed(tmp_path, listener):
+def test_socket_that_another_process_listens_on_is_not_removed(tmp_path, listener):
     path = tmp_path / "taskd.sock"
     listener.bind(str(path))
     listener.listen()
@@ -313,7 +313,7 @@ def test_invalid_socket_path_is_rejected_with_reason(tmp_path):
         reserve_socket(NodeSection(socket="/" + "x" * 107), ("worker",))
 
 
-def test_close_without_bound_socket_succeeds(tmp_path):
+def test_releasing_socket_path_that_was_never_bound_succeeds(tmp_path):
     reservation = reserve_socket(NodeSection(socket=str(tmp_path / "a.sock")), ("worker",))
     assert isinstance(reservation, SocketReservation)
     reservation.close()

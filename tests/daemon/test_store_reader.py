@@ -107,7 +107,9 @@ async def harness() -> AsyncIterator[ReaderHarness]:
         (fx.ReadArrayTaskCounts(7, b"g"), ("entries", b"g"), ev.ArrayTaskCountsRead(7, {20: 7}, 9)),
     ],
 )
-async def test_read_runs_and_posts_result(harness: ReaderHarness, effect: Any, asked: Any, event: ev.Event) -> None:
+async def test_database_read_posts_its_result_as_event(
+    harness: ReaderHarness, effect: Any, asked: Any, event: ev.Event
+) -> None:
     harness.store_reader.enqueue(effect)
     assert await harness.events.get() == event
     assert harness.store.requests == [asked]

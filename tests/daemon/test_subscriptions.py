@@ -67,7 +67,7 @@ async def test_watch_buffers_results_between_calls() -> None:
     assert [one.id for one in await waiting] == [id_of(2)]
 
 
-async def test_finished_task_is_delivered_immediately_and_once() -> None:
+async def test_watcher_is_notified_immediately_and_once_of_already_finished_task() -> None:
     subscriptions = Subscriptions()
     watch = watching(subscriptions, 1, 2, 3)
     subscriptions.announce([change(3)])
@@ -79,7 +79,7 @@ async def test_finished_task_is_delivered_immediately_and_once() -> None:
     assert not watch.open
 
 
-async def test_task_listed_twice_is_delivered_once() -> None:
+async def test_watcher_is_notified_once_of_task_it_lists_twice() -> None:
     subscriptions = Subscriptions()
     watch = watching(subscriptions, 1, 1)
     subscriptions.announce([change(1)])
@@ -138,7 +138,9 @@ async def test_stream_receives_all_changes_in_order_until_closed() -> None:
     assert not subscriptions._streams
 
 
-async def test_slow_reader_is_disconnected_with_gap_event(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_event_stream_reader_is_disconnected_with_missed_events_marker(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(hub_module, "UNREAD_MAX", 3)
     subscriptions = Subscriptions()
     slow = subscriptions.stream(EventFilter())
@@ -179,7 +181,7 @@ async def test_filtered_out_events_do_not_count_toward_stream_limit(monkeypatch:
     ]  # fmt: skip
 
 
-async def test_streams_do_not_buffer_reports() -> None:
+async def test_event_streams_do_not_keep_attempt_reports_in_memory() -> None:
     subscriptions = Subscriptions()
     reader = asyncio.ensure_future(anext(subscriptions.stream(EventFilter())))
     await asyncio.sleep(0)
@@ -191,7 +193,7 @@ async def test_streams_do_not_buffer_reports() -> None:
     reader.cancel()
 
 
-async def test_large_batch_is_streamed_in_slices_without_blocking_loop() -> None:
+async def test_large_event_batch_is_streamed_in_chunks_without_blocking_event_loop() -> None:
     subscriptions = Subscriptions()
     received: list[EventView] = []
     reader = asyncio.ensure_future(read(subscriptions, received))
@@ -229,7 +231,7 @@ def row(number: int, state: TaskState = TaskState.SUCCEEDED) -> TaskRow:
     return TaskRow(id_of(number), state, 0, "q", "t", "", "", 1.0, 5.0, 5.0, 1, 2, 3, 4, b"", record)
 
 
-async def test_watch_receives_rows_stored_by_standby() -> None:
+async def test_task_watcher_on_standby_is_notified_of_replicated_results() -> None:
     subscriptions = Subscriptions()
     watch = watching(subscriptions, 1, 2)
     subscriptions.announce_rows([row(1), row(2, TaskState.RUNNING), row(3)])
@@ -239,16 +241,16 @@ async def test_watch_receives_rows_stored_by_standby() -> None:
     assert watch.open == 1
 
 
-async def test_unwatched_rows_are_not_decoded() -> None:
+async def test_replicated_task_rows_without_watcher_are_not_decoded() -> None:
     subscriptions = Subscriptions()
-    damaged = msgspec.structs.replace(row(1), record=b"\xc1")
-    subscriptions.announce_rows([damaged])
+    corrupt_row = msgspec.structs.replace(row(1), record=b"\xc1")
+    subscriptions.announce_rows([corrupt_row])
     watch = watching(subscriptions, 2)
-    subscriptions.announce_rows([damaged, row(2)])
+    subscriptions.announce_rows([corrupt_row, row(2)])
     assert len(await watch.next(0)) == 1
 
 
-async def test_streams_receive_rows_and_superseded_results() -> None:
+async def test_event_stream_reports_replicated_and_superseded_task_results() -> None:
     subscriptions = Subscriptions()
     received: list[EventView] = []
     reader = asyncio.ensure_future(read(subscriptions, received))

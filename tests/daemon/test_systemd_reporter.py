@@ -120,7 +120,7 @@ async def test_status_is_sent_only_on_change(tmp_path: Path, monkeypatch: pytest
         assert messages[-1] == "STATUS=scheduler: leads; 1 worker, 3 tasks running, 120 waiting"
 
 
-async def test_watchdog_is_not_pinged_during_stall(
+async def test_watchdog_is_not_pinged_while_health_check_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(manager_module, "UNHEALTHY_POLL_S", 0.001)
@@ -169,7 +169,7 @@ async def test_stop_extends_timeout_by_grace_period(tmp_path: Path) -> None:
         assert messages[-1] == "STOPPING=1\nEXTEND_TIMEOUT_USEC=30000000\nSTATUS=stopping: 1 task to finish"
 
 
-async def test_reporter_exits_without_service_manager() -> None:
+async def test_systemd_reporter_exits_when_not_running_under_systemd() -> None:
     await asyncio.wait_for(SystemdReporter(Notifier({}), FakeStatusSource(), FakeHealthCheck(), None).run(), 20)
 
 
@@ -204,17 +204,19 @@ async def fake_server(path: Path, response: bytes) -> AsyncIterator[str]:
 
 
 @pytest.mark.parametrize("answer", [b"HTTP/1.1 200 OK\r\n\r\n", b"HTTP/1.1 429 Too Many Requests\r\n\r\n"])
-async def test_any_http_response_is_healthy(tmp_path: Path, answer: bytes) -> None:
+async def test_health_check_passes_on_any_http_response_from_api_socket(tmp_path: Path, answer: bytes) -> None:
     async with fake_server(tmp_path / "s", answer) as path:
         assert await HealthCheck(path, lambda: 1.0, 2.5).unhealthy_reason() == ""
 
 
-async def test_silent_connected_peer_is_unhealthy(tmp_path: Path) -> None:
+async def test_health_check_fails_if_connected_peer_has_been_silent_too_long(tmp_path: Path) -> None:
     async with fake_server(tmp_path / "s", b"HTTP/1.1 200 OK\r\n\r\n") as path:
         assert await HealthCheck(path, lambda: 7.6, 2.5).unhealthy_reason() == "a connected peer was silent for 8 s"
 
 
-async def test_missing_or_unresponsive_socket_is_unhealthy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_health_check_fails_if_api_socket_is_missing_or_unresponsive(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     health_check = HealthCheck(str(tmp_path / "s"), float, 2.5)
     assert "is not responding" in await health_check.unhealthy_reason()
     async with fake_server(tmp_path / "s", b""):
@@ -227,7 +229,7 @@ async def test_missing_or_unresponsive_socket_is_unhealthy(tmp_path: Path, monke
         assert "is not responding" in await health_check.unhealthy_reason()
 
 
-def test_full_listen_backlog_is_healthy(tmp_path: Path) -> None:
+def test_health_check_passes_if_api_socket_listen_backlog_is_full(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as server, socket.socket(socket.AF_UNIX) as client:
         server.bind(str(tmp_path / "s"))
         server.listen(0)

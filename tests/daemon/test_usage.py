@@ -24,7 +24,7 @@ async def test_cpu_load_is_mean_since_last_reading(tmp_path: Path) -> None:
     assert await meter.measure() == Usage(2, 0.25, 16 << 10, 4 << 10, None)
 
 
-def test_only_large_changes_are_reported_immediately() -> None:
+def test_only_large_resource_usage_changes_are_reported_immediately() -> None:
     small = Usage(8, 0.06, 1000, 880, 950, (replace(GPU, load=0.05, memory_used_bytes=20),))
     assert not is_large_change(IDLE, small)
     for large in (

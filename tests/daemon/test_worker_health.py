@@ -40,7 +40,7 @@ async def monitored_health(home: Path, directory: Path, ended: list[AttemptEnded
         await asyncio.wait([watching])
 
 
-async def test_disk_problem_rejects_attempts_and_clears_when_fixed(tmp_path: Path) -> None:
+async def test_worker_with_disk_failure_rejects_attempts_until_disk_is_fixed(tmp_path: Path) -> None:
     missing = tmp_path / "missing"
     ended: list[AttemptEnded] = []
     async with monitored_health(tmp_path, missing, ended) as health:
@@ -56,7 +56,7 @@ async def test_disk_problem_rejects_attempts_and_clears_when_fixed(tmp_path: Pat
         await until(lambda: not health.problems())
 
 
-async def test_start_failure_on_healthy_machine_is_rejected(tmp_path: Path) -> None:
+async def test_attempt_that_fails_to_spawn_is_requeued_without_marking_worker_unhealthy(tmp_path: Path) -> None:
     attempt = spawn_failed(new_key(), error_info(MACHINE_ERROR, "its user has too many processes"))
     ended: list[AttemptEnded] = []
     async with monitored_health(tmp_path, tmp_path, ended) as health:
@@ -73,7 +73,7 @@ async def test_task_with_unmounted_directory_frees_slot_immediately(tmp_path: Pa
         assert [it.outcome for it in health.defer_start_failures([attempt])] == [Outcome.RETURNED]
 
 
-async def test_withdraw_affects_only_starts_not_accepted_by_supervisor(tmp_path: Path) -> None:
+async def test_hung_supervisor_fails_only_launch_requests_it_has_not_accepted(tmp_path: Path) -> None:
     async with CommandHarness(tmp_path) as harness:
         taken = harness.start(shell=f"kill -STOP {harness.supervisor.pid}")
         await until(lambda: Path(f"/proc/{harness.supervisor.pid}/stat").read_text().rpartition(") ")[2][0] == "T")
@@ -90,7 +90,7 @@ async def test_withdraw_affects_only_starts_not_accepted_by_supervisor(tmp_path:
         assert not (tmp_path / "withdrawn").exists()
 
 
-async def test_withdrawn_http_call_reports_spawn_failure(tmp_path: Path) -> None:
+async def test_http_task_sent_to_hung_supervisor_reports_spawn_failure(tmp_path: Path) -> None:
     async with CommandHarness(tmp_path) as harness:
         calls = HttpRunner(harness.on_progress, CallsAsTaskUser(harness.context, harness.supervisor))
         key = new_key()

@@ -63,7 +63,7 @@ class LabYear:
             self._check_rows(day)
 
     async def _run_workload(self, day: int) -> None:
-        world = self.lab.world
+        sim = self.lab.world
         if day % 10 == 9 and day not in ABSENCE:
             task, name = await self._run("ana", 10 * KIB, day)
             self.ana_results[task] = day, name
@@ -72,14 +72,12 @@ class LabYear:
             task, name = self._random.choice(self._bob_results[-12:])
             await self.lab.clean(task)
             self._cleaned.add(name)
-        for task in world.submit(2, owner="cleo"):
-            world.exit_task(task, took_s=100.0)
-        for task in world.submit(3, "http", owner="cleo"):
-            world.exit_task(task)
+        for task in sim.submit(2, owner="cleo"):
+            sim.exit_task(task, took_s=100.0)
+        for task in sim.submit(3, "http", owner="cleo"):
+            sim.exit_task(task)
         if day == SWEEP.start:
-            self._array = world.submit_array(
-                len(SWEEP), max_concurrent=1, owner="cleo", files=FilesSpec(fetch=("out",))
-            )
+            self._array = sim.submit_array(len(SWEEP), max_concurrent=1, owner="cleo", files=FilesSpec(fetch=("out",)))
         if day in SWEEP:
             array_task = array_task_id(self._array, SWEEP.index(day) + 1)
             self._safe_until[await self.lab.finish(array_task, self._random.randbytes(90 * KIB))] = SWEEP[-1] + 6
@@ -129,7 +127,7 @@ async def simulate_year(home: Path) -> LabYear:
         return year
 
 
-async def test_retention_guarantees_hold_for_a_year(tmp_path: Path) -> None:
+async def test_file_and_task_history_retention_guarantees_hold_for_simulated_year(tmp_path: Path) -> None:
     year = await simulate_year(tmp_path)
     leader = year.lab.leader
     assert len(leader.files.access.store.tombstones.times("evicted")) > 200
@@ -151,7 +149,7 @@ async def _noop(*arguments: object) -> None:
         pytest.param(HeldTasks, "add_unexpired_sweeps", _noop, "not safe", id="expires results of unfinished sweeps"),
     ],
 )
-async def test_simulation_detects_mutants(
+async def test_simulation_detects_injected_retention_bugs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, owner: type, method: str, replacement: object, complaint: str
 ) -> None:
     monkeypatch.setattr(owner, method, replacement)

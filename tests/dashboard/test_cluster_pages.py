@@ -74,7 +74,7 @@ def test_pausing_queue_preserves_its_settings(visit: Visit, lab: Replicas) -> No
     eventually(lambda: lab.head.ok("GET", "/v1/queues/mail") == before)
 
 
-def test_run_now_starts_schedule_and_links_to_task(visit: Visit) -> None:
+def test_run_now_button_triggers_schedule_and_links_to_task(visit: Visit) -> None:
     page = visit("/schedules").page
     page.get_by_role("button", name="run now: sync").wait_for()  # Appears once the current user has loaded.
     assert cells_of(page, "sync")[2:] == ["true and 1 more", "every 1 h 30 min", "paused run now", "not yet"]

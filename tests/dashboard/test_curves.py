@@ -34,7 +34,7 @@ def sweep(lab: Replicas, tmp_path: Path) -> Iterator[str]:
     lab.head.wait([array])
 
 
-def test_run_selected_by_its_curve_can_be_cancelled_retried_and_compared(
+def test_sweep_task_selected_in_chart_can_be_cancelled_retried_and_compared(
     visit: Visit, sweep: str, tmp_path: Path
 ) -> None:
     visitor = visit(f"/task/{sweep}")

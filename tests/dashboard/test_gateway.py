@@ -136,7 +136,7 @@ async def test_gateway_reconnects_after_daemon_restart(lab: Dashboard) -> None:
     assert await lab.request("POST", "/v1/tasks", json={}) == (200, {})
 
 
-async def test_200_concurrent_requests(lab: Dashboard) -> None:
+async def test_gateway_serves_200_concurrent_requests(lab: Dashboard) -> None:
     responses = await asyncio.gather(*(lab.request("GET", f"/v1/tasks?limit={number}") for number in range(200)))
     assert responses == [(200, {})] * 200
 
@@ -152,7 +152,7 @@ async def test_static_files_are_served(lab: Dashboard) -> None:
     assert (await lab.request("POST", "/session", data=b"[1]"))[0] == 400
 
 
-async def test_port_in_use_error_suggests_command(lab: Dashboard) -> None:
+async def test_port_in_use_error_suggests_running_dashboard_without_port_option(lab: Dashboard) -> None:
     with pytest.raises(TaskdError, match=r"in use.*: taskd dashboard$"):
         await lab.gateway.open(lab.gateway.port)
 

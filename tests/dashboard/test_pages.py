@@ -77,7 +77,7 @@ def test_new_tasks_and_output_appear_live(visit: Visit, lab: Replicas, tasks: di
     assert lab.head.wait([task])[task]["state"] == "cancelled"
 
 
-def test_list_does_not_update_while_hovered(visit: Visit, lab: Replicas, tasks: dict[str, str]) -> None:
+def test_task_list_does_not_insert_new_rows_while_hovered(visit: Visit, lab: Replicas, tasks: dict[str, str]) -> None:
     page = visit("/tasks").page
     page.get_by_role("link", name="slow", exact=True).hover()
     lab.head.submit({"argv": ["true"], "name": "later"}, {"argv": ["true"], "name": "later"})
@@ -106,7 +106,7 @@ def test_names_and_output_are_escaped(visit: Visit, tasks: dict[str, str]) -> No
     assert page.locator("pre .ansi-red").inner_text() == "red"
 
 
-def test_concurrent_handler_without_output_points_to_worker_log(visit: Visit, lab: Replicas) -> None:
+def test_page_of_concurrent_handler_task_without_output_points_to_worker_log(visit: Visit, lab: Replicas) -> None:
     (task,) = lab.head.wait(lab.head.submit({"type": "noop"}))
     page = visit(f"/task/{task}").page
     page.get_by_text("No output.").wait_for()
@@ -115,7 +115,7 @@ def test_concurrent_handler_without_output_points_to_worker_log(visit: Visit, la
     page.get_by_text("goes to the worker's log").wait_for()
 
 
-def test_failure_group_is_retried_in_one_action(visit: Visit, lab: Replicas) -> None:
+def test_tasks_that_failed_with_same_error_are_retried_with_one_button(visit: Visit, lab: Replicas) -> None:
     ids = lab.head.submit(*({"shell": "echo no license >&2; exit 7", "name": f"solve {n}"} for n in range(3)))
     lab.head.wait(ids)
     page = visit().page
@@ -128,7 +128,7 @@ def test_failure_group_is_retried_in_one_action(visit: Visit, lab: Replicas) -> 
     assert all(lab.head.ok("GET", f"/v1/tasks/{task}")["retried_as"] for task in ids)
 
 
-def test_retry_lists_skipped_dependents(visit: Visit, lab: Replicas) -> None:
+def test_retry_dialog_lists_dependent_tasks_that_were_not_retried(visit: Visit, lab: Replicas) -> None:
     (first,) = lab.head.ok("POST", "/v1/tasks", {"argv": ["true"]})["ids"]
     lab.head.ok("POST", "/v1/tasks?wait=60", {"argv": ["true"], "name": "summary", "after": [first]})
     page = visit(f"/task/{first}").page
@@ -164,7 +164,7 @@ def test_wait_reason_links_to_waiting_task(visit: Visit, tasks: dict[str, str]) 
     page.get_by_role("heading", name="never").wait_for()
 
 
-def test_map_cell_opens_its_array_task(visit: Visit, tasks: dict[str, str]) -> None:
+def test_clicking_cell_in_sweep_status_grid_opens_its_task(visit: Visit, tasks: dict[str, str]) -> None:
     page = visit(f"/task/{tasks['array']}").page
     page.get_by_role("link", name="39 succeeded").wait_for()
     page.get_by_text(".3 failed: exit code 1").wait_for()
@@ -186,7 +186,7 @@ def test_drain_and_resume_node(visit: Visit, lab: Replicas) -> None:
     eventually(lambda: lab.head.ok("GET", "/v1/nodes/worker2")["state"] == "up")
 
 
-def test_problem_banner_is_shown_until_resolved(visit: Visit, lab: Replicas) -> None:
+def test_disconnected_worker_banner_is_shown_until_worker_reconnects(visit: Visit, lab: Replicas) -> None:
     visitor = visit("/tasks")
     problems = visitor.page.get_by_role("alert", name="Problems")
     lab.workers[1].kill()
@@ -197,7 +197,7 @@ def test_problem_banner_is_shown_until_resolved(visit: Visit, lab: Replicas) -> 
     assert problems.count() == 0
 
 
-def test_leader_is_marked_while_healthy(visit: Visit) -> None:
+def test_machines_page_marks_leader_of_healthy_cluster(visit: Visit) -> None:
     page = visit("/nodes").page
     page.get_by_role("status").filter(has_text=WITHOUT_PROBLEMS).get_by_text("leader scheduler1").wait_for()
     assert "scheduler1" in page.locator("summary").filter(has_text="leader").inner_text()
@@ -216,7 +216,7 @@ def test_page_resumes_updates_after_failover(visit: Visit, lab: Replicas) -> Non
 
 
 @pytest.mark.parametrize("width", [2560, 390])
-def test_large_cluster_renders_read_only_for_guest(browser: Any, width: int) -> None:
+def test_large_cluster_renders_without_action_buttons_for_read_only_user(browser: Any, width: int) -> None:
     with fake_dashboard("--nodes", "200", "--tasks", "1000", "--unwell", "--guest", "ana") as address:
         context = browser.new_context(viewport={"width": width, "height": 900})
         visitor = Visitor(context.new_page(), address)

@@ -150,7 +150,9 @@ def show_response(visitor: Visitor, response: Any) -> None:
     visitor.go("/services")
 
 
-def test_statistics_match_known_load(visit: Visit, shop: Replicas, register: Register) -> None:
+def test_call_counts_error_rate_and_latency_match_generated_load(
+    visit: Visit, shop: Replicas, register: Register
+) -> None:
     register(shop.workers[0], "orders", ["orders.ship", "orders.bill"], sleep_s=0.1)
     page = visit().page
     page.keyboard.press("v")
@@ -206,7 +208,9 @@ def test_slow_instance_is_flagged(visit: Visit, shop: Replicas, register: Regist
     assert not visitor.violations()
 
 
-def test_failing_type_shows_cause_and_can_be_retried(visit: Visit, shop: Replicas, register: Register) -> None:
+def test_failing_task_type_shows_error_and_its_tasks_can_be_retried(
+    visit: Visit, shop: Replicas, register: Register
+) -> None:
     services = [register(worker, "shop", ["shop.mail", "shop.index"]) for worker in shop.workers]
     run_calls(shop, "shop.index", 10)
     run_calls(shop, "shop.mail", 10)
@@ -239,7 +243,7 @@ def test_failing_type_shows_cause_and_can_be_retried(visit: Visit, shop: Replica
     assert all(shop.head.ok("GET", f"/v1/tasks/{task}")["retried_as"] for task in failed)
 
 
-def test_backlog_without_instance_is_flagged(visit: Visit, shop: Replicas) -> None:
+def test_queued_task_type_without_service_instance_is_flagged(visit: Visit, shop: Replicas) -> None:
     ids = shop.head.submit(*[{"type": "typo.mail"}] * 3)
     page = visit("/services?filter=typo").page
     item = finding(page, "typo.mail has a backlog of 3 tasks and no instance")
@@ -249,7 +253,7 @@ def test_backlog_without_instance_is_flagged(visit: Visit, shop: Replicas) -> No
     shop.head.ok("POST", "/v1/tasks/cancel", {"ids": ids})
 
 
-def test_cancel_all_is_not_offered_with_ended_within(visit: Visit, shop: Replicas) -> None:
+def test_cancel_all_button_is_hidden_when_filtering_by_finish_time(visit: Visit, shop: Replicas) -> None:
     shop.head.wait(shop.head.submit({"type": "noop", "name": "recent"}))
     page = visit("/tasks?name=recent&ended_within=15m").page
     page.get_by_role("checkbox").check()
@@ -257,7 +261,7 @@ def test_cancel_all_is_not_offered_with_ended_within(visit: Visit, shop: Replica
     assert page.get_by_role("button", name="cancel all").count() == 0
 
 
-def test_search_finds_types_and_services(visit: Visit, shop: Replicas, register: Register) -> None:
+def test_search_finds_tasks_by_task_type_or_service_name(visit: Visit, shop: Replicas, register: Register) -> None:
     register(shop.workers[0], "news", ["feed", "news.send"])
     visitor = visit()
     assert search(visitor, "news.send") == "taskd list --type news.send"
@@ -269,7 +273,7 @@ def test_search_finds_types_and_services(visit: Visit, shop: Replicas, register:
     visitor.errors.clear()  # The browser logs the aborted request.
 
 
-def test_page_polls_without_live_stream_until_closed(visit: Visit) -> None:
+def test_services_page_polls_without_live_stream_and_stops_after_navigating_away(visit: Visit) -> None:
     visitor = visit()
     page = visitor.page
     page.route("**/v1/live", lambda route: None)  # The request stays pending.
@@ -287,7 +291,7 @@ def test_page_polls_without_live_stream_until_closed(visit: Visit) -> None:
 # -- With fake responses -----------------------------------------------------------------------------------------------
 
 
-def test_new_problems_are_visible_after_14_healthy_minutes(visit: Visit) -> None:
+def test_recent_failures_and_slowdowns_are_flagged_despite_healthy_15_minute_average(visit: Visit) -> None:
     types = [type_view("a.fine", statistics()), type_view("b.broken", statistics(failing_steps=2))]
     instances = [
         instance_view("app", 1, ["a.fine"], statistics()),
@@ -308,7 +312,7 @@ def test_new_problems_are_visible_after_14_healthy_minutes(visit: Visit) -> None
     assert page.get_by_text("an old cause").count() == 0
 
 
-def test_instance_with_unusually_old_call_is_flagged_as_hung(visit: Visit) -> None:
+def test_service_instance_with_unusually_long_running_call_is_flagged_as_hung(visit: Visit) -> None:
     instances = [
         replace(instance_view("app", 1, ["mail"], statistics()), oldest_call=45.0),
         replace(instance_view("video", 2, ["video"], statistics(60)), oldest_call=200.0),
@@ -319,7 +323,7 @@ def test_instance_with_unusually_old_call_is_flagged_as_hung(visit: Visit) -> No
     assert visitor.page.get_by_text("may be hung").count() == 1
 
 
-def test_resolved_problems_are_not_flagged(visit: Visit) -> None:
+def test_resolved_outage_and_slowdown_are_not_flagged(visit: Visit) -> None:
     outage = statistics(failing_steps=3)
     rolled_back = replace(outage, failures_series=[*outage.failures_series[:-1], 0])
     fast_again = replace(statistics(), median=0.6)
@@ -331,7 +335,7 @@ def test_resolved_problems_are_not_flagged(visit: Visit) -> None:
 
 
 @pytest.mark.parametrize(("width", "scheme"), [(1280, "light"), (1280, "dark"), (720, "light"), (390, "dark")])
-def test_200_types_fit_on_the_page(visit: Visit, width: int, scheme: str) -> None:
+def test_200_task_types_fit_on_page_and_can_be_filtered(visit: Visit, width: int, scheme: str) -> None:
     visitor = visit(width=width, color_scheme=scheme)
     page = visitor.page
     show_response(visitor, many_services())
@@ -358,7 +362,7 @@ def test_hostile_names_are_escaped(visit: Visit) -> None:
     assert page.evaluate("(address) => [...new URLSearchParams(address.split('?')[1])]", address) == [["type", name]]
 
 
-def test_empty_page_shows_how_to_register(visit: Visit) -> None:
+def test_empty_page_shows_how_to_register_service(visit: Visit) -> None:
     visitor = visit(width=390)
     show_response(visitor, service_list([], []))
     visitor.page.get_by_text("taskd service register NAME --url URL").wait_for()

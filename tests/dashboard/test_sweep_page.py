@@ -102,7 +102,7 @@ def test_result_keys_and_values_are_escaped(visit: Visit, odd_results: str, sche
     assert not visitor.violations()
 
 
-def test_constant_columns_are_shown_once(visit: Visit, lab: Replicas) -> None:
+def test_result_column_with_same_value_in_all_rows_is_shown_once_outside_table(visit: Visit, lab: Replicas) -> None:
     [array] = lab.head.submit({"shell": "echo score=$n acc=1", "array": {"names": ["n"], "items": [["1"], ["2"]]}})
     page = visit(f"/task/{array}").page
     page.get_by_text("In all rows: acc=1").wait_for()
@@ -133,7 +133,7 @@ def test_only_unfinished_tasks_are_refetched(visit: Visit, lab: Replicas, tmp_pa
     page.get_by_role("button", name="retry 1 failed").wait_for(state="detached")
 
 
-def test_cancel_rest_includes_unstarted_tasks(visit: Visit, lab: Replicas) -> None:
+def test_cancel_the_rest_button_also_cancels_unstarted_sweep_tasks(visit: Visit, lab: Replicas) -> None:
     [array] = lab.head.submit({"argv": ["sleep", "600"], "array": {"numbers": "1-300", "max_concurrent": 1}})
     page = visit(f"/task/{array}").page
     page.get_by_text("No task has succeeded yet").wait_for()
@@ -144,7 +144,7 @@ def test_cancel_rest_includes_unstarted_tasks(visit: Visit, lab: Replicas) -> No
     assert page.get_by_role("button", name="cancel the rest").count() == 0
 
 
-def test_task_page_shows_project_and_data(open_sweep: Visit) -> None:
+def test_sweep_page_shows_python_project_input_data_and_resume_option(open_sweep: Visit) -> None:
     page = open_sweep("12").page
     page.get_by_text("reads images").wait_for()
     page.get_by_role("link", name="details").click()
@@ -191,7 +191,7 @@ def test_failure_summary_matches_cli(open_sweep: Visit) -> None:
         assert page.locator(".reasons li").all_inner_texts() == failure_lines(results, 3)
 
 
-def test_time_left_comes_from_daemon(open_sweep: Visit) -> None:
+def test_sweep_page_shows_remaining_time_estimated_by_daemon(open_sweep: Visit) -> None:
     open_sweep("300").page.get_by_text("about 17 min left").wait_for()
 
 

@@ -74,12 +74,12 @@ def test_task_files_cannot_execute_scripts(visit: Visit, with_files: str, scheme
     assert page.evaluate("localStorage.owned") is None
 
 
-def test_small_archive_is_listed(visit: Visit, lab: Replicas) -> None:
+def test_task_page_lists_result_files_of_small_archive(visit: Visit, lab: Replicas) -> None:
     (task,) = lab.head.submit({"shell": "sleep 1; echo 1 >a.txt", "fetch": ["a.txt"]})
     visit(f"/task/{task}").page.get_by_role("button", name="download a.txt").wait_for()
 
 
-def test_leftover_files_are_listed_until_cleaned(visit: Visit, lab: Replicas) -> None:
+def test_files_left_on_worker_are_listed_until_task_is_cleaned(visit: Visit, lab: Replicas) -> None:
     (task,) = lab.head.submit({"shell": "seq 9000 >model.pt; echo >'<b>.log'; echo >a.txt", "fetch": ["a.txt"]})
     lab.head.wait([task])
     visitor = visit(f"/task/{task}")

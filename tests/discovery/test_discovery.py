@@ -143,20 +143,20 @@ async def run_loop_iterations(count: int) -> None:
 
 async def test_worker_discovers_scheduler_and_its_departure() -> None:
     fingerprint = "0123456789abcdef"
-    mesh, foreign_mesh, log = FakeMesh(), FakeMesh(), Log()
+    mesh, other_cluster_mesh, log = FakeMesh(), FakeMesh(), Log()
     async with asyncio.timeout(WAIT_S), discovering(WORKER, mesh, fingerprint, log):
         async with discovering(SCHEDULER, FakeMesh(7711), fingerprint, log):
             assert await mesh.address_book.get() == (1, ["127.0.0.1:7711"])
             # A node of another cluster receives the same record and ignores it.
             async with (
-                discovering(WORKER, foreign_mesh, "f" * 16, log),
+                discovering(WORKER, other_cluster_mesh, "f" * 16, log),
                 discovering(WORKER, again := FakeMesh(), fingerprint, log),
             ):
                 assert await again.address_book.get() == (1, ["127.0.0.1:7711"])
                 other = "another cluster runs on this machine"
                 assert await log.lines.get() == ("info", other, {"address": "127.0.0.1"})
         assert await mesh.removed.get() == 1
-    assert foreign_mesh.address_book.empty()
+    assert other_cluster_mesh.address_book.empty()
     while not log.lines.empty():  # Any of the four nodes may also discover a cluster unrelated to this test.
         assert log.lines.get_nowait()[:2] == ("info", other)
 
@@ -185,7 +185,7 @@ async def test_discovery_queries_are_repeated(monkeypatch: pytest.MonkeyPatch) -
             assert await mesh.address_book.get() == (1, ["127.0.0.1:7711"])
 
 
-async def test_discovery_survives_stall_during_startup(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_discovery_works_if_query_is_due_before_mdns_sockets_are_ready(monkeypatch: pytest.MonkeyPatch) -> None:
     """The second round of queries is due before the mDNS library has set up its sockets."""
     monkeypatch.setattr(discovery_module, "FLOOD_CHECK_S", 0.0)
     monkeypatch.setattr(discovery_module, "RECORDS_PER_S_MAX", math.nan)  # No count exceeds it.
@@ -208,7 +208,7 @@ async def test_cancellation_during_startup_closes_the_sockets(node: NodeInfo, it
     assert set(os.listdir("/proc/self/fd")) <= before
 
 
-async def test_restart_on_another_port_is_discovered() -> None:
+async def test_scheduler_restarted_on_another_port_is_discovered() -> None:
     fingerprint = "00000000000000aa"
     mesh, log = FakeMesh(), Log()
     async with asyncio.timeout(WAIT_S), discovering(WORKER, mesh, fingerprint, log):
@@ -277,7 +277,7 @@ async def test_cluster_with_same_key_and_other_name_is_not_dialed() -> None:
 
 
 @pytest.mark.parametrize(("logged_max", "expected"), [(16, 3), (2, 2)])
-async def test_ignored_addresses_are_logged_once_and_up_to_a_limit(
+async def test_announced_addresses_outside_lan_are_logged_once_and_up_to_a_limit(
     monkeypatch: pytest.MonkeyPatch, logged_max: int, expected: int
 ) -> None:
     monkeypatch.setattr(discovery_module, "FLOOD_CHECK_S", 0.01)

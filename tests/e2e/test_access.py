@@ -59,7 +59,7 @@ def test_worker_key_cannot_escalate_to_scheduler_key(machines: tuple[Daemon, Dae
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can switch users")
-def test_root_worker_without_task_user_rejects_other_users(machines: tuple[Daemon, Daemon]) -> None:
+def test_root_worker_without_task_user_setting_rejects_tasks_of_other_users(machines: tuple[Daemon, Daemon]) -> None:
     first, _ = machines
     with as_other_user():
         (waiting,) = first.submit({"argv": ["id", "-u"]})

@@ -306,7 +306,7 @@ CASES = {
     "invalid duration": Case("taskd run --timeout long true", r"such as (\w+)", "taskd run --timeout ADVICE true"),
     "invalid size": Case("taskd run --memory much true", r"such as \w+, (\w+)", "taskd run --memory ADVICE true"),
     "invalid timestamp": Case("taskd submit --at soon true", ", (tomorrow .*)", "taskd submit --at 'ADVICE' true"),
-    "invalid rate": Case("taskd queue set rated --rate fast", r"write (\S+),", "taskd queue set rated --rate ADVICE"),
+    "invalid rate": Case("taskd queue set rated --rate fast", r"such as (\S+),", "taskd queue set rated --rate ADVICE"),
     "invalid --since value": Case("taskd usage --since ever", r"such as (\w+)", "taskd usage --since ADVICE"),
     "too little memory": Case(
         "taskd run --memory 20M python3 -c 'import time; x = b\"x\" * 10**8; time.sleep(60)'",
@@ -466,12 +466,14 @@ def bash(lab: Cluster, tmp_path: Path) -> Bash:
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_following_advice_fixes_error(bash: Bash, name: str) -> None:
+def test_command_suggested_in_cli_message_works(bash: Bash, name: str) -> None:
     follow_advice(CASES[name], bash)
 
 
 @pytest.mark.parametrize("name", AS_ANOTHER_USER)
-def test_following_advice_fixes_error_with_separate_task_user(nobody_lab: Cluster, tmp_path: Path, name: str) -> None:
+def test_suggested_option_fixes_permission_error_of_task_run_as_other_user(
+    nobody_lab: Cluster, tmp_path: Path, name: str
+) -> None:
     follow_advice(AS_ANOTHER_USER[name], bash_at(nobody_lab, tmp_path))
 
 
@@ -483,11 +485,11 @@ def test_following_advice_fixes_error_with_separate_task_user(nobody_lab: Cluste
         ("taskd submit --array 0 --dry-run echo {}", "1-0"),
     ],
 )
-def test_irrelevant_hints_are_not_shown(bash: Bash, line: str, words: str) -> None:
+def test_cli_omits_suggestions_that_do_not_apply_to_command(bash: Bash, line: str, words: str) -> None:
     assert words not in bash(line)[1]
 
 
-def test_explicit_port_is_described_as_machine_port(bash: Bash) -> None:
+def test_exec_port_message_says_port_belongs_to_worker_machine(bash: Bash) -> None:
     with socket.create_server(("127.0.0.1", 0)) as unrelated_server:
         port = unrelated_server.getsockname()[1]
         forward = f"taskd exec $(taskd submit sleep 60) --port {port} 2>&1"
@@ -513,7 +515,7 @@ def test_explicit_port_is_described_as_machine_port(bash: Bash) -> None:
         ("taskd schedule add s --cron '0 */36 * * *' true", "--every"),
     ],
 )
-def test_arguments_are_never_silently_ignored(bash: Bash, line: str, words: str) -> None:
+def test_cli_arguments_are_never_silently_ignored(bash: Bash, line: str, words: str) -> None:
     assert words in bash(line)[1]
 
 

@@ -177,7 +177,7 @@ def test_only_retry_on_exceptions_are_retried_and_hooks_cannot_swallow_them(app:
     later.cancel()
 
 
-def test_log_records_reach_live_output_and_worker_log(app: Application) -> None:
+def test_handler_logging_reaches_live_task_output_and_worker_log(app: Application) -> None:
     gate = app.gate()
     text = "INFO shop: holding"
     handle = app.client.submit("hold", until=gate)
@@ -188,7 +188,7 @@ def test_log_records_reach_live_output_and_worker_log(app: Application) -> None:
     assert app.output(handle).count(text) == 1
 
 
-def test_concurrent_calls_share_one_process_and_one_slot(app: Application) -> None:
+def test_concurrent_async_handler_calls_share_one_process_and_one_slot(app: Application) -> None:
     gate = app.gate()
     calls = app.client.submit_many("wait", [{"until": gate}] * 19)
     wait_until_running(calls)
@@ -201,7 +201,7 @@ def test_concurrent_calls_share_one_process_and_one_slot(app: Application) -> No
     assert app.daemon.log.read_text().count(f"waiting in {calls[3].id}") == 1
 
 
-def test_logs_points_to_worker_log_for_concurrent_call(app: Application) -> None:
+def test_taskd_logs_refers_to_worker_log_for_output_of_concurrent_handler(app: Application) -> None:
     gate = app.gate()
     call = app.client.submit("convert", number=4711, until=gate)
     eventually(lambda: "converting 4711" in app.daemon.log.read_text())
@@ -216,7 +216,9 @@ def test_logs_points_to_worker_log_for_concurrent_call(app: Application) -> None
     ("how", "expected"),
     [("hang", ["timeout"] * 2), ("exit", ["exception"]), ("group", ["exception"] * 2), ("date", ["exception"] * 2)],
 )
-def test_failed_concurrent_call_follows_retry_policy_and_spares_others(app: Application, how, expected) -> None:
+def test_failed_concurrent_handler_call_follows_retry_policy_without_affecting_others(
+    app: Application, how, expected
+) -> None:
     gate = app.gate()
     other = app.client.submit("wait", until=gate)
     wait_until_running([other])
@@ -230,7 +232,7 @@ def started_outcomes(handle: Handle) -> list[str | None]:
     return [outcome for outcome in outcomes(handle) if outcome != "preempted"]
 
 
-def test_crashing_call_fails_alone_and_99_others_succeed(app: Application) -> None:
+def test_segfaulting_handler_call_fails_while_99_concurrent_calls_succeed(app: Application) -> None:
     gate = app.gate()
     bad = app.client.submit("convert", number=0, until=gate, fault="crash")
     others = app.client.submit_many("convert", [{"number": number, "until": gate} for number in range(1, 100)])
@@ -248,7 +250,9 @@ def test_crashing_call_fails_alone_and_99_others_succeed(app: Application) -> No
     ("blocks_s", "grace_s"),
     [pytest.param(3600, 0, id="killed"), pytest.param(9, 60, id="unblocks within grace period")],
 )
-def test_blocking_call_fails_alone_and_99_others_succeed(app: Application, blocks_s: int, grace_s: int) -> None:
+def test_handler_call_blocking_event_loop_times_out_while_99_concurrent_calls_succeed(
+    app: Application, blocks_s: int, grace_s: int
+) -> None:
     gate = app.gate()
     client = app.client.with_options(timeout=6, grace=grace_s)
     # The other calls time out first.
@@ -263,7 +267,7 @@ def test_blocking_call_fails_alone_and_99_others_succeed(app: Application, block
     assert started_outcomes(bad) == ["lost", "timeout"]
 
 
-def test_submit_works_after_fork_and_in_asyncio(app: Application) -> None:
+def test_handler_submit_works_after_fork_and_across_event_loops(app: Application) -> None:
     program = """
 import asyncio, os, app
 app.surroundings.submit().result()
@@ -280,7 +284,7 @@ print(os.wait()[1], len(asyncio.run(main())), len(asyncio.run(main())))
     assert (done.stdout, done.stderr) == ("0 2 2\n", "")
 
 
-def test_deploy_drains_running_calls_and_broken_code_keeps_old_handlers(app: Application) -> None:
+def test_reload_lets_running_calls_finish_and_keeps_old_handlers_if_new_code_is_broken(app: Application) -> None:
     def versions() -> list[int]:
         return [app.client.submit("hold", until="/").result(), app.client.submit("wait", until="/").result()[0]]
 
@@ -301,7 +305,7 @@ def test_deploy_drains_running_calls_and_broken_code_keeps_old_handlers(app: App
     eventually(lambda: not app.problems())
 
 
-def test_tasks_wait_if_last_old_process_exits_while_code_is_broken(app: Application) -> None:
+def test_tasks_wait_if_last_handler_process_exits_after_failed_reload(app: Application) -> None:
     app.deploy("(")
     while app.daemon.offers_handlers():
         crash = app.client.submit("crash")
@@ -313,7 +317,7 @@ def test_tasks_wait_if_last_old_process_exits_while_code_is_broken(app: Applicat
     assert (waiting.result(), outcomes(waiting)) == (3, ["ok"])
 
 
-def test_twenty_deploys_under_load_interrupt_no_call(app: Application) -> None:
+def test_twenty_handler_reloads_under_load_interrupt_no_call(app: Application) -> None:
     handles: list[Handle] = []
     for version in range(10, 30):
         gate = app.gate()
@@ -328,7 +332,7 @@ def test_twenty_deploys_under_load_interrupt_no_call(app: Application) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="PID namespaces require root")
-def test_as_pid_1_reaps_orphans_and_exits_on_sigterm(tmp_path: Path) -> None:
+def test_daemon_running_as_pid_1_reaps_orphans_and_exits_on_sigterm(tmp_path: Path) -> None:
     with started_application(tmp_path, ("unshare", "--pid", "--fork", "--mount-proc", "--kill-child")) as app:
         assert app.daemon.process is not None
         unshare = app.daemon.process.pid
@@ -342,7 +346,7 @@ def test_as_pid_1_reaps_orphans_and_exits_on_sigterm(tmp_path: Path) -> None:
         assert app.daemon.wait_exit() == 0
 
 
-def test_rate_limit_holds_across_repeated_failovers(tmp_path: Path) -> None:
+def test_queue_rate_limit_holds_across_repeated_failovers(tmp_path: Path) -> None:
     calls: list[float] = []
 
     class Counting(BaseHTTPRequestHandler):

@@ -75,7 +75,7 @@ def test_running_task_missing_from_backup_is_reported_until_it_exits(fresh: Clus
     eventually(lambda: not problems(), 60)
 
 
-def test_stale_restore_rejoins_cluster_without_rerunning_tasks(tmp_path: Path) -> None:
+def test_scheduler_restored_from_old_backup_rejoins_cluster_without_rerunning_tasks(tmp_path: Path) -> None:
     with replicas(tmp_path / "cluster", 2, 1) as cluster:
         first, second = cluster.schedulers
         before = first.submit(*(marking_task(tmp_path / f"before{number}") for number in range(5)))
@@ -104,7 +104,9 @@ def test_stale_restore_rejoins_cluster_without_rerunning_tasks(tmp_path: Path) -
         eventually(lambda: rows_of(first) == rows_of(second))
 
 
-def test_restored_clone_exits_while_original_is_running(fresh: Cluster, tmp_path: Path) -> None:
+def test_scheduler_restored_with_duplicate_node_id_exits_while_original_is_running(
+    fresh: Cluster, tmp_path: Path
+) -> None:
     settings = {"TASKD_NETWORK_MDNS": "false"}
     node = fresh.add("node", "scheduler", env=settings).start()
     file = tmp_path / "backup.tar"

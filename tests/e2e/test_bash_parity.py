@@ -257,7 +257,7 @@ def test_memory_limit_allows_many_threads_and_large_address_space(comparison: Co
 
 
 @pytest.mark.parametrize("argv", NOT_STARTED, ids=shlex.join)
-def test_start_failure_exit_code_matches_bash(comparison: Comparison, argv: list[str]) -> None:
+def test_exit_code_of_missing_or_non_executable_program_matches_bash(comparison: Comparison, argv: list[str]) -> None:
     expected = comparison.in_bash(argv)
     found = comparison.in_taskd(argv)
     assert (found.exit_code, found.stdout) == (expected.exit_code, b"")
@@ -282,7 +282,7 @@ def run_line(comparison: Comparison, line: str) -> subprocess.CompletedProcess[s
     )
 
 
-def test_endless_output_stops_when_reader_exits(comparison: Comparison) -> None:
+def test_run_cancels_task_with_endless_output_when_pipe_reader_exits(comparison: Comparison) -> None:
     done = run_line(
         comparison, "taskd run -- yes | head -n 2; echo ${PIPESTATUS[0]}; taskd wait -q last; taskd show last"
     )
@@ -302,14 +302,14 @@ def test_output_missed_by_slow_reader_is_reported_with_nonzero_exit(comparison: 
 
 
 @pytest.mark.parametrize("unbuffered", ["", "1"])
-def test_local_write_failure_is_reported(comparison: Comparison, unbuffered: str) -> None:
+def test_run_exits_125_if_its_stdout_is_unwritable(comparison: Comparison, unbuffered: str) -> None:
     command = f"PYTHONUNBUFFERED={unbuffered} taskd run -n -- head -c 30000 /dev/zero"
     for line in (f"trap '' XFSZ; ulimit -f 10; {command} > file", f"{command} >&-"):
         done = run_line(comparison, line)
         assert (done.returncode, "stdout cannot be written" in done.stderr) == (125, True), line
 
 
-def test_output_works_with_nonblocking_pipe_and_closed_stderr(comparison: Comparison) -> None:
+def test_run_streams_output_to_nonblocking_pipe_with_stderr_closed(comparison: Comparison) -> None:
     unblock = f"{PYTHON} -Sc 'import fcntl, os; os.set_blocking(1, False); fcntl.fcntl(1, fcntl.F_SETPIPE_SZ, 4096)'"
     done = run_line(
         comparison, f"({unblock}; PYTHONUNBUFFERED=1 taskd run -n -- head -c 200000 /dev/zero 2>&-) | wc -c"
@@ -321,7 +321,7 @@ def test_command_can_create_process_group(comparison: Comparison) -> None:
     assert run_line(comparison, f"taskd run -n -- {PYTHON} -Sc 'import os; os.setpgrp()'").returncode == 0
 
 
-def test_sighup_cancels_task(comparison: Comparison) -> None:
+def test_sighup_to_taskd_run_cancels_its_task(comparison: Comparison) -> None:
     command = f"{PYTHON} -m taskd run -n --grace 1m --shell 'echo started; sleep 1000'"
     start = f"mkfifo out; {command} > out & exec 3< out; read <&3"
     done = run_line(comparison, f"{start}; kill -HUP $!; wait $!; echo $?; taskd show last --json")
@@ -349,6 +349,6 @@ def test_run_and_show_list_killed_leftover_processes(comparison: Comparison) -> 
         ("--cpus 1 -e OMP_NUM_THREADS=3", "3,"),
     ],
 )
-def test_thread_count_variables_default_to_cpus(comparison: Comparison, options: str, expected: str) -> None:
+def test_omp_and_mkl_num_threads_default_to_requested_cpus(comparison: Comparison, options: str, expected: str) -> None:
     done = run_line(comparison, f"taskd run {options} --shell 'echo $OMP_NUM_THREADS,$MKL_NUM_THREADS'")
     assert done.stdout == f"{expected}\n"

@@ -160,7 +160,7 @@ def test_read_only_task_directory_fails_no_tasks(lab: Cluster) -> None:
     wait_until_recovered(lab)
 
 
-def test_running_commands_report_full_disk(lab: Cluster) -> None:
+def test_error_message_of_running_command_mentions_full_disk(lab: Cluster) -> None:
     lab.start(1, env=SLOTS)
     is_full = lab.directory / "is_full"
     wait = f"while [ ! -e {is_full} ]; do sleep 0.05; done"
@@ -283,7 +283,7 @@ def test_function_calls_are_requeued_from_frozen_supervisor(lab: Cluster) -> Non
         assert [future.result(WAIT_S) for future in futures] == [None] * 8
 
 
-def test_handlers_restart_when_worker_recovers(lab: Cluster) -> None:
+def test_killed_handler_processes_restart_once_worker_can_fork_again(lab: Cluster) -> None:
     lab.start(1, env=HANDLERS)
     supervisor = pid_of(lab, "supervisor")
     with without_new_processes(supervisor):
@@ -295,7 +295,7 @@ def test_handlers_restart_when_worker_recovers(lab: Cluster) -> None:
     assert {result["state"] for result in lab.head.wait(tasks).values()} == {"succeeded"}
 
 
-def test_handlers_load_when_worker_recovers_from_broken_start(lab: Cluster) -> None:
+def test_handlers_load_after_worker_that_started_with_full_disk_recovers(lab: Cluster) -> None:
     tasks = lab.directory / BROKEN / "worker" / "tasks"
     lab.start(1, env=HANDLERS)
     worker = broken_worker(lab)
@@ -308,7 +308,7 @@ def test_handlers_load_when_worker_recovers_from_broken_start(lab: Cluster) -> N
     assert lab.head.wait([task])[task]["state"] == "succeeded"
 
 
-def test_output_survives_file_descriptor_exhaustion(lab: Cluster) -> None:
+def test_task_output_survives_file_descriptor_exhaustion_in_worker(lab: Cluster) -> None:
     lab.start(1, env=SLOTS)
     gate = lab.directory / "may_end"
     (task,) = lab.head.submit({"shell": f"while [ ! -e {gate} ]; do sleep 0.05; done; echo kept"})

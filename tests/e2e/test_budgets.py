@@ -118,7 +118,7 @@ def costs_per_task(lab: Cluster, kind: str, count: int, read_counters: Callable[
         ("command", 100, 310, 255),
     ],
 )
-def test_function_calls_per_task(
+def test_python_function_calls_per_task_stay_within_budget(
     counting: Cluster, kind: str, count: int, leader_budget: int, worker_budget: int
 ) -> None:
     def calls() -> list[int]:
@@ -130,7 +130,7 @@ def test_function_calls_per_task(
 
 
 @pytest.mark.parametrize(("count", "budget"), [(1, 275), (40, 270)])
-def test_system_calls_per_command(traced: Cluster, count: int, budget: int) -> None:
+def test_system_calls_per_command_stay_within_budget(traced: Cluster, count: int, budget: int) -> None:
     """Counts the worker, its supervisor and its shims. The command's own calls depend on libc and are excluded."""
     commands = set()
     total = 0

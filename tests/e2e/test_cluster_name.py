@@ -23,7 +23,7 @@ def mismatch_error(daemon: Daemon) -> str:
     return daemon.log.read_text()
 
 
-def follow(message: str, advice: str) -> None:
+def run_suggested_command(message: str, advice: str) -> None:
     """Run the command on the line after the one that starts with `advice`."""
     subprocess.run(["sh", "-c", message.partition(advice)[2].splitlines()[1]], check=True)
 
@@ -33,7 +33,7 @@ def ctimes(root: Path) -> dict[Path, int]:
 
 
 @pytest.mark.parametrize("source", ["option", "setting", "environment"])
-def test_other_cluster_name_is_rejected_without_touching_state(
+def test_start_with_different_cluster_name_fails_without_touching_state_directory(
     fresh: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, source: str
 ) -> None:
     head = fresh.add("head", "scheduler").start()
@@ -62,7 +62,7 @@ def test_renamed_cluster_keeps_tasks_and_nodes(fresh: Cluster) -> None:
     worker.stop()
     head.stop()
     for daemon in (head, worker):
-        follow(mismatch_error(daemon), "To rename")
+        run_suggested_command(mismatch_error(daemon), "To rename")
         daemon.start(env=LAB)
     results = head.wait(earlier + head.submit({"argv": ["true"]}))
     assert [result["state"] for result in results.values()] == ["succeeded"] * 2
@@ -76,7 +76,7 @@ def test_machine_moves_to_another_cluster_without_its_tasks(fresh: Cluster) -> N
     moving = fresh.add("moving", BOTH).start()
     (earlier,) = moving.wait(moving.submit({"argv": ["true"]}))
     moving.stop()
-    follow(mismatch_error(moving), "To move")
+    run_suggested_command(mismatch_error(moving), "To move")
     moving.start(env=LAB)
     (result,) = lab.wait(lab.submit({"argv": ["true"]})).values()
     assert result["state"] == "succeeded"
@@ -84,7 +84,7 @@ def test_machine_moves_to_another_cluster_without_its_tasks(fresh: Cluster) -> N
     assert (moving.home / "scheduler.other-cluster-1/taskd.db").exists()
 
 
-def test_corrupt_name_file_is_not_silently_replaced(fresh: Cluster) -> None:
+def test_start_fails_if_cluster_name_file_is_empty(fresh: Cluster) -> None:
     head = fresh.add("head", "scheduler").start()
     head.stop()
     (head.home / "scheduler/cluster-name").write_text("")

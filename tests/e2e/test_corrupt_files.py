@@ -142,7 +142,9 @@ def test_corrupt_archive_on_leader_is_repaired_from_standby(lab: Replicas, clien
     eventually(lambda: is_intact(path))
 
 
-def test_task_fails_if_all_replicas_are_corrupt_and_resubmit_works(lab: Replicas, client: Client) -> None:
+def test_task_fails_if_all_replicas_of_input_files_are_corrupt_and_resubmit_works(
+    lab: Replicas, client: Client
+) -> None:
     content = Path("set/a").read_bytes()
     output_of(client, "echo 1", send=["set"])
     paths = [corrupt(daemon, content) for daemon in lab.daemons]
@@ -185,7 +187,7 @@ def remove_cache(path: Path) -> None:
 
 
 @pytest.mark.parametrize("how", [Path.unlink, change, change_mode, remove_copy, remove_cache])
-def test_modified_unpacked_data_is_unpacked_again(client: Client, how: Callable[[Path], None]) -> None:
+def test_modified_data_set_in_worker_cache_is_unpacked_again(client: Client, how: Callable[[Path], None]) -> None:
     path = Path(output_of(client, "chmod u+w set/ set/..; realpath set/b", data=["set"]))
     assert output_of(client, "realpath set/b", data=["set"]) == str(path)
     how(path)
@@ -193,7 +195,7 @@ def test_modified_unpacked_data_is_unpacked_again(client: Client, how: Callable[
     assert not path.parent.exists()
 
 
-def test_data_with_many_files_is_checked_once_a_minute(client: Client) -> None:
+def test_cached_data_set_with_many_files_is_verified_at_most_once_a_minute(client: Client) -> None:
     for number in range(ALWAYS_VERIFIED_NAMES_MAX):
         Path(f"set/{number}").touch()
     path = Path(output_of(client, "chmod u+w set/; realpath set/b", data=["set"]))
@@ -204,7 +206,9 @@ def test_data_with_many_files_is_checked_once_a_minute(client: Client) -> None:
     assert output_of(client, "cat set/b", data=["set"]) == "small"
 
 
-def test_running_task_keeps_its_data_while_another_gets_fresh_copy(client: Client, tmp_path: Path) -> None:
+def test_running_task_keeps_corrupt_cached_data_set_while_new_task_gets_fresh_copy(
+    client: Client, tmp_path: Path
+) -> None:
     shell = f"""chmod u+w set/; realpath set/a > {tmp_path}/new; mv {tmp_path}/new {tmp_path}/path
         until [ -e {tmp_path}/go ]; do sleep 0.05; done; ls set/"""
     running = client.submit_command(shell, data=["set"])

@@ -50,7 +50,7 @@ def test_scheduler_kill_loses_and_reruns_no_tasks(fresh: Cluster, tmp_path: Path
     assert max(runs(tmp_path / "marks")) == 1, "workers must keep their tasks, so none runs twice"
 
 
-def test_worker_kill_reassigns_its_tasks(fresh: Cluster, tmp_path: Path) -> None:
+def test_tasks_of_killed_worker_are_reassigned(fresh: Cluster, tmp_path: Path) -> None:
     fresh.start(2, env={"TASKD_WORKER_SLOTS": "2"})
     head, victim = fresh.head, fresh.daemons[1]
     ids = submit_marks(head, tmp_path / "marks", TASKS)
@@ -73,7 +73,7 @@ def test_handler_tasks_survive_worker_and_scheduler_kills(fresh: Cluster) -> Non
     assert [results[task]["result"] for task in ids] == [number + 1 for number in range(TASKS * 5)]
 
 
-def test_restart_with_many_scheduling_classes(fresh: Cluster) -> None:
+def test_scheduler_restarts_with_1500_distinct_resource_requests_queued(fresh: Cluster) -> None:
     """Each task requests a different resource quantity, so each heads its own queue. After the restart, all are only on
     disk.
     """

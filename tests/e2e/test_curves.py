@@ -48,7 +48,7 @@ def losses(handle: Handle) -> list[float | None]:
     return task.curves["loss"].y if task.curves else []
 
 
-def test_table_reports_disconnected_worker(lab: Replicas, client: Client) -> None:
+def test_sweep_results_table_reports_disconnected_worker(lab: Replicas, client: Client) -> None:
     (array,) = lab.head.submit({"shell": f"{PRINT}; sleep 1000", "array": {"names": ["n"], "items": [["1"]]}})
     sweep = client.handle(array)
     eventually(lambda: sweep.table()[0].get("output.loss"))
@@ -57,7 +57,7 @@ def test_table_reports_disconnected_worker(lab: Replicas, client: Client) -> Non
     eventually(lambda: sweep.table()[0].get("reason") == "its machine is not connected")
 
 
-def test_output_and_curve_survive_worker_power_loss(lab: Replicas, client: Client) -> None:
+def test_output_and_training_curve_survive_worker_power_loss(lab: Replicas, client: Client) -> None:
     task = client.submit_command(f"{PRINT}; sleep 1000", on_lost="fail")
     eventually(lambda: losses(task) == LOSSES)
     (worker,) = lab.workers
@@ -73,7 +73,9 @@ def test_output_and_curve_survive_worker_power_loss(lab: Replicas, client: Clien
     assert (task.output().count(b"loss="), losses(task)) == (3, LOSSES)
 
 
-def test_metrics_appear_in_table_but_not_in_results_or_inputs(lab: Replicas, client: Client, tmp_path: Path) -> None:
+def test_parsed_metrics_appear_in_sweep_table_but_not_in_results_or_dependent_inputs(
+    lab: Replicas, client: Client, tmp_path: Path
+) -> None:
     script = f"""{PRINT}; until test -e {tmp_path}/go; do sleep 0.1; done; test $n = 1 || echo '{{"score": 7}}'"""
     (array,) = lab.head.submit({"shell": script, "array": {"names": ["n"], "items": [["1"], ["2"]]}})
     sweep = client.handle(array)
@@ -105,7 +107,7 @@ def test_metrics_appear_in_table_but_not_in_results_or_inputs(lab: Replicas, cli
     ]
 
 
-def test_curves_survive_reader_worker_and_leader_crashes(lab: Replicas, client: Client) -> None:
+def test_training_curves_survive_log_parser_worker_and_leader_crashes(lab: Replicas, client: Client) -> None:
     worker = lab.workers[0]
     assert worker.process is not None
     handle = client.submit_command(f"{PRINT}; exec sleep 600")
@@ -124,7 +126,7 @@ def test_curves_survive_reader_worker_and_leader_crashes(lab: Replicas, client: 
     handle.cancel()
 
 
-def test_curve_continues_across_attempts_and_retries(lab: Replicas, client: Client) -> None:
+def test_training_curve_continues_across_attempts_and_retries(lab: Replicas, client: Client) -> None:
     # Each attempt prints one more epoch than it saves.
     script = 'n=$(cat saved || echo 0); for i in 1 2 3; do echo "epoch $((n+i)) loss=$n"; done; echo $((n+2)) >saved'
     (task,) = lab.head.submit({"shell": f"{script}; sleep 4; exit 1", "fetch": ["saved"], "resume": True, "retries": 1})
@@ -134,7 +136,9 @@ def test_curve_continues_across_attempts_and_retries(lab: Replicas, client: Clie
     assert losses(retry) == [0, 0, 2, 2, 4, 4, 6, 6, 6]
 
 
-def test_curve_tail_survives_output_deletion(lab: Replicas, client: Client, tmp_path: Path) -> None:
+def test_last_points_of_training_curve_survive_deletion_of_output_file(
+    lab: Replicas, client: Client, tmp_path: Path
+) -> None:
     handle = client.submit_command("seq -f loss=%g 50000")
     handle.wait()
     (path,) = eventually(lambda: list(tmp_path.glob("**/output/*.stdout")))

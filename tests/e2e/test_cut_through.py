@@ -91,7 +91,9 @@ def incoming_archives(daemon: Daemon) -> set[str]:
 
 
 @pytest.mark.parametrize("client", CLIENTS)
-def test_result_is_downloaded_during_upload(lab: Replicas, original: Path, client: str) -> None:
+def test_client_node_starts_downloading_result_while_worker_is_still_uploading(
+    lab: Replicas, original: Path, client: str
+) -> None:
     with mid_transfer(lab, client, original) as process:
         assert process.wait(60) == 0
     assert os.listdir() == ["model"]
@@ -99,7 +101,7 @@ def test_result_is_downloaded_during_upload(lab: Replicas, original: Path, clien
 
 
 @pytest.mark.parametrize("victim", ["leader", "worker", "client's node"])
-def test_file_is_intact_after_daemon_kill_mid_transfer(lab: Replicas, original: Path, victim: str) -> None:
+def test_result_file_is_intact_after_daemon_kill_mid_transfer(lab: Replicas, original: Path, victim: str) -> None:
     killed = {"leader": lab.schedulers[0], "worker": lab.workers[0], "client's node": lab.workers[1]}[victim]
     with mid_transfer(lab, "run", original) as process:
         killed.kill()
@@ -120,7 +122,7 @@ def test_client_killed_mid_transfer_leaves_no_file(lab: Replicas, original: Path
     assert filecmp.cmp(fetched, original, shallow=False)
 
 
-def test_archive_name_is_visible_only_to_owner(lab: Replicas, original: Path) -> None:
+def test_digest_of_result_being_uploaded_is_hidden_from_other_users_and_logs(lab: Replicas, original: Path) -> None:
     client_node = lab.workers[1]
     with mid_transfer(lab, "run", original) as process, Transport(str(client_node.socket)) as transport:
         (name,) = incoming_archives(client_node)

@@ -79,7 +79,7 @@ def archives_of(daemon: Daemon) -> dict[str, int]:
     return {dir_entry.name: dir_entry.inode() for dir_entry in dir_entries if len(dir_entry.name) == 64}
 
 
-def test_new_version_reuses_files_of_unchanged_parts(shared) -> None:
+def test_edited_data_set_reuses_cached_files_of_unchanged_parts(shared) -> None:
     def inodes() -> set[bytes]:
         return set(task_output(client, "stat -c %i set/*").split())
 
@@ -134,7 +134,9 @@ def wait_for(step: str, lab: Replicas) -> Callable[[], object]:
 
 @pytest.mark.parametrize("kill", [kill_leader, kill_worker])
 @pytest.mark.parametrize("step", ["upload", "copy", "download", "unpack", "link"])
-def test_transfer_survives_crash_at_each_step(lab: Replicas, step: str, kill: Callable[[Replicas], None]) -> None:
+def test_data_set_transfer_survives_crash_at_each_step(
+    lab: Replicas, step: str, kill: Callable[[Replicas], None]
+) -> None:
     standby = lab.schedulers[1]
     with Client(standby.socket) as client, ThreadPoolExecutor(1) as pool:
         assert task_output(client) == local_checksum()
@@ -154,7 +156,7 @@ def test_transfer_survives_crash_at_each_step(lab: Replicas, step: str, kill: Ca
 
 @needs_root
 @pytest.mark.parametrize("disk", DISKS)
-def test_transfer_survives_full_disk_at_each_step(tmp_path: Path, disk: str) -> None:
+def test_data_set_transfer_survives_full_disk_at_each_step(tmp_path: Path, disk: str) -> None:
     mount_point = tmp_path / "cluster" / DISKS[disk]
     mount_point.mkdir(parents=True, mode=0o700)
     with ExitStack() as stack:

@@ -41,7 +41,7 @@ def start(daemon: Daemon) -> None:
     eventually(lambda: responding_roles(daemon) == daemon.role)
 
 
-def test_worker_immediately_takes_over_socket_and_serves_files(daemons, tmp_path) -> None:
+def test_worker_takes_over_default_socket_when_local_scheduler_stops(daemons, tmp_path) -> None:
     worker = daemons["worker"]
     start(daemons["scheduler"])
     worker.start()
@@ -58,7 +58,7 @@ def test_worker_immediately_takes_over_socket_and_serves_files(daemons, tmp_path
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_socket_points_to_scheduler_else_worker_after_random_restarts(daemons, seed) -> None:
+def test_default_socket_prefers_scheduler_over_worker_across_random_restarts(daemons, seed) -> None:
     rng = random.Random(seed)
     pair = [daemons["scheduler"], daemons["worker"]]
     for _ in range(12):
@@ -71,7 +71,7 @@ def test_socket_points_to_scheduler_else_worker_after_random_restarts(daemons, s
         eventually(lambda expected=expected: responding_roles(pair[0]) == expected)
 
 
-def test_daemon_with_different_roles_starts_despite_stale_socket(daemons) -> None:
+def test_daemon_starts_despite_stale_socket_left_by_daemon_with_other_roles(daemons) -> None:
     for role in ("worker", "scheduler,worker", "scheduler"):
         start(daemons[role])
         daemons[role].kill()

@@ -254,7 +254,7 @@ def run_scenarios(
         return dict(zip(scenarios, pool.map(run_one, scenarios.values(), machines), strict=True))
 
 
-def test_files_are_delivered_however_attempt_finishes(cluster: Cluster, network: Lan) -> None:
+def test_slow_result_upload_completes_however_attempt_finishes(cluster: Cluster, network: Lan) -> None:
     results = run_scenarios(DELIVERED, cluster, network)
     found = {
         name: (attempt["outcome"], machine.state(), machine.has_delivered())
@@ -266,7 +266,7 @@ def test_files_are_delivered_however_attempt_finishes(cluster: Cluster, network:
     assert "waiting for the files of tasks" in stopped.log.read_text()
 
 
-def test_abandoned_delivery_warns_with_files_and_reason(cluster: Cluster, network: Lan) -> None:
+def test_aborted_result_upload_adds_warning_with_file_names_and_reason(cluster: Cluster, network: Lan) -> None:
     for name, (machine, attempt) in run_scenarios(ABANDONED, cluster, network).items():
         scenario = ABANDONED[name]
         assert (attempt["outcome"], machine.state(), machine.has_delivered()) == (

@@ -59,7 +59,9 @@ def test_task_waits_for_gpu_used_outside_taskd(fresh: Cluster, tmp_path: Path, t
         assert (both.result(), both.output()) == (None, b"0,1\n")
 
 
-def test_task_waits_for_missing_software_instead_of_using_system_version(fresh: Cluster, tmp_path: Path) -> None:
+def test_task_waits_for_missing_software_environment_instead_of_using_system_program(
+    fresh: Cluster, tmp_path: Path
+) -> None:
     (tmp_path / "tools/bin").mkdir(parents=True)
     (tmp_path / "tools/bin/hostname").write_text("#!/bin/sh\necho ours\n")
     (tmp_path / "tools/bin/hostname").chmod(0o755)

@@ -83,7 +83,7 @@ def test_task_that_hits_enospc_still_returns_its_files(lab: Cluster, client: Cli
     assert {Path(path).name for path in task.fetch()} == {"1", "2"}
 
 
-def test_new_tasks_wait_while_running_tasks_continue(lab: Cluster, client: Client, disk: Path) -> None:
+def test_nearly_full_disk_blocks_new_tasks_but_not_running_ones(lab: Cluster, client: Client, disk: Path) -> None:
     line = f"head -c 5M /dev/zero >f; echo wrote; until [ -e {lab.directory}/go ]; do sleep 0.05; done"
     running = client.submit_command(line, name="private-name")
     eventually(lambda: running.output() == b"wrote\n", WAIT_S)
@@ -99,7 +99,9 @@ def test_new_tasks_wait_while_running_tasks_continue(lab: Cluster, client: Clien
     queued.result(WAIT_S)  # The directory of the finished task is evicted.
 
 
-def test_results_are_evicted_to_relieve_disk_pressure(lab: Cluster, client: Client, disk: Path) -> None:
+def test_directories_of_finished_tasks_are_evicted_to_relieve_disk_pressure(
+    lab: Cluster, client: Client, disk: Path
+) -> None:
     client.submit_command("head -c 6M /dev/zero >f").result(WAIT_S)
     leave_free(disk, 5 * MIB)  # The disk is not full, and the eviction threshold of a tenth is out of reach.
     eventually(lambda: shutil.disk_usage(disk).free > 10 * MIB, WAIT_S)

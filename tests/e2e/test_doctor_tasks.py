@@ -37,7 +37,7 @@ def unfinished(lab: Cluster) -> list[str]:
     return [task["id"] for task in lab.head.ok("GET", "/v1/tasks?state=unfinished")["tasks"]]
 
 
-def test_doctor_tests_each_worker_without_changing_last(lab: Cluster) -> None:
+def test_doctor_runs_test_task_on_each_worker_without_changing_last_task_alias(lab: Cluster) -> None:
     (user_task,) = lab.head.submit({"argv": ["true"]})
     lab.head.wait([user_task])
     assert findings(lab) == {OK: "a task with a file ran on 2 workers"}
@@ -49,7 +49,9 @@ def test_doctor_runs_nothing_without_workers(lab: Cluster) -> None:
         assert run_file_tests(session, [node for node in nodes(lab) if "worker" not in node.roles]) == []
 
 
-def test_busy_worker_is_reported_as_note(lab: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_reports_busy_worker_as_untested_instead_of_failed(
+    lab: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(doctor_smoke_test, "POLL_INTERVAL_S", 0.1)
     (long,) = lab.head.submit({"argv": ["sleep", "600"], "constraints": ["node=worker1"]})
     eventually(lambda: lab.head.ok("GET", f"/v1/tasks/{long}")["state"] == "running")
@@ -60,7 +62,9 @@ def test_busy_worker_is_reported_as_note(lab: Cluster, monkeypatch: pytest.Monke
     lab.head.wait([long])
 
 
-def test_failure_identifies_worker_and_is_hidden_from_status(lab: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_test_task_names_its_worker_and_is_omitted_from_recent_failures(
+    lab: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(doctor_tasks, "RESULT_FILE", "nowhere/returned.bin")
     text = findings(lab)[FAIL]
     assert text.startswith("worker1, worker2: a test task failed: exit code")

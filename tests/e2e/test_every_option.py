@@ -228,13 +228,13 @@ def submitted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SubmittedRow
         yield SubmittedRows(user, table, cases)
 
 
-def test_all_rows_and_python_options_are_submission_fields():
+def test_every_tested_option_and_python_option_is_a_submission_field():
     assert rows(Path(), "", "", "").keys() | OPTION_NAMES <= set(FIELDS)
     assert OPTION_NAMES.issubset(TaskDraft._fields)
 
 
 @pytest.mark.parametrize("name", FIELDS)
-def test_field_takes_effect_or_is_rejected(submitted: SubmittedRows, name: str):
+def test_each_submission_field_takes_effect_or_is_rejected(submitted: SubmittedRows, name: str):
     assert name in submitted.rows, f"add a row for `{name}` to tests/e2e/option_rows.py"
     row = submitted.rows[name]
     assert row.cli is not None or row.json is not None, "the row does not use the command line"

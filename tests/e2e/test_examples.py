@@ -25,7 +25,7 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield lab
 
 
-def test_example_handlers(lab: Cluster, tmp_path: Path) -> None:
+def test_word_count_example_handlers_return_correct_counts(lab: Cluster, tmp_path: Path) -> None:
     text = tmp_path / "text"
     text.write_text("the cat and the dog and the bird\n")
     params = {"path": str(text)}
@@ -35,7 +35,7 @@ def test_example_handlers(lab: Cluster, tmp_path: Path) -> None:
     assert frequent["result"] == {"the": 3, "and": 2, "cat": 1, "dog": 1, "bird": 1}
 
 
-def test_sweep_and_pipeline_guides(lab: Cluster, tmp_path: Path) -> None:
+def test_commands_in_sweep_and_pipeline_guides_work(lab: Cluster, tmp_path: Path) -> None:
     """Runs the guides' commands (with 3 simulations instead of 300), their programs, and the TOML file."""
     text = (GUIDES / "parameter-sweeps.md").read_text() + (GUIDES / "pipelines.md").read_text()
     text = text.replace("seq 300", "seq 3").replace(".17", ".2")

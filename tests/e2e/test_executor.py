@@ -67,7 +67,7 @@ def test_call_can_use_joblib_backend_imported_by_client(executor):
     assert executor.submit(total, 4).result() == 6
 
 
-def test_large_arguments_and_results(executor):
+def test_large_arguments_and_results_round_trip(executor):
     table = os.urandom(1 << 20)
     assert list(executor.map(partial(lambda data, index: data[index], table), range(300))) == list(table[:300])
     assert executor.submit(lambda data, times: data * times, table, times=2).result() == table * 2
@@ -97,13 +97,13 @@ def study(tmp_path, monkeypatch):
     del sys.modules["study"]
 
 
-def test_worker_imports_from_project_if_present(shared: Cluster, study, tmp_path):
+def test_worker_imports_user_package_from_original_path_if_it_exists(shared: Cluster, study, tmp_path):
     with Executor(socket=shared.head.socket, ship=["study"]) as executor:
         executor.submit(study.write, "first").result()
     assert (tmp_path / "project/results/first").read_text() == "done"
 
 
-def test_worker_without_project_gets_read_only_modules(shared: Cluster, study, tmp_path):
+def test_worker_imports_read_only_copy_of_user_package_if_original_path_is_missing(shared: Cluster, study, tmp_path):
     with Executor(socket=shared.head.socket, ship=["study"]) as executor:
         archive = executor._codec._modules.archive()
         executor._codec._modules.archive = lambda: archive
@@ -114,7 +114,7 @@ def test_worker_without_project_gets_read_only_modules(shared: Cluster, study, t
                 executor.submit(call, "other").result()
 
 
-def test_sent_files_are_in_working_directory(shared: Cluster, tmp_path):
+def test_send_option_puts_input_files_in_working_directory_of_call(shared: Cluster, tmp_path):
     (tmp_path / "data").mkdir()
     (tmp_path / "data/table.csv").write_text("1,2")
     with Executor(socket=shared.head.socket, ship=False, send=[tmp_path / "data"]) as executor:
@@ -168,7 +168,7 @@ def test_array_shared_by_many_calls_is_uploaded_once(executor, monkeypatch):
     assert sum(sizes) // table.nbytes == 1
 
 
-def test_call_payload_is_retained_until_task_finishes(executor, monkeypatch, tmp_path):
+def test_uploaded_call_payload_is_not_released_until_task_finishes(executor, monkeypatch, tmp_path):
     released = []
     forget = executor._client.files.forget
     monkeypatch.setattr(executor._client.files, "forget", lambda name: released.append(name) or forget(name))
@@ -193,7 +193,7 @@ def test_map_stops_reading_input_at_memory_limit(shared: Cluster, monkeypatch):
 
 
 @pytest.mark.parametrize("ending", ["shutdown", "garbage"])
-def test_processes_exit_with_their_executor(shared: Cluster, ending):
+def test_pool_processes_exit_when_executor_is_shut_down_or_garbage_collected(shared: Cluster, ending):
     executor = Executor(socket=shared.head.socket, ship=False)
     pids = set(executor.map(lambda _: os.getpid(), range(20)))
     if ending == "shutdown":
@@ -202,7 +202,7 @@ def test_processes_exit_with_their_executor(shared: Cluster, ending):
     eventually(lambda: not any(os.path.exists(f"/proc/{pid}") for pid in pids))
 
 
-def test_max_workers_limit_is_scoped_to_owner(shared: Cluster):
+def test_max_workers_concurrency_limit_is_namespaced_by_user(shared: Cluster):
     with Executor(1, socket=shared.head.socket, ship=False) as executor:
         assert executor.submit(abs, -1).result() == 1
     task = shared.head.ok("GET", "/v1/tasks/last")
@@ -240,7 +240,7 @@ def test_error_in_map_cancels_remaining_calls(executor, tmp_path):
     eventually(partial(has_exited, tmp_path / "pid"))
 
 
-def test_crash_fails_only_its_call(executor):
+def test_process_crash_fails_only_the_call_that_caused_it(executor):
     crashing = executor.submit(lambda: os._exit(3))
     assert executor.submit(lambda: 1).result() == 1
     with pytest.raises(WorkerCrashed):
@@ -258,7 +258,7 @@ def test_failing_initializer_breaks_executor(shared: Cluster):
             executor.submit(abs, 1)
 
 
-def test_no_result_is_lost_when_streams_are_merged(executor, monkeypatch):
+def test_no_result_is_lost_when_result_streams_are_merged_at_connection_limit(executor, monkeypatch):
     monkeypatch.setattr(manager_thread, "STREAMS_MAX", 4)
     calls = []
     for number in range(200):
@@ -299,7 +299,7 @@ def test_python_version_mismatch_is_rejected_by_constructor(shared: Cluster, mon
         Executor(socket=shared.head.socket)
 
 
-def test_unsatisfiable_call_logs_wait_reason(shared: Cluster, monkeypatch, caplog):
+def test_call_that_no_worker_can_run_logs_why_it_is_waiting(shared: Cluster, monkeypatch, caplog):
     monkeypatch.setattr(manager_thread, "SILENCE_S", 0.05)
     with Executor(socket=shared.head.socket, ship=False, gpus=99) as executor:
         for _ in range(2):  # A later call is explained too.
@@ -338,13 +338,13 @@ def executor_threads() -> set[threading.Thread]:
     return {thread for thread in threading.enumerate() if thread.name == "taskd-executor"}
 
 
-def test_thread_exits_after_all_results_arrive(executor):
+def test_manager_thread_exits_after_all_results_arrive(executor):
     others = executor_threads()
     assert executor.submit(abs, -1).result() == 1
     eventually(lambda: executor_threads() <= others)
 
 
-def test_thread_exits_after_all_calls_are_cancelled(executor):
+def test_manager_thread_exits_after_all_calls_are_cancelled(executor):
     others = executor_threads()
     for _ in range(50):
         for call in [executor.submit(abs, 1) for _ in range(3)]:
@@ -432,7 +432,7 @@ def remove_large_files(cluster: Cluster) -> None:
                 path.unlink()
 
 
-def test_lost_files_are_uploaded_again(shared: Cluster, tmp_path):
+def test_executor_reuploads_input_files_that_cluster_lost(shared: Cluster, tmp_path):
     (tmp_path / "sent").write_bytes(os.urandom(1 << 20))
     table = os.urandom(1 << 20)
     with Executor(1, socket=shared.head.socket, ship=False, send=[tmp_path / "sent"]) as executor:
@@ -491,13 +491,13 @@ executor.shutdown(cancel_futures=True)
     subprocess.run([sys.executable, "-c", program], env=environment, timeout=60, check=True)
 
 
-def test_stored_files_are_private_regardless_of_umask(shared: Cluster, executor):
+def test_files_stored_on_scheduler_have_mode_0600_regardless_of_umask(shared: Cluster, executor):
     executor.submit(abs, 1).result()
     files = [path for path in (shared.head.home / "scheduler/files").iterdir() if not path.suffix]
     assert {path.stat().st_mode & 0o777 for path in files} == {0o600}
 
 
-def test_call_survives_temporarily_lost_uploads(executor, monkeypatch):
+def test_call_succeeds_if_first_argument_uploads_never_reach_leader(executor, monkeypatch):
     store = executor._client.files.store
     reaches_leader_at = time.monotonic() + 1.0
     monkeypatch.setattr(

@@ -38,12 +38,12 @@ def results(shared: Cluster) -> dict[str, dict[str, Any]]:
 
 
 @pytest.mark.parametrize("case", re.findall(r"@case\ndef (\w+)", CASES.read_text()))
-def test_case_matches_process_pool_executor(results, case):
+def test_executor_gives_same_result_as_process_pool_executor(results, case):
     assert results["taskd"][case] == results["standard"][case]
     assert not str(results["standard"][case][0]).endswith("Error"), "the case itself must work"
 
 
-def test_notebook_style_changes_match_direct_calls(shared: Cluster):
+def test_calls_see_globals_and_functions_redefined_between_submissions(shared: Cluster):
     assert run(shared, CASES.with_name("notebook_cases.py"))
 
 

@@ -75,7 +75,7 @@ def test_stderr_matches_standard_pool(shared: Cluster, program: str) -> None:
     assert sorted(stderr_of(shared, program)) == sorted(expected)
 
 
-def test_each_attempt_is_printed_once_before_future_completes(shared: Cluster) -> None:
+def test_stderr_of_each_attempt_is_printed_once_before_future_completes(shared: Cluster) -> None:
     program = "with Pool(retries=2, backoff={'initial': 0.01}) as pool: pool.submit(fail).exception(); write('done')"
     assert stderr_of(shared, program) == ["failing", "failing", "failing", "done"]
 

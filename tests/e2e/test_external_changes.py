@@ -52,7 +52,9 @@ def served_fingerprint(port: int) -> str:
     return hashlib.sha256(ssl.PEM_cert_to_DER_cert(ssl.get_server_certificate(("127.0.0.1", port)))).hexdigest()
 
 
-def test_changed_settings_are_reported_until_applied(fresh: Cluster, tmp_path: Path) -> None:
+def test_status_reports_config_file_changes_until_reload_or_restart_applies_them(
+    fresh: Cluster, tmp_path: Path
+) -> None:
     config = tmp_path / "taskd.toml"
     config.write_text("")
     head = fresh.add("head", "scheduler,worker", "--config", str(config), env=NO_MDNS).start()
@@ -65,7 +67,7 @@ def test_changed_settings_are_reported_until_applied(fresh: Cluster, tmp_path: P
     assert_healthy(head)
 
 
-def test_scheduler_ignores_worker_settings(fresh: Cluster, tmp_path: Path) -> None:
+def test_scheduler_only_node_ignores_changed_worker_settings_on_reload(fresh: Cluster, tmp_path: Path) -> None:
     config = tmp_path / "taskd.toml"
     config.write_text("")
     head = fresh.add("head", "scheduler", "--config", str(config), env=NO_MDNS).start()
@@ -173,7 +175,7 @@ def test_sole_scheduler_is_read_only_until_database_is_restored(fresh: Cluster) 
     head.submit({"argv": ["true"]})
 
 
-def test_backup_rescues_removed_database_and_worker_retains_results(tmp_path: Path) -> None:
+def test_backup_recovers_database_deleted_under_running_scheduler_without_rerunning_tasks(tmp_path: Path) -> None:
     with replicas(tmp_path, 1, 1) as cluster:
         (head,) = cluster.schedulers
         runs, gate, backup = tmp_path / "runs", tmp_path / "gate", str(tmp_path / "backup.tar")
@@ -207,7 +209,7 @@ def test_backup_rescues_removed_database_and_worker_retains_results(tmp_path: Pa
         assert head.ok("GET", f"/v1/tasks/{waiting}")["id"] == waiting
 
 
-def test_joining_scheduler_replicates_removed_database(tmp_path: Path) -> None:
+def test_rejoining_standby_replicates_tasks_from_leader_whose_database_file_was_deleted(tmp_path: Path) -> None:
     with replicas(tmp_path, 2, 0) as cluster:
         head, other = cluster.schedulers
         other.stop()

@@ -53,7 +53,9 @@ def random_script(random: Random) -> str:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_reruns_produce_same_tree_as_local_runs(taskd: Taskd, tmp_path: Path, seed: int) -> None:
+def test_repeated_run_with_fetch_produces_same_directory_tree_as_local_runs(
+    taskd: Taskd, tmp_path: Path, seed: int
+) -> None:
     Path("out").mkdir()
     Path("out/keep").touch()
     local_run = Path(shutil.copytree(".", tmp_path / "by-hand"))
@@ -83,7 +85,7 @@ def test_failed_task_or_sweep_removes_no_local_files(taskd: Taskd, options: str)
     assert Path("shards.sh").exists()
 
 
-def test_partially_fetched_directory_reports_missing_files(taskd: Taskd) -> None:
+def test_fetch_to_other_directory_lists_unchanged_input_files_it_omits(taskd: Taskd) -> None:
     Path("table").mkdir()
     for name in ("old", ".gitkeep"):
         Path("table", name).touch()
@@ -92,7 +94,7 @@ def test_partially_fetched_directory_reports_missing_files(taskd: Taskd) -> None
     assert "not fetched" not in taskd(command)[1]
 
 
-def test_nothing_is_removed_through_symlink(taskd: Taskd, tmp_path: Path) -> None:
+def test_fetch_does_not_delete_local_files_through_symlink(taskd: Taskd, tmp_path: Path) -> None:
     (tmp_path / "scratch").mkdir()
     (tmp_path / "scratch/old").touch()
     Path("out").symlink_to(tmp_path / "scratch")
@@ -100,13 +102,13 @@ def test_nothing_is_removed_through_symlink(taskd: Taskd, tmp_path: Path) -> Non
     assert (tmp_path / "scratch/old").exists()
 
 
-def test_stale_unsent_files_are_reported(taskd: Taskd) -> None:
+def test_fetch_warns_about_local_files_left_over_from_earlier_run(taskd: Taskd) -> None:
     taskd("run -n --send shards.sh --fetch table/ -- sh shards.sh 2")
     _, messages = taskd("run -n --send shards.sh --fetch table/ -- sh shards.sh 6")
     assert "may be stale: table/2/size, table/part-02, table/part-03, …" in messages
 
 
-def test_local_edit_blocks_fetch_but_retry_backs_it_up(taskd: Taskd) -> None:
+def test_locally_edited_file_blocks_fetch_but_retry_backs_it_up_and_replaces_it(taskd: Taskd) -> None:
     taskd("submit --fetch scores --shell 'echo $TASKD_TASK_ID >scores'")
     taskd("wait last")
     Path("scores").write_text("edited")
@@ -114,7 +116,7 @@ def test_local_edit_blocks_fetch_but_retry_backs_it_up(taskd: Taskd) -> None:
     assert (taskd("retry last --wait")[0], backed_up("scores")) == (0, ["edited"])
 
 
-def test_twenty_reruns_only_report_their_backups(taskd: Taskd) -> None:
+def test_each_rerun_backs_up_replaced_result_file_and_prints_one_line_about_it(taskd: Taskd) -> None:
     subprocess.run(["git", "init", "-q"], check=True)
     Path(".gitignore").write_text("out/\n")
     Path("out").mkdir()
@@ -129,14 +131,14 @@ def test_twenty_reruns_only_report_their_backups(taskd: Taskd) -> None:
     assert "backup" not in subprocess.check_output(["git", "status", "--short"], text=True)
 
 
-def test_backups_are_not_sent_as_data(taskd: Taskd) -> None:
+def test_data_option_excludes_taskd_backup_directory(taskd: Taskd) -> None:
     for number in range(2):
         taskd(f"run -n --fetch model --to results --shell 'echo {number} >model'")
     assert Path("results/.taskd-backup").is_dir()
     assert taskd("run -n --data results --shell 'test ! -e results/.taskd-backup'")[0] == 0
 
 
-def test_dependent_gets_unchanged_matching_files_of_single_task(taskd: Taskd) -> None:
+def test_after_files_includes_unchanged_input_files_matching_fetch_pattern_of_dependency(taskd: Taskd) -> None:
     Path("counts").mkdir()
     for name in ("same", "deleted"):
         Path("counts", name).write_text(f"{name}\n")
@@ -148,13 +150,13 @@ def test_dependent_gets_unchanged_matching_files_of_single_task(taskd: Taskd) ->
     assert "inputs/count/counts/link" in messages
 
 
-def test_dependent_of_sweep_is_warned_about_missing_files(taskd: Taskd) -> None:
+def test_after_files_warns_that_unchanged_input_files_of_sweep_are_missing(taskd: Taskd) -> None:
     taskd("submit --array 1-2 --send . --fetch '*.sh' -- true")
     _, messages = taskd("run -n --after last --after-files -- true")
     assert "inputs/1/shards.sh, inputs/2/shards.sh" in messages
 
 
-def test_incomplete_output_does_not_replace_saved_log(taskd: Taskd) -> None:
+def test_failed_log_download_does_not_overwrite_saved_log(taskd: Taskd) -> None:
     taskd("submit --wait --array 1 -- echo saved")
     assert taskd("logs last --to logs")[0] == 0
     assert taskd("logs last --to logs --attempt 2")[0] != 0

@@ -42,7 +42,9 @@ def taskd(shared: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capf
 @pytest.mark.skipif(not shutil.which("rsync"), reason="rsync is not installed")
 @pytest.mark.parametrize("option", ["--send", "--data"])
 @pytest.mark.parametrize("path", ["pkg/sub/m.txt", "./pkg/sub/", "pkg//sub", "pkg/./sub/m.txt"])
-def test_sent_path_layout_matches_rsync_relative(taskd: Taskd, tmp_path: Path, option: str, path: str) -> None:
+def test_input_files_have_same_layout_as_with_rsync_relative(
+    taskd: Taskd, tmp_path: Path, option: str, path: str
+) -> None:
     subprocess.run(["rsync", "-aR", path, f"{tmp_path}/copy/"], check=True)
     compare = f"diff -r . {tmp_path}/copy"
     (tmp_path / "steps.toml").write_text(f"[task.a]\nshell = '{compare}'")
@@ -64,13 +66,15 @@ def test_sent_path_layout_matches_rsync_relative(taskd: Taskd, tmp_path: Path, o
         ("run -n --send ../work/in.csv -- cat ../work/pkg/../in.csv", 1, "arrives as in.csv"),
     ],
 )
-def test_unsent_file_argument_gets_one_hint(taskd: Taskd, line: str, code: int, text: str) -> None:
+def test_argument_naming_local_file_that_task_cannot_see_gets_one_warning(
+    taskd: Taskd, line: str, code: int, text: str
+) -> None:
     exit_code, stderr = taskd(line.replace("HERE", os.getcwd()))
     assert (exit_code, stderr.count(text)) == (code, 1), stderr
 
 
 @pytest.mark.parametrize("command", ["run -n", "submit"])
-def test_output_arguments_get_no_hint(taskd: Taskd, command: str) -> None:
+def test_arguments_naming_output_files_get_no_missing_input_warning(taskd: Taskd, command: str) -> None:
     _, stderr = taskd(f"{command} --send . --fetch outputs/ --fetch . --shell 'touch outputs/new; true outputs'")
     stderr += taskd(f"{command} --send . -- true --out=outputs train.log")[1]
     assert [line.split()[1] for line in stderr.splitlines()] == ["sending", "sending"]
@@ -78,7 +82,7 @@ def test_output_arguments_get_no_hint(taskd: Taskd, command: str) -> None:
 
 
 @pytest.mark.parametrize("size", [10, 100_000], ids=["stored inline", "in the file store"])
-def test_array_tasks_do_not_overwrite_local_file(taskd: Taskd, size: int) -> None:
+def test_results_of_array_tasks_with_same_file_name_do_not_overwrite_local_file(taskd: Taskd, size: int) -> None:
     sweep = f"submit --wait --array 1-3 --fetch in.csv --shell 'head -c {size} /dev/urandom >in.csv'"
     for line, count in ((sweep, 3), ("retry last.2 --wait", 4), ("fetch last", 7)):
         code, stderr = taskd(line)
@@ -86,7 +90,7 @@ def test_array_tasks_do_not_overwrite_local_file(taskd: Taskd, size: int) -> Non
         assert len(list(Path().glob("task-*/?/in.csv"))) == count
 
 
-def test_partial_sweep_fetch_keeps_checkpoint_out_of_working_directory(taskd: Taskd) -> None:
+def test_fetch_of_unfinished_sweep_puts_only_result_file_in_per_task_directory(taskd: Taskd) -> None:
     taskd("submit --each s=0,600,601 --max-concurrent 1 --fetch model --shell 'sleep $s; touch model'")
     taskd("wait last.1")
     _, stderr = taskd("fetch last")
@@ -94,12 +98,12 @@ def test_partial_sweep_fetch_keeps_checkpoint_out_of_working_directory(taskd: Ta
     assert ("/1/model" in stderr, os.path.exists("model")) == (True, False), stderr
 
 
-def test_sweep_warns_about_shared_sent_checkpoint(taskd: Taskd) -> None:
+def test_submit_warns_if_all_sweep_tasks_would_resume_from_same_input_checkpoint(taskd: Taskd) -> None:
     _, stderr = taskd("submit --dry-run --array 1-2 --send . --fetch pkg --resume -- true {}")
     assert "all tasks of this sweep resume from one checkpoint, which is sent: pkg/sub/m.txt" in stderr
 
 
-def test_unsent_checkpoint_is_backed_up(taskd: Taskd) -> None:
+def test_local_checkpoint_excluded_by_taskdignore_is_backed_up_before_fetch_replaces_it(taskd: Taskd) -> None:
     line = "printf x | tee -a outputs/last outputs/own; false"
     for command in (f"run -n --send . --resume --fetch outputs/ --shell '{line}'", "retry last --wait"):
         assert "backup in .taskd-backup/" in taskd(command)[1]
@@ -110,7 +114,7 @@ def test_unsent_checkpoint_is_backed_up(taskd: Taskd) -> None:
 @needs_root
 @pytest.mark.parametrize("is_link", [False, True])
 @pytest.mark.parametrize("options", ["", "--same-files --wait"])
-def test_retry_rejects_directory_whose_owner_changed(taskd: Taskd, options: str, is_link: bool) -> None:
+def test_retry_fails_if_submit_directory_now_belongs_to_another_user(taskd: Taskd, options: str, is_link: bool) -> None:
     assert taskd("run -n --send in.csv --fetch out -- cp in.csv out")[0] == 0
     os.remove("out")
     os.chdir("..")

@@ -366,7 +366,7 @@ def read_files(directory: str = ".") -> Files:
 
 
 @pytest.mark.timeout(60 * EXAMPLES)
-def test_no_history_destroys_a_file(
+def test_random_sequences_of_commands_and_crashes_never_destroy_user_files(
     tmp_path_factory: pytest.TempPathFactory, capfd: pytest.CaptureFixture[str]
 ) -> None:
     parent = tmp_path_factory.mktemp("safety")  # short enough for socket paths

@@ -29,16 +29,16 @@ def request_archive(daemon: Daemon, method: str, body: bytes | None = None) -> t
         connection.close()
 
 
-def test_files_survive_leader_crash(tmp_path: Path) -> None:
+def test_uploaded_files_are_replicated_and_survive_leader_crash(tmp_path: Path) -> None:
     with replicas(tmp_path, 2, 2) as cluster:
         leader = cluster.schedulers[0]
         one, other = cluster.workers
 
-        def can_have_files() -> bool:
+        def workers_support_files() -> bool:
             nodes = leader.ok("GET", "/v1/nodes")["nodes"]
             return sum("files" in (node.get("labels") or {}) for node in nodes) == 2
 
-        eventually(can_have_files)
+        eventually(workers_support_files)
         stores = [daemon.home / "scheduler" / "files" for daemon in cluster.schedulers]
         assert not any(store.exists() for store in stores), "no file server should start before files are sent"
 
@@ -77,7 +77,7 @@ def file_server_pid(daemon: Daemon) -> int:
     raise AssertionError("file server not found")
 
 
-def test_file_server_restarts(tmp_path: Path) -> None:
+def test_stored_files_remain_available_after_file_server_kill_reload_and_daemon_restart(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
     head = cluster.add("head", "scheduler", env={"TASKD_NETWORK_MDNS": "false", "TEST_HOME": f"{tmp_path}/head"})
     try:

@@ -85,7 +85,7 @@ def test_restart_on_full_disk_waits_for_space(disk: Path, daemon: Daemon):
 
 
 @pytest.mark.parametrize("daemon", ["", USER], indirect=True)
-def test_runaway_writer_is_stopped_and_still_returns_files(disk: Path, daemon: Daemon, tmp_path: Path):
+def test_task_filling_scheduler_disk_is_stopped_and_still_returns_its_files(disk: Path, daemon: Daemon, tmp_path: Path):
     runaway = "echo saved >model; cat /dev/zero >large 2>&-; exec sleep 600"
     greedy = {"type": "command", "shell": runaway, "fetch": ["model"]}
     modest = {"type": "command", "shell": f"echo small > file; while [ ! -e {disk}/may_end ]; do sleep 0.05; done"}

@@ -56,7 +56,11 @@ def test_gpu_failure_mid_sweep_stops_dispatch_to_that_machine(fresh: Cluster, tm
     assert result["state"] == ("succeeded" if retries else "failed")
 
 
-def test_running_task_continues_and_next_gpu_task_waits(fresh: Cluster, tmp_path: Path, taskd: Taskd) -> None:  # noqa: F811
+def test_gpu_driver_failure_blocks_new_gpu_tasks_but_not_running_or_cpu_tasks(
+    fresh: Cluster,
+    tmp_path: Path,
+    taskd: Taskd,  # noqa: F811
+) -> None:
     smi = NvidiaSmi(tmp_path / "bin")
     os.mkfifo(tmp_path / "pipe")
     node = fresh.add("node", "scheduler,worker", env={**NO_MDNS, "PATH": smi.path}).start()
@@ -79,7 +83,7 @@ def test_running_task_continues_and_next_gpu_task_waits(fresh: Cluster, tmp_path
         second.result()
 
 
-def test_handler_is_reloaded_after_driver_recovers(fresh: Cluster, tmp_path: Path) -> None:
+def test_handler_module_is_reimported_after_gpu_driver_recovers(fresh: Cluster, tmp_path: Path) -> None:
     smi = NvidiaSmi(tmp_path / "bin")
     smi.before(MISMATCH)
     (tmp_path / "infer.py").write_text(HANDLER)
@@ -94,7 +98,7 @@ def test_handler_is_reloaded_after_driver_recovers(fresh: Cluster, tmp_path: Pat
 
 
 @pytest.mark.skipif(shutil.which("cc") is None, reason="needs a C compiler")
-def test_doctor_reports_cuda_status_from_task(fresh: Cluster, tmp_path: Path, taskd: Taskd) -> None:  # noqa: F811
+def test_doctor_runs_task_to_check_that_cuda_initializes(fresh: Cluster, tmp_path: Path, taskd: Taskd) -> None:  # noqa: F811
     def doctor() -> str:
         return " ".join(taskd("doctor", "--socket", str(node.socket)).out.split())
 

@@ -40,7 +40,7 @@ def taskd(shared: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> T
     return run
 
 
-def test_grid_reports_failures_and_results_table(taskd: Taskd) -> None:
+def test_grid_sweep_summarizes_failures_and_supports_results_fetch_and_logs(taskd: Taskd) -> None:
     Path("train.sh").write_text(TRAIN)
     options = ["--each", "lr=0.1,1e-3", "--each", "seed=1-2", "--name", "grid-1.2", "--send", "train.sh"]
     process = taskd(
@@ -63,7 +63,7 @@ def test_grid_reports_failures_and_results_table(taskd: Taskd) -> None:
     assert sorted(followed)[:2] == ["lr=1e-3 seed=1\tepoch 1", 'lr=1e-3 seed=1\t{"loss": 1}']
 
 
-def test_shell_gets_values_as_variables_never_as_code(shared: Cluster) -> None:
+def test_shell_gets_sweep_parameters_as_variables_never_as_code(shared: Cluster) -> None:
     value = "$(exit 1); 'a\" b"
     with Client(shared.head.socket) as client:
         sweep = client.array(["sh", "-c", 'printf %s "$text"'], each=[{"text": value}])
@@ -73,7 +73,7 @@ def test_shell_gets_values_as_variables_never_as_code(shared: Cluster) -> None:
             client.array(["sh", "-c", "echo {text}"], each=[{"text": value}])
 
 
-def test_table_includes_unmaterialized_tasks(shared: Cluster) -> None:
+def test_results_table_includes_sweep_tasks_not_yet_created(shared: Cluster) -> None:
     with Client(shared.head.socket, delay="1h") as client:
         sweep = client.array(["echo", "{size}"], each=[{"size": size} for size in (1, "007")])
         assert [(row["size"], row["state"]) for row in sweep.table()] == [("1", "queued"), ("007", "queued")]
@@ -134,7 +134,7 @@ def test_wait_for_sweep_includes_its_retries(taskd: Taskd) -> None:
     assert taskd("wait", sweep).returncode == 1
 
 
-def test_retry_id_refers_to_whole_sweep(taskd: Taskd) -> None:
+def test_cancelling_id_of_partial_retry_cancels_whole_sweep(taskd: Taskd) -> None:
     sweep = _submit_partly_failed_sweep(taskd, "whole")
     retried = taskd("retry", "whole", "n=1,2")
     assert "1 task of 2 has not finished" in retried.stderr
@@ -161,7 +161,7 @@ def test_retry_respects_max_concurrent(taskd: Taskd) -> None:
     assert not taskd("results", "limited").stderr
 
 
-def test_csv_escapes_spreadsheet_formulas(taskd: Taskd) -> None:
+def test_results_csv_escapes_spreadsheet_formulas(taskd: Taskd) -> None:
     result = json.dumps({"=key": '=HYPERLINK("x")', "spaced": " @a", "number": -1.5, "list": [-1]})
     process = taskd("submit", "--each", "x=-1e-3", "--env", f"R={result}", "--wait", "--shell", 'echo "$R" # $x')
     assert process.returncode == 0, process.stderr
@@ -170,7 +170,7 @@ def test_csv_escapes_spreadsheet_formulas(taskd: Taskd) -> None:
     assert cells == ['\'=HYPERLINK("x")', "' @a", "-1.5", "[-1]", "-1e-3"]
 
 
-def test_retried_sweep_is_one_row_and_keeps_fetch_destination(taskd: Taskd) -> None:
+def test_retried_sweep_is_listed_as_one_row_and_keeps_fetch_destination(taskd: Taskd) -> None:
     Path("job.sh").write_text('test "$1" = 1 && echo done > "$1.txt"')
     grid = ["--name", "mended", "--each", "n=1-3", "--send", "job.sh", "--fetch", "*.txt", "--to", "out"]
     taskd("submit", *grid, "--wait", "--", "sh", "job.sh", "{n}")
@@ -189,7 +189,7 @@ def test_retried_sweep_is_one_row_and_keeps_fetch_destination(taskd: Taskd) -> N
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_count_with_retries_matches_results_table(shared: Cluster, seed: int) -> None:
+def test_state_counts_of_retried_sweep_match_its_results(shared: Cluster, seed: int) -> None:
     rng = random.Random(seed)
     head = shared.head
     ids = head.submit({"shell": "test $(od -An -N1 -tu1 /dev/urandom) -lt 128", "array": {"numbers": "1-12"}})
@@ -222,7 +222,7 @@ def test_retry_overrides_memory_timeout_and_constraints(taskd: Taskd, shared: Cl
     assert (again.timeout, again.resources, again.constraints) == (0, {"cpus": 1}, new["constraints"])
 
 
-def test_unsatisfiable_task_is_listed_as_stuck(taskd: Taskd) -> None:
+def test_task_that_no_worker_can_run_is_listed_as_stuck(taskd: Taskd) -> None:
     task_id = taskd("submit", "--name", "huge", "--gpus", "99", "--", "true").stdout.strip()
     assert "stuck: no connected worker could ever run it" in taskd("list", "--name", "huge").stdout
     taskd("cancel", task_id)
@@ -267,7 +267,7 @@ def test_failed_pipeline_prints_root_cause_last(taskd: Taskd) -> None:
     assert cause == "  all 12 failed: S{n}.fq is damaged"
 
 
-def test_each_line_supports_path_placeholders(taskd: Taskd) -> None:
+def test_each_line_option_substitutes_dir_name_and_stem_placeholders(taskd: Taskd) -> None:
     Path("in").mkdir()
     Path("in/a [1].txt").touch()
     Path("b.txt").touch()
@@ -278,7 +278,7 @@ def test_each_line_supports_path_placeholders(taskd: Taskd) -> None:
     assert "`{.stem}` is not substituted" in taskd("submit", "--each-line=list", "--shell", "echo {.stem}").stderr
 
 
-def test_array_index_has_no_path_placeholders(taskd: Taskd) -> None:
+def test_path_placeholders_are_not_substituted_in_numeric_array(taskd: Taskd) -> None:
     assert taskd("submit", "--array=7-7", "--dry-run", "echo", "{}", "{.name}").stdout == "echo 7 '{.name}'\n"
 
 
@@ -290,7 +290,9 @@ def test_schedule_warns_about_shell_expanded_glob(taskd: Taskd) -> None:
     assert "If you typed *.csv" in taskd(*add, "c.csv").stderr
 
 
-def test_cron_recipe_for_growing_directory(shared: Cluster, tmp_path: Path) -> None:
+def test_documented_cron_script_processes_only_new_files_and_recovers_from_outage(
+    shared: Cluster, tmp_path: Path
+) -> None:
     def run_nightly(*new: str, socket: Path = shared.head.socket) -> tuple[bool, set[str]]:
         """Add these photos and run the crontab line. Return whether it succeeded and the results that it fetched."""
         for name in new:

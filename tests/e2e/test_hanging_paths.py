@@ -87,7 +87,7 @@ def status_over_https(port: int, token: str) -> int:
         return connection.getresponse().status
 
 
-def test_hung_disk_loses_no_daemon_and_unrelated_tasks_run(fresh: Cluster, disk: Path) -> None:
+def test_hung_config_file_system_disconnects_no_daemon_and_blocks_no_unrelated_task(fresh: Cluster, disk: Path) -> None:
     token = TokenFile(disk / "tokens.json").create("laptop", "root", "admin", time.time(), 0)
     address, port = f"127.0.0.1:{free_port()}", free_port()
     https = {"TASKD_API_LISTEN": f"127.0.0.1:{port}"}  # The worker keeps trying to bind this port.
@@ -128,7 +128,7 @@ def test_hung_disk_loses_no_daemon_and_unrelated_tasks_run(fresh: Cluster, disk:
         assert "configuration reloaded" in daemon.log.read_text(), "the reload must complete after recovery"
 
 
-def test_worker_starts_while_path_directory_hangs(fresh: Cluster, disk: Path) -> None:
+def test_worker_starts_while_directory_on_its_search_path_hangs(fresh: Cluster, disk: Path) -> None:
     address = f"127.0.0.1:{free_port()}"
     fresh.env = fresh.env | {"TASKD_NETWORK_MDNS": "false"}
     head = fresh.add("head", "scheduler", "--listen", address).start()

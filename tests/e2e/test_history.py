@@ -35,7 +35,7 @@ def recorded(tmp_path_factory: pytest.TempPathFactory) -> tuple[History, Path]:
     return history, store_of(cluster.head)
 
 
-def test_fault_free_history_has_no_violations(recorded: tuple[History, Path]) -> None:
+def test_consistency_checker_finds_no_violations_in_fault_free_run(recorded: tuple[History, Path]) -> None:
     history, store = recorded
     report = history.check([store, store])
     assert report.violations == {}
@@ -72,7 +72,7 @@ def _double_one(connection: apsw.Connection) -> None:
         (_double_one, True, "doubled"),
     ],
 )
-def test_tampered_store_is_detected(
+def test_consistency_checker_detects_deleted_changed_or_duplicated_task_rows(
     recorded: tuple[History, Path], tmp_path: Path, change: Callable[[apsw.Connection], None], both: bool, found: str
 ) -> None:
     history, store = recorded
@@ -83,7 +83,9 @@ def test_tampered_store_is_detected(
     assert found in history.check([copy] if both else [store, copy]).violations
 
 
-def test_unauthorized_runs_are_detected(recorded: tuple[History, Path], tmp_path: Path) -> None:
+def test_consistency_checker_detects_unsubmitted_tasks_and_duplicate_or_unrecorded_runs(
+    recorded: tuple[History, Path], tmp_path: Path
+) -> None:
     history, store = recorded
     tampered = History(tmp_path)
     tampered.submissions = history.submissions[1:]

@@ -87,7 +87,9 @@ def test_exec_inherits_task_environment_and_behaves_like_pipe(lab: Replicas, run
     assert f"entered task {running.id}" in (lab.head.home / "scheduler/audit.log").read_text()
 
 
-def test_exec_process_is_killed_with_task_without_warning(lab: Replicas, client: Client, tmp_path: Path):
+def test_exec_process_is_killed_when_task_finishes_without_leftover_process_warning(
+    lab: Replicas, client: Client, tmp_path: Path
+):
     handle = client.submit_command(f"until [ -e {tmp_path}/end ]; do sleep 0.05; done")
     eventually(lambda: handle.info().state == "running")
     argv = taskd(lab, "exec", handle.id, "--", "sh", "-c", f"sleep 600 & touch {tmp_path}/end; wait")
@@ -97,7 +99,7 @@ def test_exec_process_is_killed_with_task_without_warning(lab: Replicas, client:
     assert not lab.head.ok("GET", f"/v1/tasks/{handle.id}")["attempts"][0].get("warnings")
 
 
-def test_stalled_reader_applies_backpressure_with_bounded_memory(lab: Replicas, running: Handle) -> None:
+def test_stalled_exec_client_applies_backpressure_with_bounded_daemon_memory(lab: Replicas, running: Handle) -> None:
     def memory_bytes() -> int:
         pids = [pid for daemon in lab.daemons for pid in (daemon.process.pid, *descendants(daemon.process.pid))]
         return sum(int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in pids) * 4096
@@ -120,7 +122,7 @@ def test_stalled_reader_applies_backpressure_with_bounded_memory(lab: Replicas, 
     eventually(lambda: not counters.exists())
 
 
-def test_process_not_reading_stdin_exits_with_its_client(lab: Replicas, running: Handle) -> None:
+def test_exec_process_not_reading_stdin_exits_when_client_is_killed(lab: Replicas, running: Handle) -> None:
     argv = taskd(lab, "exec", running.id, "--", "sh", "-c", "echo $$; exec sleep 600")
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
         remote = Path(f"/proc/{int(process.stdout.readline())}")
@@ -131,7 +133,7 @@ def test_process_not_reading_stdin_exits_with_its_client(lab: Replicas, running:
     eventually(lambda: not remote.exists())
 
 
-def test_malformed_frames_do_not_kill_task(lab: Replicas, running: Handle) -> None:
+def test_malformed_terminal_stream_frames_do_not_kill_task(lab: Replicas, running: Handle) -> None:
     with closing(Transport(str(lab.head.socket))) as transport:
         stream = open_stream(transport, running.id, kind="terminal", name="a", argv=["sh", "-c", "read a; exit 9"])
         stream.end.send(FrameKind.RESIZE, b"[" * 200_000)
@@ -161,7 +163,7 @@ def test_shell_supports_resize_job_control_and_exit_code(terminal: Tmux) -> None
 
 
 @pytest.mark.skipif(not (shutil.which("vim") and shutil.which("top")), reason="vim or top is not installed")
-def test_vim_top_and_python_work(terminal: Tmux, tmp_path: Path) -> None:
+def test_vim_top_and_python_repl_work_in_remote_terminal(terminal: Tmux, tmp_path: Path) -> None:
     terminal.type(f"taskd run -t -- vim -u NONE -N {tmp_path}/note", "^~")
     terminal.press("i", "grün", "Escape")
     terminal.expect("^grün")
@@ -179,7 +181,7 @@ def test_vim_top_and_python_work(terminal: Tmux, tmp_path: Path) -> None:
     expect_exit(terminal, 5)
 
 
-def test_short_command_output_is_complete_and_sigterm_cancels(terminal: Tmux, client: Client) -> None:
+def test_run_with_terminal_prints_all_output_and_cancels_task_on_sigterm(terminal: Tmux, client: Client) -> None:
     terminal.type("taskd run -t -- seq 50000", "^50000")
     expect_exit(terminal, 0)
     terminal.type(f"clear; sh -c 'echo pid=$$; exec taskd run -t --name open -- {SHELL}'", "remote>")
@@ -236,7 +238,7 @@ def fetch(url: str) -> bytes | None:
         return None
 
 
-def test_port_is_forwarded_and_broken_stream_resets_connection(lab: Replicas, tmp_path: Path) -> None:
+def test_port_forwarding_serves_http_and_resets_connection_if_tunnel_breaks(lab: Replicas, tmp_path: Path) -> None:
     content = os.urandom(30 << 20)
     (tmp_path / "large").write_bytes(content)
     server = (sys.executable, "-m", "http.server", "--bind", "127.0.0.1", "--directory", str(tmp_path), "{port}")
@@ -264,7 +266,7 @@ second.sendall(bytes(3_000_000))
 """
 
 
-def test_forwarding_propagates_reset_and_delivers_final_data(lab: Replicas, tmp_path: Path) -> None:
+def test_port_forwarding_propagates_tcp_reset_and_delivers_data_sent_before_exit(lab: Replicas, tmp_path: Path) -> None:
     with forwarded(lab, tmp_path, sys.executable, "-c", RESETTING_SERVER, "{port}") as address:
         endpoint = ("127.0.0.1", int(address.split(":")[2][:-1]))
         with socket.create_connection(endpoint) as connection:
@@ -316,7 +318,9 @@ def test_allow_exec_false_disables_exec_and_terminals(tmp_path: Path) -> None:
         cluster.head.ok("POST", "/v1/tasks/cancel", {"ids": [command]})
 
 
-def test_background_command_does_not_touch_terminal(lab: Replicas, running: Handle, terminal: Tmux) -> None:
+def test_exec_and_run_in_background_process_group_do_not_take_over_terminal(
+    lab: Replicas, running: Handle, terminal: Tmux
+) -> None:
     """In a script, `timeout` starts its command in a process group that does not own the terminal."""
     echo = shlex.join(taskd(lab, "exec", running.id, "--", "sh", "-c", "cat; echo hel''lo"))
     terminal.type(shlex.join(["sh", "-c", f"timeout 60 {echo}; echo exec=$?"]), r"hello\s+exec=0")

@@ -99,7 +99,7 @@ def test_key_rotation_does_not_disturb_running_task(fresh: Cluster) -> None:
 
 
 @pytest.mark.parametrize("commands", [("rotate --grace 0",), ("rotate --grace 1h", "end-grace")])
-def test_stolen_key_is_rejected_after_reload(fresh: Cluster, commands: tuple[str, ...]) -> None:
+def test_worker_with_revoked_cluster_key_is_rejected_after_reload(fresh: Cluster, commands: tuple[str, ...]) -> None:
     port = free_port()
     head = fresh.add("head", "scheduler", "--listen", f"127.0.0.1:{port}", env=NO_MDNS).start()
     old_key = taskd("key", "show", "--role", "worker", "--key-file", str(fresh.key))

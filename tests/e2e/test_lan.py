@@ -92,14 +92,14 @@ def hosts(all_hosts: Hosts, network: Lan) -> Iterator[Hosts]:
     network.heal()
 
 
-def test_cut_host_neither_sends_nor_receives(hosts: Hosts, network: Lan) -> None:
+def test_host_unplugged_from_simulated_lan_neither_sends_nor_receives(hosts: Hosts, network: Lan) -> None:
     network.cut(2)
     eventually(lambda: hosts.connectivity() == {1: {3}, 2: set(), 3: {1}})
     network.reconnect(2)
     eventually(lambda: hosts.connectivity() == FULLY_CONNECTED)
 
 
-def test_one_way_cut_affects_one_direction_of_one_pair(hosts: Hosts, network: Lan) -> None:
+def test_one_way_link_cut_blocks_only_one_direction_between_two_hosts(hosts: Hosts, network: Lan) -> None:
     network.cut_one_way(1, 2)
     eventually(lambda: hosts.connectivity() == {1: {2, 3}, 2: {3}, 3: {1, 2}})
     network.heal()

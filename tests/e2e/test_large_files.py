@@ -59,7 +59,7 @@ def partial_uploads(lab: Cluster) -> list[Path]:
     return list((lab.head.home / "scheduler/files").glob("*.new"))
 
 
-def test_upload_survives_daemon_pause(lab: Cluster, remote: Transport) -> None:
+def test_upload_survives_daemon_being_suspended_with_sigstop(lab: Cluster, remote: Transport) -> None:
     content = os.urandom(LARGE_BYTES)
     resume = threading.Timer(3 * WAIT_STEP_S, lab.daemons[1].signal, [signal.SIGCONT])
 
@@ -72,7 +72,7 @@ def test_upload_survives_daemon_pause(lab: Cluster, remote: Transport) -> None:
     resume.join()
 
 
-def test_archive_above_request_limit_round_trips(remote: Transport) -> None:
+def test_archive_larger_than_request_body_limit_round_trips(remote: Transport) -> None:
     content = os.urandom(LARGE_BYTES)
     name = TaskFiles(remote).store(content)
     downloaded = io.BytesIO()
@@ -111,7 +111,7 @@ def test_aborted_upload_is_cleaned_up(lab: Cluster, remote: Transport) -> None:
         eventually(lambda: lab.head.ok("GET", "/v1/files")["bytes"] < 80 << 20)
 
 
-def test_token_must_permit_upload_until_it_completes(lab: Cluster, tmp_path: Path) -> None:
+def test_upload_fails_if_token_is_read_only_or_revoked_mid_upload(lab: Cluster, tmp_path: Path) -> None:
     tokens = TokenFile(lab.key.with_name("tokens.json"))
     lines = [line for line in access_file_of(lab.head).read_text().splitlines() if not line.startswith("token")]
 

@@ -11,7 +11,7 @@ from tests.support.replicas import Replicas
 
 # The first commit persists the term or the missed changes; the thirtieth is a typical one under load.
 @pytest.mark.parametrize("point", [*(f"{point}:{count}" for point in COMMITS for count in (1, 30)), "send.before.Run"])
-def test_leader_crash_after_rejoining(pair: Replicas, point: str) -> None:
+def test_no_task_is_lost_when_rejoined_leader_crashes_around_commit(pair: Replicas, point: str) -> None:
     """Scheduler 1 restarts, catches up, regains leadership, and crashes at the failpoint."""
 
     def scenario(cluster: Replicas, env: dict[str, str]) -> Daemon:
@@ -24,7 +24,7 @@ def test_leader_crash_after_rejoining(pair: Replicas, point: str) -> None:
 
 
 @pytest.mark.parametrize("point", [f"{point}:2" for point in COMMITS])
-def test_sole_leader_crash(pair: Replicas, point: str) -> None:
+def test_no_task_is_lost_when_only_running_scheduler_crashes_around_commit(pair: Replicas, point: str) -> None:
     """Scheduler 1 restarts while the other scheduler is down."""
 
     def scenario(cluster: Replicas, env: dict[str, str]) -> Daemon:

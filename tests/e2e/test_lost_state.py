@@ -24,7 +24,7 @@ def lose_database(daemon: Daemon) -> None:
         path.unlink()
 
 
-def test_empty_database_is_reported_across_restarts_until_acknowledged(fresh: Cluster) -> None:
+def test_emptied_database_is_reported_as_data_loss_across_restarts_until_acknowledged(fresh: Cluster) -> None:
     head = fresh.add("head", "scheduler", env=QUICK).start()
     head.submit(LATER)
     head.stop()
@@ -52,7 +52,7 @@ def test_worker_logs_missing_journal(fresh: Cluster) -> None:
     assert problems_of(node, "lost_state") == []
 
 
-def test_restore_or_wiped_state_directory_clears_lost_state_problem(fresh: Cluster, tmp_path: Path) -> None:
+def test_restoring_backup_or_wiping_state_directory_clears_data_loss_warning(fresh: Cluster, tmp_path: Path) -> None:
     head = fresh.add("head", "scheduler", env=QUICK).start()
     assert taskd("backup", str(tmp_path / "backup.tar"), socket=head.socket).returncode == 0
     lose_database(head)
@@ -68,7 +68,7 @@ def test_restore_or_wiped_state_directory_clears_lost_state_problem(fresh: Clust
     assert problems_of(head.start(), "lost_state") == []
 
 
-def test_only_peer_with_the_tasks_clears_lost_state_problem(fresh: Cluster) -> None:
+def test_data_loss_warning_clears_only_after_sync_with_scheduler_that_has_the_tasks(fresh: Cluster) -> None:
     addresses = [f"127.0.0.1:{free_port()}" for _ in range(2)]
     first, second = (
         fresh.add(name, "scheduler", "--listen", listen_address, "--join", other, env=QUICK).start()
@@ -101,7 +101,7 @@ def test_only_peer_with_the_tasks_clears_lost_state_problem(fresh: Cluster) -> N
 
 
 @pytest.mark.parametrize("path", ["/v1/backup", "/v1/usage"])
-def test_first_read_of_corrupt_page_reports_problem(fresh: Cluster, path: str) -> None:
+def test_reading_corrupt_database_page_reports_corruption_in_cluster_status(fresh: Cluster, path: str) -> None:
     head = fresh.add("head", "scheduler", env=QUICK).start()
     head.ok("POST", "/v1/tasks/cancel", {"ids": head.submit(*[LATER] * 300)})
     head.stop()

@@ -118,7 +118,7 @@ def _in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("options", [SMALL, ""], ids=["small", "large"])
-def test_caches_are_evicted_first_then_files_of_largest_owner(tmp_path: Path, options: str) -> None:
+def test_worker_evicts_caches_first_then_files_of_user_with_highest_disk_usage(tmp_path: Path, options: str) -> None:
     with two_users(tmp_path, options) as lab:
         total_bytes = shutil.disk_usage(lab.disk).total
         threshold = target_free_bytes(total_bytes)
@@ -151,7 +151,7 @@ def test_caches_are_evicted_first_then_files_of_largest_owner(tmp_path: Path, op
         assert (list(overnight.leftover_files()), overnight.output()) == (["model"], OVERNIGHT_OUTPUT)
 
 
-def test_output_and_directories_both_count_toward_owner_usage(tmp_path: Path) -> None:
+def test_eviction_counts_both_output_logs_and_task_directories_toward_user_disk_usage(tmp_path: Path) -> None:
     with two_users(tmp_path, SMALL) as lab:
         overnight = lab.ana.submit_command("fallocate -l 15M model")
         overnight.result()
@@ -164,7 +164,7 @@ def test_output_and_directories_both_count_toward_owner_usage(tmp_path: Path) ->
         assert overnight.leftover_files().keys() == newer.leftover_files().keys() == {"model"}
 
 
-def test_retained_directories_are_evicted_to_free_inodes(tmp_path: Path) -> None:
+def test_finished_task_directories_are_evicted_to_free_inodes(tmp_path: Path) -> None:
     with two_users(tmp_path, SMALL) as lab:
         overnight = lab.ana.submit_command(OVERNIGHT_JOB)
         for _ in range(16):
@@ -176,26 +176,26 @@ def test_retained_directories_are_evicted_to_free_inodes(tmp_path: Path) -> None
         assert list(overnight.leftover_files()) == ["model"]
 
 
-def test_retained_directories_are_evicted_for_download(tmp_path: Path) -> None:
+def test_finished_task_directories_are_evicted_to_fit_input_files_of_new_task(tmp_path: Path) -> None:
     with two_users(tmp_path, SMALL) as lab:
         lab.bob.submit_command("fallocate -l 340M large").result()
         Path("sent").write_bytes(os.urandom(70 * MIB))
         lab.ana.submit_command("true", send=["sent"]).result(60)
 
 
-def test_undelivered_result_is_not_evicted(tmp_path: Path) -> None:
+def test_result_that_failed_to_upload_is_not_evicted_from_worker(tmp_path: Path) -> None:
     with two_users(tmp_path, SMALL, files_max="20MiB") as lab:
-        undelivered = lab.ana.submit_command("head -c 50M /dev/urandom >out", retries=0)
-        assert final_state(lab.cluster.head, undelivered.id) == "failed"
+        failed_upload = lab.ana.submit_command("head -c 50M /dev/urandom >out", retries=0)
+        assert final_state(lab.cluster.head, failed_upload.id) == "failed"
         lab.bob.submit_command("fallocate -l 20M other").result()
         lab.leave_free(30 * MIB)
         eventually(lambda: shutil.disk_usage(lab.disk).free >= 40 * MIB)
-        assert list(undelivered.leftover_files()) == ["out"]
+        assert list(failed_upload.leftover_files()) == ["out"]
         assert final_state(lab.cluster.head, lab.bob.submit_command("yes >f", retries=0).id) == "failed"
-        assert list(undelivered.leftover_files()) == ["out"]
+        assert list(failed_upload.leftover_files()) == ["out"]
 
 
-def test_download_waits_instead_of_evicting_unsaved_work(tmp_path: Path) -> None:
+def test_input_download_waits_instead_of_evicting_only_copy_of_checkpoint(tmp_path: Path) -> None:
     with two_users(tmp_path, SMALL, files_max="20MiB") as lab:
         line = "test -e state || { head -c 50M /dev/urandom >state; false; }"  # The store is too small for a snapshot.
         training = lab.ana.submit_command(line, resume=True, retries=0, queue="long", fetch=[])
@@ -212,11 +212,11 @@ def test_download_waits_instead_of_evicting_unsaved_work(tmp_path: Path) -> None
         downloading.result(60)
 
 
-def test_unsaved_work_survives_disk_filled_by_another_program(tmp_path: Path) -> None:
+def test_result_that_failed_to_upload_survives_disk_filled_by_another_program(tmp_path: Path) -> None:
     with two_users(tmp_path, SMALL, files_max="20MiB") as lab:
         head = lab.cluster.head
-        undelivered = lab.ana.submit_command("head -c 50M /dev/urandom >out", retries=0)
-        assert final_state(head, undelivered.id) == "failed"
+        failed_upload = lab.ana.submit_command("head -c 50M /dev/urandom >out", retries=0)
+        assert final_state(head, failed_upload.id) == "failed"
         lab.bob.submit_command("seq 150 | xargs touch").result()
         fill_disk(lab.disk)
         # The worker frees bytes before inodes, so once Bob's empty files are gone, it has already decided on Ana's
@@ -225,13 +225,13 @@ def test_unsaved_work_survives_disk_filled_by_another_program(tmp_path: Path) ->
             for number in itertools.count():
                 (lab.disk / f"other-{number}").touch()
         eventually(lambda: os.statvfs(lab.disk).f_favail >= 150, 60)
-        assert list(undelivered.leftover_files()) == ["out"]
+        assert list(failed_upload.leftover_files()) == ["out"]
 
         waiting = lab.bob.submit_command("true", retries=0)
         eventually(lambda: "is full" in str(head.ok("GET", "/v1/cluster")["problems"]), 30)
-        (fetched,) = undelivered.fetch(patterns=["out"])
+        (fetched,) = failed_upload.fetch(patterns=["out"])
         assert Path(fetched).stat().st_size == 50 * MIB
-        undelivered.clean()
+        failed_upload.clean()
         waiting.result(60)
 
 
@@ -246,7 +246,7 @@ def test_task_waits_for_space_held_by_result_being_uploaded(tmp_path: Path, user
         assert int(task.output()) == attempts
 
 
-def test_download_waits_for_result_upload_only_while_space_is_low(tmp_path: Path) -> None:
+def test_input_download_waits_for_stalled_result_upload_only_while_disk_space_is_low(tmp_path: Path) -> None:
     with two_users(tmp_path, SMALL) as lab:
         Path("sent").write_bytes(os.urandom(40 * MIB))
         kept = lab.ana.submit_command("fallocate -l 60M model", send=["sent"])
@@ -276,7 +276,7 @@ def test_enospc_from_another_disk_evicts_nothing(tmp_path: Path, monkeypatch: py
         assert list(kept.leftover_files()) == ["model"]
 
 
-def test_task_that_fills_disk_keeps_its_unsnapshotted_state(tmp_path: Path) -> None:
+def test_directory_of_task_that_fills_disk_is_kept_if_it_has_no_snapshot(tmp_path: Path) -> None:
     with two_users(tmp_path, SMALL, files_max="20MiB") as lab:
         # The store is too small for a snapshot.
         line = "head -c 50M /dev/urandom >state; cat /dev/zero >$TMPDIR/f 2>&-"
@@ -285,7 +285,7 @@ def test_task_that_fills_disk_keeps_its_unsnapshotted_state(tmp_path: Path) -> N
         assert list(task.leftover_files()) == ["state"]
 
 
-def test_retained_directories_are_evicted_for_colocated_file_store(tmp_path: Path) -> None:
+def test_finished_task_directories_are_evicted_for_scheduler_file_store_on_same_disk(tmp_path: Path) -> None:
     with both_roles(tmp_path) as (_, client):
         stored = client.submit_command("head -c 1M /dev/urandom >out; fallocate -l 240M large")
         stored.result()
@@ -293,7 +293,9 @@ def test_retained_directories_are_evicted_for_colocated_file_store(tmp_path: Pat
         assert stored.fetch()
 
 
-def test_upload_size_check_alone_evicts_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_free_space_precheck_for_already_stored_file_evicts_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(archives, "PRECHECK_BYTES_MIN", MIB)
     with both_roles(tmp_path, TASKD_NODE_FILES_MAX="1GiB") as (_, client):
         Path("sent").write_bytes(os.urandom(70 * MIB))
@@ -322,13 +324,13 @@ def test_upload_is_rejected_only_if_eviction_cannot_free_enough_space(tmp_path: 
             kept.leftover_files()
 
 
-def test_unsaved_work_is_not_evicted_for_scheduler_free_space_minimum(tmp_path: Path) -> None:
+def test_result_that_failed_to_upload_is_not_evicted_to_meet_scheduler_free_disk_minimum(tmp_path: Path) -> None:
     with both_roles(tmp_path, TASKD_NODE_FILES_MAX="20MiB") as (node, client):
-        undelivered = client.submit_command("head -c 50M /dev/urandom >out", retries=0)
-        assert final_state(node, undelivered.id) == "failed"
+        failed_upload = client.submit_command("head -c 50M /dev/urandom >out", retries=0)
+        assert final_state(node, failed_upload.id) == "failed"
         size_bytes = shutil.disk_usage(node.home).free - 15 * MIB
         client.submit_command(f"fallocate -l {size_bytes} $TMPDIR/f; sleep 2").result(60)
-        assert list(undelivered.leftover_files()) == ["out"]
+        assert list(failed_upload.leftover_files()) == ["out"]
 
 
 @pytest.mark.parametrize("has_cancelled_retry", [False, True])
@@ -357,7 +359,9 @@ def test_pending_retry_protects_directory_whose_snapshot_was_evicted(
         retry.result(60)
 
 
-def test_colocated_old_results_are_evicted_after_caches(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_expired_results_are_evicted_after_worker_caches_when_both_share_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     # With this minimum, the store itself deletes nothing above 2 MiB.
     env = {"TASKD_SCHEDULER_FINISHED_AGE_MAX": "3s", "TASKD_SCHEDULER_FREE_DISK_MIN_BYTES": "1MiB"}
     with both_roles(tmp_path, **env) as (node, client):

@@ -39,7 +39,7 @@ def test_command_records_exit_code_and_output(node: Daemon) -> None:
     assert node.request("GET", f"/v1/tasks/{task}/output")[1] == "hi\n"
 
 
-def test_signal_is_recorded(node: Daemon) -> None:
+def test_signal_that_killed_command_is_recorded_in_result(node: Daemon) -> None:
     result = result_of(node, shell="kill -SEGV $$")
     assert (result["state"], result["signal"]) == ("failed", 11)
 
@@ -98,7 +98,7 @@ def test_timeout_kills_process_group(node: Daemon, tmp_path_factory: pytest.Temp
     eventually(lambda: not os.path.exists(f"/proc/{pid}"))
 
 
-def test_cancel_running_task(node: Daemon) -> None:
+def test_running_task_can_be_cancelled(node: Daemon) -> None:
     (task,) = node.submit({"argv": ["sleep", "1000"]})
     eventually(lambda: node.ok("GET", f"/v1/tasks/{task}")["state"] == "running")
     node.ok("POST", f"/v1/tasks/{task}/cancel")
@@ -127,7 +127,7 @@ def test_commands_and_handlers_report_progress(node: Daemon) -> None:
     assert node.ok("GET", f"/v1/tasks/{ids[0]}")["progress"] is None
 
 
-def test_retries_until_success(node: Daemon, tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_failing_command_is_retried_until_it_succeeds(node: Daemon, tmp_path_factory: pytest.TempPathFactory) -> None:
     mark = tmp_path_factory.mktemp("retries") / "mark"
     command = f'echo x >> {mark}; [ "$TASKD_ATTEMPT" = 3 ]'
     result = result_of(node, shell=command, retries=5, backoff={"initial": 0.01})
@@ -135,7 +135,7 @@ def test_retries_until_success(node: Daemon, tmp_path_factory: pytest.TempPathFa
     assert mark.read_text() == "x\n" * 3
 
 
-def test_task_environment(node: Daemon) -> None:
+def test_task_environment_has_task_variables_but_no_daemon_settings(node: Daemon) -> None:
     (task,) = node.submit({"argv": ["env"], "env": {"COLOUR": "red"}})
     node.wait([task])
     lines = dict(line.split("=", 1) for line in node.request("GET", f"/v1/tasks/{task}/output")[1].splitlines())
@@ -173,7 +173,7 @@ def test_prefetched_tasks_count_as_waiting_in_their_queue(node: Daemon) -> None:
         node.wait(ids)
 
 
-def test_thousands_of_tasks_in_one_request(node: Daemon) -> None:
+def test_3000_tasks_submitted_in_one_request_all_return_results(node: Daemon) -> None:
     tasks = [{"type": "add", "params": {"left": number}} for number in range(3000)]
     ids = node.submit(*tasks)
     assert len(set(ids)) == 3000
@@ -252,7 +252,7 @@ def test_hanging_handler_import_does_not_delay_commands(fresh: Cluster) -> None:
     assert result_of(node, argv=["true"])["state"] == "succeeded"
 
 
-def test_every_node_describes_the_cluster(node: Daemon, shared: Cluster) -> None:
+def test_leader_and_worker_both_serve_cluster_status_nodes_handlers_and_metrics(node: Daemon, shared: Cluster) -> None:
     cluster = node.ok("GET", "/v1/cluster")
     assert cluster["health"] == "ok"
     assert cluster["leader_name"] == "head"

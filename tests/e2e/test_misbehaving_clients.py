@@ -90,7 +90,7 @@ def test_many_incomplete_requests_do_not_block_clients(shared: Cluster) -> None:
         assert daemon.is_ready()
 
 
-def test_invalid_search_text_matches_nothing_and_does_not_crash(shared: Cluster) -> None:
+def test_task_filters_with_nul_or_invalid_utf8_match_nothing_or_return_400(shared: Cluster) -> None:
     for daemon in shared.daemons:
         for field in ("queue", "type", "owner", "label"):
             _, listed = daemon.request("GET", f"/v1/tasks?{field}=%00x")

@@ -141,7 +141,7 @@ def test_successful_scheduled_runs_and_cancelled_tasks_do_not_notify(
     assert inbox.next()[0] == "taskd: nightly: failed"
 
 
-def test_unreachable_address_is_reported_without_leaking_password(head: Daemon, tmp_path: Path) -> None:
+def test_unreachable_notification_url_is_reported_without_leaking_password(head: Daemon, tmp_path: Path) -> None:
     user = User(head, tmp_path)
     user.set_address(f"json://ana:{PASSWORD}@127.0.0.1:{free_port()}/{PASSWORD}")
     (task_id,) = user.taskd("submit", "--notify", "--wait", "--", "true").split()

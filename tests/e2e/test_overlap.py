@@ -34,7 +34,7 @@ def taskd(daemon: Daemon, verb: str, *args: str, stderr: int | None = None) -> s
     return subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=stderr)
 
 
-def is_delivering(handle: Handle) -> bool:
+def is_uploading_results(handle: Handle) -> bool:
     progress = handle.info().progress
     return progress is not None and progress.phase == "sending_results"
 
@@ -57,7 +57,7 @@ def test_overlapping_upload_and_download_survive_daemon_kill(tmp_path: Path, vic
 
         def overlaps() -> bool:
             running = [client.handle(task.id) for task in client.tasks(array="last", states=["running"])]
-            return set(map(is_delivering, running)) == {True, False}
+            return set(map(is_uploading_results, running)) == {True, False}
 
         with taskd(lab.schedulers[1], "submit", *options, "--", "sh", "-c", script, "{f}", "{f.name}") as waiting:
             eventually((tmp_path / "done").exists)
@@ -70,7 +70,7 @@ def test_overlapping_upload_and_download_survive_daemon_kill(tmp_path: Path, vic
     assert sorted((tmp_path / "done").read_text().split()) == list("012345")
 
 
-def test_upload_blocked_by_full_store_frees_slot_and_resumes(tmp_path: Path) -> None:
+def test_result_upload_blocked_by_full_file_store_frees_task_slot_and_later_resumes(tmp_path: Path) -> None:
     settings = {**ONE_GPU, "TASKD_NODE_FILES_MAX": "10MiB"}
     with replicas(tmp_path, 1, 1, env=settings) as lab, Client(lab.head.socket) as client:
 

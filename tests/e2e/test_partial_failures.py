@@ -124,7 +124,7 @@ def test_submission_does_not_block_on_unresponsive_standby(tmp_path: Path) -> No
         assert_healthy(lab.schedulers[0])
 
 
-def test_repeatedly_hanging_file_server_is_reported(made: Cluster, tmp_path: Path) -> None:
+def test_file_server_that_keeps_hanging_is_restarted_and_reported(made: Cluster, tmp_path: Path) -> None:
     worker = made.daemons[1]
     for count in (1, 2):
         os.kill(child_of(worker, FILE_SERVER_MODULE), signal.SIGSTOP)

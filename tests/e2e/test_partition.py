@@ -212,7 +212,7 @@ def test_graceful_leader_restart_causes_no_client_errors(lab: Replicas) -> None:
 
 
 @pytest.mark.parametrize("number", [1, 3])
-def test_newer_node_with_duplicate_id_is_rejected(lab: Replicas, number: int) -> None:
+def test_scheduler_joining_with_node_id_already_in_use_exits(lab: Replicas, number: int) -> None:
     start_index = len(lab.history.submissions)
     duplicate = lab.add_scheduler(number, name=f"twin{number}", host=HOSTS + 1)
     try:

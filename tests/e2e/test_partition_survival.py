@@ -83,7 +83,7 @@ def problems(node: Daemon) -> set[str]:
 
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("idle_id", [2, 1], ids=["on the leader", "on the standby"])
-def test_original_attempts_win_over_duplicates_after_partition(
+def test_original_attempts_are_kept_and_duplicates_stopped_when_partition_heals(
     nodes: list[Daemon], network: Lan, idle_id: int, tmp_path: Path
 ) -> None:
     head, idle = nodes[0], nodes[idle_id - 1]
@@ -137,7 +137,7 @@ def test_restarted_standby_without_saved_addresses_waits_for_slow_leader(nodes: 
     assert "stepping down" not in leader.log.read_text()
 
 
-def test_wait_on_deposed_leader_sees_task_finished_across_partition(
+def test_taskd_wait_on_old_leader_returns_when_task_finished_on_other_side_of_partition(
     nodes: list[Daemon], network: Lan, tmp_path: Path
 ) -> None:
     leader, standby = nodes

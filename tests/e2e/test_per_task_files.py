@@ -41,7 +41,7 @@ def outputs(count: int) -> list[str]:
         return [client.find(f"last.{number}").output().decode() for number in range(1, count + 1)]
 
 
-def test_array_task_gets_its_own_and_shared_files(work_dir: Path) -> None:
+def test_array_task_gets_shared_input_files_and_only_its_per_task_files(work_dir: Path) -> None:
     names = sorted(NAMES)
     write({"common": "", **{f"in/{name}.avi": name for name in names}, **{f"{name}.srt": "" for name in names}})
     Path(f"in/{names[2]}.avi").write_text(names[2].ljust(LARGE_BYTES, "\n"))
@@ -79,7 +79,9 @@ def test_clients_send_per_task_files_for_parameters_lines_and_indexes(work_dir: 
     assert outputs(1) == ["three"]
 
 
-def test_retry_sends_current_files_and_reports_missing_ones(work_dir: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_retry_resends_edited_input_files_and_reports_deleted_ones(
+    work_dir: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     write({"a.txt": "good", "b.txt": "bad", "c.txt": "bad too"})
     each = ["--each", "file=*.txt", "--send", "{file}", "--wait"]
     assert taskd(["submit", *each, "--shell", 'cat "$file"; grep -q good "$file"']) != 0
@@ -95,7 +97,7 @@ def test_retry_sends_current_files_and_reports_missing_ones(work_dir: Path, capf
         assert [client.find(f"last.{number}").output() for number in (2, 3)] == [b"good now", b"bad too"]
 
 
-def test_chain_passes_latest_files_and_returns_only_changed_ones(work_dir: Path) -> None:
+def test_after_files_passes_results_of_latest_retry_and_fetch_returns_only_changed_inputs(work_dir: Path) -> None:
     # More results than a shim can receive descriptors for. Every tenth is too large for a report, and task 7 fails
     # once.
     write({"make.sh": "echo old > out; case $1 in *0) head -c 9000 /dev/urandom > large;; 7) exit 1;; esac"})
@@ -115,7 +117,9 @@ def test_chain_passes_latest_files_and_returns_only_changed_ones(work_dir: Path)
     assert [str(path) for path in Path("inputs").rglob("*") if path.is_file()] == ["inputs/3/out"]
 
 
-def test_file_name_collision_does_not_fail_pipeline(work_dir: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_sweep_tasks_returning_same_file_name_do_not_fail_pipeline(
+    work_dir: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     sweep = '[task.a]\neach = "n=1,2"\nfetch = ["part"]\nshell = "echo $n > part"\n'
     join = '[task.b]\nafter = "a"\nafter_files = true\nfetch = ["all"]\nshell = "cat inputs/*/part | cat > all"'
     write({"tasks.toml": sweep + join})
@@ -124,7 +128,7 @@ def test_file_name_collision_does_not_fail_pipeline(work_dir: Path, capfd: pytes
     assert "several tasks returned the same name" in capfd.readouterr().err
 
 
-def test_unsatisfiable_array_is_reported_at_submit(work_dir: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_submit_warns_about_array_that_no_worker_can_run(work_dir: Path, capfd: pytest.CaptureFixture[str]) -> None:
     assert taskd(["submit", "--gpus", "99", "--array", "100-102", "--", "true"]) == 0
     assert "number 100: no connected worker could ever run it" in capfd.readouterr().err
     assert taskd(["explain", "last"]) == 0
@@ -135,14 +139,18 @@ def test_unsatisfiable_array_is_reported_at_submit(work_dir: Path, capfd: pytest
     assert taskd(["cancel", "last"]) == 0
 
 
-def test_results_warns_about_invalid_json_last_line(work_dir: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_taskd_results_warns_if_last_output_line_is_invalid_json(
+    work_dir: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     assert taskd(["submit", "--each", "n=1,2", "--wait", "--quiet", "--shell", 'echo "{loss: $n}"']) == 0
     capfd.readouterr()
     assert taskd(["results", "last"]) == 0
     assert "JSON" in capfd.readouterr().err
 
 
-def test_array_task_in_project_gets_all_kinds_of_files(work_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_array_task_combines_project_send_data_stdin_and_dependency_files(
+    work_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     Path(".git").mkdir()
     write({"sub/1.txt": "own ", "sub/table": "data ", "sub/stdin": "input"})
     monkeypatch.chdir("sub")
@@ -154,7 +162,9 @@ def test_array_task_in_project_gets_all_kinds_of_files(work_dir: Path, monkeypat
     assert not Path("inputs").exists()
 
 
-def test_dependency_files_do_not_overwrite_sent_files(work_dir: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_task_fails_if_dependency_files_would_overwrite_its_input_files(
+    work_dir: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     write({"inputs/first/out": "sent"})
     first = '[task.first]\nshell = "echo 1 > out"\nfetch = ["out"]\n'
     second = '[task.second]\nargv = ["true"]\nafter = "first"\nafter_files = true\nsend = ["inputs"]\n'
@@ -186,7 +196,9 @@ def test_files_exceeding_store_limit_are_rejected_before_upload(
 
 @pytest.mark.skipif(not shutil.which("ffmpeg"), reason="ffmpeg is not installed")
 @pytest.mark.parametrize("way", ["socket", "https"])
-def test_ffmpeg_converts_each_video(work_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str) -> None:
+def test_ffmpeg_sweep_converts_videos_with_special_characters_in_names(
+    work_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str
+) -> None:
     for seconds, name in enumerate(NAMES, 1):
         source = ["-f", "lavfi", "-i", f"testsrc=duration={seconds}:size=64x48:rate=5"]
         subprocess.run(["ffmpeg", "-v", "error", *source, f"{name}.avi"], check=True, stdin=subprocess.DEVNULL)

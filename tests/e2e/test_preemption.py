@@ -32,7 +32,9 @@ SETTINGS = {
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="acting as a second user requires root")
 @pytest.mark.parametrize("step", ["waiting", "saving", "saved", "running"])
-def test_one_task_is_preempted_and_resumes(step: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_sweep_task_is_preempted_for_second_user_and_resumes_despite_leader_crash(
+    step: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(Daemon, "module", "tests.e2e.altered")
     monkeypatch.setattr(Daemon, "is_forked", False)
     with traversable_directory() as directory, replicas(directory, 2, 1, env=SETTINGS) as cluster:

@@ -61,7 +61,7 @@ def test_handler_import_error_is_reported(fresh: Cluster, tmp_path: Path) -> Non
     assert_healthy(head)
 
 
-def test_worker_problems_survive_leader_failover(tmp_path: Path) -> None:
+def test_worker_health_warnings_in_cluster_status_survive_leader_failover(tmp_path: Path) -> None:
     (tmp_path / "taskd.toml").write_text('[worker.software]\ntorch = "/no/such/venv"')
     with replicas(tmp_path, 2, 0) as lab:
         leader, standby = lab.schedulers
@@ -78,7 +78,7 @@ def test_worker_problems_survive_leader_failover(tmp_path: Path) -> None:
         assert_clears(standby, "node_lost")
 
 
-def test_worker_lost_together_with_leader_is_not_backdated(tmp_path: Path) -> None:
+def test_disconnect_time_of_worker_lost_together_with_leader_is_not_backdated(tmp_path: Path) -> None:
     with replicas(tmp_path, 2, 2) as lab:
         leader, standby = lab.schedulers
         first, second = lab.workers
@@ -146,7 +146,7 @@ def test_stopped_worker_is_reported_unless_paused_drained_or_off_hours(tmp_path:
         assert reported_missing(standby) == []
 
 
-def test_brief_file_comparison_is_not_reported(tmp_path: Path) -> None:
+def test_file_store_resync_after_standby_restart_causes_no_status_warning(tmp_path: Path) -> None:
     with replicas(tmp_path, 2, 1) as lab:
         leader, standby = lab.schedulers
         with Client(leader.socket) as client:
@@ -283,7 +283,7 @@ def test_gpu_driver_failure_is_reported(fresh: Cluster, tmp_path: Path) -> None:
     assert_clears(head, "gpu")
 
 
-def test_foreign_worker_and_missing_workers_are_reported(fresh: Cluster) -> None:
+def test_status_reports_worker_from_another_cluster_and_that_no_worker_is_connected(fresh: Cluster) -> None:
     address = f"127.0.0.1:{free_port()}"
     head = fresh.add("head", "scheduler", "--listen", address, env=NO_MDNS).start()
     worker = add_worker(fresh, address).start(wait=False, env={"TASKD_NODE_CLUSTER": "other"})
@@ -307,7 +307,7 @@ def test_worker_clock_skew_is_reported(fresh: Cluster, tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("altered")
-def test_reservation_that_keeps_slot_idle_is_reported(fresh: Cluster) -> None:
+def test_status_reports_slot_kept_idle_by_reservation_for_large_task(fresh: Cluster) -> None:
     head, _ = start_head(fresh, {"TASKD_WORKER_SLOTS": "2", "TASKD_WORKER_CPUS": "2", "ALTERED_IDLE_S": "3"})
     (endless,) = head.submit({"argv": ["sleep", "infinity"]})
     eventually(lambda: head.ok("GET", f"/v1/tasks/{endless}")["state"] == "running")

@@ -41,7 +41,7 @@ def run(cluster: Cluster, call: str, members: dict[str, str]) -> dict[str, Any]:
     return cluster.head.wait([task])[task]
 
 
-def test_stale_module_version_is_never_used(shared: Cluster) -> None:
+def test_task_imports_updated_user_module_instead_of_cached_version(shared: Cluster) -> None:
     for text in ("first", "second"):
         result = run(shared, "{}[__import__('ours').text]", {"project/ours.py": f"text = {text!r}"})
         assert result["error"]["message"] == repr(text)

@@ -39,7 +39,7 @@ def taskd(lab: Cluster, directory: Path, *arguments: str) -> subprocess.Complete
 
 
 @pytest.mark.skipif(FFMPEG is None, reason="needs ffmpeg")
-def test_all_conversions_succeed_with_ffmpeg_on_one_of_three_machines(fresh: Cluster, tmp_path: Path) -> None:
+def test_ffmpeg_sweep_succeeds_when_only_one_of_three_workers_has_ffmpeg(fresh: Cluster, tmp_path: Path) -> None:
     assert FFMPEG is not None
     (start_lab(fresh, tmp_path)[1] / "ffmpeg").symlink_to(FFMPEG)
     songs = tmp_path / "songs"

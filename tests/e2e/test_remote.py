@@ -86,7 +86,7 @@ def test_cli_works_remotely(taskd: Taskd, access: Path) -> None:
     assert "seq 200000" in listed.stdout
 
 
-def test_files_are_transferred_through_api(taskd: Taskd, access: Path, tmp_path: Path) -> None:
+def test_input_and_result_files_are_transferred_over_https_api(taskd: Taskd, access: Path, tmp_path: Path) -> None:
     (tmp_path / "sim.sh").write_text("echo 5 > out.txt; test -z $1 || head -c 17M /dev/zero > out.txt")
     args = (
         "run",
@@ -117,7 +117,7 @@ def test_doctor_skips_smoke_test_with_read_only_token(taskd: Taskd, home: Path) 
     assert [found["level"] for found in json.loads(process.stdout) if found["subject"] == "tasks"] == ["note"]
 
 
-def test_remote_doctor_runs_only_remote_checks(taskd: Taskd, access: Path) -> None:
+def test_doctor_over_https_skips_checks_of_local_machine(taskd: Taskd, access: Path) -> None:
     process = taskd("doctor", "--json", "--access", str(access))
     assert process.returncode == 0, process.stderr
     levels = {item["subject"]: item["level"] for item in json.loads(process.stdout)}

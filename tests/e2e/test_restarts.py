@@ -104,7 +104,9 @@ def test_worker_stop_kills_all_task_processes_and_requeues_task(fresh: Cluster, 
     assert detail["worker_name"] != first
 
 
-def test_results_arrive_after_worker_restarts_with_different_socket(fresh: Cluster, tmp_path: Path) -> None:
+def test_running_task_uploads_results_after_worker_restarts_with_different_socket_path(
+    fresh: Cluster, tmp_path: Path
+) -> None:
     address = f"127.0.0.1:{free_port()}"
     head = fresh.add("machine", "scheduler", "--listen", address, env={"TASKD_NETWORK_MDNS": "false"}).start()
     worker = fresh.add("machine", "worker", "--join", address, env={"TASKD_NETWORK_MDNS": "false"}).start()

@@ -80,7 +80,7 @@ def test_expired_result_is_retained_until_space_is_needed(start: Start) -> None:
     eventually(lambda: not cluster.head.ok("GET", "/v1/cluster")["problems"], WAIT_S)
 
 
-def test_state_is_evicted_before_older_result_and_retry_resumes_from_worker(start: Start) -> None:
+def test_snapshot_is_evicted_before_older_result_and_retry_resumes_from_worker_directory(start: Start) -> None:
     cluster = start(1, TASKD_NODE_FILES_MAX="10MiB", **SHORT_WEEK)
     produce_result("model", "3M")
     taskd("run --name training --resume --retries 0 --shell", COUNT_RUNS_SCRIPT, code=1)
@@ -113,7 +113,7 @@ def test_old_results_are_evicted_when_another_program_fills_disk(start: Start, t
         subprocess.run(["umount", "--lazy", disk], check=True)
 
 
-def test_commands_after_clean_either_work_or_fail_immediately(start: Start) -> None:
+def test_fetch_retry_and_exec_of_cleaned_task_either_work_or_fail_immediately(start: Start) -> None:
     start(2)
     Path("code").write_bytes(os.urandom(100_000))
     produce_result("sweep", "1M", "--array 1-2 --send code")
@@ -162,7 +162,7 @@ def wait_for_problem(leader: Daemon, text: str) -> None:
     eventually(is_listed, WAIT_S)
 
 
-def test_dependent_waits_for_unreplicated_array_tasks(start: Start) -> None:
+def test_dependent_task_waits_until_new_leader_has_replicated_all_tasks_of_its_dependency(start: Start) -> None:
     """The first scheduler becomes leader after its catch-up was interrupted in the middle of a sweep."""
     cluster = start(2)
     first, second = cluster.schedulers
@@ -191,7 +191,9 @@ def test_dependent_waits_for_unreplicated_array_tasks(start: Start) -> None:
 
 
 @pytest.mark.parametrize("comes_back", [True, False])
-def test_task_waits_for_files_until_scheduler_returns_or_is_forgotten(start: Start, comes_back: bool) -> None:
+def test_task_waits_for_input_files_until_scheduler_holding_them_returns_or_is_removed(
+    start: Start, comes_back: bool
+) -> None:
     cluster = start(2)
     first, second = cluster.schedulers
     Path("code").write_bytes(os.urandom(100_000))
@@ -211,7 +213,9 @@ def test_task_waits_for_files_until_scheduler_returns_or_is_forgotten(start: Sta
 
 
 @pytest.mark.parametrize("comes_back", [True, False])
-def test_eviction_is_not_final_while_scheduler_is_down(start: Start, comes_back: bool) -> None:
+def test_task_needing_evicted_files_waits_for_offline_scheduler_that_may_have_replica(
+    start: Start, comes_back: bool
+) -> None:
     cluster = start(2, TASKD_NODE_FILES_MAX="10MiB", **SHORT_WEEK)
     first, second = cluster.schedulers
     produce_result("model", "4M")

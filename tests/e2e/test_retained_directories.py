@@ -82,7 +82,7 @@ def cut_power(worker: Daemon) -> None:
 
 
 @pytest.mark.usefixtures("lab")
-def test_notice_suggests_command_that_fetches_largest_file() -> None:
+def test_run_suggests_command_to_fetch_largest_file_left_on_worker() -> None:
     process = taskd("run --send sent --shell", MODEL)
     line = r"taskd: 3 files \(4.77MiB\) are still on worker1, the largest is model.pt: taskd (fetch \w+ model.pt)\n"
     found = re.search(line, process.stderr)
@@ -96,26 +96,26 @@ def test_notice_suggests_command_that_fetches_largest_file() -> None:
 
 @pytest.mark.usefixtures("lab")
 @pytest.mark.parametrize(("name", "written"), [("*", r"\*"), ("{a,b}", "{a,b}"), (".bashrc", r"task-\w+/.bashrc")])
-def test_suggested_command_fetches_one_file_and_spares_hidden_files(name: str, written: str) -> None:
+def test_suggested_fetch_command_gets_exactly_one_file_and_never_overwrites_dotfiles(name: str, written: str) -> None:
     stderr = taskd("run --send sent --shell", f"touch a b; echo 1 >'{name}'").stderr
     assert re.fullmatch(written, taskd(stderr.rpartition("taskd ")[2]).stdout.strip())
 
 
 @pytest.mark.usefixtures("lab")
-def test_suggested_command_writes_nothing_outside_current_directory() -> None:
+def test_suggested_fetch_command_writes_nothing_outside_current_directory() -> None:
     stderr = taskd("run --send sent --shell", "echo 1 >../above").stderr
     assert re.fullmatch(r"task-\w+/above", taskd(stderr.rpartition("taskd ")[2]).stdout.strip())
 
 
 @pytest.mark.usefixtures("lab")
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can chown a directory")
-def test_directory_owned_by_another_user_is_not_read() -> None:
+def test_fetch_refuses_task_directory_owned_by_another_user() -> None:
     root = Path(taskd("run --send sent --shell", "echo 1 >left; pwd").stdout.strip()).parent
     os.chown(root, 65534, -1)
     assert "an earlier" in taskd("fetch last left", code=1).stderr
 
 
-def test_fetch_errors_report_their_cause(lab: Replicas) -> None:
+def test_fetch_fails_for_task_that_never_started_or_oversized_pattern(lab: Replicas) -> None:
     taskd("run -- no-such-program", code=127)
     assert "could not be started" in taskd("fetch last .", code=1).stderr
     assert lab.head.request("POST", "/v1/tasks/last/directory/archive", {"patterns": ["{a,b}" * 30]})[0] == 400
@@ -125,20 +125,22 @@ def test_fetch_errors_report_their_cause(lab: Replicas) -> None:
     ("fetch", "count", "is_notable"),
     [(["model.pt"], 2, False), (["model.pt", "*.cvs"], 2, True), (["out/"], 2, True), ([], 3, True)],
 )
-def test_significance_of_leftover_files(client: Client, fetch: list[str], count: int, is_notable: bool) -> None:
+def test_unfetched_files_are_flagged_as_significant_depending_on_fetch_patterns(
+    client: Client, fetch: list[str], count: int, is_notable: bool
+) -> None:
     task = client.submit_command(MODEL, fetch=fetch)
     leftover = task.outcome().leftover
     assert (leftover.count, leftover.significant, len(task.leftover_files())) == (count, is_notable, count)
 
 
-def test_directory_without_leftover_files_is_deleted(client: Client) -> None:
+def test_task_directory_is_deleted_if_no_unfetched_files_remain(client: Client) -> None:
     line = "pwd; mkdir __pycache__ out; touch __pycache__/a.pyc $TMPDIR/b out/9; ln -s out/9 best; ln -s out latest"
     task = client.submit_command(line, fetch=["best", "latest"])
     assert task.outcome().leftover is None
     eventually(lambda: not Path(task.output().decode().strip()).parent.exists())
 
 
-def test_secrets_input_and_tmpdir_are_not_retained(client: Client) -> None:
+def test_secrets_stdin_and_tmpdir_are_removed_from_finished_task_directory(client: Client) -> None:
     task = client.submit_command("pwd; echo $S >$TMPDIR/s; exit 1", secrets={"S": "token"}, input=b"hunter2")
     assert task.outcome().exit_code == 1
     work = Path(task.output().decode().strip())
@@ -146,7 +148,7 @@ def test_secrets_input_and_tmpdir_are_not_retained(client: Client) -> None:
     assert not subprocess.run(["grep", "-rl", "hunter2", work.parents[1]], capture_output=True, check=False).stdout
 
 
-def test_wildcards_skip_unchanged_sent_files(client: Client) -> None:
+def test_fetch_wildcards_skip_unchanged_input_files(client: Client) -> None:
     task = client.submit_command("echo 1 >new; mkdir ../results; echo 2 >../results/r")
     Path("sent").write_text("edited since")
     assert task.fetch(".", ["*"]) == ["./new"]
@@ -157,7 +159,7 @@ def test_wildcards_skip_unchanged_sent_files(client: Client) -> None:
 
 
 @pytest.mark.usefixtures("lab")
-def test_leftover_files_of_sweep_without_fetch() -> None:
+def test_files_left_on_worker_by_sweep_without_fetch_are_reported_and_fetchable() -> None:
     stderr = taskd("submit --each n=1-3 --send sent --wait --shell", "head -c ${n}00000 /dev/zero >model-$n").stderr
     line = "are still on worker1, the largest is model-3: taskd fetch"
     assert [line in text for text in (stderr, taskd("wait last").stderr, taskd("results last").stderr)] == [True] * 3
@@ -180,7 +182,7 @@ def test_growing_file_is_fetched_from_busy_drained_worker(lab: Replicas, client:
     assert [int(line) for line in Path("log").read_text().split() if line != "0"] == list(range(1, 100_001))
 
 
-def test_fetch_from_running_task_does_not_block_final_result(client: Client, tmp_path: Path) -> None:
+def test_file_fetched_from_running_task_is_later_replaced_by_final_result(client: Client, tmp_path: Path) -> None:
     os.mkfifo("steps")
     line = f"while read step; do echo $step >model; done <{tmp_path}/steps"
     with subprocess.Popen([sys.executable, "-m", "taskd", "run", "-n", "--fetch", "model", "--shell", line]) as running:
@@ -196,7 +198,7 @@ def test_fetch_from_running_task_does_not_block_final_result(client: Client, tmp
 
 
 @pytest.mark.usefixtures("lab")
-def test_edited_source_is_replaced_only_by_suggested_command() -> None:
+def test_fetch_replaces_locally_edited_input_file_only_via_suggested_command() -> None:
     taskd("run --send sent --fetch model --shell 'echo patched >sent; echo 1 >model'")
     for name in ("sent", "model"):
         Path(name).write_text("mine")
@@ -210,7 +212,7 @@ def test_edited_source_is_replaced_only_by_suggested_command() -> None:
 
 
 @pytest.mark.usefixtures("lab")
-def test_sweep_counts_all_leftover_files_and_reports_unmatched_tasks() -> None:
+def test_sweep_counts_all_unfetched_files_and_fetch_reports_tasks_without_matching_file() -> None:
     line = "seq 5 >loss-$n; [ $n = 2 ] || seq $n >curve-$n"
     assert "2 files (20B) are still" in taskd("submit --each n=1,2,9 --fetch 'loss-*' --wait --shell", line).stderr
     fetched = taskd("fetch last curve-{n}")
@@ -277,7 +279,7 @@ def test_files_of_lost_attempt_survive_power_cut(lab: Replicas, client: Client) 
     eventually(lambda: not temporary.exists())
 
 
-def test_owner_can_fetch_beyond_store_limit_and_admin_is_denied(
+def test_task_owner_but_not_admin_can_fetch_oversized_result_from_worker(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -297,7 +299,7 @@ def test_owner_can_fetch_beyond_store_limit_and_admin_is_denied(
 # -- exec --------------------------------------------------------------------------------------------------------------
 
 
-def test_exec_name_falls_back_to_array_task_id(client: Client) -> None:
+def test_exec_task_is_named_after_array_task_id_if_sweep_has_no_name(client: Client) -> None:
     sweep = taskd("submit --array 7-7 -- true").stdout.strip()
     taskd(f"wait {sweep}")
     taskd(f"exec {sweep}.7 -- true")
@@ -399,7 +401,7 @@ def small(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
 
 
 @pytest.mark.parametrize("line", ["head -c 8M /dev/zero >f", "head -c 30M /dev/zero >f", "seq 80 | xargs touch"])
-def test_owner_who_overfills_disk_evicts_only_own_directories(small: Cluster, line: str) -> None:
+def test_user_who_fills_worker_disk_does_not_evict_task_directories_of_other_users(small: Cluster, line: str) -> None:
     with Client(access=access_file_of(small.head)) as ana:
         ana_task = ana.submit_command(MODEL, fetch=["out"])
         ana_task.result()
@@ -410,13 +412,13 @@ def test_owner_who_overfills_disk_evicts_only_own_directories(small: Cluster, li
 
 
 @pytest.mark.usefixtures("small")
-def test_leftover_files_too_large_for_disk_are_reported_lost() -> None:
+def test_unfetched_files_too_large_to_keep_on_worker_are_reported_lost() -> None:
     stderr = taskd("run --fetch none --shell 'head -c 190M /dev/zero >f'").stderr
     assert "1 file (190MiB) is lost, because hand ran out of disk space" in stderr
 
 
 @pytest.mark.usefixtures("small")
-def test_state_without_snapshot_is_retained_on_nearly_full_disk() -> None:
+def test_directory_of_resumable_task_whose_snapshot_failed_is_kept_on_nearly_full_disk() -> None:
     Path("images").write_text("")
     line = "test -e f && exec echo continued; head -c 182M /dev/zero >f; truncate -s 2T sparse; exit 1"
     assert "the snapshot failed" in taskd("run --resume --data images --shell", line, code=1).stderr
@@ -425,7 +427,7 @@ def test_state_without_snapshot_is_retained_on_nearly_full_disk() -> None:
 
 
 @pytest.mark.usefixtures("small")
-def test_retained_directories_are_evicted_for_new_task_files() -> None:
+def test_finished_task_directories_are_evicted_to_fit_input_files_of_new_task() -> None:
     taskd("run --fetch none --shell 'head -c 160M /dev/zero >f'")
     Path("large").write_bytes(bytes(50 << 20))
     taskd("run --send large -- true")

@@ -59,7 +59,7 @@ def test_retry_reruns_failed_sweep_tasks_with_fixed_code(
     assert [Path(f"{number}.out").read_text() for number in range(1, 7)] == ["old\n", "old\n", "new\n"] * 2
 
 
-def test_file_fetched_before_submission_does_not_count_as_changed(
+def test_retry_does_not_report_input_file_fetched_before_submission_as_changed(
     work_dir: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert taskd(["run", "-n", "--fetch", "input", "--shell", "echo 1 >input"]) == 0
@@ -68,7 +68,7 @@ def test_file_fetched_before_submission_does_not_count_as_changed(
     assert "no file has changed since it was sent" in capfd.readouterr().err
 
 
-def test_bulk_retry_resends_files_per_task_or_warns(
+def test_bulk_retry_resends_input_files_and_warns_for_task_submitted_from_other_machine(
     work_dir: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     for name in "abc":
@@ -167,7 +167,7 @@ def test_second_retry_of_same_id_resumes_from_first_retry(work_dir: Path) -> Non
         assert sorted(last.fetch(work_dir / "back")) == [f"{work_dir}/back/fixed", f"{work_dir}/back/log"]
 
 
-def test_resume_always_uses_scratch_directory(work_dir: Path) -> None:
+def test_resumable_task_runs_in_scratch_directory_and_rejects_cwd_option(work_dir: Path) -> None:
     with Client(resume=True) as client:
         task = client.submit_command('test "$PWD" = "$TASKD_TASK_DIR"')
         task.result()
@@ -175,7 +175,9 @@ def test_resume_always_uses_scratch_directory(work_dir: Path) -> None:
             client.submit_command(["true"], cwd=str(work_dir))
 
 
-def test_wait_reports_what_sweep_tasks_resumed_from(work_dir: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_submit_wait_reports_which_sweep_tasks_resumed_from_earlier_attempt(
+    work_dir: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     script = "test {#} = 1 -o -e state || ! touch state"
     assert taskd(["submit", "--resume", "--retries=1", "--array=1-2", "--wait", "--shell", script]) == 0
     assert capfd.readouterr().err.count("attempt 2 continues") == 1

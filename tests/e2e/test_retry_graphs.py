@@ -124,7 +124,9 @@ class Graph:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_repeated_retries_complete_random_graph(shared: Cluster, seed: int, tmp_path: Path) -> None:
+def test_repeated_retries_complete_random_dependency_graph_without_rerunning_successes(
+    shared: Cluster, seed: int, tmp_path: Path
+) -> None:
     graph = Graph(shared, seed, tmp_path)
     graph.check()
     while graph.unfinished:
@@ -133,7 +135,7 @@ def test_repeated_retries_complete_random_graph(shared: Cluster, seed: int, tmp_
     assert graph.runs == {unit: failures + 1 for unit, failures in graph.failures.items()}
 
 
-def test_clients_return_selected_retry_and_warn_of_stale_dependents(
+def test_retry_returns_new_task_and_warns_of_dependents_that_used_earlier_run(
     shared: Cluster, caplog: pytest.LogCaptureFixture, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with Client(shared.head.socket) as client:
@@ -159,7 +161,7 @@ def test_clients_return_selected_retry_and_warn_of_stale_dependents(
     assert (len(out.split()), " ".join(err.split())) == (2, f"taskd: {warning}")
 
 
-def test_suggested_retry_command_completes_run_with_cancelled_step(
+def test_retry_command_suggested_by_wait_completes_pipeline_with_cancelled_step(
     shared: Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def taskd(command: str, *args: str) -> int:

@@ -30,7 +30,7 @@ def taskd(line: str) -> str:
     return subprocess.check_output([*TASKD, *shlex.split(line)], stdin=subprocess.DEVNULL, text=True, timeout=60)
 
 
-def test_logs_follow_switches_back_to_adopted_attempt(
+def test_logs_follow_switches_back_to_original_attempt_when_its_worker_reconnects(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     script = 'echo start $TASKD_ATTEMPT; until [ -e "$0" ]; do sleep 0.1; done; echo end $TASKD_ATTEMPT'
@@ -60,7 +60,9 @@ def test_logs_follow_switches_back_to_adopted_attempt(
         assert taskd(f"logs --attempt 1 {task}") == "start 1\nend 1\n"
 
 
-def test_late_success_after_failure_keeps_output_and_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_task_failed_as_lost_keeps_output_and_files_if_its_worker_later_reports_success(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     script = 'until [ -e "$0" ]; do sleep 0.1; done; echo 42 | tee result; touch "$0.done"'
     release = tmp_path / "release"
     with replicas(tmp_path, 1, 1, env={"TASKD_SCHEDULER_WORKER_GRACE_S": "1"}) as cluster:
@@ -82,7 +84,7 @@ def test_late_success_after_failure_keeps_output_and_files(tmp_path: Path, monke
 
 
 @pytest.mark.parametrize("options", [[], ["--resume"]], ids=["plain", "resume"])
-def test_adopted_command_supports_logs_exec_and_fetch(
+def test_command_that_outlives_worker_crash_still_supports_logs_exec_and_fetch(
     options: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     work_dir = tmp_path / "desk"

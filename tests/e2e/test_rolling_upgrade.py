@@ -142,7 +142,7 @@ def test_new_version_takes_over_from_dead_leader_and_old_version_waits(nodes: di
     assert terms_led(old) == 1
 
 
-def test_starting_scheduler_waits_for_slow_leader_to_respond(fresh: Cluster) -> None:
+def test_starting_scheduler_does_not_become_leader_while_peer_is_slow_to_respond(fresh: Cluster) -> None:
     with socket.create_server(("127.0.0.1", 0)) as slow:
         options = ("--listen", "127.0.0.1:0", "--join", f"127.0.0.1:{slow.getsockname()[1]}")
         scheduler = fresh.add("s1", "scheduler", *options, env=SETTINGS).start(wait=False)

@@ -104,7 +104,7 @@ def without_write_bits(tree: Tree) -> Tree:
 
 @pytest.mark.skipif(not shutil.which("rsync"), reason="rsync is not installed")
 @pytest.mark.parametrize("seed", range(8))
-def test_sent_tree_matches_rsync(client: Client, seed: int) -> None:
+def test_random_input_directory_arrives_identical_to_rsync_copy(client: Client, seed: int) -> None:
     rng = random.Random(seed)
     root = Path("set")
     root.mkdir()

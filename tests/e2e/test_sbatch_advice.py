@@ -53,7 +53,7 @@ def suggested_command(warning: str) -> str:
     return next(line for line in warning.splitlines() if line.startswith("  taskd submit"))
 
 
-def test_suggested_command_produces_job_output_files(shell: Shell, tmp_path: Path) -> None:
+def test_taskd_submit_command_suggested_by_sbatch_produces_job_output_files(shell: Shell, tmp_path: Path) -> None:
     (tmp_path / "my job.sh").write_text(SWEEP)
     (tmp_path / "input").write_text("sent")
     warning = shell("""sbatch --test-only 'my job.sh' "it's" '{}'""").stderr
@@ -71,7 +71,7 @@ def test_suggested_command_produces_job_output_files(shell: Shell, tmp_path: Pat
         "--mem-per-cpu=50M --dependency=afterany:$(sbatch --parsable --wrap true 2>/dev/null)",
     ],
 )
-def test_suggested_command_preserves_job_options(shell: Shell, options: str) -> None:
+def test_taskd_submit_command_suggested_by_sbatch_preserves_job_options(shell: Shell, options: str) -> None:
     job = shell(f"sbatch --parsable --begin=now+5hours {options} --wrap true")
     task = shell(suggested_command(job.stderr).replace(" --wait", ""))
     job_detail, task_detail = (json.loads(shell(f"taskd show --json {it.stdout}").stdout) for it in (job, task))
@@ -91,7 +91,7 @@ def test_suggested_command_preserves_job_options(shell: Shell, options: str) -> 
     assert {it for it in job_detail["constraints"] if it.startswith("node")} <= set(task_detail["constraints"])
 
 
-def test_features_without_equivalent_are_listed(shell: Shell, tmp_path: Path) -> None:
+def test_sbatch_warning_lists_slurm_features_that_taskd_submit_does_not_support(shell: Shell, tmp_path: Path) -> None:
     script = f"#!/bin/sh\n#SBATCH --signal=USR1 -o log --hint=nomultithread\ncd {tmp_path}\nsrun echo $SLURM_JOB_ID\n"
     (tmp_path / "job.sh").write_text(script)
     last_line = shell("sbatch --test-only job.sh").stderr.splitlines()[-1]

@@ -106,7 +106,7 @@ main()
     assert "replaced 1 file: model; backup in" in done.stderr
 
 
-def test_only_requested_files_are_written(shared: Cluster, here: Path) -> None:
+def test_fetch_writes_only_files_matching_fetch_patterns(shared: Cluster, here: Path) -> None:
     async def run() -> list[str]:
         async with AsyncClient(shared.head.socket) as client:
             command = "touch a.txt b.txt; echo 6 > data/factor"
@@ -125,7 +125,7 @@ def test_array_item_in_fetch_pattern_is_matched_literally(shared: Cluster, here:
     assert Path("notes.out").read_text() == "mine"
 
 
-def test_files_requested_elsewhere_are_fetched_into_new_directory(
+def test_results_of_task_submitted_from_other_machine_are_fetched_into_new_directory(
     shared: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("TASKD_SOCKET", str(shared.head.socket))
@@ -192,7 +192,7 @@ def test_unsuccessful_task_does_not_overwrite_local_files(
     assert (other.read_text(), str(other) in reported) == ("broken\n", True)
 
 
-def test_success_resume_and_force_overwrite_files_and_report_count(
+def test_fetch_overwrites_local_files_if_task_succeeded_is_resumable_or_force_is_passed(
     shared: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("TASKD_SOCKET", str(shared.head.socket))
@@ -244,7 +244,7 @@ def test_fetch_combined_with_cwd_is_rejected_at_submission(shared: Cluster) -> N
         client.submit_command("touch out.txt", cwd="/tmp", fetch=["out.txt"])
 
 
-def test_stdin_arrives_intact(
+def test_stdin_of_taskd_run_reaches_task_intact(
     shared: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     for text in (os.urandom(3 << 20), os.urandom(1 << 20), b"5\n"):
@@ -392,7 +392,7 @@ def test_results_can_be_fetched_from_anywhere_in_project(
     assert not (here / "results/a.csv").exists(), "only a pattern given by the user may write to a parent directory"
 
 
-def test_same_file_name_from_two_project_levels_keeps_both(
+def test_fetch_keeps_both_files_with_same_name_from_current_and_parent_directory(
     shared: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("TASKD_SOCKET", str(shared.head.socket))

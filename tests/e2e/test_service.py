@@ -103,7 +103,7 @@ def test_sighup_reloads_the_reloadable_settings(fresh: Cluster, tmp_path: Path) 
     eventually(lambda: count_log_lines(worker, "slots") and worker.is_ready())
 
 
-def test_foreign_peer_connections_are_rejected_and_logged_once(fresh: Cluster) -> None:
+def test_connections_without_cluster_key_are_rejected_and_logged_once(fresh: Cluster) -> None:
     port = free_port()
     head = fresh.add("head", "scheduler", "--listen", f"127.0.0.1:{port}", env=NO_DISCOVERY).start()
     worker_options = ("--join", f"127.0.0.1:{port}")

@@ -96,7 +96,9 @@ def taskd(daemon: Daemon, *arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
-def test_call_includes_context_headers_and_result_identifies_worker(lab: Cluster, shop: EchoService) -> None:
+def test_service_call_includes_task_metadata_headers_and_result_identifies_worker(
+    lab: Cluster, shop: EchoService
+) -> None:
     first = run(lab, params={"order": 17})
     assert (first["result"], first["worker_name"], first["seconds"] >= 0) == ({"order": 17}, "worker1", True)
     trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
@@ -109,19 +111,19 @@ def test_call_includes_context_headers_and_result_identifies_worker(lab: Cluster
     ]
 
 
-def test_after_header_is_wildcard_for_too_many_upstream_tasks(lab: Cluster, shop: EchoService) -> None:
+def test_x_taskd_after_header_is_wildcard_if_task_has_too_many_dependencies(lab: Cluster, shop: EchoService) -> None:
     upstream = lab.head.submit(*[{"type": "shop.mail"}] * (AFTER_IDS_MAX + 1))
     assert run(lab, after=upstream)["state"] == "succeeded"
     assert shop.headers[-1]["X-Taskd-After"] == "*"
 
 
 @pytest.mark.parametrize("header", ["X-Taskd-Type", "x-taskd-owner", "X-Taskd-Timeout", "X-TASKD-AFTER"])
-def test_http_task_cannot_forge_context_headers(lab: Cluster, header: str) -> None:
+def test_http_task_cannot_spoof_x_taskd_headers(lab: Cluster, header: str) -> None:
     task = {"http": {"url": "http://127.0.0.1:1/", "headers": {header: "root"}}}
     assert lab.head.request("POST", "/v1/tasks", task)[0] == 400
 
 
-def test_status_202_succeeds_with_warning(lab: Cluster, shop: EchoService) -> None:
+def test_http_202_from_service_makes_task_succeed_with_warning(lab: Cluster, shop: EchoService) -> None:
     shop.status = 202
     result = run(lab)
     assert (result["state"], result["warnings"]) == ("succeeded", [ACCEPTED_WARNING])
@@ -145,7 +147,7 @@ def test_status_202_succeeds_with_warning(lab: Cluster, shop: EchoService) -> No
         ({"concurrency": 3}, "concurrency"),
     ],
 )
-def test_invalid_declaration_reports_field_and_changes_nothing(
+def test_invalid_service_registration_reports_field_and_changes_nothing(
     worker: Daemon, shop: EchoService, fields: dict[str, Any], field: str
 ) -> None:
     stored = (worker.home / "worker/services.json").read_bytes()
@@ -157,11 +159,13 @@ def test_invalid_declaration_reports_field_and_changes_nothing(
 @pytest.mark.parametrize(
     ("name", "type"), [("other", "shop.mail"), ("other", "fixed.a"), ("other", "noop"), ("fixed", "x")]
 )
-def test_duplicate_type_or_name_returns_409(worker: Daemon, shop: EchoService, name: str, type: str) -> None:
+def test_registering_duplicate_task_type_or_service_name_returns_409(
+    worker: Daemon, shop: EchoService, name: str, type: str
+) -> None:
     assert worker.request("PUT", f"/v1/node/services/{name}", {"url": shop.url, "types": [type]})[0] == 409
 
 
-def test_declared_defaults_apply_while_no_instance_is_registered(
+def test_service_timeout_and_retries_apply_to_tasks_submitted_while_it_is_deregistered(
     lab: Cluster, worker: Daemon, shop: EchoService
 ) -> None:
     declaration = {"url": shop.url, "types": TYPES, "timeout": 0.1, "retries": 1}
@@ -189,7 +193,7 @@ def test_registration_warns_of_too_few_slots_and_closed_port(worker: Daemon, sho
     assert "hunter2" not in json.dumps(registered) + worker.log.read_text() + audit
 
 
-def test_deregistration_drains_open_calls(lab: Cluster, worker: Daemon, shop: EchoService) -> None:
+def test_deregistration_waits_for_in_flight_calls(lab: Cluster, worker: Daemon, shop: EchoService) -> None:
     shop.may_respond.clear()
     (running,) = lab.head.submit({"type": "shop.mail"})
     eventually(lambda: shop.running)
@@ -230,7 +234,7 @@ def test_new_url_takes_over_and_old_instance_cannot_deregister_it(
     assert (states(lab.head, [old_call]), run(lab)["state"], green.calls) == ({"succeeded"}, "succeeded", 2)
 
 
-def test_deployments_under_load_neither_fail_nor_repeat_calls(
+def test_service_redeployments_under_load_neither_fail_nor_repeat_calls(
     lab: Cluster, worker: Daemon, shop: EchoService, start_service: Callable[[], EchoService]
 ) -> None:
     ids = lab.head.submit(*[{"type": "shop.mail", "on_lost": "fail"}] * 1500)
@@ -249,7 +253,7 @@ def test_deployments_under_load_neither_fail_nor_repeat_calls(
     assert sorted(headers["X-Taskd-Task-Id"] for it in services for headers in it.headers) == sorted(ids)
 
 
-def test_statistics_count_calls_and_list_failed_tasks(
+def test_service_statistics_count_calls_and_list_failed_tasks(
     lab: Cluster, worker: Daemon, shop: EchoService, start_service: Callable[[], EchoService]
 ) -> None:
     worker.ok("PUT", "/v1/node/services/counted", {"url": shop.url})
@@ -267,14 +271,14 @@ def test_statistics_count_calls_and_list_failed_tasks(
     worker.ok("DELETE", "/v1/node/services/counted")
 
 
-def test_python_handlers_are_listed_too(lab: Cluster) -> None:
+def test_service_list_includes_python_handlers(lab: Cluster) -> None:
     run(lab, type="noop")
     eventually(lambda: type_view(lab.head, "noop")["statistics"]["calls"])
     (handlers,) = instances(lab.head, "")
     assert (handlers["kind"], handlers["health"], handlers["statistics"]["calls"] > 0) == ("handlers", "up", True)
 
 
-def test_list_and_retry_filter_by_ended_within(lab: Cluster, shop: EchoService) -> None:
+def test_ended_within_option_limits_list_and_retry_to_recently_finished_tasks(lab: Cluster, shop: EchoService) -> None:
     shop.status = 422
     failed = run(lab, name="recent")["id"]
     selection = ("--name", "recent", "--ended-within")
@@ -285,7 +289,7 @@ def test_list_and_retry_filter_by_ended_within(lab: Cluster, shop: EchoService) 
     assert lab.head.request("POST", "/v1/tasks/cancel", {"ended_within": "1h"})[0] == 400
 
 
-def test_registration_survives_crash_and_is_overridden_by_settings(
+def test_registration_survives_worker_crash_and_is_overridden_by_config_file(
     tmp_path: Path, start_service: Callable[[], EchoService]
 ) -> None:
     settings = tmp_path / "taskd.toml"
@@ -337,7 +341,7 @@ def test_scheduler_forwards_registration_to_local_worker(
         assert scheduler.ok("DELETE", f"{SHOP}?url={quote(service.url, safe='')}")["removed"]
 
 
-def test_capacities_and_default_retries_survive_failover(
+def test_service_concurrency_limits_and_default_retries_survive_failover(
     tmp_path: Path, start_service: Callable[[], EchoService]
 ) -> None:
     addresses = [f"127.0.0.1:{free_port()}" for _ in range(2)]
@@ -372,7 +376,7 @@ def test_capacities_and_default_retries_survive_failover(
         assert [service.peak_concurrency for service in services.values()] == [2, 32]
 
 
-def test_restricted_owner_keeps_only_registrations_matching_its_patterns(tmp_path: Path) -> None:
+def test_service_of_restricted_user_stays_registered_only_while_its_task_types_are_allowed(tmp_path: Path) -> None:
     settings = tmp_path / "taskd.toml"
     table = '[api.restricted_users]\nwww-data = ["{}"]\nother = ["*"]\n'
     settings.write_text(table.format("shop.*"))

@@ -59,7 +59,9 @@ def run(lab: Cluster, **task: Any) -> Any:
     return result
 
 
-def test_calls_receive_params_and_never_exceed_slots(lab: Cluster, service: EchoService) -> None:
+def test_service_calls_receive_params_and_concurrency_never_exceeds_worker_slots(
+    lab: Cluster, service: EchoService
+) -> None:
     ids = lab.head.submit(*({"type": "resize", "params": {"number": number}} for number in range(300)))
     results = lab.head.wait(ids)
     assert [results[task]["result"] for task in ids] == [{"number": number} for number in range(300)]
@@ -95,7 +97,7 @@ def test_unavailable_service_fails_call_and_is_reported_until_one_succeeds(
     eventually(lambda: not problems_of(lab.head))
 
 
-def test_status_503_does_not_use_up_retry(lab: Cluster, service: EchoService) -> None:
+def test_http_503_from_service_does_not_use_up_retry(lab: Cluster, service: EchoService) -> None:
     service.status = 503
     (task,) = lab.head.submit({"type": "resize"})
     eventually(lambda: problems_of(lab.head))
@@ -114,7 +116,7 @@ def test_http_task_retry_depends_on_status_code(lab: Cluster, service: EchoServi
 
 
 @pytest.mark.parametrize(("status", "outcomes"), [(200, ["ok"]), (500, ["timeout", "exception"])])
-def test_timed_out_call_holds_its_limit_until_service_responds(
+def test_timed_out_call_counts_against_concurrency_limit_until_service_responds(
     lab: Cluster, service: EchoService, status: int, outcomes: list[str]
 ) -> None:
     service.status = status
@@ -167,7 +169,7 @@ def test_service_timeouts_are_reported_until_it_responds(lab: Cluster, service: 
     eventually(lambda: not problems_of(lab.head))
 
 
-def test_application_error_fails_task_but_not_service(lab: Cluster, service: EchoService) -> None:
+def test_http_500_fails_task_but_service_stays_healthy(lab: Cluster, service: EchoService) -> None:
     service.status = 500
     assert run(lab)["error"]["type"] == "HttpStatus"
     assert ("resize" in types_of(lab.head), problems_of(lab.head)) == (True, [])
@@ -178,14 +180,16 @@ def test_options_unsupported_by_services_fail_task(lab: Cluster, service: EchoSe
     assert (run(lab, **option)["error"]["type"], service.calls) == ("UnsupportedOption", 0)
 
 
-def test_call_can_reserve_named_device(lab: Cluster, service: EchoService) -> None:
+def test_service_calls_requesting_same_named_device_run_one_at_a_time(lab: Cluster, service: EchoService) -> None:
     configure(lab, "[worker.resources]", 'fpga = ["left"]', resize=service.url)
     ids = lab.head.submit(*[{"type": "resize", "resources": {"fpga": 1}}] * 4)
     assert {result["state"] for result in lab.head.wait(ids).values()} == {"succeeded"}
     assert service.peak_concurrency == 1
 
 
-def test_reload_updates_types_and_reports_conflict_with_handler(lab: Cluster, service: EchoService) -> None:
+def test_reload_updates_service_task_types_and_reports_conflict_with_python_handler(
+    lab: Cluster, service: EchoService
+) -> None:
     handler = next(type for type in types_of(lab.head) if type != "resize")
     assert "[worker.services] has the same type" in str(configure(lab, **{handler: service.url}))
     eventually(lambda: "resize" not in types_of(lab.head))
@@ -195,7 +199,7 @@ def test_reload_updates_types_and_reports_conflict_with_handler(lab: Cluster, se
     eventually(lambda: not problems_of(lab.head))
 
 
-def test_call_by_url_needs_no_type(lab: Cluster, service: EchoService) -> None:
+def test_http_task_with_url_needs_no_explicit_task_type(lab: Cluster, service: EchoService) -> None:
     (result,) = lab.head.ok("POST", "/v1/tasks?wait=30", {"http": {"url": service.url}, "params": [1]})["results"]
     assert result["result"] == [1]
 

@@ -68,7 +68,9 @@ def test_admin_cancels_other_users_tasks_only_with_explicit_owner(cluster: Clust
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="switching users requires root")
-def test_limits_queues_and_fair_share_between_two_users(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_concurrency_limits_paused_queues_and_two_user_fair_share_are_enforced(
+    cluster: Cluster, capsys: pytest.CaptureFixture[str]
+) -> None:
     address = f"127.0.0.1:{free_port()}"
     head = cluster.add("head", "scheduler", "--listen", address, env=NO_MDNS).start()
     cluster.add("lab", "worker", "--join", address, env=WORKER).start()

@@ -63,7 +63,7 @@ exit 3
     assert job in slurm("squeue", "-h", "-t", "all", "-o", "%i")
 
 
-def test_singleton_waits_for_all_earlier_jobs_with_same_name(slurm: Slurm):
+def test_singleton_dependency_waits_for_all_earlier_jobs_with_same_name(slurm: Slurm):
     def submit(*options: str) -> str:
         return slurm("sbatch", "--parsable", *options, "--wrap", "true").strip()
 
@@ -109,7 +109,7 @@ def test_scancel_cancels_only_jobs_matching_filters(slurm: Slurm):
     eventually(lambda: squeue() == "")
 
 
-def test_environment_variables_filter_like_options(slurm: Slurm):
+def test_squeue_sinfo_and_scancel_read_filters_from_environment_variables(slurm: Slurm):
     job = slurm("sbatch", "--parsable", "-a", "1-2%1", "--wrap", "sleep 60").strip()
     squeue = ("squeue", "-h", "-j", job, "-o", "%t")
     eventually(lambda: slurm(*squeue) == "R\nPD\n")
@@ -138,7 +138,7 @@ def test_sacct_lists_matching_jobs_oldest_first(slurm: Slurm):
     assert (len(end), cpus) == (len("2027-01-20T12:34:56"), "1")
 
 
-def test_unsatisfiable_job_is_rejected(slurm: Slurm):
+def test_sbatch_rejects_job_that_no_worker_can_run(slurm: Slurm):
     process = subprocess.run(["sbatch", "-c", "9999", "--wrap", "true"], capture_output=True, text=True, check=False)
     assert (process.returncode, process.stdout) == (1, "")
     assert "no connected worker could ever run it" in process.stderr
@@ -190,7 +190,7 @@ def test_sinfo_marks_default_partition_with_asterisk(slurm: Slurm):
     assert "default*" in slurm("sinfo", "-o", "%P").splitlines()
 
 
-def test_job_inherits_umask_and_file_limit_and_sets_no_thread_count(slurm: Slurm):
+def test_job_inherits_umask_and_open_file_limit_and_leaves_omp_num_threads_unset(slurm: Slurm):
     script = "#!/bin/sh\necho $(umask) $(ulimit -n) ${OMP_NUM_THREADS:-unset}; touch made\n"
     first = slurm("sbatch", "--parsable", "--wrap", "true").strip()
     line = f"unset OMP_NUM_THREADS; umask 002; ulimit -Sn 2000; sbatch --wait -c 1 -d afterok:{first} -o out"

@@ -163,7 +163,7 @@ def test_srun_options_take_effect(user: SlurmUser, options: str, body: str, expe
     assert sorted(user.job(options, body).split()) == expected.split()
 
 
-def test_steps_wait_for_cpus_and_get_dedicated_gpus(user: SlurmUser):
+def test_srun_steps_wait_for_free_cpus_and_get_dedicated_gpus(user: SlurmUser):
     """Each step waits until two steps have started, and fails if its GPU is in use."""
     step = """mkdir gpu$CUDA_VISIBLE_DEVICES && touch begun$SLURM_STEP_ID && until test -e begun1; do sleep 0.05; done
 rmdir gpu$CUDA_VISIBLE_DEVICES && echo $SLURM_STEP_ID"""
@@ -242,7 +242,7 @@ test "$SLURM_RESTART_COUNT" = 2 || { scontrol requeue $SLURM_JOB_ID; exit ${SLUR
     assert user.output_of("sacct -nP --name again -o State,Restarts") == "COMPLETED|2\n"
 
 
-def test_script_can_requeue_itself_and_save_at_time_limit(user: SlurmUser):
+def test_batch_script_can_requeue_itself_from_sigterm_trap_at_time_limit(user: SlurmUser):
     body = """test "$SLURM_RESTART_COUNT" && exit
 trap 'scontrol requeue $SLURM_JOB_ID; echo saved; exit' TERM
 sleep 600 & wait"""
@@ -310,7 +310,7 @@ sbatch -QW -o child-%a --wrap 'echo $SLURM_ARRAY_TASK_ID $SLURM_RUN_DIR $SLURM_N
 
 
 @pytest.mark.parametrize("option", ["--exact", "--exclusive"])
-def test_exact_step_gets_one_cpu_per_task(user: SlurmUser, option: str):
+def test_srun_with_exact_or_exclusive_option_gets_one_cpu_per_task(user: SlurmUser, option: str):
     assert user.job("-n 1 -c 2", f"srun {option} -n 1 sh -c 'echo $SLURM_CPUS_ON_NODE'") == "1\n"
 
 
@@ -329,5 +329,7 @@ def test_slurmd_nodename_is_accepted_by_nodelist_option(user: SlurmUser):
         ("--exclusive=user", "pass --exclusive for the whole machine"),
     ],
 )
-def test_sbatch_warns_when_options_would_not_grant_implied_resources(user: SlurmUser, options: str, words: str):
+def test_sbatch_warns_about_gpu_partition_without_gpus_and_exclusive_user_option(
+    user: SlurmUser, options: str, words: str
+):
     assert words in user.output_of(f"sbatch --test-only {options} --wrap true 2>&1 | head -1")

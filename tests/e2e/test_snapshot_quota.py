@@ -91,7 +91,9 @@ def running_task_id(handle: Handle) -> str:
 
 @pytest.mark.parametrize("removal", ["clean", "purge"])
 @pytest.mark.parametrize("options", [[], ["--array", "1"]], ids=["task", "sweep"])
-def test_unchanged_pack_is_retained_until_retry_succeeds(start: Start, options: list[str], removal: str) -> None:
+def test_unchanged_snapshot_data_is_kept_across_clean_and_purge_until_retry_succeeds(
+    start: Start, options: list[str], removal: str
+) -> None:
     cluster = start(TASKD_SCHEDULER_FINISHED_AGE_MAX="8s" if removal == "purge" else "1d")
     stop = cluster.directory / "stop"
     script = f"test -e data || head -c 17M /dev/urandom > data; {saving_script('200K', stop)}"
@@ -143,7 +145,7 @@ def test_four_tasks_filling_a_third_of_quota_keep_getting_snapshots(start: Start
         wait_until_deleted(cluster, frozenset().union(*snapshots))
 
 
-def test_snapshots_continue_with_space_for_two_across_failover(start: Start) -> None:
+def test_snapshots_continue_across_failover_when_file_store_fits_only_two(start: Start) -> None:
     cluster = start(TASKD_NODE_FILES_MAX="7MiB")
     stop = cluster.directory / "stop"
     with Client(resume=True, fetch=["ckpt"]) as client:
@@ -156,7 +158,7 @@ def test_snapshots_continue_with_space_for_two_across_failover(start: Start) -> 
         assert task.outcome(WAIT_S).is_success
 
 
-def test_result_evicts_only_snapshot_when_space_is_needed(start: Start) -> None:
+def test_result_upload_evicts_sole_snapshot_of_its_task_if_both_do_not_fit(start: Start) -> None:
     cluster = start(TASKD_NODE_FILES_MAX="5MiB")
     stop = cluster.directory / "stop"
     with Client(resume=True, fetch=["ckpt"]) as client:

@@ -86,7 +86,7 @@ def test_files_curves_and_output_survive_worker_loss(fresh: Cluster, capfd: pyte
         assert (taskd(["logs", "last", "--attempt", "1"]), capfd.readouterr().out.count("epoch")) == (0, 3)
 
 
-def test_duplicate_attempt_leaves_live_attempt_directory_alone(fresh: Cluster) -> None:
+def test_original_attempt_keeps_its_directory_when_duplicate_starts_on_same_machine(fresh: Cluster) -> None:
     go = fifo(fresh.start(2))
     with Client(fetch=["result"], resume=True) as client:
         task = client.submit_command(f'touch state; echo saved; cat {go}; echo $TASKD_ATTEMPT > "$PWD/result"')
@@ -100,7 +100,7 @@ def test_duplicate_attempt_leaves_live_attempt_directory_alone(fresh: Cluster) -
         assert (task.fetch(), Path("result").read_text()) == (["./result"], "1\n")
 
 
-def test_immediate_failure_falls_back_to_previous_snapshot(fresh: Cluster) -> None:
+def test_task_falls_back_to_previous_snapshot_if_resumed_attempt_fails_immediately(fresh: Cluster) -> None:
     go = fifo(fresh.start())
     script = f"test -e ckpt && exec grep whole ckpt; echo whole | tee ckpt; cat {go}; echo torn > ckpt; exit 1"
     with Client(resume=True, retries=2, backoff=0) as client:
@@ -121,7 +121,7 @@ def displaced_files(origin: str) -> dict[str, str]:
     return {path.name: path.read_text() for path in Path(command[-1]).iterdir()}
 
 
-def test_manual_retry_falls_back_only_on_request(fresh: Cluster) -> None:
+def test_manual_retry_uses_previous_snapshot_only_if_requested(fresh: Cluster) -> None:
     go = fifo(fresh.start(2))
     script = f"test -e ckpt && exec grep whole ckpt; echo whole | tee ckpt; cat {go}; echo torn > ckpt; exit 1"
     with Client(resume=True) as client:
@@ -139,7 +139,7 @@ def test_manual_retry_falls_back_only_on_request(fresh: Cluster) -> None:
             task.retry(previous_snapshot=True)
 
 
-def test_unapplied_edit_is_reported_with_command_to_apply_it(fresh: Cluster) -> None:
+def test_retry_warns_that_local_edit_is_ignored_if_task_rewrote_that_file(fresh: Cluster) -> None:
     fresh.start()
     Path("config").write_text("sent\n")
     with Client(resume=True, send=["."]) as client:
@@ -157,7 +157,7 @@ def test_unapplied_edit_is_reported_with_command_to_apply_it(fresh: Cluster) -> 
         assert third.output() == b"edited\n"
 
 
-def test_retry_excludes_files_fetched_from_another_task(fresh: Cluster) -> None:
+def test_resumed_retry_does_not_receive_local_files_fetched_from_another_task(fresh: Cluster) -> None:
     fresh.start()
     Path("code").touch()
     with Client(send=["."], fetch=["*.ckpt"]) as client:
@@ -169,7 +169,7 @@ def test_retry_excludes_files_fetched_from_another_task(fresh: Cluster) -> None:
         assert ("own files: other.ckpt." in result_of(retry).origins[0], retry.output()) == (True, b"own.ckpt\n")
 
 
-def test_data_edited_between_attempts_is_newer_than_output(fresh: Cluster) -> None:
+def test_data_file_edited_between_attempts_gets_newer_mtime_than_task_output(fresh: Cluster) -> None:
     fresh.start(2)
     Path("raw").mkdir()
     for name in ("edited", "same"):
@@ -185,7 +185,7 @@ def test_data_edited_between_attempts_is_newer_than_output(fresh: Cluster) -> No
             assert retry.output() == b"raw/edited\n"
 
 
-def test_retry_waits_for_only_worker_with_its_state(fresh: Cluster) -> None:
+def test_retry_waits_for_drained_worker_that_has_only_copy_of_checkpoint(fresh: Cluster) -> None:
     fresh.env |= {"TASKD_NODE_FILES_MAX": "1MiB"}
     head = fresh.start(2).head
     with Client(resume=True) as client:
@@ -237,7 +237,7 @@ def output_of_retry(task: Any) -> list[str]:
     return list(task.output().decode().split()[:-1])
 
 
-def test_exec_changes_are_snapshotted_immediately_and_never_dropped(fresh: Cluster) -> None:
+def test_files_changed_via_taskd_exec_are_snapshotted_on_retry_and_survive_worker_crash(fresh: Cluster) -> None:
     fresh.env |= {"ALTERED_COPY_S": "3600"}
     fresh.start(2)
     with Client(resume=True) as client:
@@ -252,7 +252,7 @@ def test_exec_changes_are_snapshotted_immediately_and_never_dropped(fresh: Clust
         assert output_of_retry(retry) == ["state"]
 
 
-def test_exec_changes_apply_to_array_task_whose_retry_never_started(fresh: Cluster) -> None:
+def test_files_changed_via_taskd_exec_pin_array_task_to_worker_even_after_cancelled_retry(fresh: Cluster) -> None:
     fresh.start(1)
     with Client(resume=True, queue="long") as client:
         sweep = client.array(["sh", "-c", "touch state lock; exit 1"], numbers="1-3", max_concurrent=1)
@@ -279,7 +279,7 @@ def test_read_only_exec_does_not_pin_retry_to_worker(fresh: Cluster) -> None:
         assert "without" not in result_of(retry).origins[0]
 
 
-def test_attempt_reports_exec_changes_lost_with_worker(fresh: Cluster) -> None:
+def test_retry_reports_that_files_changed_via_taskd_exec_were_lost_with_worker(fresh: Cluster) -> None:
     fresh.start(2)
     with Client(resume=True) as client:
         task = repaired_task(client)
@@ -293,7 +293,7 @@ def test_attempt_reports_exec_changes_lost_with_worker(fresh: Cluster) -> None:
 
 
 @pytest.mark.parametrize("data", ["sets", "sets/a", "sets/a/label"])
-def test_saved_data_path_resolves_to_current_data(fresh: Cluster, data: str) -> None:
+def test_absolute_data_path_saved_by_earlier_attempt_resolves_to_updated_data(fresh: Cluster, data: str) -> None:
     _, worker = fresh.start().daemons
     Path("sets/a").mkdir(parents=True)
     Path("sets/a/label").write_text("wrong")
@@ -327,7 +327,7 @@ def test_data_mtimes_are_stable_across_workers_until_data_changes(fresh: Cluster
 
 
 @needs_root
-def test_task_user_can_read_data_but_not_write_beside_it() -> None:
+def test_task_can_read_data_directory_but_not_write_to_its_parent() -> None:
     Path("sets/a").mkdir(parents=True)
     Path("sets/a/label").write_text("read")
     with traversable_directory() as home, closing(Cluster(home)) as cluster:
@@ -337,7 +337,7 @@ def test_task_user_can_read_data_but_not_write_beside_it() -> None:
             assert (result_of(task).is_success, task.output()) == (True, b"read")
 
 
-def test_cgroup_pause_sends_no_signal() -> None:
+def test_freezing_task_for_snapshot_via_cgroup_sends_no_sigcont() -> None:
     with new_cgroup() as group, tempfile.TemporaryDirectory() as home, closing(Cluster(Path(home))) as cluster:
         os.chmod(home, 0o755)
         cluster.start(env={"ALTERED_COPY_S": "1", "ALTERED_CGROUP": str(group), "TASKD_WORKER_TASK_USER": "nobody"})

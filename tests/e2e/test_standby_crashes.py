@@ -12,7 +12,7 @@ from tests.support.replicas import Replicas
 @pytest.mark.parametrize(
     "point", [*(f"{point}:{count}" for point in COMMITS for count in (1, 10)), "send.after.Replicated:10"]
 )
-def test_standby_crash(pair: Replicas, point: str) -> None:
+def test_no_task_is_lost_when_standby_crashes_around_commit(pair: Replicas, point: str) -> None:
     """Scheduler 2 restarts and crashes while catching up or staying in sync."""
 
     def scenario(cluster: Replicas, env: dict[str, str]) -> Daemon:
@@ -23,7 +23,7 @@ def test_standby_crash(pair: Replicas, point: str) -> None:
     crash_at_failpoint(pair, scenario, point)
 
 
-def test_interim_leader_crash_during_handover(pair: Replicas) -> None:
+def test_no_task_is_lost_when_interim_leader_crashes_while_handing_leadership_back(pair: Replicas) -> None:
     """Scheduler 2 takes over from a crashed leader, and crashes while handing leadership back."""
 
     def scenario(cluster: Replicas, env: dict[str, str]) -> Daemon:

@@ -232,7 +232,7 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Replicas]:
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("seed", range(3))
-def test_all_sweep_views_agree_with_model(
+def test_all_commands_report_expected_sweep_state_after_random_retries_and_failovers(
     lab: Replicas, seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)

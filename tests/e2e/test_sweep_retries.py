@@ -27,7 +27,7 @@ def test_files_of_earlier_run_can_be_fetched_by_its_id(shared: Cluster, tmp_path
         assert [Path(path).read_text() for path in first.fetch(tmp_path)] == ["good\n"]
 
 
-def test_pending_dependent_also_waits_for_later_retry(shared: Cluster) -> None:
+def test_pending_dependent_task_waits_again_when_task_of_finished_sweep_is_retried(shared: Cluster) -> None:
     with Client(shared.head.socket) as client:
         sweep = client.array(["true"], each=[1])
         other = client.submit_command(["true"], delay="1h")

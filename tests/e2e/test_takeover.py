@@ -191,7 +191,7 @@ def test_standby_event_stream_reports_failover_and_continues(build: Build) -> No
         events.wait_for("task.succeeded")
 
 
-def test_newer_node_with_duplicate_id_is_rejected(build: Build) -> None:
+def test_scheduler_joining_with_node_id_already_in_use_exits(build: Build) -> None:
     lab = build(2, 1)
     first = lab.schedulers[0]
     duplicate = lab.add_scheduler(2, name="twin").start(wait=False)

@@ -96,7 +96,7 @@ def test_sweep_is_queued_until_first_task_starts(taskd: Taskd) -> None:
     taskd("wait held")
 
 
-def test_status_merges_stuck_tasks_with_same_reason(taskd: Taskd) -> None:
+def test_status_groups_unschedulable_tasks_with_same_reason_into_one_line(taskd: Taskd) -> None:
     for queue in ("one", "other"):
         taskd(f"submit --name unfit --queue {queue} --constraint host=atlantis --array 1-2 true")
     eventually(lambda: re.search(r"stuck +4 tasks", taskd("status")))

@@ -155,7 +155,7 @@ def test_files_survive_rolling_disk_replacement(lab: Replicas) -> None:
             Path("twice").unlink()
 
 
-def test_single_replica_files_report_local_durability(lab: Replicas) -> None:
+def test_submission_reports_local_durability_if_standby_is_missing_its_input_files(lab: Replicas) -> None:
     leader, standby = lab.schedulers
     with Client(leader.socket) as client:
         name = client.files.store(os.urandom(10))

@@ -178,7 +178,7 @@ SMALLER_SWEEP = {
 }
 
 
-def test_first_sweep_tutorial(lab: Lab) -> None:
+def test_first_sweep_tutorial_commands_print_documented_output(lab: Lab) -> None:
     text = read("docs/tutorials/first-sweep.md", SMALLER_SWEEP)
     (program,) = re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
     (lab.work / "sim.py").write_text(program)
@@ -191,7 +191,7 @@ def test_first_sweep_tutorial(lab: Lab) -> None:
     assert len((lab.work / "results.csv").read_text().splitlines()) == 7
 
 
-def test_reliable_cluster_tutorial(lab: Lab) -> None:
+def test_reliable_cluster_tutorial_commands_print_documented_output(lab: Lab) -> None:
     for step in steps_of(read("docs/tutorials/reliable-cluster.md", {"sleep 60": "sleep 5"})):
         if step.command.startswith("taskd logs"):
             lab.switch_off("lab1")
@@ -203,7 +203,7 @@ def test_all_tutorials_are_tested_and_skip_list_is_not_stale() -> None:
     assert NOT_RUN.keys() <= {step.command for page in PAGES for step in steps_of(read(page, {}))}
 
 
-def test_output_comparison_ignores_only_wildcards() -> None:
+def test_comparison_with_documented_output_ignores_only_ids_times_and_ellipses() -> None:
     shown = ["lab1 took 512ms for 7b5b89b0", "…", "3 failed: …"]
     assert screen_matches("lab4  took 1.5s for 0a992578\n\nmore\n3 failed: ValueError", shown)
     assert not screen_matches("lab4 took 1.5s for 0a992578\n4 failed: ValueError", shown)

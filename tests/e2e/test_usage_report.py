@@ -18,7 +18,7 @@ from tests.support.replicas import replicas
 from tests.support.usage_scenario import HOUR_S, WORKER_ENV, check_usage_across_failover
 
 
-def test_usage_matches_task_measurements_after_failover(tmp_path: Path) -> None:
+def test_usage_report_matches_what_tasks_measured_themselves_after_failover(tmp_path: Path) -> None:
     with replicas(tmp_path, 2, 1, env=WORKER_ENV) as lab:
         check_usage_across_failover(lab, tmp_path)
 

@@ -106,7 +106,7 @@ def parsed_value(daemon: Daemon, option: str, task_id: str | None) -> Any:
 
 
 @pytest.mark.parametrize(("option", "written", "expected"), VALUES)
-def test_value_is_parsed_identically_by_all_interfaces(
+def test_times_durations_and_sizes_parse_identically_in_cli_toml_python_and_api(
     lab: Cluster, tmp_path: Path, option: str, written: str, expected: Any
 ) -> None:
     head = lab.head
@@ -149,7 +149,9 @@ def store(text: str = "") -> None:
         pytest.param({}, "x" * (1 << 20), id="large params"),
     ],
 )
-def test_recorded_tasks_validates_like_real_cluster(lab: Cluster, options: dict[str, Any], text: str) -> None:
+def test_recorded_tasks_test_helper_rejects_same_options_as_real_cluster(
+    lab: Cluster, options: dict[str, Any], text: str
+) -> None:
     def is_rejected(submit: Any) -> bool:
         try:
             submit()

@@ -12,7 +12,7 @@ from tests.support.replicas import Replicas
 @pytest.mark.parametrize(
     "point", ["journal.before:1", "journal.after:1", "journal.before:10", "journal.after:10", "send.after.Finished"]
 )
-def test_worker_crash(pair: Replicas, point: str) -> None:
+def test_no_task_is_lost_when_worker_crashes_around_journal_write(pair: Replicas, point: str) -> None:
     """A worker restarts, reports its unfinished attempts, and runs tasks until it crashes."""
 
     def scenario(cluster: Replicas, env: dict[str, str]) -> Daemon:
@@ -29,7 +29,7 @@ def has_exited(daemon: Daemon) -> bool:
 
 
 @pytest.mark.parametrize("point", ["journal.sync.before", "journal.sync.after"])
-def test_worker_crash_during_scheduler_outage(pair: Replicas, point: str) -> None:
+def test_no_task_is_lost_when_worker_crashes_while_all_schedulers_are_down(pair: Replicas, point: str) -> None:
     """The worker has results but no scheduler to report them to."""
 
     def scenario(cluster: Replicas, env: dict[str, str]) -> Daemon:

@@ -11,7 +11,7 @@ from tests.support.clock_skew import check_retention_with_clock_jump
 from tests.support.cluster import Cluster
 
 
-def test_leader_with_wrong_clock_deletes_nothing_early(tmp_path: Path) -> None:
+def test_leader_clock_jump_does_not_expire_finished_tasks_early(tmp_path: Path) -> None:
     check_retention_with_clock_jump(tmp_path, {})
 
 

@@ -15,11 +15,11 @@ from tests.faults.table import SAMPLE, cells, faults
 CASES = [pytest.param(fault, id=name, marks=[pytest.mark.sample] if name in SAMPLE else []) for name, fault in faults()]
 
 
-def test_every_cell_has_fault_or_omission_reason() -> None:
+def test_every_fault_matrix_cell_has_a_fault_or_a_reason_for_omitting_it() -> None:
     assert [name for name, cell in cells() if not cell] == []
 
 
-def test_fault_names_are_unique_and_sample_lists_only_known_faults() -> None:
+def test_fault_names_are_unique_and_sampled_subset_lists_only_existing_faults() -> None:
     names = [name for name, _ in faults()]
     assert len(set(names)) == len(names)
     assert SAMPLE - set(names) == set()
@@ -27,7 +27,9 @@ def test_fault_names_are_unique_and_sample_lists_only_known_faults() -> None:
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("fault", CASES)
-def test_cell(fault: Fault, tmp_path: Path, record_property: Callable[[str, object], None]) -> None:
+def test_cluster_keeps_its_invariants_under_injected_fault(
+    fault: Fault, tmp_path: Path, record_property: Callable[[str, object], None]
+) -> None:
     with new_lab(logs=tmp_path) as lab:
         fault_run = FaultRun(lab, fault)
         fault_run.run()

@@ -78,7 +78,7 @@ def work_dir_fd(work_dir: Path):
 # -- Input files -------------------------------------------------------------------------------------------------------
 
 
-def test_sent_paths_are_unpacked_under_their_base_names(tmp_path, work_dir, work_dir_fd):
+def test_input_paths_are_unpacked_under_their_base_names(tmp_path, work_dir, work_dir_fd):
     fill(tmp_path, {"sim/main": "print()", "sim/lib/data": "1", "alone": "2", "sim/__pycache__/main": "compiled"})
     fill(tmp_path, {"sim/env/lib": "", "sim/env/pyvenv.cfg": "", "sim/.git/config": ""})
     (tmp_path / "sim/run").symlink_to("./main")
@@ -117,7 +117,7 @@ def test_long_and_non_utf8_names_round_trip_and_are_readable_by_tar(tmp_path, wo
 
 
 @pytest.mark.parametrize("target", ["/etc/passwd", "../other", "lib/../../other", "lib/../file"])
-def test_symlink_that_may_escape_is_rejected(tmp_path, target):
+def test_symlink_that_may_point_outside_input_directory_is_rejected(tmp_path, target):
     (tmp_path / "sim").mkdir()
     (tmp_path / "sim/link").symlink_to(target)
     with pytest.raises(InvalidRequest, match="sim/link' is a symlink that points outside"):
@@ -174,7 +174,7 @@ def results(directory, *patterns, skip=None):
     return files, warnings
 
 
-def test_results_are_new_or_changed_files_matching_patterns(work_dir):
+def test_results_are_new_or_changed_files_matching_fetch_patterns(work_dir):
     fill(work_dir, {"sent": "1", "changed": "1", "out/new": "22", "private": ""})
     before = {name: file_state((work_dir / name).stat()) for name in ("sent", "changed")}
     (work_dir / "changed").write_text("2")
@@ -226,7 +226,7 @@ def test_results_include_vcs_venv_and_cache_directories(work_dir):
     assert not warnings
 
 
-def test_each_skipped_result_and_unmatched_pattern_is_reported(work_dir):
+def test_unreadable_result_files_and_unmatched_fetch_patterns_are_reported(work_dir):
     fill(work_dir, {"out/good": "1"})
     os.mkfifo(work_dir / "out/pipe")
     (work_dir / "out/dangling").symlink_to("nowhere")
@@ -242,7 +242,7 @@ def test_each_skipped_result_and_unmatched_pattern_is_reported(work_dir):
 
 
 @pytest.mark.parametrize("pattern", ["*", "*.csv", "**/*.csv", "a/**/c*", "*/*", "**/.h*", "?/[bc]/*", "**/b/*"])
-def test_patterns_match_same_files_as_bash(work_dir, pattern):
+def test_fetch_patterns_match_same_files_as_bash(work_dir, pattern):
     names = ["1.csv", ".h.csv", "a/2.csv", "a/.hid/3.csv", "a/b/4.csv", "a/b/c/5.txt", "a/c.txt", "d/b/.h", "d/c/6"]
     fill(work_dir, dict.fromkeys(names, ""))
     line = f"for match in {pattern}; do case $match in */) ;; *) find $match -type f;; esac; done"
@@ -318,7 +318,7 @@ def test_writes_through_symlinks_and_duplicate_members_are_rejected(work_dir, wo
     assert not (work_dir / "b/x").exists()
 
 
-def test_devices_owners_and_special_bits_are_dropped(work_dir, work_dir_fd):
+def test_unpacking_drops_device_files_file_ownership_and_setuid_bits(work_dir, work_dir_fd):
     device, pipe = tarfile.TarInfo("device"), tarfile.TarInfo("pipe")
     device.type, pipe.type = tarfile.CHRTYPE, tarfile.FIFOTYPE
     tool = tarfile.TarInfo("tool")
@@ -347,7 +347,7 @@ def test_oversized_and_malformed_archives_are_rejected_from_headers(monkeypatch)
             list(read_headers(evil))
 
 
-def test_implied_directories_are_limited(monkeypatch):
+def test_archive_with_too_many_implicit_parent_directories_is_rejected(monkeypatch):
     monkeypatch.setattr(archive, "IMPLIED_DIRECTORIES_MAX", 9)
     for evil in (
         malicious_archive("a/b/c/d/e/f/file", "g/h/i/j/k/l/file", size=1),

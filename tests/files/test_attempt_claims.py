@@ -61,7 +61,7 @@ def row_with(attempt: Attempt) -> TaskRow:
     return replace(ROW, record=encode(Record([attempt])))
 
 
-def test_assigned_attempt_uses_owner_quota_even_after_it_is_lost(nodes: Nodes) -> None:
+def test_result_upload_is_charged_to_task_owner_quota_even_if_attempt_was_lost(nodes: Nodes) -> None:
     lost = row_with(replace(ATTEMPT, outcome=Outcome.LOST))
     assert [put(nodes, 140_000, row) for row in (ROW, lost, ROW)] == [200, 200, 507]
 
@@ -76,12 +76,12 @@ def test_uploads_without_valid_attempt_are_limited_to_machine_quota(nodes: Nodes
     assert put(nodes, 140_000, row_with(replace(ATTEMPT, worker=12))) == 507
 
 
-def test_large_result_waits_until_new_leader_knows_its_attempt(nodes: Nodes) -> None:
+def test_large_result_upload_is_rejected_until_new_leader_has_record_of_attempt(nodes: Nodes) -> None:
     queued = task_row(1, spec=ROW.spec)
     assert [put(nodes, 1000, queued), put(nodes, 140_000, queued), put(nodes, 140_000, ROW)] == [200, 507, 200]
 
 
-def test_forged_result_cannot_evict_snapshots(nodes: Nodes) -> None:
+def test_spoofed_result_upload_cannot_evict_snapshots(nodes: Nodes) -> None:
     assert put(nodes, 60_000, WORKER_SUBMITTED_ROW, snapshot_id=RESULT._replace(number=1)) == 200
     assert [put(nodes, 60_000, WORKER_SUBMITTED_ROW, key) for key in (None, ATTEMPT_KEY, ATTEMPT_KEY)] == [
         507,

@@ -68,7 +68,7 @@ def test_upload_with_digest_mismatch_is_discarded(tmp_path: Path) -> None:
     assert list((tmp_path / "files").iterdir()) == []
 
 
-def test_second_upload_does_not_modify_sender_file_being_read(tmp_path: Path) -> None:
+def test_duplicate_upload_does_not_modify_sender_metadata_file_open_for_reading(tmp_path: Path) -> None:
     store = open_store(tmp_path)
     name = add(store, b"twice", source="lab1")
     with store.path(name).with_suffix(UPLOADER_SUFFIX).open() as reader:
@@ -76,7 +76,7 @@ def test_second_upload_does_not_modify_sender_file_being_read(tmp_path: Path) ->
         assert parse_uploader(reader.read()) == Uploader(machine="lab1")
 
 
-def test_submissions_leave_space_for_results(tmp_path: Path) -> None:
+def test_input_uploads_cannot_use_store_space_reserved_for_results(tmp_path: Path) -> None:
     store = open_store(tmp_path)
     for number in range(18):
         add(store, content(number))
@@ -112,7 +112,7 @@ def test_cache_evicts_least_recently_used_first(tmp_path: Path) -> None:
     assert [store.path(name).exists() for name in names] == [True, True, False, True]
 
 
-def test_evictable_worker_files_count_as_free_disk_but_not_as_quota(tmp_path: Path) -> None:
+def test_evictable_worker_files_count_as_free_disk_but_do_not_raise_store_size_limit(tmp_path: Path) -> None:
     add(open_store(tmp_path), content(0, 15))
     store = open_store(tmp_path, free_min_bytes=1 << 49)
     with pytest.raises(DiskFull, match="nearly full"):
@@ -196,7 +196,7 @@ def test_one_user_cannot_use_entire_machine_quota(tmp_path: Path) -> None:
         stack.callback(store.receive("2" * 64, MIB, uploader=Uploader("ana", machine="lab2"), is_result=True).close)
 
 
-def test_default_limit_is_quarter_of_disk(tmp_path: Path) -> None:
+def test_default_store_size_limit_is_quarter_of_disk(tmp_path: Path) -> None:
     store = ArchiveStore(tmp_path / "files", Config())
     assert store.bytes_max == shutil.disk_usage(tmp_path).total // 4
     with pytest.raises(TooLarge, match=rf"is {store.bytes_max >> 20} MiB \(a quarter of its disk\)"):
@@ -228,7 +228,7 @@ def test_snapshot_evicts_older_snapshots_of_same_task_first(tmp_path: Path) -> N
     assert {name for name, _, _ in store.all()} == {of_other_task, newest, new}
 
 
-def test_result_borrows_space_only_from_own_snapshots_and_deletes_none(tmp_path: Path) -> None:
+def test_result_may_exceed_quota_by_size_of_same_tasks_snapshots_without_deleting_them(tmp_path: Path) -> None:
     store = open_store(tmp_path)
     snapshot = add_snapshot(store, "a", 1, 8)
     with pytest.raises(DiskFull):
@@ -237,7 +237,7 @@ def test_result_borrows_space_only_from_own_snapshots_and_deletes_none(tmp_path:
     assert {name for name, _, _ in store.all()} == {snapshot, result}
 
 
-async def test_unreferenced_snapshots_are_evicted_before_old_results_and_spares(tmp_path: Path) -> None:
+async def test_unreferenced_snapshots_are_evicted_before_old_results_and_fallback_snapshots(tmp_path: Path) -> None:
     store = open_store(tmp_path)
     result = add(store, content(0, 16), is_result=True)
     store.renew(result, 100.0)
@@ -252,7 +252,9 @@ async def test_unreferenced_snapshots_are_evicted_before_old_results_and_spares(
     assert store.path(result).exists()
 
 
-def test_archive_renewed_while_being_retired_stays_live(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_archive_renewed_while_being_marked_evictable_is_retained(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     store = open_store(tmp_path)
     name = add(store, b"result", source="lab1")
     store.renew(name, 100.0)
@@ -269,7 +271,7 @@ def test_archive_renewed_while_being_retired_stays_live(tmp_path: Path, monkeypa
     assert store.uploader(name) == Uploader(machine="lab1")
 
 
-def test_restart_removes_only_orphaned_sender_files(tmp_path: Path) -> None:
+def test_restart_removes_sender_metadata_only_for_deleted_archives(tmp_path: Path) -> None:
     store = open_store(tmp_path)
     kept = add(store, b"kept", source="lab1")
     store.path(add(store, b"half deleted", source="lab1")).unlink()

@@ -72,7 +72,7 @@ def test_character_classes_match_like_bash(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["{a,b}", "{1..3}", "a,b", "a}", "{", "a\\", "$", "[,]", "[[:lower:]]", "{1..99999}"])
-def test_exact_names_and_substituted_values_match_literally(name: str) -> None:
+def test_glob_characters_in_file_names_and_sweep_values_match_literally(name: str) -> None:
     assert matches(name, [name])
     pattern = fill_item("{{},log}{.x,.y}", 1, escape_glob(name))
     candidates = [f"{name}.y", "log.x", "a.x", "b.x", "1.x", ",.x"]
@@ -80,19 +80,19 @@ def test_exact_names_and_substituted_values_match_literally(name: str) -> None:
 
 
 @pytest.mark.parametrize("pattern", ["{}.{x,y}", "{{#},log}.x", "{1..{}}.x", "{1..3}.x"])
-def test_client_pattern_accepts_files_returned_by_array_task(pattern: str) -> None:
+def test_fetch_pattern_with_placeholders_matches_result_file_of_array_task(pattern: str) -> None:
     assert matches("2.x", [fill_item(pattern, 2, "2")])
     assert matches("2.x", generalize_placeholders(pattern))
     assert not matches("2.z", generalize_placeholders(pattern))
 
 
 @pytest.mark.parametrize("patterns", [["{1..99999999999}"], ["{a,b}" * 50], ["a{1..600}", "b{1..600}"]])
-def test_too_many_expansions_are_rejected(patterns: list[str]) -> None:
+def test_brace_expansion_to_over_1000_patterns_is_rejected(patterns: list[str]) -> None:
     with pytest.raises(InvalidRequest, match="more than 1,000 patterns"):
         expand_braces(patterns)
 
 
 @pytest.mark.parametrize("patterns", [["{," * 75 + "{,}" * 9 + "}" * 75] * 100, ["{1..1000}" + "/a" * 1000]])
-def test_expansions_with_too_much_text_are_rejected(patterns: list[str]) -> None:
+def test_brace_expansion_exceeding_total_length_limit_is_rejected(patterns: list[str]) -> None:
     with pytest.raises(InvalidRequest, match="too much text"):
         expand_braces(patterns)

@@ -73,11 +73,11 @@ def test_eviction_order_invariants(items: list[StoredItem], free: DiskUsage, nee
     assert not reached(reclaimable_usage(items, Rank.RESULT)), "every reachable goal must be reached"
 
 
-def test_free_space_threshold_is_capped() -> None:
+def test_free_space_target_is_tenth_of_disk_capped_at_10_gib() -> None:
     assert [target_free_bytes(size) for size in (1000, 4 << 40)] == [100, 10 << 30]
 
 
-def test_oldest_items_of_largest_owner_are_evicted_first() -> None:
+def test_oldest_results_of_user_with_highest_disk_usage_are_evicted_first() -> None:
     items = [result("bob", 50, 0, inodes=900), *(result(f"ann {number}", 40, number) for number in (1, 2, 3))]
     assert evicted(items, 190) == ["ann 1"]
     assert evicted(items, 100) == ["ann 1", "ann 2", "bob"]
@@ -100,7 +100,7 @@ def test_small_results_are_kept_if_large_one_must_be_evicted_anyway() -> None:
     assert evicted([result("ann small", 1, 0), result("ann large", 500, 1)], 100) == ["ann large"]
 
 
-def test_results_are_kept_if_only_unsaved_work_could_free_enough() -> None:
+def test_results_are_not_evicted_if_that_cannot_free_enough_space() -> None:
     model = result("bob", 100, 0)
     state = replace(result("ann", 900, 0), rank=Rank.UNSAVED)
     disk = DiskState(0, TOTAL, DiskUsage(300, 2000))
@@ -108,13 +108,13 @@ def test_results_are_kept_if_only_unsaved_work_could_free_enough() -> None:
     assert select_evictions([model, state], disk, [DiskUsage(401)]) == []
 
 
-def test_over_count_limit_short_tasks_are_evicted_first() -> None:
+def test_results_of_short_tasks_are_evicted_first_when_worker_stores_too_many() -> None:
     sweep = [result(f"ann {number}", 1, number) for number in range(KEPT_PER_WORKER_MAX)]
     assert select_surplus(sweep) == []
     assert select_surplus([result("ann long", 1, -1, ran_s=9000), result("bob", 1, -1, ran_s=0), *sweep]) == sweep[:102]
 
 
-def test_over_count_limit_owner_takes_precedence_over_rank() -> None:
+def test_user_with_most_stored_items_is_evicted_first_even_if_items_are_unsaved_work() -> None:
     many = [replace(result(f"ann {number}", 1, number), rank=Rank.UNSAVED) for number in range(KEPT_PER_WORKER_MAX)]
     saved = result("ann saved", 1, 0, ran_s=9000)
     assert select_surplus([result("bob", 1, -1), saved, *many]) == [saved, *many[:101]]

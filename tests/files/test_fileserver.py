@@ -156,7 +156,7 @@ def test_download_fails_promptly_when_scheduler_is_lost(make: Make) -> None:
 
 
 @pytest.mark.parametrize("fault", ["none", "leader replica is corrupt", "the leader dies"])
-def test_followed_download_streams_early_but_completes_only_if_intact(
+def test_streaming_download_starts_early_but_completes_only_if_archive_is_intact(
     make: Make, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, fault: str
 ) -> None:
     read_stored = download.read_stored
@@ -263,7 +263,7 @@ def test_prefetch_of_failed_upload_is_cleaned_up_and_later_fetch_works(make: Mak
     assert prefetcher.request("GET", NAME) == (200, CONTENT)
 
 
-def test_stalled_upload_does_not_block_fetch_or_replication_once_stored(
+def test_stalled_upload_does_not_block_archive_that_another_upload_completed(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(replication, "STALL_TIMEOUT_S", 3600.0)  # A trickle of bytes has the same effect.
@@ -344,7 +344,7 @@ def test_slow_uploads_of_one_user_leave_connections_for_others(make: Make, monke
         assert worker.request("PUT", NAME, CONTENT, **TASK_HEADERS)[0] == 200
 
 
-def test_results_of_forged_owners_are_limited_to_quarter_of_store(make: Make) -> None:
+def test_uploads_under_spoofed_user_names_are_limited_to_quarter_of_store(make: Make) -> None:
     (head,) = cluster(make, 1, 0, files_max=4_000_000)
     statuses = []
     for number in range(4):
@@ -354,16 +354,16 @@ def test_results_of_forged_owners_are_limited_to_quarter_of_store(make: Make) ->
     assert statuses == [200, 200, 507, 507]
 
 
-async def test_archive_is_counted_even_if_request_is_cancelled_at_end() -> None:
+async def test_upload_accounting_completes_even_if_request_is_cancelled_at_last_step() -> None:
     store, upload, content = Mock(), Mock(), Mock(readany=AsyncMock(return_value=b""))
-    ended = asyncio.Event()
-    store.finish_upload.side_effect = lambda _: ended.set()
+    upload_finished = asyncio.Event()
+    store.finish_upload.side_effect = lambda _: upload_finished.set()
     loop = asyncio.get_running_loop()
     filling = asyncio.create_task(
         replication.ArchiveReplicator(store, Mock(), StoreEvictor(store)).receive_upload(upload, content)
     )
     upload.drop.side_effect = lambda: loop.call_soon_threadsafe(filling.cancel)
-    await asyncio.wait_for(ended.wait(), 20)
+    await asyncio.wait_for(upload_finished.wait(), 20)
 
 
 def test_reading_archive_does_not_extend_its_retention(make: Make) -> None:
@@ -390,7 +390,7 @@ def test_task_key_can_only_upload_results(make: Make, monkeypatch: pytest.Monkey
         assert head.request(method, name, body, Authorization=f"Bearer {key}")[0] == status, (method, key)
 
 
-def test_local_user_is_identified_before_first_request(
+def test_unix_socket_user_is_authenticated_on_connect_not_on_first_request(
     make: Make, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """Otherwise an idle connection from a borrowed Unix account could later act as that account's next owner."""
@@ -405,7 +405,7 @@ def test_local_user_is_identified_before_first_request(
         eventually((tmp_path / "identified").exists)
 
 
-def test_result_upload_extends_retention_of_identical_sent_archive(make: Make) -> None:
+def test_result_upload_extends_retention_of_identical_input_archive(make: Make) -> None:
     head, worker = cluster(make, 1, 1)
     worker.request("PUT", NAME, CONTENT)
     sent_utc = (head.files / NAME).stat().st_mtime
@@ -553,7 +553,9 @@ def connect_from_address(node: Node, head: Node, number: int) -> socket.socket:
     return node.connect(head, source=f"127.0.0.{number}")
 
 
-def test_streams_are_limited_globally_and_no_machine_can_take_all(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_relayed_streams_have_global_limit_that_no_single_machine_can_exhaust(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(main, "STREAMS_MAX", 16, raising=False)
     head, worker = cluster(make, 1, 1)
     # Wait until the node knows that it is the leader.
@@ -572,7 +574,7 @@ def test_streams_are_limited_globally_and_no_machine_can_take_all(make: Make, mo
         assert [is_joined(3) for _ in range(2)] == [True, False]
 
 
-def test_streams_are_limited_per_local_user(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_relayed_streams_are_limited_per_local_user(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(main, "USER_STREAMS_MAX", 2)
     (head,) = cluster(make, 1, 0)
     # Wait until the node knows that it is the leader.
@@ -590,7 +592,9 @@ def test_streams_are_limited_per_local_user(make: Make, monkeypatch: pytest.Monk
         assert [is_joined(), is_joined()] == [True, False]
 
 
-def test_worker_key_connections_are_limited_globally(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connections_authenticated_with_worker_key_have_global_limit(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(main, "WORKER_CONNECTIONS_MAX", 3, raising=False)
     head, standby, worker = cluster(make, 2, 1)
     with ExitStack() as stack:
@@ -676,7 +680,7 @@ def snapshot_upload(node: Node, owner: str, number: int) -> SnapshotUpload:
     return SnapshotUpload(StoreConnection(transfer, snapshot_id), on_progress=lambda _: None, wait=lambda _: None)
 
 
-def test_pack_is_released_only_by_snapshot_that_uploaded_it(make: Make) -> None:
+def test_snapshot_data_can_be_released_only_by_snapshot_that_uploaded_it(make: Make) -> None:
     head, standby = cluster(make, 2, 0)
     upload = snapshot_upload(standby, "ana", 1)
     assert not upload.has(sha256_hex(b"pack"))
@@ -689,7 +693,7 @@ def test_pack_is_released_only_by_snapshot_that_uploaded_it(make: Make) -> None:
     assert (head.files / name).stat().st_mtime == blob_store.RELEASED_UTC
 
 
-def test_evictable_archive_is_revived_if_another_scheduler_used_it(make: Make) -> None:
+def test_evictable_archive_is_retained_again_if_another_scheduler_used_it_recently(make: Make) -> None:
     head = make(1, "scheduler")
     standby = make(2, "scheduler")
     for node in (head, standby):

@@ -39,7 +39,7 @@ def new_parts(before: Members, after: Members) -> list[Members]:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_adding_file_changes_few_parts_and_loses_no_file(seed: int) -> None:
+def test_adding_input_file_changes_few_archives_and_loses_no_file(seed: int) -> None:
     rng = random.Random(seed)
     sizes = rng.choice([[0], [100, 20_000], [10, MIB - 1, MIB, 50 * MIB]])
     before = [file(f"set/{rng.random()}", rng.choice(sizes)) for _ in range(rng.choice([5, 40, 3000]))]
@@ -53,7 +53,7 @@ def test_adding_file_changes_few_parts_and_loses_no_file(seed: int) -> None:
         assert len(new_parts(before, after)) <= 5
 
 
-def test_adding_one_image_resends_about_an_eighth() -> None:
+def test_adding_one_image_to_dataset_reuploads_about_an_eighth_of_it() -> None:
     shares = []
     for number in range(30):
         before = images(f"set{number}")
@@ -62,7 +62,7 @@ def test_adding_one_image_resends_about_an_eighth() -> None:
     assert mean(shares) < 0.16
 
 
-def test_large_files_get_separate_parts_from_code() -> None:
+def test_large_files_are_archived_separately_from_source_code() -> None:
     large = [file("model.bin", 500 * MIB), file("src/table.csv", 2 * MIB), file("src/table.db", 90 * MIB)]
     code = [file(name) for name in ("main.py", "model.py", *(f"src/{number}.py" for number in range(50)))]
     parts = parts_of([*large, *code])
@@ -70,7 +70,7 @@ def test_large_files_get_separate_parts_from_code() -> None:
     assert len(parts) <= 6, "small files must not be split into many small archives"
 
 
-def test_small_sources_share_one_archive() -> None:
+def test_small_input_paths_share_one_archive() -> None:
     sent, data = split_into_parts([[file("b")], images("set"), [file("a")]], [images("small", 10)])
     assert sent[0] == [file("a"), file("b")]
     assert (len(sent), len(data[0])) == (1 + PARTS_MAX, 1)

@@ -92,7 +92,7 @@ def test_each_attempt_restores_exact_tree_of_previous_attempt(tmp_path: Path, st
         expected = content_of_tree(sandbox.root)
 
 
-def test_unchanged_data_is_neither_reread_nor_resent(tmp_path: Path, first: SnapshotSandbox) -> None:
+def test_snapshot_neither_rereads_nor_reuploads_unchanged_data(tmp_path: Path, first: SnapshotSandbox) -> None:
     if mounts.file_system_type(tmp_path.stat().st_dev) == "tmpfs":
         pytest.skip(NOT_APPLICABLE + "on tmpfs, all files are read again")
     (first.sent / "sent").write_bytes(os.urandom(CHUNK_BYTES))
@@ -133,7 +133,7 @@ def test_total_hole_size_of_sparse_files_is_limited(first: SnapshotSandbox, monk
         first.take_snapshot()
 
 
-def test_pack_lost_by_store_is_resent(tmp_path: Path, first: SnapshotSandbox) -> None:
+def test_snapshot_data_lost_by_store_is_uploaded_again(tmp_path: Path, first: SnapshotSandbox) -> None:
     first.prepare()
     write(first.work, {"model": "1"})
     first.store.release(*first.take_snapshot().packs)
@@ -142,7 +142,7 @@ def test_pack_lost_by_store_is_resent(tmp_path: Path, first: SnapshotSandbox) ->
     assert texts(second.work) == {"model": "1"}
 
 
-def test_large_files_beyond_dedicated_pack_limit_are_snapshotted(
+def test_snapshot_includes_large_files_that_exceed_limit_on_dedicated_pack_files(
     tmp_path: Path, first: SnapshotSandbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(chunks, "DEDICATED_PACK_BYTES_MIN", 100)
@@ -156,7 +156,7 @@ def test_large_files_beyond_dedicated_pack_limit_are_snapshotted(
     assert texts(second.work) == texts(first.work)
 
 
-def test_only_packs_unreferenced_by_complete_snapshots_are_released(first: SnapshotSandbox) -> None:
+def test_pack_files_are_deleted_only_if_no_complete_snapshot_references_them(first: SnapshotSandbox) -> None:
     first.prepare()
     write(first.work, {"model": "1"})
     older = first.take_snapshot()
@@ -179,7 +179,7 @@ def test_restore_from_truncated_snapshot_fails(tmp_path: Path, first: SnapshotSa
         SnapshotSandbox(tmp_path / "second", first.store).prepare(snapshot.index_name)
 
 
-def test_unpaused_writer_is_detected(first: SnapshotSandbox) -> None:
+def test_snapshot_fails_if_directory_is_modified_while_task_is_paused(first: SnapshotSandbox) -> None:
     first.prepare()
     first.capture.capture()
     write(first.work, {"model": "1"})
@@ -187,7 +187,7 @@ def test_unpaused_writer_is_detected(first: SnapshotSandbox) -> None:
         first.capture.require_unchanged()
 
 
-def test_small_spool_disk_suffices_except_while_task_is_paused(
+def test_snapshot_larger_than_free_disk_is_uploaded_in_pieces_unless_task_is_paused(
     first: SnapshotSandbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ChunkSet, "_free_bytes", lambda _: 4 * CHUNK_BYTES)
@@ -200,7 +200,7 @@ def test_small_spool_disk_suffices_except_while_task_is_paused(
 
 
 @pytest.mark.parametrize("start", ["copy", "directory"])
-def test_edits_apply_only_to_files_that_task_has_not_written(
+def test_edited_inputs_on_resume_replace_only_files_that_task_has_not_written(
     tmp_path: Path, first: SnapshotSandbox, start: str
 ) -> None:
     sent = ("train.py", "old/module.py", "touched", "model", "config", "database", "consumed", "becomes-directory")
@@ -256,7 +256,7 @@ def test_edits_apply_only_to_files_that_task_has_not_written(
         ("src/built.so", "src/new.py", True),
     ],
 )
-def test_new_sent_files_are_not_added_next_to_task_output(
+def test_new_input_files_are_not_added_on_resume_to_directories_with_task_output(
     first: SnapshotSandbox, of_task: str, new: str, is_added: bool
 ) -> None:
     code = {"src/old.py": "", "src/inner/old.py": ""}
@@ -268,7 +268,7 @@ def test_new_sent_files_are_not_added_next_to_task_output(
     assert ((first.work / new).exists(), withheld) == (is_added, [] if is_added else [f"work/{new}".encode()])
 
 
-def test_withheld_file_stays_excluded_after_task_deletes_its_version(first: SnapshotSandbox) -> None:
+def test_input_file_skipped_on_resume_stays_skipped_after_task_deletes_its_version(first: SnapshotSandbox) -> None:
     first.prepare()
     write(first.work, {"last": "90"})
     write(first.sent, {"last": "1"})
@@ -293,7 +293,7 @@ def test_restore_preserves_ctime_order(tmp_path: Path, first: SnapshotSandbox) -
     assert changed_ns == sorted(set(changed_ns))
 
 
-def test_fixed_code_is_written_to_directory_made_read_only_by_task(first: SnapshotSandbox) -> None:
+def test_updated_input_file_is_written_on_resume_even_if_task_made_directory_read_only(first: SnapshotSandbox) -> None:
     write(first.sent, {"src/train.py": "first"})
     first.prepare()
     (first.work / "src").chmod(0o555)
@@ -305,7 +305,7 @@ def test_fixed_code_is_written_to_directory_made_read_only_by_task(first: Snapsh
     assert stat.S_IMODE((first.work / "src").stat().st_mode) == 0o555
 
 
-def test_sent_directory_does_not_replace_task_file(first: SnapshotSandbox) -> None:
+def test_input_directory_does_not_replace_file_written_by_task(first: SnapshotSandbox) -> None:
     first.prepare()
     write(first.work, {"model": "weights"})
     write(first.sent, {"model/layers/dense.py": "code"})
@@ -313,7 +313,7 @@ def test_sent_directory_does_not_replace_task_file(first: SnapshotSandbox) -> No
     assert texts(first.work) == {"model": "weights"}
 
 
-def test_new_data_replaces_old_symlink_but_not_task_file(tmp_path: Path) -> None:
+def test_new_dataset_replaces_old_symlink_on_resume_but_not_file_written_by_task(tmp_path: Path) -> None:
     write(tmp_path, {"cache/old": "old", "cache/new": "new", "work/rewritten": "task"})
     (tmp_path / "work/linked").symlink_to(tmp_path / "cache/old")
     staging = Staging(FileTransfer(socket="", key=""), str(tmp_path / "work"), names={}, on_progress=lambda _: None)
@@ -351,7 +351,7 @@ def test_malicious_snapshot_cannot_write_outside_sandbox(
     assert not (first.work / "device").exists()
 
 
-def test_former_paths_link_to_new_directory(tmp_path: Path) -> None:
+def test_sandbox_paths_of_earlier_attempts_link_to_current_sandbox(tmp_path: Path) -> None:
     new, missing, stale = (tmp_path / root / "owner-chain" for root in ("new", "missing", "stale"))
     write(new, {"work/model": "new"})
     write(stale, {"work/model": "old"})
@@ -367,7 +367,7 @@ def test_former_paths_link_to_new_directory(tmp_path: Path) -> None:
     assert sorted(os.listdir(tmp_path)) == ["new", "stale"]
 
 
-def test_directory_at_former_path_is_restored(tmp_path: Path) -> None:
+def test_directory_at_earlier_sandbox_path_is_put_back_when_link_is_removed(tmp_path: Path) -> None:
     new, old = (tmp_path / root / "owner-chain" for root in ("new", "old"))
     write(new, {"work/model": "new"})
     write(old, {"work/model": "old"})
@@ -378,7 +378,7 @@ def test_directory_at_former_path_is_restored(tmp_path: Path) -> None:
 
 
 @needs_root
-def test_former_path_under_directory_squatted_by_another_user_is_rejected(tmp_path: Path) -> None:
+def test_earlier_sandbox_path_inside_another_users_directory_is_reported_unsafe(tmp_path: Path) -> None:
     write(tmp_path, {"new/owner-chain/work/model": "new"})
     squatted = tmp_path / "open/state"
     squatted.mkdir(parents=True)

@@ -53,7 +53,7 @@ def test_archive_from_snapshot_equals_archive_from_directory(
     assert archive.getvalue() == expected.getvalue()
 
 
-def test_unchanged_sent_files_and_symlinks_to_host_files_are_excluded(sandbox: SnapshotSandbox) -> None:
+def test_results_exclude_unchanged_input_files_and_symlinks_to_host_files(sandbox: SnapshotSandbox) -> None:
     for name in ("same", "changed"):
         (sandbox.sent / name).write_text("sent")
     script = "echo more >> changed; ln -s same alias; ln -s /etc/passwd a; ln -s ../../../../../../../../etc/passwd b"
@@ -69,14 +69,16 @@ def test_unchanged_sent_files_and_symlinks_to_host_files_are_excluded(sandbox: S
         (b"work/a", "a" * 64, {}),
     ],
 )
-def test_forged_index_is_rejected(name: bytes, pack: str, chunks: dict[bytes, ChunkLocation]) -> None:
+def test_snapshot_index_with_path_traversal_or_invalid_chunks_is_rejected(
+    name: bytes, pack: str, chunks: dict[bytes, ChunkLocation]
+) -> None:
     nodes = {b"work": DIRECTORY, name: TreeNode(stat.S_IFREG | 0o644, 5, 0, 2, 0, DIGEST)}
     index = msgspec.msgpack.encode(SnapshotIndex("", DirectoryHistory(), nodes, {pack: Pack(5, chunks)}))
     with pytest.raises(ProtocolError):
         SnapshotResults(io.BytesIO(index), "", ["*"]).write_skeleton(io.BytesIO())
 
 
-def test_truncated_pack_raises_instead_of_zero_filling(sandbox: SnapshotSandbox) -> None:
+def test_truncated_snapshot_data_raises_instead_of_zero_filling_result_file(sandbox: SnapshotSandbox) -> None:
     sandbox.prepare()
     (sandbox.work / "model").write_text("weights")
     with (sandbox.store.path / sandbox.take_snapshot().index_name).open("rb") as index:
@@ -88,7 +90,7 @@ def test_truncated_pack_raises_instead_of_zero_filling(sandbox: SnapshotSandbox)
 
 
 @pytest.mark.slow
-def test_symlink_explosion_hits_file_limit(sandbox: SnapshotSandbox) -> None:
+def test_exponential_symlink_expansion_is_stopped_by_file_count_limit(sandbox: SnapshotSandbox) -> None:
     script = "for n in $(seq 35); do mkdir $n; ln -s ../$((n + 1)) $n/a; ln -s ../$((n + 1)) $n/b; done"
     with pytest.raises(ProtocolError, match="too many files"):
         archive_from_snapshot(sandbox, script, "", ["1"])

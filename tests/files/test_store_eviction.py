@@ -24,7 +24,7 @@ ARCHIVES = st.builds(
 
 
 @given(st.lists(ARCHIVES), st.dictionaries(OWNERS, SIZES))
-def test_largest_owner_is_evicted_first_states_before_results_oldest_first(
+def test_eviction_picks_user_with_highest_usage_then_snapshots_before_results_then_oldest(
     left: list[EvictableArchive], safe: dict[str, int]
 ) -> None:
     queue = EvictionQueue(left)
@@ -41,7 +41,7 @@ def test_largest_owner_is_evicted_first_states_before_results_oldest_first(
     assert not queue
 
 
-async def test_upload_evicts_only_for_bytes_received(tmp_path: Path) -> None:
+async def test_upload_evicts_old_archives_as_bytes_arrive_not_for_its_declared_size(tmp_path: Path) -> None:
     store = ArchiveStore(tmp_path, Config(NodeSection(files_max=1_000_000)))
     old = sha256_hex(bytes(600_000))
     store.path(old).write_bytes(bytes(600_000))
@@ -57,7 +57,7 @@ async def test_upload_evicts_only_for_bytes_received(tmp_path: Path) -> None:
     upload.close()
 
 
-async def test_upload_requests_worker_space_in_steps_and_fails_if_none_is_freed(tmp_path: Path) -> None:
+async def test_upload_asks_local_worker_to_free_disk_space_and_fails_if_none_is_freed(tmp_path: Path) -> None:
     reserve_bytes = 1 << 49
     requested_bytes = []
 

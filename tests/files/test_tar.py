@@ -38,7 +38,7 @@ def random_header(draw: st.DrawFn) -> Header:
 
 
 @given(random_header())
-def test_tarfile_reads_what_we_write(header: Header) -> None:
+def test_taskd_tar_headers_are_readable_by_stdlib_tarfile(header: Header) -> None:
     assert next(tar.headers(io.BytesIO(tar.encode(header)))) == header
     with tarfile.open(fileobj=io.BytesIO(tar.encode(header)), mode="r:", encoding="utf-8") as reader:
         info = reader.next()
@@ -49,7 +49,7 @@ def test_tarfile_reads_what_we_write(header: Header) -> None:
 
 
 @given(random_header(), st.sampled_from([tarfile.PAX_FORMAT, tarfile.GNU_FORMAT, tarfile.USTAR_FORMAT]))
-def test_we_read_what_tarfile_writes(header: Header, form: int) -> None:
+def test_stdlib_tarfile_headers_are_readable_by_taskd(header: Header, form: int) -> None:
     header.modified_ns -= header.modified_ns % NS_PER_S
     info = tarfile.TarInfo(header.name)
     info.type = FLAGS[stat.S_IFMT(header.mode)]

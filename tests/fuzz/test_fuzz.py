@@ -24,7 +24,9 @@ def test_no_fuzzed_frame_causes_crash_or_hang() -> None:
     assert set(counters.accepted) == {kind.__name__ for kind in msg.MAY_SEND} - {"Hello", "Ping", "Pong", "Goodbye"}
 
 
-def test_fuzzer_detects_core_that_trusts_terms_from_workers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fuzzer_detects_injected_bug_that_lets_worker_force_leader_to_step_down(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Reintroduces a past vulnerability: a worker reports a term, and the leader steps down."""
     observe_term = Leadership._observe_term
 

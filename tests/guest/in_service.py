@@ -102,7 +102,7 @@ def run_to_completion(client: Client, command: str, **options: Any) -> dict[str,
     return attempts_of(handle.id)[-1]
 
 
-def test_daemons_have_memory_min_protection(client: Client) -> None:
+def test_daemon_memory_is_protected_by_cgroup_memory_min(client: Client) -> None:
     for group in ("taskd_daemons.slice", "taskd_daemons.slice/taskd@worker.service"):
         assert int(Path("/sys/fs/cgroup", group, "memory.min").read_text()) >= 128 * MIB
 
@@ -120,7 +120,7 @@ def test_sweep_that_exhausts_memory_succeeds(client: Client, swap: None, stays_c
     assert "global_oom" not in run("dmesg"), "too little memory is reserved for the system"
 
 
-def test_sweep_succeeds_while_another_program_uses_memory_reserve(client: Client) -> None:
+def test_sweep_succeeds_while_another_program_uses_memory_reserved_for_system(client: Client) -> None:
     """As on a desktop, the machine runs out of memory before the tasks reach their limit."""
     with subprocess.Popen(allocate(120, "os.read(0, 1)"), shell=True, stdin=subprocess.PIPE):
         exhaust_memory(client)
@@ -161,7 +161,7 @@ def oom_kill_count() -> int:
     return int(run("grep oom_kill /proc/vmstat").split()[1])
 
 
-def test_long_running_task_survives_new_sweeps_but_is_killed_if_it_grows(client: Client) -> None:
+def test_oom_killer_spares_long_running_task_for_new_sweeps_unless_its_memory_grows(client: Client) -> None:
     """Each process of the long-running task is the largest, so the OOM killer would choose it by size."""
     long_running, pid = start_long_running_task(client)
     for number in range(1, COMPETING_SWEEPS + 1):
@@ -178,7 +178,7 @@ def test_long_running_task_survives_new_sweeps_but_is_killed_if_it_grows(client:
     assert_dies_alone_when_it_grows(client, long_running, pid)
 
 
-def test_growing_long_running_task_is_killed_first_when_reserve_is_taken(client: Client) -> None:
+def test_growing_long_running_task_is_oom_killed_first_when_other_program_uses_memory(client: Client) -> None:
     long_running, pid = start_long_running_task(client)
     with subprocess.Popen(allocate(250, "os.read(0, 1)"), shell=True, stdin=subprocess.PIPE):
         assert_dies_alone_when_it_grows(client, long_running, pid)
@@ -196,7 +196,7 @@ def assert_dies_alone_when_it_grows(client: Client, long_running: str, pid: int)
     assert [attempt.outcome for handle in (reserved, small) for attempt in handle.info().attempts] == [None, None]
 
 
-def test_task_growing_within_reservation_outlives_long_running_task(client: Client) -> None:
+def test_oom_killer_spares_task_within_its_memory_request_over_long_running_task(client: Client) -> None:
     grows = f"while [ ! -e /grow ]; do sleep 1; done; {allocate(420)}"
     reserved = client.submit_command(grows, memory="450MiB")
     while reserved.info().state != "running":
@@ -226,7 +226,7 @@ def test_pipeline_with_oom_killed_process_fails(client: Client, options: dict[st
         pytest.param(allocate(150, 'os.system("head -c 300M /dev/zero >large; sleep 2; rm large")'), id="a large file"),
     ],
 )
-def test_reported_peak_memory_matches_actual_need(client: Client, command: str) -> None:
+def test_reported_peak_memory_is_accurate_and_usable_as_memory_limit(client: Client, command: str) -> None:
     peak_bytes = run_to_completion(client, command)["memory_peak_bytes"]
     print(f"\n150 MiB are reported as {peak_bytes / MIB:.1f} MiB")
     assert peak_bytes == pytest.approx(150 * MIB, rel=0.15)
@@ -240,7 +240,7 @@ def test_page_cache_does_not_count_toward_peak_memory(client: Client) -> None:
     assert last["memory_peak_bytes"] < 5 * MIB
 
 
-def test_report_task_startup_time(client: Client) -> None:
+def test_benchmark_task_startup_time_with_and_without_dedicated_cgroup(client: Client) -> None:
     """Only prints timings, because the CPU is emulated."""
     cases: dict[str, dict[str, Any]] = {"in its shim's cgroup": {}, "in a dedicated cgroup": {"memory": "50MiB"}}
     for name, options in cases.items():

@@ -98,7 +98,7 @@ async def group_left_by(shim: int) -> Path:
     return group
 
 
-async def test_oom_killer_kills_whole_large_task_but_not_its_shim(stage: CommandHarness) -> None:
+async def test_oom_killer_kills_all_processes_of_high_memory_task_but_not_its_shim(stage: CommandHarness) -> None:
     """The kernel would not wait for processes that the shim kills, and could kill another task while they exit."""
     key = stage.start(shell=f"sleep 1000 & echo $PPID; {LARGE}; wait")
     group = await group_left_by(int(await stage.follow(key).line()))
@@ -107,7 +107,7 @@ async def test_oom_killer_kills_whole_large_task_but_not_its_shim(stage: Command
     assert (await stage.wait_finished(key)).outcome is Outcome.OOM
 
 
-async def test_shim_returns_to_its_cgroup_after_large_task(stage: CommandHarness) -> None:
+async def test_reused_shim_rejoins_its_cgroup_after_high_memory_task(stage: CommandHarness) -> None:
     shim_group = f"{SLICE}/taskd-tasks.service/tasks/shim-$PPID"
     waits = f"until grep -q 1 {shim_group}/memory.oom.group; do sleep 0.1; done"
     holds = f"import os; kept = b'x' * {100 * MIB}; os.system('{waits}')"
@@ -120,7 +120,7 @@ async def test_shim_returns_to_its_cgroup_after_large_task(stage: CommandHarness
         shims.append(shim)
 
 
-async def test_other_failures_are_not_reported_as_oom(stage: CommandHarness) -> None:
+async def test_sigkill_and_nonzero_exit_under_memory_limit_are_not_reported_as_oom(stage: CommandHarness) -> None:
     killed = await stage.run("/bin/sh", "-c", "kill -9 $$", resources={"memory": 64 * MIB * 1000})
     assert (killed.outcome, killed.report.signal) == (Outcome.SIGNAL, signal.SIGKILL)
     failed = await stage.run("/bin/sh", "-c", "exit 3", resources={"memory": 64 * MIB * 1000})
@@ -210,7 +210,7 @@ async def test_exec_command_shares_cgroup_and_limits_of_its_task(cgroups: None) 
         writer.close()
 
 
-async def test_exec_command_joins_cgroup_that_shim_has_left(cgroups: None) -> None:
+async def test_exec_command_joins_task_cgroup_even_after_shim_has_moved_out_of_it(cgroups: None) -> None:
     async with harness_with_exec() as (stage, start_in):
         key = stage.start(shell=f"echo $PPID; {LARGE}")
         group = await group_left_by(int(await stage.follow(key).line()))
@@ -225,7 +225,7 @@ def frame(kind: FrameKind, content: bytes) -> bytes:
     return struct.pack("!BI", kind, len(content)) + content
 
 
-async def test_limited_task_runs_as_task_user_in_attempt_cgroup(stage: CommandHarness) -> None:
+async def test_task_with_memory_limit_runs_as_configured_user_in_dedicated_cgroup(stage: CommandHarness) -> None:
     script = "id -un; cat /proc/self/cgroup; grep CapEff /proc/self/status"
     result = await stage.run("/bin/sh", "-c", script, resources={"memory": 64 * MIB * 1000})
     user, group, capabilities = result.stdout.splitlines()

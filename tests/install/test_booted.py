@@ -113,7 +113,7 @@ def test_package_install_starts_no_service(machine: Machine) -> None:
     ]
 
 
-def test_service_starts_immediately_and_reports_what_it_waits_for(machine: Machine) -> None:
+def test_worker_unit_starts_without_cluster_key_and_shows_that_in_systemd_status(machine: Machine) -> None:
     machine.run("systemctl enable --now taskd@worker && systemctl reload taskd@worker")
     assert unit_property(machine, "taskd@worker", "StatusText").startswith("waiting for the cluster key")
     machine.run("systemctl enable --now taskd@scheduler")
@@ -124,11 +124,11 @@ def test_service_starts_immediately_and_reports_what_it_waits_for(machine: Machi
         assert unit_property(machine, unit, "NRestarts") == "0"
 
 
-def test_forwarder_runs_as_user_allowed_to_submit(machine: Machine) -> None:
+def test_postgres_forwarder_unit_runs_as_user_allowed_to_submit_tasks(machine: Machine) -> None:
     """This machine has no database, so the forwarder logs that and retries."""
     machine.run("echo 'OPTIONS=postgresql:///shop --type confirm' >/etc/taskd/forward-shop.env")
     machine.run("systemctl enable --now taskd-forward@shop")
-    machine.run("until journalctl -u taskd-forward@shop | grep 'the database does not answer'; do sleep 0.1; done")
+    machine.run("until journalctl -u taskd-forward@shop | grep 'the database is not responding'; do sleep 0.1; done")
     assert unit_property(machine, "taskd-forward@shop", "User") == "taskd-forward"
     assert machine.run("runuser -u taskd-forward -- taskd run -- echo hello") == "hello"
     machine.run("systemctl stop taskd-forward@shop")
@@ -150,7 +150,9 @@ def test_only_taskd_group_members_can_use_service(machine: Machine) -> None:
 
 @needs_client
 @pytest.mark.parametrize("lines", [3, 30_000], ids=["read by the scheduler", "read by the worker"])
-def test_systemd_sandbox_lets_both_daemons_read_curves(machine: Machine, lines: int) -> None:
+def test_systemd_sandbox_lets_scheduler_and_worker_parse_training_curves_from_logs(
+    machine: Machine, lines: int
+) -> None:
     machine.run(f"runuser -u anna -- taskd run -- seq -f loss=%g {lines} >/dev/null")
     program = 'import taskd; print(taskd.Client().find("last").curves()[0].curves["loss"].count)'
     assert machine.run(f"runuser -u anna -- env PYTHONPATH=/mnt/python python3 -c '{program}'") == str(lines)
@@ -207,7 +209,7 @@ def test_task_submits_as_its_owner_and_never_as_admin(machine: Machine) -> None:
     assert "a task may not" in machine.fails("taskd run -- taskd schedule add inside --every 1h -- true")
 
 
-def test_freed_task_user_retains_no_data_of_previous_owner(machine: Machine) -> None:
+def test_reassigned_task_account_retains_no_data_of_previous_user(machine: Machine) -> None:
     leave_files_script = (
         "for at in $HOME /tmp /dev/shm /run/lock .; do touch $at/secret; done; ipcmk -M 100 >/dev/null; id -un"
     )
@@ -220,7 +222,7 @@ def test_freed_task_user_retains_no_data_of_previous_owner(machine: Machine) -> 
     assert machine.run(f"runuser -u dora -- taskd run --shell '{inspect_script}'") == user
 
 
-def test_http_task_connects_as_owners_task_user(machine: Machine) -> None:
+def test_http_task_connects_as_unix_account_assigned_to_its_submitter(machine: Machine) -> None:
     machine.run("systemd-run --unit=service python3 /mnt/whoami_server.py")
     machine.until("grep -q ':1F90 00000000:0000 0A' /proc/net/tcp")
     for user in ("anna", "dora"):
@@ -254,7 +256,7 @@ def test_journal_entries_have_priorities_and_no_duplicate_timestamps(machine: Ma
     assert [line for line in warnings.splitlines() if "waiting for the cluster key" not in line] == []
 
 
-def test_only_owner_can_access_retained_directory(machine: Machine) -> None:
+def test_only_task_owner_can_access_retained_working_directory(machine: Machine) -> None:
     script = "seq 100000 > data; chmod 777 . .. data; pwd"
     directory = machine.run(f"runuser -u anna -- taskd run --shell '{script}'")
     task = json.loads(machine.run("runuser -u anna -- taskd show last --json"))["id"]
@@ -286,7 +288,7 @@ def as_submitters(machine: Machine) -> Iterator[Machine]:
     machine.run(f"rm -r {drop_in} && sed -i 's/^task_user/#&/' {CONFIG} && {restart}")
 
 
-def test_submitter_tasks_cannot_reach_other_users_descriptors_or_input(as_submitters: Machine) -> None:
+def test_task_running_as_submitter_cannot_access_other_users_file_descriptors_or_stdin(as_submitters: Machine) -> None:
     machine = as_submitters
     inspect_script = "id -un; ls /proc/$$/fd/; stat -L -c %F /proc/$$/fd/1 /proc/$$/fd/2"
     seen = machine.run(f"runuser -u carl -- taskd run -n --shell '{inspect_script}'")
@@ -376,7 +378,7 @@ def test_stop_waits_for_result_uploads_beyond_unit_timeout(machine: Machine) -> 
     machine.run("systemctl start taskd@worker")
 
 
-def test_command_survives_worker_crashes_restart_and_upgrade(machine: Machine) -> None:
+def test_running_task_survives_worker_crashes_restart_and_package_upgrade(machine: Machine) -> None:
     machine.run("rm /srv/go")
     # On a busy machine, a worker takes more than 5 s to restart.
     machine.run(f"sed -i 's/^#\\(worker\\|restart\\)_grace_s = .*/\\1_grace_s = 60.0/' {CONFIG}")

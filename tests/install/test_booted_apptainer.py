@@ -113,7 +113,7 @@ def test_container_uses_task_tmpdir(machine: Machine) -> None:
     assert in_container(machine, "mktemp").startswith("/var/lib/taskd-tasks/")
 
 
-def test_container_shares_home_with_uncontained_tasks(machine: Machine) -> None:
+def test_container_shares_home_directory_with_non_container_tasks(machine: Machine) -> None:
     in_container(machine, "echo kept > ~/note")
     assert machine.run(as_user("anna", "taskd run --shell 'cat ~/note'")) == "kept"
 
@@ -123,7 +123,7 @@ def test_result_file_written_in_container_is_read(machine: Machine) -> None:
     assert json.loads(machine.run(as_user("anna", "taskd show last --json")))["result"] == 7
 
 
-def test_image_sent_as_data_honors_apptainer_options(machine: Machine) -> None:
+def test_image_uploaded_with_data_option_honors_apptainer_options(machine: Machine) -> None:
     machine.run(as_user("anna", "cp /nas/cfd.sif ."))
     command = "apptainer exec --home /srv cfd.sif sh -c 'test -e /nas/cfd.sif && test -w $TMPDIR && echo $HOME'"
     assert machine.run(as_user("anna", f"taskd run --data cfd.sif --env APPTAINER_BIND=/nas -- {command}")) == "/srv"
@@ -146,7 +146,7 @@ def test_image_sent_as_data_honors_apptainer_options(machine: Machine) -> None:
         "--shell 'timeout 1h apptainer exec /nas/cfd.sif sh /script; echo next'",
     ],
 )
-def test_contained_program_saves_on_sigterm_and_scripts_do_not_continue(machine: Machine, task: str) -> None:
+def test_containerized_program_checkpoints_on_sigterm_and_parent_script_stops(machine: Machine, task: str) -> None:
     machine.run(as_user("anna", f"rm -f saved && taskd submit --resume --grace 1h --fetch saved {task}"))
     machine.until(as_user("anna", "taskd logs last | grep ready"))
     machine.run(as_user("anna", "taskd cancel last; taskd wait last; taskd fetch last"), check=False)
@@ -167,7 +167,7 @@ def test_contained_program_saves_on_sigterm_and_scripts_do_not_continue(machine:
         "trap 'wait; exit' TERM; apptainer exec /nas/cfd.sif sh -c 'train; echo next' & wait",
     ],
 )
-def test_contained_program_in_slurm_job_saves_on_sigterm(machine: Machine, line: str) -> None:
+def test_containerized_program_in_slurm_job_checkpoints_on_sigterm(machine: Machine, line: str) -> None:
     script = shlex.quote(f"{line}; echo next")
     home = machine.run(as_user("anna", "taskd run --shell 'rm -f ~/log ~/saved; echo ~'"))
     machine.run(as_user("anna", f"/opt/slurm/sbatch --chdir={home} --output=log --wrap {script}"))
@@ -178,7 +178,7 @@ def test_contained_program_in_slurm_job_saves_on_sigterm(machine: Machine, line:
 
 
 @pytest.mark.parametrize("program", ["train", "sh /script", "sh -c 'train; echo next'"])
-def test_contained_program_in_python_task_saves_on_sigterm(machine: Machine, program: str) -> None:
+def test_containerized_program_in_python_task_checkpoints_on_sigterm(machine: Machine, program: str) -> None:
     home = machine.run(as_user("anna", "taskd run --shell 'rm -f ~/log ~/saved; echo ~'"))
     line = f"cd && exec apptainer exec /nas/cfd.sif {program} > log"
     params = {"python": "/usr/bin/python3", "work": work_param(f"__import__('subprocess').run({line!r}, shell=True)")}
@@ -189,14 +189,14 @@ def test_contained_program_in_python_task_saves_on_sigterm(machine: Machine, pro
     assert "next" not in machine.run(f"cat {home}/log")
 
 
-def test_contained_program_saves_when_handler_forwards_sigterm(machine: Machine) -> None:
+def test_containerized_program_checkpoints_when_handler_forwards_sigterm(machine: Machine) -> None:
     machine.run(as_user("anna", "taskd submit --grace 1h --type train"))
     machine.until("grep -q ready /proc/[0-9]*/cwd/handler.log")
     machine.run(as_user("anna", "taskd cancel last; taskd wait last"), check=False)
     assert machine.run(as_user("anna", "taskd logs last")) == "weights"
 
 
-def test_missing_image_is_reported_until_restored(machine: Machine) -> None:
+def test_status_reports_missing_container_image_and_tasks_run_once_it_is_restored(machine: Machine) -> None:
     machine.run("mv /nas/cfd.sif /nas/away")
     machine.until("taskd status | grep /nas/cfd.sif")
     machine.run("mv /nas/away /nas/cfd.sif")

@@ -78,7 +78,7 @@ def access_methods_in_shell(machine: Machine) -> list[str]:
 
 
 @pytest.mark.parametrize("tool", TOOLS)
-def test_tool_works_in_task_as_in_shell(machine: Machine, tool: str) -> None:
+def test_debugging_tool_works_in_task_as_in_shell(machine: Machine, tool: str) -> None:
     command, expected = TOOLS[tool]
     script = f"exec 2>&1; {command}; true"
     shell_output = machine.run(as_user("anna", script))
@@ -98,8 +98,8 @@ def test_gdb_attaches_to_running_task(machine: Machine) -> None:
 
 
 def test_task_can_trace_only_tasks_of_same_owner(machine: Machine) -> None:
-    own_pid = start_sleeper(machine, "anna", "own")
-    foreign_pid = start_sleeper(machine, "bert", "foreign")
+    same_user_pid = start_sleeper(machine, "anna", "own")
+    other_user_pid = start_sleeper(machine, "bert", "foreign")
     machine.run("systemd-run python3 /mnt/silent_server.py")
     machine.run(as_user("anna", "taskd submit --retries 9 --http http://127.0.0.1:8000/"))
     machine.until("test -e /run/called")
@@ -109,10 +109,10 @@ def test_task_can_trace_only_tasks_of_same_owner(machine: Machine) -> None:
     methods = json.loads(machine.run(as_user("anna", f"taskd run --shell {shlex.quote(script)}")))
 
     main_pids = machine.run("systemctl show --property=MainPID --value taskd-tasks taskd@worker taskd@scheduler")
-    shims = machine.run(f"cut -d ' ' -f 4 /proc/{own_pid}/stat /proc/{foreign_pid}/stat")
+    shims = machine.run(f"cut -d ' ' -f 4 /proc/{same_user_pid}/stat /proc/{other_user_pid}/stat")
     caller = machine.run("grep -ls 'runner[.]http_program' /proc/[0-9]*/cmdline | cut -d / -f 3")
-    assert {foreign_pid, caller, *shims.split(), *main_pids.split()} < methods.keys()
-    assert {pid: found for pid, found in methods.items() if found} == {own_pid: access_methods_in_shell(machine)}
+    assert {other_user_pid, caller, *shims.split(), *main_pids.split()} < methods.keys()
+    assert {pid: found for pid, found in methods.items() if found} == {same_user_pid: access_methods_in_shell(machine)}
 
 
 def test_task_cannot_gain_privileges(machine: Machine) -> None:

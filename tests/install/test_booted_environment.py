@@ -56,7 +56,7 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
         booted.power_off()
 
 
-def test_only_handlers_import_from_package_installed_later(machine: Machine) -> None:
+def test_editable_package_added_to_service_venv_is_imported_only_by_handler_processes(machine: Machine) -> None:
     machine.run(f"/opt/taskd/bin/python -m taskd {INSTALL}")
     units = machine.run("cat /etc/systemd/system/taskd*.service")
     machine.run(f"{TASKD} {INSTALL}")  # as `taskd node upgrade` does

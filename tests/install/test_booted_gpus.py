@@ -147,7 +147,7 @@ STATES = {
 
 
 @pytest.mark.parametrize("name", STATES)
-def test_gpu_state_affects_offer_and_status_and_recovers_after_repair(server: GpuServer, name: str) -> None:
+def test_gpu_faults_affect_advertised_gpus_and_status_until_repaired(server: GpuServer, name: str) -> None:
     state = STATES[name]
     machine = server.machine
     state.enter(server)
@@ -171,7 +171,7 @@ def test_gpu_state_affects_offer_and_status_and_recovers_after_repair(server: Gp
     assert machine.run("systemctl show --property MainPID taskd@worker taskd-tasks") == processes
 
 
-def test_tasks_get_only_group_required_by_amd_gpu(server: GpuServer) -> None:
+def test_gpu_tasks_get_only_the_unix_group_needed_for_amd_device_file(server: GpuServer) -> None:
     def groups(options: str, user: str = "anna") -> set[str]:
         return set(server.run_task(options, "id -Gn", user).split()) & {"render", "video", "disk"}
 

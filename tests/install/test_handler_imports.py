@@ -38,7 +38,7 @@ def test_missing_packages_are_found_by_following_imports(
     assert modules_missing_from_copy(["shop.tasks"], [str(tmp_path)], modules) == lost
 
 
-def test_handlers_from_an_installed_package_are_reported_missing(modules: set[str]) -> None:
+def test_handler_module_from_site_packages_is_reported_missing_from_service_installation(modules: set[str]) -> None:
     assert modules_missing_from_copy(["mypy.api"], [], modules) == ["mypy"]
 
 

@@ -77,7 +77,7 @@ def test_sudo_password_is_requested_only_for_machines_added_with_sudo(
 
 
 @pytest.mark.parametrize("redirection", ["", ">&2"])
-def test_remote_output_size_is_limited(fake_ssh: FakeSsh, redirection: str) -> None:
+def test_output_of_ssh_command_is_limited_to_1_mib(fake_ssh: FakeSsh, redirection: str) -> None:
     fake_ssh(f"exec head -c 30000000 /dev/zero {redirection}")
     with pytest.raises(MachineFailed, match="more than 1MiB"):
         MachineShell("ws9").run("true")

@@ -91,7 +91,7 @@ def test_task_users_have_no_writable_home(image: Path) -> None:
 
 @needs_root
 @needs_systemd
-def test_uninstall_after_two_installs_keeps_user_files(image: Path) -> None:
+def test_reinstall_and_uninstall_preserve_edited_config_until_purge(image: Path) -> None:
     before = tree(image)
     options = ("--root", str(image), "--program", PROGRAM)
     taskd("install", "--role", "scheduler", *options)
@@ -138,7 +138,7 @@ def test_uninstall_after_two_installs_keeps_user_files(image: Path) -> None:
 
 @needs_root
 @needs_systemd
-def test_both_roles_install_and_uninstall_together(image: Path) -> None:
+def test_scheduler_and_worker_install_and_uninstall_in_one_command(image: Path) -> None:
     both = ("--role", "scheduler,worker", "--root", str(image))
     output = taskd("install", *both, "--verbose", "--program", PROGRAM)
     assert len(set(output)) == len(output), "each step must run only once"
@@ -152,7 +152,9 @@ def test_both_roles_install_and_uninstall_together(image: Path) -> None:
 
 
 @needs_root
-def test_upgrade_restarts_both_roles(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_upgrade_restarts_scheduler_and_worker_but_not_supervisor(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(steps, "_BOOTED", tmp_path)
     monkeypatch.setattr(
         system_service, "service_files", lambda program, is_package: [ServiceFile("etc/none/taskd.conf", "new")]
@@ -216,7 +218,7 @@ def test_install_does_not_duplicate_system_package_files(image: Path) -> None:
 
 
 @needs_root
-def test_install_rejects_state_of_earlier_build_without_changes(image: Path) -> None:
+def test_install_aborts_if_state_directory_is_from_earlier_development_build(image: Path) -> None:
     (image / "var/lib/taskd/worker").mkdir(parents=True)
     (image / "var/lib/taskd/worker/node.json").write_text('{"node_id": 1, "first_start": "", "store_id": ""}')
     before = tree(image)
@@ -227,7 +229,7 @@ def test_install_rejects_state_of_earlier_build_without_changes(image: Path) -> 
 
 @needs_root
 @needs_systemd
-def test_install_rejects_state_of_another_cluster_without_changes(image: Path) -> None:
+def test_install_aborts_if_state_directory_belongs_to_another_cluster(image: Path) -> None:
     (image / "var/lib/taskd/worker").mkdir(parents=True)
     (image / "var/lib/taskd/worker/cluster-name").write_text("lab\n")
     install = ("install", "--role", "worker", "--root", str(image), "--program", PROGRAM)

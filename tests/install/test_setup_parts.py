@@ -48,7 +48,7 @@ def test_change_settings_is_idempotent_and_preserves_comments_and_mode(tmp_path:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="taking over a user's cluster requires root")
 @pytest.mark.parametrize("obstacle", ["", "dry run", "worker key", "other machine"])
-def test_takeover_deletes_user_key_unless_still_needed(tmp_path: Path, obstacle: str) -> None:
+def test_switch_to_system_service_deletes_users_cluster_key_unless_still_needed(tmp_path: Path, obstacle: str) -> None:
     user = pwd.struct_passwd(("anna", "x", 0, 0, "", str(tmp_path), "/bin/sh"))
     keys = Keys(SchedulerKey.generate())
     user_key, service_key = tmp_path / ".config/taskd/cluster.key", tmp_path / "cluster.key"
@@ -61,7 +61,7 @@ def test_takeover_deletes_user_key_unless_still_needed(tmp_path: Path, obstacle:
     assert user_key.exists() == bool(obstacle)
 
 
-def test_key_is_replaced_only_by_its_successor(tmp_path: Path) -> None:
+def test_stored_cluster_key_is_replaced_only_by_its_rotated_version(tmp_path: Path) -> None:
     path = tmp_path / "cluster.key"
     first = Keys(SchedulerKey.generate())
     second = first.rotated_to(SchedulerKey.generate(), None)
@@ -77,7 +77,7 @@ def test_machine_shell_passes_stdin_and_raises_on_error() -> None:
         MachineShell().run("echo 'taskd: no room' >&2; exit 1")
 
 
-def test_incompatible_machine_gets_a_bundle_or_is_rejected() -> None:
+def test_incompatible_machine_gets_bundled_python_or_is_rejected_if_unsupported() -> None:
     local_facts = collect_facts(MachineShell())
     program = Program()
     assert (local_facts.architecture, local_facts.clock_offset_s) == (platform.machine(), 0)
@@ -120,7 +120,7 @@ def test_node_add_reads_system_service_settings_as_root(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("joined_roles", "is_removed"), [([], True), (["worker"], False), (["scheduler"], False)])
-def test_failed_machine_keeps_service_if_any_role_joined(
+def test_node_add_rollback_keeps_service_if_any_role_joined_the_cluster(
     monkeypatch: pytest.MonkeyPatch, joined_roles: list[str], is_removed: bool
 ) -> None:
     removed_names: set[str] = set()

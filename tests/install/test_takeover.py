@@ -38,14 +38,14 @@ def move_identity(base_directory: Path) -> None:
     )
 
 
-def test_identity_moves_from_user_to_service(base_directory: Path) -> None:
+def test_worker_identity_file_moves_from_user_to_system_service(base_directory: Path) -> None:
     move_identity(base_directory)
     moved = base_directory / "service/worker/node.json"
     assert (moved.read_text(), moved.owner()) == ("of the user\n", SERVICE_USER)
     assert not (base_directory / "user/worker/node.json").exists()
 
 
-def test_user_symlink_cannot_steal_root_files(base_directory: Path) -> None:
+def test_symlink_in_user_state_directory_cannot_make_installer_move_root_files(base_directory: Path) -> None:
     (base_directory / "user/worker").rename(base_directory / "user/unused")
     (base_directory / "user/worker").symlink_to(base_directory / "private")
     with pytest.raises(TaskdError):
@@ -53,7 +53,7 @@ def test_user_symlink_cannot_steal_root_files(base_directory: Path) -> None:
     assert (base_directory / "private/node.json").read_text() == "of root\n"
 
 
-def test_service_symlink_cannot_redirect_root_writes(base_directory: Path) -> None:
+def test_symlink_in_service_state_directory_cannot_redirect_installer_writes(base_directory: Path) -> None:
     (base_directory / "private/node.json").unlink()
     (base_directory / "service/worker").symlink_to(base_directory / "private")
     with pytest.raises(TaskdError):

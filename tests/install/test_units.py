@@ -66,7 +66,9 @@ def test_systemd_verify_detects_unknown_directive(units: Path) -> None:
 
 @needs_systemd
 @pytest.mark.parametrize(("name", "most"), EXPOSURE_MAX.items())
-def test_exposure_scores_stay_within_their_limits(units: Path, tmp_path: Path, name: str, most: float) -> None:
+def test_systemd_analyze_security_scores_stay_within_documented_limits(
+    units: Path, tmp_path: Path, name: str, most: float
+) -> None:
     command = ["systemd-analyze", f"--root={tmp_path}", "security", "--offline=true", "--no-pager"]
     result = run_command(*command, f"--threshold={most * 10:.0f}", name)
     assert result.returncode == 0, result.stdout
@@ -76,7 +78,7 @@ def test_exposure_scores_stay_within_their_limits(units: Path, tmp_path: Path, n
     assert run_command(*command, "--threshold=1", name).returncode != 0, "systemd-analyze ignores --threshold"
 
 
-def test_service_settings_override_only_key_file(tmp_path: Path) -> None:
+def test_default_service_config_differs_from_defaults_only_in_key_file(tmp_path: Path) -> None:
     path = tmp_path / "taskd.toml"
     path.write_text(settings_file().text)
     loaded = config.load(path, {}, {})
@@ -88,7 +90,7 @@ def test_service_settings_override_only_key_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(shutil.which("perl") is None, reason="requires perl")
-def test_needrestart_skips_task_service(tmp_path: Path) -> None:
+def test_needrestart_config_excludes_unit_that_runs_tasks(tmp_path: Path) -> None:
     (text,) = (file.text for file in service_files([PROGRAM], is_package=True) if file.path == NEEDRESTART)
     script = (
         f"our %nrconf = (override_rc => {{}});\n{text}"
@@ -112,12 +114,12 @@ def test_units_run_the_specified_program() -> None:
 
 
 @pytest.mark.parametrize("path", ["/root/bin/taskd", "/home/anna/venv/bin/python", "/tmp/taskd", "/run/user/0/taskd"])
-def test_program_hidden_by_unit_sandbox_is_rejected(path: str) -> None:
+def test_program_path_hidden_by_systemd_sandbox_is_rejected(path: str) -> None:
     with pytest.raises(ConfigError, match="cannot reach"):
         check_reachable([path, "-m", "taskd"])
 
 
-def test_programs_outside_hidden_directories_are_accepted() -> None:
+def test_program_path_visible_inside_systemd_sandbox_is_accepted() -> None:
     check_reachable(["/opt/taskd/bin/python", "-m", "taskd"])
     check_reachable(["/homestead/taskd"])
 

@@ -111,7 +111,7 @@ def test_daemon_runs_tasks_as_pid_1_and_persists_them_across_restart(image: Imag
         assert "first" in image.output("taskd", "list", "--all")
 
 
-def test_daemon_accepts_pregenerated_read_only_root_owned_key(image: Image) -> None:
+def test_daemon_accepts_cluster_key_mounted_as_read_only_root_owned_secret(image: Image) -> None:
     shutil.rmtree(image.root / "var/lib/taskd")
     (image.root / "var/lib/taskd").mkdir()
     os.chown(image.root / "var/lib/taskd", 1000, 1000)

@@ -114,7 +114,9 @@ def test_installed_service_resumes_tasks_of_two_users(lab: Lab, tmp_path: Path, 
 
 
 @pytest.mark.parametrize("name", weekly_except(("pytorch", "emcee"), PROGRAMS))
-def test_resumed_task_matches_manual_run(name: str, tmp_path: Path, cleanup: ExitStack) -> None:
+def test_resumed_task_produces_same_result_as_manually_restarted_program(
+    name: str, tmp_path: Path, cleanup: ExitStack
+) -> None:
     program = PROGRAMS[name]
     manual_run = run_manually(program, tmp_path / "by-hand", INTERRUPTIONS)
     workers = IsolatedWorkers(tmp_path, cleanup)
@@ -147,7 +149,9 @@ def test_resumed_task_matches_manual_run(name: str, tmp_path: Path, cleanup: Exi
     assert task.attempts() == [("second", "lost"), ("third", "ok")]
 
 
-def test_lightning_keeps_its_best_model_across_rootless_workers(tmp_path: Path, cleanup: ExitStack) -> None:
+def test_pytorch_lightning_keeps_best_checkpoint_when_resumed_on_another_rootless_worker(
+    tmp_path: Path, cleanup: ExitStack
+) -> None:
     program = LongProgram("python lightning_monitor.py", "best.txt")
     workers = IsolatedWorkers(tmp_path, cleanup)
     task = task_on_workers(program, workers, tmp_path / "sent", cleanup)
@@ -161,7 +165,7 @@ def test_lightning_keeps_its_best_model_across_rootless_workers(tmp_path: Path, 
 
 
 @pytest.mark.weekly
-def test_resume_under_different_sandbox_root_is_correct_or_fails(tmp_path: Path, cleanup: ExitStack) -> None:
+def test_resume_at_different_sandbox_path_gives_correct_result_or_fails(tmp_path: Path, cleanup: ExitStack) -> None:
     program = PROGRAMS["ultralytics"]
     manual_run = run_manually(program, tmp_path / "by-hand", [SIGKILL])
     workers = IsolatedWorkers(tmp_path, cleanup)

@@ -217,7 +217,7 @@ def user(tmp_path: Path) -> Iterator[User]:
         yield User(directory, {**environment_at(local_cluster.head), "HOME": str(directory)})
 
 
-def test_parsl_computes_in_job_and_cancels_it(user: User) -> None:
+def test_parsl_runs_work_in_slurm_job_and_cancels_job_on_exit(user: User) -> None:
     assert user.result_of(PARSL) == {"squares": [it * it for it in range(20)], "states": ["RUNNING"]}
     eventually(lambda: not user.queue(), TIMEOUT_S)
 
@@ -230,7 +230,7 @@ def test_psij_reports_final_state_of_each_job(user: User) -> None:
     }
 
 
-def test_dask_computes_in_two_jobs_and_cancels_them(user: User) -> None:
+def test_dask_jobqueue_runs_work_in_two_slurm_jobs_and_cancels_them_on_exit(user: User) -> None:
     assert user.result_of(DASK) == [it * it for it in range(20)]
     eventually(lambda: not user.queue(), TIMEOUT_S)
 

@@ -116,7 +116,7 @@ def test_binary_works_without_python(root):
 
 
 @pytest.mark.parametrize("root", ["file"], indirect=True)
-def test_handlers_run_as_other_user_and_killing_loader_stops_daemon(root):
+def test_binary_runs_handlers_as_task_user_and_stops_when_pyinstaller_loader_is_killed(root):
     """The task user cannot read the files that root unpacked, so its processes unpack their own under a separate
     loader.
     """

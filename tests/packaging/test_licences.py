@@ -31,7 +31,7 @@ def licence_text(file: str | Path) -> str:
     return runpy.run_path(str(ROOT / "packaging/binary/licences.py"))["licence_text"]([file])
 
 
-def test_file_of_unknown_origin_fails_the_build(tmp_path: Path) -> None:
+def test_bundled_file_without_known_license_fails_the_build(tmp_path: Path) -> None:
     with pytest.raises(SystemExit, match=r"no licence is known for .*libstray\.so"):
         licence_text(tmp_path / "libstray.so")
 
@@ -48,14 +48,14 @@ def test_package_without_license_fails_the_build(tmp_path: Path, monkeypatch: py
 
 
 @needs_debian
-def test_debian_file_includes_the_common_license_it_references() -> None:
+def test_license_of_bundled_debian_file_includes_referenced_common_license_text() -> None:
     text = licence_text("/bin/bash")
     assert "\n- bash " in text
     assert Path("/usr/share/common-licenses/GPL-3").read_text() in text
 
 
 @needs_executable
-def test_directory_build_has_licenses_for_each_component_kind() -> None:
+def test_directory_build_includes_licenses_of_python_bootloader_and_dependencies() -> None:
     text = LICENCES.read_text()
     for name in ("Python", "pyinstaller", "uv", "zeroconf", "certifi", "tzdata"):
         assert f"\n- {name} " in text
@@ -64,13 +64,13 @@ def test_directory_build_has_licenses_for_each_component_kind() -> None:
 
 
 @needs_executable
-def test_single_file_build_has_the_same_licenses() -> None:
+def test_single_file_build_has_same_licenses_as_directory_build() -> None:
     readers = pytest.importorskip("PyInstaller.archive.readers")
     assert readers.CArchiveReader(str(ROOT / "dist/taskd")).extract(LICENCES.name) == LICENCES.read_bytes()
 
 
 @needs_executable
-def test_user_can_replace_bundled_zeroconf(tmp_path: Path) -> None:
+def test_bundled_zeroconf_is_replaceable_as_lgpl_requires(tmp_path: Path) -> None:
     copy = shutil.copytree(FOLDER, tmp_path / "folder", symlinks=True)
     (copy / "_internal/zeroconf/__init__.py").write_text("import os; os._exit(42)")
     start = [copy / "taskd", "start", "--role=scheduler", f"--state-dir={tmp_path}/state", f"--key-file={tmp_path}/key"]

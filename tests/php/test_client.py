@@ -25,7 +25,7 @@ def php(php_cluster: Cluster, start_site: Callable[..., Site], project: Path) ->
     return partial(run_php, project, php_cluster.head)
 
 
-def test_every_option_reaches_the_task(php_cluster: Cluster, php: Callable[[str], str]) -> None:
+def test_every_php_submission_option_is_stored_in_the_task(php_cluster: Cluster, php: Callable[[str], str]) -> None:
     task_id = php("""echo $client->submit(new Submission(
         'shop.mail', name: 'hello', priority: -3, queue: 'default', delay: '1h', deadline: 7200, timeout: 1.5,
         retries: 0, backoff: ['initial' => '2s'], onLost: 'fail', labels: ['a'],
@@ -80,7 +80,7 @@ def test_upstream_results_are_in_dependency_order(php_cluster: Cluster, php: Cal
     assert values == ["failed", *reversed(range(count)), "a", "b"]
 
 
-def test_chain_submission_with_key_is_idempotent(php: Callable[[str], str]) -> None:
+def test_resubmitting_chain_with_same_idempotency_key_returns_same_tasks(php: Callable[[str], str]) -> None:
     output = php("""
         $double = new Submission('shop.eval', ['code' => 'return 2 * Taskd\\Context::current()->upstreamValue();']);
         $steps = [new Submission('shop.eval', ['code' => 'return 1;']), $double, $double, $double];

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.skipif(
 )
 
 
-def test_order_passes_through_php_node_and_python(tmp_path: Path) -> None:
+def test_microservices_example_processes_order_through_php_node_and_python(tmp_path: Path) -> None:
     for directory in ("examples/microservices", "clients/php"):
         shutil.copytree(ROOT / directory, tmp_path / directory, ignore=shutil.ignore_patterns("vendor"))
     env = {

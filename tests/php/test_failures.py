@@ -61,11 +61,11 @@ FAILURES = {
 }
 
 
-def run(made: Cluster, codes: list[str], **options: Any) -> dict[str, dict[str, Any]]:
-    ids = made.head.submit(
+def run(cluster: Cluster, codes: list[str], **options: Any) -> dict[str, dict[str, Any]]:
+    ids = cluster.head.submit(
         *({"type": "shop.eval", "params": {"code": code}, "retries": 0, **options} for code in codes)
     )
-    results = made.head.wait(ids, 120)
+    results = cluster.head.wait(ids, 120)
     return {code: results[task_id] for code, task_id in zip(codes, ids, strict=True)}
 
 
@@ -88,7 +88,7 @@ def test_failure_is_reported_regardless_of_task_output(
     assert mismatches == {}
 
 
-def test_documented_pool_prevents_task_from_enabling_display_errors(
+def test_documented_php_fpm_pool_prevents_task_from_enabling_display_errors(
     php_cluster: Cluster, start_site: Callable[..., Site]
 ) -> None:
     start_site()
@@ -105,26 +105,34 @@ def test_output_before_front_controller_does_not_hide_failure(
     assert [result["state"] for result in run(php_cluster, ["return 1;", "exit;"]).values()] == ["succeeded", "failed"]
 
 
-def test_incomplete_package_fails_the_call(php_cluster: Cluster, start_site: Callable[..., Site]) -> None:
+def test_task_fails_if_file_of_taskd_composer_package_is_missing(
+    php_cluster: Cluster, start_site: Callable[..., Site]
+) -> None:
     site = start_site(*POOLS["development"])
     (site.directory / "vendor/taskd/taskd/src/Internal/Responder.php").unlink()
     assert run(php_cluster, ["return 1;"])["return 1;"]["state"] == "failed"
 
 
-def test_error_after_early_response_is_logged(php_cluster: Cluster, start_site: Callable[..., Site]) -> None:
+def test_exception_after_response_headers_were_sent_is_logged(
+    php_cluster: Cluster, start_site: Callable[..., Site]
+) -> None:
     site = start_site()
     run(php_cluster, [EARLY_RESPONSES[1] + "throw new Exception('boom');"])
     eventually(lambda: "Exception: boom in" in (site.directory / "php.log").read_text())
 
 
 @pytest.mark.parametrize("code", ["die('no database');", "set_exception_handler(fn () => 0); throw new Exception();"])
-def test_drain_fails_if_application_exits(start_site: Callable[..., Site], code: str) -> None:
+def test_deregister_command_fails_if_php_application_exits_while_loading(
+    start_site: Callable[..., Site], code: str
+) -> None:
     site = start_site()
     site.write("service.php", f"<?php {code}")
     assert site.taskd_service("deregister").returncode == 1
 
 
-def test_flushing_task_fails_with_explanation(php_cluster: Cluster, start_site: Callable[..., Site]) -> None:
+def test_task_that_flushes_output_buffer_fails_with_error_explaining_why(
+    php_cluster: Cluster, start_site: Callable[..., Site]
+) -> None:
     start_site()
     (result,) = run(php_cluster, ["while (ob_get_level()) ob_end_flush(); echo 'x'; return 1;"]).values()
     assert "Remove calls such as flush()" in result["error"]["message"]

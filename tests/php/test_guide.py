@@ -36,7 +36,7 @@ LARAVEL_SKELETON = {
 }
 
 
-def test_remote_client_inherits_restrictions_of_its_user(
+def test_https_token_inherits_task_type_restrictions_of_its_user(
     php_cluster: Cluster, start_site: Callable[..., Site], project: Path
 ) -> None:
     start_site()
@@ -87,10 +87,10 @@ def test_laravel_injects_task_dependencies(php_cluster: Cluster, start_site: Cal
 
 
 @contextmanager
-def running_job(made: Cluster, directory: Path) -> Iterator[str]:
+def running_job(cluster: Cluster, directory: Path) -> Iterator[str]:
     """Yield the ID of a task without retries that runs until the block ends."""
     code = f"touch('{directory}/started'); while (!file_exists('{directory}/release')) usleep(10000); return 'done';"
-    (task_id,) = made.head.submit({"type": "shop.eval", "params": {"code": code}, "retries": 0})
+    (task_id,) = cluster.head.submit({"type": "shop.eval", "params": {"code": code}, "retries": 0})
     eventually((directory / "started").exists)
     try:
         yield task_id
@@ -98,7 +98,7 @@ def running_job(made: Cluster, directory: Path) -> Iterator[str]:
         (directory / "release").touch()
 
 
-def test_reload_without_drain_kills_running_job(
+def test_php_fpm_reload_without_drain_kills_running_job(
     php_cluster: Cluster, start_site: Callable[..., Site], tmp_path: Path
 ) -> None:
     site = start_site()
@@ -107,7 +107,7 @@ def test_reload_without_drain_kills_running_job(
         assert "502" in php_cluster.head.wait([task_id])[task_id]["error"]["message"]
 
 
-def test_deregistration_waits_for_a_running_job(
+def test_service_deregistration_waits_for_running_job(
     php_cluster: Cluster, start_site: Callable[..., Site], tmp_path: Path
 ) -> None:
     site = start_site()
@@ -126,7 +126,7 @@ def test_deregistration_waits_for_a_running_job(
     assert [results[task_id]["result"] for task_id in (running, later)] == ["done", {"cents": 250}]
 
 
-def test_changed_password_takes_effect_on_next_registration(
+def test_changed_service_password_takes_effect_on_next_registration(
     php_cluster: Cluster, start_site: Callable[..., Site]
 ) -> None:
     site = start_site()
@@ -137,7 +137,7 @@ def test_changed_password_takes_effect_on_next_registration(
     assert php_cluster.head.ok("POST", "/v1/tasks?wait=30", task)["results"][0]["state"] == "succeeded"
 
 
-def submit_many(made: Cluster, count: int, retries: int) -> dict[str, int]:
+def submit_many(cluster: Cluster, count: int, retries: int) -> dict[str, int]:
     """Submit `count` tasks, every tenth with high priority, and return their expected results by task ID."""
     tasks = [
         {
@@ -148,15 +148,15 @@ def submit_many(made: Cluster, count: int, retries: int) -> dict[str, int]:
         }
         for number in range(count)
     ]
-    return {task_id: number for number, task_id in enumerate(made.head.submit(*tasks))}
+    return {task_id: number for number, task_id in enumerate(cluster.head.submit(*tasks))}
 
 
-def problems(made: Cluster) -> set[str]:
-    return {f"{problem['node']} {problem['kind']}" for problem in made.head.ok("GET", "/v1/cluster")["problems"]}
+def problems(cluster: Cluster) -> set[str]:
+    return {f"{problem['node']} {problem['kind']}" for problem in cluster.head.ok("GET", "/v1/cluster")["problems"]}
 
 
 @pytest.mark.parametrize(("stopped", "retries"), [("nginx", 0), ("php-fpm", 1)])
-def test_remaining_workers_share_load_while_a_server_is_down(
+def test_remaining_workers_share_load_while_nginx_or_php_fpm_is_down_on_one(
     php_cluster: Cluster, start_site: Callable[..., Site], stopped: str, retries: int
 ) -> None:
     broken, *others = [start_site() for _ in range(3)]

@@ -35,7 +35,7 @@ def wait_for_rejections(database: Server, count: int) -> dict[str, str]:
     return rows(database)
 
 
-def test_committed_task_runs_and_its_row_is_deleted(database: Server, taskd: Cluster, forward: Forward) -> None:
+def test_committed_task_runs_and_its_outbox_row_is_deleted(database: Server, taskd: Cluster, forward: Forward) -> None:
     ids = submit(database, ADD, {"type": "add", "params": {"left": 2}})
     forwarder = forward()
     later = submit(database, ADD)
@@ -55,7 +55,7 @@ def test_task_can_depend_on_task_from_same_transaction(database: Server, taskd: 
     assert taskd.head.wait([last])[last]["state"] == "succeeded"
 
 
-def test_command_and_http_types_are_rejected_unless_explicitly_allowed(
+def test_command_and_http_tasks_are_not_forwarded_unless_explicitly_allowed(
     database: Server, taskd: Cluster, forward: Forward
 ) -> None:
     """A wildcard does not allow them either: SQL injection in an application must not lead to running programs."""
@@ -82,7 +82,7 @@ def test_command_and_http_types_are_rejected_unless_explicitly_allowed(
 
 
 @pytest.mark.parametrize("type", ["", None, ["command"]])
-def test_type_filter_uses_the_type_derived_by_the_api(
+def test_task_type_allowlist_applies_to_task_type_inferred_by_api(
     database: Server, taskd: Cluster, forward: Forward, type: object
 ) -> None:
     forward("--type", "*")
@@ -186,7 +186,7 @@ def run_forward(*args: str, code: int) -> str:
     return result.stdout + result.stderr
 
 
-def test_errors_include_advice(database: Server) -> None:
+def test_database_connection_and_setup_errors_suggest_a_fix(database: Server) -> None:
     add = ("--type", "add")
     assert "taskd forward --sql APPLICATION_ROLE postgresql://YOUR_ROLE@ | psql postgres" in run_forward(
         database.url(ADMIN, "postgres"), *add, code=1
@@ -199,7 +199,7 @@ def test_errors_include_advice(database: Server) -> None:
     assert "postgresql://taskd-forward@" in run_forward("mysql://shop", *add, code=1)
 
 
-def test_status_shows_counts_and_rejection_reasons(database: Server) -> None:
+def test_status_option_shows_outbox_counts_and_rejection_reasons(database: Server) -> None:
     assert run_forward(database.url(), "--status", code=0) == "no tasks are waiting, and none were rejected\n"
     submit(database, ADD, ADD, ADD)
     database.psql(

@@ -72,7 +72,9 @@ def test_tasks_move_to_database_and_back_with_a_task_running(durable: Server, tm
         assert LOST_MESSAGE not in deployment.head.log.read_text()
 
 
-def test_database_missing_scheduler_tasks_reports_lost_state(durable: Server, tmp_path: Path) -> None:
+def test_scheduler_reports_lost_state_if_its_tasks_are_missing_from_shared_database(
+    durable: Server, tmp_path: Path
+) -> None:
     shared = {"TASKD_STORE_URL": durable.url(ADMIN)}
     with cluster(tmp_path, 0) as deployment:
         head = deployment.head
@@ -90,7 +92,9 @@ def test_database_missing_scheduler_tasks_reports_lost_state(durable: Server, tm
             head.stop()
 
 
-def test_move_precopies_tasks_while_scheduler_runs(durable: Server, tmp_path: Path) -> None:
+def test_store_move_copies_tasks_while_scheduler_runs_and_completes_after_it_stops(
+    durable: Server, tmp_path: Path
+) -> None:
     url = durable.url(ADMIN)
     with cluster(tmp_path / "taskd") as deployment:
         state = ("--state-dir", str(deployment.head.home))
@@ -114,7 +118,7 @@ def test_move_precopies_tasks_while_scheduler_runs(durable: Server, tmp_path: Pa
         assert list_tasks(deployment) == before
 
 
-def test_schedulers_move_in_any_order(durable: Server, tmp_path: Path) -> None:
+def test_schedulers_can_migrate_to_shared_database_in_any_order(durable: Server, tmp_path: Path) -> None:
     url = durable.url(ADMIN)
     with replicas(tmp_path, 2, 1) as deployment:
         first, second = deployment.schedulers

@@ -59,7 +59,7 @@ async def test_roles_have_no_extra_privileges(database: Server, role: str, sql: 
     "task",
     ["[]", "null", "{}", '{"type": "add", "id": "x"}', '{"type": "add", "array": {"numbers": "1-9"}}', None],
 )
-async def test_invalid_task_raises_in_the_application(database: Server, task: str | None) -> None:
+async def test_submitting_invalid_task_to_outbox_raises_sql_error(database: Server, task: str | None) -> None:
     application = await database.connect(APPLICATION)
     with pytest.raises(asyncpg.RaiseError, match='a task is an object with a "type"'):
         await application.execute("SELECT taskd_outbox.submit($1)", task)

@@ -52,7 +52,9 @@ def test_tasks_survive_leader_crash_and_database_restart(shared: Replicas, durab
     assert durable.psql("SELECT count(*), count(DISTINCT id) FROM taskd.tasks") == "200|200"
 
 
-def test_schedulers_sharing_a_database_count_as_one_disk(shared: Replicas, capfd: pytest.CaptureFixture[str]) -> None:
+def test_status_counts_schedulers_sharing_a_database_as_one_replica(
+    shared: Replicas, capfd: pytest.CaptureFixture[str]
+) -> None:
     socket = ["--socket", str(shared.schedulers[0].socket)]
     assert run_taskd(["submit", *socket, "--", "true"]) == 0
     assert "standby" not in capfd.readouterr().err
@@ -117,7 +119,7 @@ def test_submissions_resume_after_failover_from_frozen_primary(
             standby.wait(eventually(lambda: submit_one(standby)))
 
 
-def test_idle_schedulers_all_report_frozen_database(shared: Replicas, durable: Server) -> None:
+def test_all_idle_schedulers_report_unresponsive_database(shared: Replicas, durable: Server) -> None:
     leader = shared.schedulers[0]
     with durable.frozen():
         eventually(lambda: {it["node"] for it in problems_of(leader, "database")} >= {"scheduler1", "scheduler2"})
@@ -160,7 +162,9 @@ async def test_commit_is_aborted_if_backend_hangs_but_not_if_replica_is_slow(
         await asyncio.wait([watching])
 
 
-def test_move_back_is_rejected_while_schedulers_run(shared: Replicas, durable: Server, tmp_path: Path) -> None:
+def test_moving_tasks_back_to_sqlite_is_rejected_while_schedulers_run(
+    shared: Replicas, durable: Server, tmp_path: Path
+) -> None:
     leader = shared.schedulers[0]
     assert leader.ok("GET", "/v1/cluster")["health"] == "ok"
     assert "in PostgreSQL, on one server" in run_cli("cluster", "status", "--socket", str(leader.socket)).stdout
@@ -195,10 +199,10 @@ def submit_one(leader: Daemon) -> list[str]:
     return response["ids"] if status == 200 else []
 
 
-def test_usage_matches_tasks_after_failover(durable: Server, tmp_path: Path) -> None:
+def test_resource_usage_report_matches_task_records_after_failover(durable: Server, tmp_path: Path) -> None:
     with replicas(tmp_path, 2, 1, env={"TASKD_STORE_URL": durable.url(ADMIN), **WORKER_ENV}) as lab:
         check_usage_across_failover(lab, tmp_path)
 
 
-def test_leader_with_wrong_clock_deletes_nothing_early(durable: Server, tmp_path: Path) -> None:
+def test_clock_jump_on_leader_does_not_delete_tasks_before_retention_expires(durable: Server, tmp_path: Path) -> None:
     check_retention_with_clock_jump(tmp_path, {"TASKD_STORE_URL": durable.url(ADMIN)})

@@ -29,12 +29,12 @@ from tests.support.store_suite_usage import *  # noqa: F403  # the same
 # Drop the tests that apply only to a file-based database: its size, its specific errors, and use from several event
 # loops.
 for _name in (
-    "test_size_and_free_space_are_reported", "test_closed_store_rejects_reads_and_writes",
+    "test_database_size_and_free_disk_space_are_reported", "test_closed_store_rejects_reads_and_writes",
     "test_integer_overflow_fails_commit",
-    "test_arbitrary_query_matches_model_and_never_breaks_store",
-    "test_arbitrary_id_suffix_matches_model_and_never_breaks_store",
+    "test_random_list_query_matches_reference_filter_and_never_breaks_store",
+    "test_random_id_suffix_lookup_matches_reference_filter_and_never_breaks_store",
     # Here the stored term is the current leader's, and rows are written in full so that a commit can be retried.
-    "test_restart_loads_unfinished_tasks_nodes_and_term", "test_updating_missing_task_fails",
+    "test_reopened_store_loads_unfinished_tasks_nodes_and_leader_term", "test_updating_missing_task_fails",
     "test_failed_commit_rolls_back_and_store_remains_usable",
 ):  # fmt: skip
     del globals()[_name]
@@ -158,7 +158,7 @@ async def test_commits_lost_by_database_are_replayed(server: Server, store: Post
     ]  # fmt: skip
 
 
-async def test_loss_beyond_replay_buffer_replays_the_rest_and_deposes_leader(
+async def test_leader_is_deposed_if_database_loses_more_commits_than_it_can_replay(
     server: Server, store: PostgresStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await store.commit(commit([task_row(1)]))
@@ -228,7 +228,7 @@ async def test_unresponsive_host_falls_back_to_next_host(
         ("postgresql://admin@localhost/shop?sslmode=x", "Correct the URL"),
     ],
 )
-async def test_invalid_url_fails_fast_with_advice(server: Server, url: str, advice: str) -> None:
+async def test_invalid_database_url_fails_fast_and_suggests_a_fix(server: Server, url: str, advice: str) -> None:
     store = PostgresStore(url.replace("DIRECTORY", str(server.directory)), bytes(16))
     with pytest.raises(StoreError, match=advice):
         await store.open()

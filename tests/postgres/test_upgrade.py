@@ -66,7 +66,9 @@ async def test_newer_schema_version_is_rejected(server: Server, stores: list[Pos
         await stores[0].open()
 
 
-async def test_obsolete_schema_is_rejected_with_working_sql_advice(server: Server, stores: list[PostgresStore]) -> None:
+async def test_obsolete_schema_is_rejected_and_sql_suggested_by_error_fixes_it(
+    server: Server, stores: list[PostgresStore]
+) -> None:
     await stores[0].open()
     server.psql(f"UPDATE taskd.version SET number = {LAST_OBSOLETE_VERSION}")
     with pytest.raises(ObsoleteFormat) as caught:

@@ -66,7 +66,7 @@ def harness(tmp_path: Path) -> CacheHarness:
     return CacheHarness(tmp_path)
 
 
-def test_owners_and_origins_never_share_a_directory(harness: CacheHarness) -> None:
+def test_cache_directories_are_separate_per_user_and_submitting_node_role(harness: CacheHarness) -> None:
     submitters = [("ada", "scheduler"), ("bob", "scheduler"), ("ada", "worker"), ("ada", "scheduler")]
     paths = [harness.start("same", "environment", 1, owner, origin) for owner, origin in submitters]
     assert [paths.index(path) for path in paths] == [0, 1, 2, 0]
@@ -82,7 +82,7 @@ def test_new_data_evicts_least_recently_used_data(harness: CacheHarness) -> None
     assert harness.trim_and_list() == ["packages", "running", "newer", "coming"]
 
 
-def test_parts_shared_between_versions_count_once(harness: CacheHarness) -> None:
+def test_archives_shared_between_dataset_versions_count_once_toward_cache_limit(harness: CacheHarness) -> None:
     harness.add_unused("a b c", "data", 20, ago_s=3)
     harness.add_unused("a b d", "data", 20, ago_s=2)
     harness.add_unused("a b e", "data", 20, ago_s=1)
@@ -93,7 +93,7 @@ def test_parts_shared_between_versions_count_once(harness: CacheHarness) -> None
     assert harness.trim_and_list() == ["a b f"]
 
 
-def test_parts_are_reused_only_from_complete_versions_of_same_owner(harness: CacheHarness) -> None:
+def test_archives_are_reused_only_from_fully_downloaded_datasets_of_same_user(harness: CacheHarness) -> None:
     harness.add_unused("a b", "data", 1, ago_s=2)
     harness.add_unused("b c", "data", 1, ago_s=1)
     (harness.start("d", "data", 1) / MARKER).unlink()
@@ -103,7 +103,7 @@ def test_parts_are_reused_only_from_complete_versions_of_same_owner(harness: Cac
     assert found == {"a": str(harness.paths["a b"]), "b": str(harness.paths["b c"])}
 
 
-def test_items_of_running_and_assigned_tasks_are_in_use_and_own_shared_parts(harness: CacheHarness) -> None:
+def test_cache_entries_needed_by_tasks_are_marked_in_use_and_charged_for_shared_archives(harness: CacheHarness) -> None:
     harness.start("running", "environment", 5)
     harness.add_unused("a b", "data", 20, ago_s=9)
     harness.add_unused("a c", "data", 20, ago_s=1)
@@ -119,7 +119,7 @@ def test_unused_directories_expire(harness: CacheHarness) -> None:
     assert harness.trim_and_list() == ["recent"]
 
 
-def test_forged_size_marker_does_not_evict_other_users_data(harness: CacheHarness) -> None:
+def test_tampered_size_file_in_cache_does_not_evict_other_users_data(harness: CacheHarness) -> None:
     harness.add_unused("honest", "data", 30, ago_s=1)
     (harness.start("liar", "data", 30, owner="eve") / MARKER).write_text("9" * 19)
     assert harness.trim_and_list() == ["honest", "liar"]
@@ -132,7 +132,7 @@ def test_unused_directory_count_is_limited(harness: CacheHarness, monkeypatch: p
     assert harness.trim_and_list() == ["2", "1"]
 
 
-def test_forged_size_in_view_does_not_evict_data(tmp_path: Path) -> None:
+def test_tampered_size_file_in_per_task_data_directory_does_not_evict_cached_data(tmp_path: Path) -> None:
     harness = CacheHarness(tmp_path)
     harness.add_unused("images", "data", 10, ago_s=60)
     harness.start("texts", "data", 10, owner="mallory")

@@ -128,7 +128,7 @@ def test_task_conda_environment_matches_manual_run(
     assert "installs" not in result.stderr
 
 
-def test_array_downloads_once_from_mirror_and_stores_no_token(
+def test_array_downloads_conda_package_once_from_mirror_and_stores_no_channel_token(
     prefix: Path, channel: Channel, lab: Cluster, taskd: Taskd
 ) -> None:
     channel.record(prefix, "aligner")
@@ -157,7 +157,7 @@ def test_task_that_modifies_environment_does_not_affect_later_tasks(
     assert later.output() == b"victim\n.\n"
 
 
-def test_requirements_add_python_and_retry_keeps_conda_environment(
+def test_requirements_txt_adds_python_to_conda_environment_and_retry_keeps_it(
     root: Path, prefix: Path, channel: Channel, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     channel.record(prefix, "kept")
@@ -186,7 +186,9 @@ def test_worker_with_old_glibc_is_not_selected(prefix: Path, channel: Channel, t
     assert "glibc>=2.199" in taskd("explain", "last").stdout
 
 
-def test_foreign_platform_environment_and_conda_run_are_rejected(root: Path, prefix: Path, taskd: Taskd) -> None:
+def test_conda_environment_for_other_os_and_conda_run_command_are_rejected(
+    root: Path, prefix: Path, taskd: Taskd
+) -> None:
     assert "activate that environment" in taskd("run", "--project", "--", "conda", "run", "-n", "a", "ls").stderr
     write_files(prefix, {"conda-meta/a-1-0.json": json.dumps({"name": "a", "subdir": "osx-arm64"})})
     assert "is for osx-arm64" in taskd("run", "--project", "--", "true").stderr

@@ -112,7 +112,7 @@ def test_corrupted_download_cache_is_repaired(root: Path, index: Index, client: 
     assert output_of(client, "python -c 'import own, flit_core.buildapi; print(1)'") == b"1\n"
 
 
-def test_corruption_is_repaired_while_uv_cache_is_in_use(
+def test_corrupt_installed_package_is_repaired_while_uv_cache_is_locked(
     root: Path, index: Index, lab: Cluster, client: Client
 ) -> None:
     index.wheels.update([wheel("busy", "1.0", reported_version=f"{LARGE} busy")])
@@ -128,7 +128,9 @@ def test_corruption_is_repaired_while_uv_cache_is_in_use(
         assert output_of(client, show) == b"1\n"
 
 
-def test_corruption_does_not_spread_to_next_package_version(root: Path, index: Index, client: Client) -> None:
+def test_corrupt_installed_file_does_not_spread_to_next_package_version(
+    root: Path, index: Index, client: Client
+) -> None:
     """Both versions contain the same file. The corruption preserves its size and predates the second download."""
     index.wheels.update(wheel("twin", version, reported_version=LARGE) for version in ("1.0", "2.0"))
     write_files(root, {"requirements.txt": "twin==1.0"})
@@ -137,7 +139,7 @@ def test_corruption_does_not_spread_to_next_package_version(root: Path, index: I
     assert output_of(client, "python -B -c 'import twin; print(twin.VERSION[0])'") == b"1\n"
 
 
-def test_corruption_during_build_is_not_recorded_as_baseline(root: Path, index: Index, client: Client) -> None:
+def test_package_corrupted_by_build_script_is_repaired_for_next_task(root: Path, index: Index, client: Client) -> None:
     index.add("shared", "1.0")
     show = "python -B -c 'import shared; print(shared.VERSION)'"
     write_files(root, {"requirements.txt": "shared\n./part"})
@@ -168,7 +170,7 @@ def test_error_does_not_leak_token_in_index_url(root: Path, index: Index, taskd:
         assert (result.returncode, "ter2" in result.stderr, "${" in result.stderr) == (125, False, True), result.stderr
 
 
-def test_settings_above_task_directory_are_ignored(root: Path, index: Index, lab: Cluster, taskd: Taskd) -> None:
+def test_uv_config_files_above_task_directory_are_ignored(root: Path, index: Index, lab: Cluster, taskd: Taskd) -> None:
     index.add("unplanted", "1.0")
     write_files(root, {"pyproject.toml": pyproject("own", "unplanted", extra=UV_BUILD), "src/own/__init__.py": ""})
     stray_settings = {"uv.toml": "no TOML", "pyproject.toml": "no TOML", ".python-version": "/bin/false"}
@@ -248,10 +250,10 @@ def test_project_builds_offline_from_wheelhouse(root: Path, index: Index, client
     assert output_of(client, "python -c 'import own'") == b"1\n"
 
 
-def test_missing_package_list_fails_with_clear_message(
+def test_project_archive_without_package_list_fails_with_clear_message(
     root: Path, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_files(root, {"requirements.txt": ""})
     monkeypatch.setattr(environment, "_archive_contents", lambda *_: {"requirements.txt": b"numpy==2.0\n"})
     outcome = client.submit_command(["true"]).outcome()
-    assert "lacks environment/packages.txt" in outcome.reason
+    assert "is missing environment/packages.txt" in outcome.reason

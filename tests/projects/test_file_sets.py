@@ -70,7 +70,7 @@ def random_tree(rng: random.Random, directory: Path, depth: int) -> None:
 
 
 @pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")
-def test_sent_directory_excludes_gitignored_files(root: Path) -> None:
+def test_uploaded_input_directory_excludes_gitignored_files(root: Path) -> None:
     for seed in range(40):
         directory = root / str(seed)
         subprocess.run(["git", "init", "-q", "--template=", directory], check=True)
@@ -81,7 +81,7 @@ def test_sent_directory_excludes_gitignored_files(root: Path) -> None:
 
 
 @pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")
-def test_tracked_files_are_sent_even_if_ignored(root: Path) -> None:
+def test_git_tracked_files_are_uploaded_even_if_gitignored(root: Path) -> None:
     for seed in range(15):
         directory = root / str(seed)
         subprocess.run(["git", "init", "-q", "--template=", directory], check=True)
@@ -96,7 +96,7 @@ def test_tracked_files_are_sent_even_if_ignored(root: Path) -> None:
 
 
 @pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")
-def test_tracked_files_are_sent_from_listed_directories_and_nested_repositories(root: Path) -> None:
+def test_git_tracked_files_are_uploaded_from_listed_directories_and_nested_repositories(root: Path) -> None:
     write_files(root, {"lib/.gitignore": "*.csv\nruns/", "lib/.taskdignore": "big.csv\n.*"})
     tracked = ["data/a.csv", "data/big.csv", "runs/keep"]
     write_files(root / "lib", dict.fromkeys([*tracked, "data/new.csv", "runs/1"], ""))
@@ -110,7 +110,7 @@ def test_tracked_files_are_sent_from_listed_directories_and_nested_repositories(
 
 
 @needs_root
-def test_enclosing_repository_of_another_user_is_ignored(root: Path) -> None:
+def test_gitignore_of_enclosing_repository_owned_by_another_user_is_not_applied(root: Path) -> None:
     write_files(root, {".gitignore": "*.csv", "mine/a.csv": ""})
     os.chown(root / ".git", 4242, 4242)
     assert sent(send=["mine"]) == ["mine/a.csv"]
@@ -138,7 +138,7 @@ def test_taskdignore_character_classes_match_git(root: Path) -> None:
 
 
 @pytest.mark.parametrize("rule", ["runs", "runs/", "runs/*", "/runs/**", "*"])
-def test_explicit_directory_is_sent_even_if_ignored_by_parent(root: Path, rule: str) -> None:
+def test_explicitly_listed_directory_is_uploaded_even_if_gitignored_by_parent(root: Path, rule: str) -> None:
     write_files(root, {".gitignore": rule, "runs/1/model": ""})
     assert sent(send=["runs"]) == ["runs/1/model"]
     assert "runs/1/model" in sent(project=True, send=["runs"])
@@ -155,7 +155,9 @@ def test_parent_ignore_rules_apply_inside_explicit_directory(root: Path) -> None
     ("link", "send", "project"),
     [("link", ".", False), ("in/link", ".", False), ("in/link", "in", False), ("in/link", "in", True)],
 )
-def test_symlink_error_suggests_listing_it_only_if_that_helps(root: Path, link: str, send: str, project: bool) -> None:
+def test_escaping_symlink_error_suggests_passing_it_to_send_option_only_if_that_works(
+    root: Path, link: str, send: str, project: bool
+) -> None:
     write_files(root, {"in/file": ""})
     (root / link).symlink_to(__file__)
     with pytest.raises(InvalidRequest) as rejection:
@@ -180,7 +182,9 @@ def test_parent_taskdignore_applies_without_repository(root: Path) -> None:
     )
 
 
-def test_data_skips_ignore_rules_and_is_excluded_from_project(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_data_option_bypasses_gitignore_and_its_paths_are_left_out_of_project_upload(
+    root: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     write_files(root, {"sets/one/.gitignore": "*", "sets/one/.git/HEAD": "", "sets/two": "", "run/main.py": ""})
     write_files(root.parent, {"outside/table": ""})
     (root / "linked").symlink_to(root.parent / "outside")
@@ -242,12 +246,14 @@ def test_all_git_ignore_sources_apply_in_subdirectory(root: Path, monkeypatch: p
     assert sent(send=["."]) == ["main.py"]
 
 
-def test_ignored_result_directory_is_sent_empty(root: Path) -> None:
+def test_gitignored_output_directory_is_uploaded_without_its_contents(root: Path) -> None:
     write_files(root, {".gitignore": "results/\ndata/", "results/old": "", "data/table": ""})
     assert sorted(inputs(project=True, fetch=["results/*.csv"]).sent.members) == [".gitignore", "results"]
 
 
-def test_fetch_directories_are_created_if_they_exist_locally(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_directories_in_fetch_patterns_are_created_for_task_if_they_exist_locally(
+    root: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     write_files(root, {"run/out/old": "", "run/a/b/c/old": "", "run/file": "", "far/old": "", "run/set/x/old": ""})
     monkeypatch.chdir("run")
     Path("scratch").symlink_to(root / "far")
@@ -293,7 +299,7 @@ def test_ignore_rules_in_nested_repositories_and_reincluded_directories(root: Pa
 
 
 @pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")
-def test_gitlinks_case_renames_and_partly_tracked_directories_are_handled(root: Path) -> None:
+def test_upload_handles_submodules_case_only_renames_and_partly_tracked_directories(root: Path) -> None:
     git("init", "-q")
     write_files(
         root, {".gitignore": ".*\nsecrets/", ".taskdignore": "!config", "secrets/keep": "", "secrets/config": ""}
@@ -337,13 +343,13 @@ def test_repository_cannot_execute_code_through_lazy_fetch(root: Path, monkeypat
     assert (root.parent / "has-run").exists(), "the attack must work with plain git"
 
 
-def test_id_from_daemon_cannot_forge_a_record(root: Path) -> None:
+def test_id_with_newline_cannot_inject_entry_into_client_cache_file(root: Path) -> None:
     records = RecordCache("test")
     records.put({'forged ["/home"]\nreal': 1})
     assert (records.get("forged"), records.get_many(["forged", "real"])) == (None, {})
 
 
-def test_earlier_sweep_results_are_sent_only_if_listed(root: Path) -> None:
+def test_fetched_results_of_earlier_sweep_are_uploaded_only_if_explicitly_listed(root: Path) -> None:
     write_files(root, {"task-5b3f2a1c/1/model": "", "task-20260101/notes": ""})
     assert sent(send=["."]) == ["task-20260101/notes"]
     assert "task-5b3f2a1c/1/model" in sent(send=[".", "task-5b3f2a1c/1"])

@@ -67,7 +67,7 @@ def private(index: Index) -> Iterator[Index]:
 
 
 @pytest.mark.parametrize("name", weekly_except(CI_GATE_SAMPLES, SAMPLES))
-def test_task_environment_matches_manual_run(
+def test_task_sees_same_python_packages_as_local_uv_or_pip_run(
     root: Path,
     index: Index,
     private: Index,

@@ -171,7 +171,7 @@ def test_package_installed_by_setup_py_comes_from_project(
     assert _run_as_task(client) == (manual_output.replace(egg, ""), [])
 
 
-def test_missing_declared_package_is_added_without_dropping_others(client: Client, cuda: str) -> None:
+def test_declared_package_missing_from_local_venv_is_added_without_dropping_others(client: Client, cuda: str) -> None:
     _run_manually(with_torch({"requirements.txt": "torch\nbeta"}), cuda)
     output, notes = _run_as_task(client)
     assert "[('alpha', '1.0'), ('beta', '1.0'), ('kernels', '1.0'), ('torch', '2.0+cu121')]" in output
@@ -185,7 +185,7 @@ def test_missing_declared_package_is_added_without_dropping_others(client: Clien
         ("pip install -e ../fork", "yours is from file://", 0),
     ],
 )
-def test_package_from_outside_project_is_reported_with_working_advice(
+def test_warning_about_package_installed_from_outside_project_suggests_working_fix(
     taskd: Taskd, cuda: str, commands: str, reason: str, status: int
 ) -> None:
     files = {**under_directory("../fork", ALPHA), "requirements.txt": "alpha"}
@@ -210,7 +210,9 @@ def test_published_version_of_project_is_used_if_user_installed_it(client: Clien
     assert "gets alpha from an index, but the project has a package of that name" in note
 
 
-def test_editable_clone_is_sent_as_commit_until_modified(root: Path, client: Client, cuda: str) -> None:
+def test_editable_git_dependency_is_pinned_to_its_commit_and_warns_once_modified(
+    root: Path, client: Client, cuda: str
+) -> None:
     install = f"pip install -e 'git+{root.parent.as_uri()}/upstream#egg=alpha&subdirectory=code'"
     _run_manually(
         Readme(under_directory("../upstream/code", ALPHA), f"(cd ../upstream; {COMMIT}); {install}", "alpha own"), cuda

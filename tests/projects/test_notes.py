@@ -32,19 +32,21 @@ def count_due_notes(root: Path) -> int:
     )
 
 
-def test_note_is_shown_once_per_cause(root: Path) -> None:
+def test_warning_about_unused_environment_yml_is_shown_once_per_change(root: Path) -> None:
     for extra_line, count in (("", 0), ("  - pip-tools", 1), ("  - ffmpeg", 1), ("", 0), ("  - ffmpeg", 1)):
         write_files(root, {"requirements.txt": "", "environment.yml": ENVIRONMENT_YML + extra_line})
         assert (count_due_notes(root), count_due_notes(root)) == (count, 0), extra_line
 
 
-def test_notes_predicting_failure_are_always_shown(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_project_warnings_that_predict_task_failure_are_shown_on_every_run(
+    root: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     write_files(root, {"environment.yml": "dependencies: [numpy]"})
     monkeypatch.setenv("PYTHONPATH", "src")
     assert (count_due_notes(root), count_due_notes(root)) == (2, 2)
 
 
-def test_note_is_repeated_after_failure_it_may_explain(
+def test_warning_about_ignored_pip_config_is_repeated_when_task_fails_with_import_error(
     root: Path, taskd: Taskd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_files(root, {"requirements.txt": "", "pip.conf": "[global]\nindex-url = https://mirror.example.org"})
@@ -79,7 +81,7 @@ def test_typical_project_has_no_warnings_after_first_run(
     assert taskd("exec", "last", "--", "python", "-c", list_outputs).stdout == "['3']\n"
 
 
-def test_python_client_warns_only_once(root: Path, client: Client) -> None:
+def test_python_client_warns_only_once_about_ignored_pipfile(root: Path, client: Client) -> None:
     write_files(root, {"requirements.txt": "", "Pipfile": ""})
     with pytest.warns(UserWarning, match="Pipfile is not read") as warned:
         handles = [client.submit_command(["true"]) for _ in range(2)]

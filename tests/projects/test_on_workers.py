@@ -55,7 +55,9 @@ def main():
         ("pinned[extra]@{index}/pinned/{file} ; os_name == 'posix'", "elsewhere"),
     ],
 )
-def test_pinned_hash_is_enforced(root: Path, index: Index, taskd: Taskd, line: str, directory: str) -> None:
+def test_hash_pinned_in_requirements_txt_is_enforced_on_worker(
+    root: Path, index: Index, taskd: Taskd, line: str, directory: str
+) -> None:
     file, content = wheel("pinned", "1.0")
     index.wheels[file] = content
     write_files(root, {f"{directory}/{file}": content, "requirements.txt": "--require-hashes\n-r pins.txt"})
@@ -74,7 +76,9 @@ def test_pinned_hash_is_enforced(root: Path, index: Index, taskd: Taskd, line: s
 @pytest.mark.parametrize(
     "options", [("--fetch", "out"), ("--fetch", "*/*/key"), ("--fetch", "out", "--resume", "--send", "secret")]
 )
-def test_fetched_files_have_same_modes_as_in_manual_run(root: Path, taskd: Taskd, options: tuple[str, ...]) -> None:
+def test_fetched_files_have_same_permissions_as_when_command_runs_locally(
+    root: Path, taskd: Taskd, options: tuple[str, ...]
+) -> None:
     script = "umask 022; mkdir out; mkdir -m 700 out/own; echo new | tee out/own/key secret shared; chmod +x shared"
     directories = (root, root.with_name("by-hand"))
     for directory in directories:
@@ -103,7 +107,9 @@ def test_variables_in_package_paths_are_expanded(root: Path, taskd: Taskd, manif
     assert "PROJECT_ROOT" not in run.stderr
 
 
-def test_build_shows_in_explain_and_does_not_count_toward_timeout(root: Path, index: Index, client: Client) -> None:
+def test_environment_build_shows_in_explain_and_does_not_count_toward_task_timeout(
+    root: Path, index: Index, client: Client
+) -> None:
     index.add("slow", "1.0")
     write_files(root, {"requirements.txt": "slow"})
     index.is_open_to_workers.clear()
@@ -115,7 +121,9 @@ def test_build_shows_in_explain_and_does_not_count_toward_timeout(root: Path, in
     assert task.outcome().state == "timed_out"
 
 
-def test_sweep_shows_build_progress_and_fetch_hint(root: Path, index: Index, lab: Cluster, taskd: Taskd) -> None:
+def test_waiting_for_sweep_shows_package_install_progress_and_suggests_fetch_command(
+    root: Path, index: Index, lab: Cluster, taskd: Taskd
+) -> None:
     index.add("large", "1.0")
     write_files(root, {"requirements.txt": "large"})
     index.is_open_to_workers.clear()
@@ -162,7 +170,9 @@ def _is_uv_of(pid: int, lab: Cluster) -> bool:
         return False
 
 
-def test_failed_build_is_not_repeated_or_reported_per_array_task(root: Path, index: Index, taskd: Taskd) -> None:
+def test_failed_environment_build_is_run_and_reported_once_not_per_array_task(
+    root: Path, index: Index, taskd: Taskd
+) -> None:
     index.add("private", "1.0")
     index.hidden_from_workers.add("private")
     write_files(root, {"requirements.txt": "private"})
@@ -183,7 +193,7 @@ def test_wheelhouse_and_local_wheels_need_no_index(root: Path, index: Index, cli
     assert (result.state, result.reason, index.worker_requests["offline"]) == ("succeeded", "", 0)
 
 
-def test_unsent_find_links_directory_fails_with_advice(root: Path, taskd: Taskd) -> None:
+def test_gitignored_find_links_directory_fails_with_error_that_suggests_removing_it(root: Path, taskd: Taskd) -> None:
     write_files(root, {".gitignore": "wheels", "requirements.txt": "offline", "uv.toml": "find-links = ['wheels']"})
     for directory in ("wheels", "wheelhouse"):
         write_files(root / directory, dict([wheel("offline", "1.0")]))
@@ -194,7 +204,7 @@ def test_unsent_find_links_directory_fails_with_advice(root: Path, taskd: Taskd)
     assert taskd(*command).returncode == 0
 
 
-def test_data_is_shared_read_only_and_never_fetched(root: Path, lab: Cluster) -> None:
+def test_dataset_is_shared_read_only_between_array_tasks_and_never_fetched_as_result(root: Path, lab: Cluster) -> None:
     write_files(root, {"data/table": "rows"})
     line = "stat -Lc '%i %A' data/table > seen-$TASKD_INDEX"
     with Client(lab.head.socket, data=["data"], fetch=["*"], constraints=["node=worker2"]) as client:
@@ -230,7 +240,9 @@ with taskd.Executor(project=True, data=["data"]) as pool:
     assert (run.stdout, run.stderr) == ("('1.0', 'fast', 'rows')\n", "")
 
 
-def test_note_disappears_once_advice_is_followed(root: Path, taskd: Taskd, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pythonpath_warning_disappears_once_variable_is_passed_with_env_option(
+    root: Path, taskd: Taskd, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PYTHONPATH", "lib")
     write_files(root, {"requirements.txt": "", "lib/own.py": ""})
     command = ("--", "python", "-B", "-c", "import own")
@@ -252,7 +264,9 @@ def test_missing_module_error_suggests_project_option(taskd: Taskd) -> None:
         ([".venv/bin/python", "main.py"], "already runs in the project's environment: -- python main.py"),
     ],
 )
-def test_unworkable_commands_are_rejected(root: Path, taskd: Taskd, command: list[str], message: str) -> None:
+def test_project_command_using_gitignored_script_uv_run_or_local_venv_is_rejected(
+    root: Path, taskd: Taskd, command: list[str], message: str
+) -> None:
     write_files(root, {"requirements.txt": "", ".gitignore": "scratch.py", "scratch.py": "", "main.py": ""})
     write_files(root / ".venv", {"pyvenv.cfg": "", "bin/python": ""})
     run = taskd("run", "--project", "--", *command)
@@ -266,7 +280,7 @@ def test_explain_reports_missing_python_version(lab: Cluster, root: Path) -> Non
         task.cancel()
 
 
-def test_unsent_inputs_and_unfetched_outputs_are_reported(root: Path, taskd: Taskd) -> None:
+def test_run_warns_about_gitignored_input_files_and_unfetched_output_files(root: Path, taskd: Taskd) -> None:
     write_files(root, {".gitignore": "inputs/\ncheckpoints/", "inputs/table": "", "checkpoints/last": "900"})
     assert (
         "inputs/table is not sent, because it is ignored"

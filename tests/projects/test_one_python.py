@@ -93,7 +93,7 @@ def test_every_eligible_worker_has_the_users_packages(
         assert task.output() == manual_output
 
 
-def test_active_environment_suffices_and_unpublished_package_is_reported_once(
+def test_active_venv_is_used_without_manifest_and_unpublished_package_warns_once(
     root: Path, taskd: Taskd, pythons: dict[str, Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("VIRTUAL_ENV", str(root.parent / "elsewhere"))
@@ -109,7 +109,7 @@ def test_active_environment_suffices_and_unpublished_package_is_reported_once(
 
 
 @pytest.mark.parametrize(("name", "option"), [("fragile", ""), ("brittle", "--extra-index-url INDEX")])
-def test_corrupted_cache_does_not_fail_installation(
+def test_corrupt_uv_cache_does_not_fail_package_installation(
     root: Path, index: Index, lab: Cluster, client: Client, name: str, option: str
 ) -> None:
     index.add(name, "1.0")
@@ -123,7 +123,7 @@ def test_corrupted_cache_does_not_fail_installation(
     assert list(lab.directory.glob("*/worker/cache/downloads-*/filling-*")) == []
 
 
-def test_unrelated_package_with_same_name_and_version_is_never_imported(
+def test_task_fails_if_index_package_differs_from_local_one_of_same_name_and_version(
     root: Path, taskd: Taskd, pythons: dict[str, Path]
 ) -> None:
     wheels = write_files(root.parent / "wheels", dict([wheel("plain", "1.0", reported_version="private")]))

@@ -41,7 +41,7 @@ def test_small_files_share_an_archive_and_size_change_is_detected(tmp_path: Path
         archives.rehash(name)
 
 
-def test_file_also_listed_without_placeholder_is_sent_to_all_tasks(tmp_path: Path) -> None:
+def test_input_file_listed_both_literally_and_by_placeholder_goes_to_all_array_tasks(tmp_path: Path) -> None:
     (tmp_path / "a").touch()
     inputs = gather_inputs(tmp_path, ["a"], Archives(), send=["a", "{}"])
     assert ([member.name for member in inputs.sent.files], inputs.per_task.files) == (["a"], [])
@@ -70,7 +70,7 @@ def test_total_size_is_checked_before_reading_files(tmp_path: Path) -> None:
     assert not archives.known
 
 
-def test_archives_of_large_array_are_not_evicted() -> None:
+def test_client_archive_cache_grows_to_hold_all_input_archives_of_large_array() -> None:
     archives = Archives()
     archives.reserve(KNOWN_MAX + 1)
     for number in range(KNOWN_MAX + 1):

@@ -148,6 +148,8 @@ def other_index(index: Index) -> Iterator[Index]:
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_following_project_advice_fixes_the_problem(lab: Cluster, root: Path, other_index: Index, name: str) -> None:
+def test_fix_suggested_by_each_project_error_or_warning_works(
+    lab: Cluster, root: Path, other_index: Index, name: str
+) -> None:
     bash = bash_at(lab, root, PYPROJECT=pyproject("own"), OTHER_INDEX=other_index.url)
     assert_advice_fixes(CASES[name], lambda line: bash(FUNCTIONS + line))

@@ -59,7 +59,7 @@ def test_executor_function_reads_file_in_sibling_directory(root: Path, lab: Clus
     assert subprocess.check_output([sys.executable, "main.py"], env=variables, text=True) == "7\n"
 
 
-def test_venv_and_python_version_next_to_package_list_are_used(root: Path, index: Index) -> None:
+def test_venv_and_python_version_file_next_to_requirements_txt_are_used(root: Path, index: Index) -> None:
     index.add("unlisted", "1.0")
     write_files(root, {".python-version": "3.12", "lib/pyproject.toml": pyproject("lib")})
     write_files(root / "code", {".python-version": "3.11", ".venv/pyvenv.cfg": "version = 3.11.1"})
@@ -70,7 +70,7 @@ def test_venv_and_python_version_next_to_package_list_are_used(root: Path, index
     assert (project["pythons"], project["packages"], project["local_packages"][0]["path"]) == (["3.11"], 2, "lib")
 
 
-def test_large_repository_is_not_sent_unless_bulk_is_data_or_ignored(root: Path) -> None:
+def test_large_repository_is_uploaded_only_if_big_files_are_datasets_or_ignored(root: Path) -> None:
     os.truncate(root / "data/in.txt", repository.EXTRA_BYTES_MAX + 1)
     assert_only_subdirectory_is_sent("more than 100 MB")
     assert inputs().notes.select_and_mark_shown() == []
@@ -80,13 +80,17 @@ def test_large_repository_is_not_sent_unless_bulk_is_data_or_ignored(root: Path)
     assert inputs().start == "code"
 
 
-def test_repository_with_too_many_files_is_not_sent(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_project_subdirectory_is_uploaded_if_repository_has_too_many_files(
+    root: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(repository, "EXTRA_NAMES_MAX", 3)
     (root / "last").symlink_to("/etc")
     assert_only_subdirectory_is_sent("more than 3 files")
 
 
-def test_repository_at_home_directory_is_not_sent(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_project_subdirectory_is_uploaded_if_repository_root_is_home_directory(
+    root: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("HOME", str(root))
     assert_only_subdirectory_is_sent("your home directory")
 
@@ -99,7 +103,7 @@ def test_repository_at_home_directory_is_not_sent(root: Path, monkeypatch: pytes
         ("uv.toml", "find-links = ['data']", "which the workers do not have"),
     ],
 )
-def test_conflicting_repository_settings_fall_back_to_subdirectory(
+def test_only_project_subdirectory_is_uploaded_if_repository_root_config_conflicts(
     root: Path, name: str, content: str, reason: str
 ) -> None:
     write_files(root, {name: content})
@@ -107,7 +111,7 @@ def test_conflicting_repository_settings_fall_back_to_subdirectory(
 
 
 @pytest.mark.parametrize("name", ["data", "data/in.txt"])
-def test_repository_with_unreadable_files_is_not_sent(root: Path, name: str) -> None:
+def test_only_project_subdirectory_is_uploaded_if_repository_has_unreadable_files(root: Path, name: str) -> None:
     (root / name).chmod(0)
     if os.access(root / name, os.R_OK):
         pytest.skip(NOT_APPLICABLE + "this user can read everything")
@@ -115,9 +119,9 @@ def test_repository_with_unreadable_files_is_not_sent(root: Path, name: str) -> 
     (root / name).chmod(0o700)
 
 
-def test_escaping_symlink_is_mentioned_in_the_error_it_causes(root: Path) -> None:
+def test_outside_dependency_error_mentions_symlink_that_prevented_repository_upload(root: Path) -> None:
     (root / "data/all").symlink_to("/etc")
-    assert_only_subdirectory_is_sent("data/all leads out")
+    assert_only_subdirectory_is_sent("data/all points outside")
     write_files(root, {"code/requirements.txt": "-e ../lib", "lib/pyproject.toml": pyproject("lib")})
     with pytest.raises(InvalidRequest, match=r"(?s)is outside of.*data/all leads out"):
         inputs()

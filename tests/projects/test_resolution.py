@@ -104,7 +104,7 @@ def test_manifest_in_world_writable_directory_is_ignored(root: Path) -> None:
         "[project]\nname = 'own'\nversion = '1'",
     ],
 )
-def test_poetry_only_dependencies_are_rejected_with_working_advice(root: Path, head: str) -> None:
+def test_poetry_only_dependencies_are_rejected_and_suggested_requirements_txt_works(root: Path, head: str) -> None:
     write_files(root, {"pyproject.toml": f"{head}\n[tool.poetry.dependencies]\nleaf = '*'"})
     with pytest.raises(InvalidRequest, match=r"or in a requirements\.txt"):
         environment()
@@ -167,7 +167,7 @@ def test_dependencies_of_rebuilt_wheel_are_reread(root: Path) -> None:
         assert requirement in pins(environment())
 
 
-def test_commit_differing_from_installed_one_is_reported(root: Path) -> None:
+def test_warns_if_git_dependency_resolves_to_other_commit_than_installed_locally(root: Path) -> None:
     upstream = write_files(root.parent / "upstream", {"pyproject.toml": pyproject("moved")})
     commit = "git init -q; git add .; git -c user.name=A -c user.email=a@b commit -qm a"
     subprocess.run(commit, cwd=upstream, shell=True, check=True)
@@ -206,13 +206,13 @@ def test_lock_file_is_used_unless_stale(root: Path) -> None:
     assert (pins(environment()), environment().listed_in) == (["leaf==1.0"], "uv.lock")
 
 
-def test_script_header_overrides_project_packages(root: Path) -> None:
+def test_inline_script_metadata_overrides_project_packages(root: Path) -> None:
     write_files(root, {"requirements.txt": "tree", "main.py": HEADER})
     found = environment("python", "main.py", pythons=("3.9", "3.10", "3.12"))
     assert (pins(found), found.pythons) == (["leaf==1.0"], ["3.10", "3.12"])
 
 
-def test_local_packages_are_listed_separately_from_pins(root: Path) -> None:
+def test_local_path_dependencies_are_listed_separately_from_pinned_packages(root: Path) -> None:
     sources = "[tool.uv.sources]\ninner = { path = 'libs/inner' }"
     write_files(root, {"pyproject.toml": pyproject("own", "inner", extra=sources), "src/own.py": ""})
     write_files(root, {"libs/inner/pyproject.toml": pyproject("inner", "leaf")})
@@ -301,7 +301,11 @@ def test_workspace_without_root_project_requires_lock_file(root: Path) -> None:
             "write `--index-url https://pypi.example.org/simple` into requirements.txt",
         ),
         ({}, {"PIP_EXTRA_INDEX_URL": "https://example.org/"}, "https://example.org from PIP_EXTRA_INDEX_URL is not"),
-        ({"requirements.txt": "--extra-index-url ${OURS}\nleaf"}, {"OURS": "INDEX"}, "lacks: add --secret OURS"),
+        (
+            {"requirements.txt": "--extra-index-url ${OURS}\nleaf"},
+            {"OURS": "INDEX"},
+            "does not have: add --secret OURS",
+        ),
         ({"requirements.txt": "--pre\nleaf"}, {}, "uv ignores --pre"),
         ({}, {"PIP_CONSTRAINT": "a.txt"}, "set UV_CONSTRAINT instead"),
         ({}, {"PYTHONPATH": "src"}, "add --env PYTHONPATH=src"),
@@ -327,7 +331,7 @@ def test_workspace_without_root_project_requires_lock_file(root: Path) -> None:
         ),
     ],
 )
-def test_difference_on_workers_is_reported_in_one_line_note(
+def test_project_setup_that_workers_cannot_reproduce_produces_one_line_warning(
     root: Path, index: Index, monkeypatch: pytest.MonkeyPatch, files, variables: dict[str, str], note: str
 ) -> None:
     write_files(root, {"requirements.txt": "leaf"})
@@ -339,7 +343,7 @@ def test_difference_on_workers_is_reported_in_one_line_note(
     assert (note in line, "\n" in line, "ann:" in line) == (True, False, False), line
 
 
-def test_external_environment_supplies_only_versions_of_listed_packages(root: Path, monkeypatch) -> None:
+def test_venv_outside_project_supplies_versions_only_for_declared_packages(root: Path, monkeypatch) -> None:
     write_files(root, {"requirements.txt": "leaf>=2"})
     venv.create(root / ".venv", symlinks=True)
     write_files(root / SITE, {"leaf-1.0.dist-info/METADATA": "", "windows-1.0.dist-info/METADATA": ""})
@@ -358,7 +362,9 @@ def test_project_installed_by_setup_py_is_recognized(root: Path) -> None:
     assert list(find_environment(find_project(str(root), ()), "", ()).directories) == [root]
 
 
-def test_variable_passed_to_task_produces_no_note(root: Path, index: Index, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_missing_environment_variable_warning_if_variable_is_passed_to_task(
+    root: Path, index: Index, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("OURS", index.url)
     monkeypatch.setenv("PYTHONPATH", "src")
     write_files(root, {"requirements.txt": "--index-url ${OURS}\nleaf"})
@@ -398,16 +404,16 @@ def test_uv_is_not_run_if_it_would_read_another_users_file(root: Path, planted: 
     write_files(program.parent, {"python": f"#!/bin/sh\ntouch {root}/has-run"})
     program.chmod(0o755)
     write_files(root.parent, {"project/requirements.txt": "leaf", planted: content.format(program=program)})
-    foreign = root.parent / planted.replace(".venv/pyvenv.cfg", ".venv")
-    os.chown(foreign, 4242, 4242)
+    other_users_path = root.parent / planted.replace(".venv/pyvenv.cfg", ".venv")
+    os.chown(other_users_path, 4242, 4242)
 
-    with pytest.raises(InvalidRequest, match=f"{foreign} belongs to another user"):
+    with pytest.raises(InvalidRequest, match=f"{other_users_path} belongs to another user"):
         environment()
     assert not (root / "has-run").exists()
 
 
 @needs_root
-def test_settings_owned_by_project_owner_are_accepted(root: Path) -> None:
+def test_uv_config_owned_by_same_user_as_project_is_accepted(root: Path) -> None:
     write_files(root, {"requirements.txt": "leaf", "../uv.toml": ""})
     for path in (root, root / "requirements.txt", root.parent / "uv.toml"):
         os.chown(path, 4242, 4242)
@@ -415,7 +421,7 @@ def test_settings_owned_by_project_owner_are_accepted(root: Path) -> None:
 
 
 @pytest.mark.parametrize("table", ["pdm.dev-dependencies", "rye.dev-dependencies", "pixi.pypi-dependencies"])
-def test_dependency_table_of_another_tool_is_reported(root: Path, table: str) -> None:
+def test_pdm_rye_and_pixi_dependency_tables_produce_warning_that_they_are_ignored(root: Path, table: str) -> None:
     write_files(root, {"pyproject.toml": pyproject("own", "leaf", extra=f"[tool.{table}]\ndev = ['tree']")})
     assert any(f"[tool.{table}] is not read" in note for note in notes())
 

@@ -31,7 +31,7 @@ def split_at(data: bytes, cuts: list[int]) -> list[bytes]:
     return [data[start:stop] for start, stop in pairwise(offsets)]
 
 
-def test_samples_cover_every_message_kind() -> None:
+def test_sample_messages_cover_every_message_type() -> None:
     kinds = set(typing.get_args(msg.Any))
     assert set(BY_KIND) == {type(message) for message in ONE_OF_EACH} == set(msg.MAY_SEND) == kinds
 

@@ -33,7 +33,7 @@ ROLES: tuple[tuple[msg.Role, ...], ...] = (("scheduler",), ("worker",), ("schedu
 PAIRS = list(itertools.product(ROLES, ONE_OF_EACH))
 
 
-def test_tables_cover_every_message_kind() -> None:
+def test_permission_and_rate_limit_tables_cover_every_message_type() -> None:
     kinds = set(typing.get_args(msg.Any))
     assert kinds == set(msg.MAY_SEND) == set(msg.MESSAGES_PER_S_MAX)
     assert {kind.__name__ for kind in kinds} == set(ALLOWED_SENDERS)
@@ -55,7 +55,7 @@ def test_each_role_may_send_only_permitted_messages(roles: tuple[msg.Role, ...],
             session.receive(encode(message), 1.0)
 
 
-def test_claimed_roles_do_not_exceed_the_certificate() -> None:
+def test_peer_with_worker_certificate_cannot_send_leadership_claim() -> None:
     session: PeerSession = open_session(certified_roles=("worker",))
     with pytest.raises(ProtocolError, match="a worker may not send Claim"):
         session.receive(encode(msg.Claim(msg.Term(1, 1, 1), ())), 1.0)

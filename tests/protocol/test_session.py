@@ -82,7 +82,7 @@ def test_peer_with_duplicate_node_id_is_rejected() -> None:
         peer_session.receive(hello(node_id=LOCAL_NODE.node_id), 0.0)
 
 
-def test_node_may_claim_fewer_roles_than_certified() -> None:
+def test_peer_may_announce_fewer_roles_than_its_certificate_grants() -> None:
     peer_session = session(certified_roles=("scheduler", "worker"))
     peer_session.receive(hello(), 0.0)
     assert peer_session.peer == PEER_NODE
@@ -120,7 +120,7 @@ def test_each_role_may_send_only_its_allowed_messages(message: Message, roles: t
             peer_session.receive(encode(message), 0.0)
 
 
-def test_claimed_roles_do_not_allow_more_messages() -> None:
+def test_listing_worker_role_twice_in_hello_does_not_permit_scheduler_messages() -> None:
     peer_session = session(certified_roles=("worker",))
     peer_session.receive(hello(roles=("worker", "worker")), 0.0)
     with pytest.raises(ProtocolError, match="a worker may not send HandOver"):
@@ -151,7 +151,7 @@ def test_ping_is_sent_every_heartbeat() -> None:
     assert peer_session.next_deadline() == 2 * HEARTBEAT_S
 
 
-def test_node_with_higher_id_rarely_pings() -> None:
+def test_node_with_higher_id_pings_only_to_measure_latency_or_if_peer_ping_is_overdue() -> None:
     peer_session = session(local_node=msgspec.structs.replace(LOCAL_NODE, node_id=3))
     peer_session.receive(hello(), 0.0)
     peer_session.pop_outgoing()
@@ -171,7 +171,7 @@ def test_node_with_higher_id_rarely_pings() -> None:
     assert len(sent(peer_session)) == 1
 
 
-def test_node_with_lower_id_always_pings() -> None:
+def test_node_with_lower_id_pings_on_every_heartbeat() -> None:
     peer_session = open_session()
     for number in range(1, 10):
         peer_session.receive(encode(Ping(number, 1.0)), number * HEARTBEAT_S - 0.01)

@@ -71,7 +71,7 @@ def test_version_rejection_from_future_protocol_is_parsed(piece_bytes: int) -> N
         (frame("refusal", 99, "7.0", "elsewhere", "lab2", True, True), "other_cluster"),
     ],
 )
-def test_invalid_or_foreign_version_rejection_is_ignored(answer: bytes, mismatch: str) -> None:
+def test_version_rejection_is_ignored_if_invalid_or_from_another_cluster(answer: bytes, mismatch: str) -> None:
     session = leader()
     with pytest.raises(Refused):
         session.receive(FUTURE_HELLO + answer, 0.0)

@@ -128,7 +128,9 @@ SCENARIOS: list[Callable[[TranscriptRecorder], None]] = [
 
 
 @pytest.mark.parametrize("story", SCENARIOS, ids=lambda story: story.__name__)
-def test_scenario_matches_transcript(story: Callable[[TranscriptRecorder], None]) -> None:
+def test_simulated_cluster_scenario_matches_golden_event_transcript(
+    story: Callable[[TranscriptRecorder], None],
+) -> None:
     simulation = TranscriptRecorder()
     story(simulation)
     text = f"{story.__doc__}\n" + "\n".join(["", *simulation.lines]) + "\n"

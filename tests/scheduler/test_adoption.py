@@ -29,8 +29,8 @@ def reconnect_worker(simulation: CoreSimulation) -> None:
 
 
 def is_still_running(simulation: CoreSimulation, task: bytes) -> bool:
-    is_open = simulation.state(task) is TaskState.RUNNING and simulation.outcomes(task) == [None]
-    return is_open and simulation.workers_of(task) == [11] and not simulation.hosts[11].signals
+    is_active = simulation.state(task) is TaskState.RUNNING and simulation.outcomes(task) == [None]
+    return is_active and simulation.workers_of(task) == [11] and not simulation.hosts[11].signals
 
 
 @pytest.mark.parametrize("outcome", [Outcome.OK, Outcome.TIMEOUT])
@@ -47,7 +47,7 @@ def test_command_survives_repeated_partitions_and_keeps_its_gpu(outcome: Outcome
 
 
 @pytest.mark.parametrize("node", [1, 11])
-def test_adoption_survives_daemon_restarts(node: int) -> None:
+def test_running_task_of_lost_worker_is_readopted_across_daemon_restarts(node: int) -> None:
     simulation = CoreSimulation().cluster()
     (task,) = simulation.submit()
     lose_worker(simulation, task)
@@ -71,7 +71,7 @@ def test_command_survives_leader_partitioned_from_its_worker(with_worker: int, a
     assert is_still_running(simulation, task)
 
 
-def test_command_is_adopted_despite_paused_queue_and_drain() -> None:
+def test_running_task_of_reconnected_worker_is_adopted_despite_paused_queue_and_drain() -> None:
     simulation = CoreSimulation().cluster()
     (task,) = simulation.submit()
     lose_worker(simulation, task)
@@ -82,7 +82,7 @@ def test_command_is_adopted_despite_paused_queue_and_drain() -> None:
 
 
 @pytest.mark.parametrize("why", ["cancelled", "limit", "max_concurrent"])
-def test_command_is_terminated_if_task_was_cancelled_or_limit_was_taken(why: str) -> None:
+def test_task_of_reconnected_worker_is_terminated_if_cancelled_or_over_concurrency_limit(why: str) -> None:
     simulation = CoreSimulation().cluster()
     options: dict[str, Any] = {"limits": {"licence": 1}} if why == "limit" else {}
     if why == "max_concurrent":
@@ -98,7 +98,7 @@ def test_command_is_terminated_if_task_was_cancelled_or_limit_was_taken(why: str
     assert ("filled its limit" in simulation.record(task).attempts[0].reason) == (why != "cancelled")
 
 
-def test_lowered_queue_limit_does_not_block_adoption() -> None:
+def test_lowered_queue_concurrency_limit_does_not_stop_tasks_of_reconnected_worker() -> None:
     simulation = CoreSimulation().cluster()
     tasks = simulation.submit(2)
     simulation.run(1)
@@ -108,7 +108,7 @@ def test_lowered_queue_limit_does_not_block_adoption() -> None:
     assert all(is_still_running(simulation, task) for task in tasks)
 
 
-def test_command_that_received_sigterm_is_not_adopted() -> None:
+def test_task_of_reconnected_worker_stays_lost_if_it_already_received_sigterm() -> None:
     simulation = CoreSimulation().cluster()
     (task,) = simulation.submit()
     lose_worker(simulation, task)
@@ -118,7 +118,7 @@ def test_command_that_received_sigterm_is_not_adopted() -> None:
 
 
 @pytest.mark.parametrize("sender", [11, 12])
-def test_adoption_requires_signature_and_same_worker(sender: int) -> None:
+def test_lost_attempt_is_readopted_only_with_valid_signature_from_original_worker(sender: int) -> None:
     simulation = CoreSimulation().cluster()
     (task,) = simulation.submit()
     lose_worker(simulation, task)
@@ -136,7 +136,7 @@ def test_adoption_requires_signature_and_same_worker(sender: int) -> None:
 
 
 @pytest.mark.parametrize("meanwhile", ["nothing", "ends", "reconnects", "grows"])
-def test_evicted_task_is_loaded_before_adoption(meanwhile: str) -> None:
+def test_task_evicted_from_memory_is_reloaded_when_its_lost_worker_reconnects(meanwhile: str) -> None:
     simulation = cluster(CoreSimulation(), schedulers=1, window=2)
     (task,) = simulation.submit()
     simulation.submit(20, priority=1)
@@ -160,7 +160,7 @@ def test_evicted_task_is_loaded_before_adoption(meanwhile: str) -> None:
     assert len(simulation.hosts[11].running) == (4 if meanwhile == "grows" else 2)
 
 
-def test_worker_loses_no_more_attempts_while_adoption_awaits_read() -> None:
+def test_reconnected_workers_attempts_do_not_time_out_while_leader_loads_task_from_disk() -> None:
     simulation = CoreSimulation().cluster()
     (old,) = simulation.submit(on_lost="fail")
     simulation.run(400)
@@ -196,7 +196,7 @@ def duplicated_task(**options: Any) -> tuple[CoreSimulation, bytes]:
 
 
 @pytest.mark.parametrize("limits", [{}, {"licence": 1}])
-def test_duplicate_with_more_work_survives_and_takes_over_limit(limits: dict[str, int]) -> None:
+def test_duplicate_attempt_that_ran_longer_survives_and_takes_over_concurrency_slot(limits: dict[str, int]) -> None:
     simulation, task = duplicated_task(limits=limits)
     reconnect_worker(simulation)
     loser, survivor = simulation.record(task).attempts
@@ -206,14 +206,16 @@ def test_duplicate_with_more_work_survives_and_takes_over_limit(limits: dict[str
 
 
 @pytest.mark.parametrize(("suspended_s", "loser"), [(54, 12), (55, 11), (56, 11)])
-def test_suspended_time_is_not_work_and_tie_keeps_current_attempt(suspended_s: float, loser: int) -> None:
+def test_choice_between_duplicate_attempts_excludes_suspended_time_and_favors_newer_on_tie(
+    suspended_s: float, loser: int
+) -> None:
     simulation, _ = duplicated_task()
     simulation.post(11, ev.SuspendMeasured(suspended_s))
     reconnect_worker(simulation)
     assert signaled_workers(simulation) == [loser]
 
 
-def test_losing_duplicate_is_stopped_only_after_commit() -> None:
+def test_redundant_duplicate_attempt_is_stopped_only_after_decision_is_committed() -> None:
     simulation, _ = duplicated_task()
     simulation.holds_commits = True
     reconnect_worker(simulation)
@@ -225,7 +227,7 @@ def test_losing_duplicate_is_stopped_only_after_commit() -> None:
 
 
 @pytest.mark.parametrize("later_s", [0, 30], ids=["during the backoff", "during the retry"])
-def test_duplicates_consume_no_retry_and_keep_unique_attempt_numbers(later_s: float) -> None:
+def test_duplicate_attempts_consume_no_retry_and_keep_unique_attempt_numbers(later_s: float) -> None:
     simulation, task = duplicated_task(retries=1)
     finish_attempt_on(simulation, 12, Outcome.EXIT_NONZERO)
     simulation.run(later_s)
@@ -237,7 +239,7 @@ def test_duplicates_consume_no_retry_and_keep_unique_attempt_numbers(later_s: fl
 
 
 @pytest.mark.parametrize("returns", [True, False])
-def test_adoption_is_deferred_while_current_attempt_is_unreachable(returns: bool) -> None:
+def test_lost_attempt_is_not_readopted_or_stopped_while_its_replacement_is_unreachable(returns: bool) -> None:
     simulation, task = duplicated_task()
     simulation.post(11, ev.SuspendMeasured(90))
     simulation.cut(1, 12)
@@ -259,7 +261,7 @@ def start_upload(simulation: CoreSimulation, node_id: int) -> None:
     simulation.run(1)
 
 
-def test_exited_command_does_not_displace_running_one() -> None:
+def test_lost_attempt_that_is_uploading_results_does_not_displace_running_replacement() -> None:
     simulation, _ = duplicated_task()
     start_upload(simulation, 11)
     reconnect_worker(simulation)
@@ -270,7 +272,7 @@ def test_exited_command_does_not_displace_running_one() -> None:
     ("outcome", "state", "losers"),
     [(Outcome.OK, TaskState.SUCCEEDED, [11]), (Outcome.EXIT_NONZERO, TaskState.RUNNING, [])],
 )
-def test_adoption_is_deferred_while_current_attempt_uploads_results(
+def test_lost_attempt_is_not_readopted_or_stopped_while_its_replacement_uploads_results(
     outcome: Outcome, state: TaskState, losers: list[int]
 ) -> None:
     simulation, task = duplicated_task()
@@ -307,7 +309,7 @@ def resumed_elsewhere() -> tuple[CoreSimulation, bytes, dict[int, str]]:
     return simulation, task, snapshots
 
 
-def test_survivor_snapshot_is_retained_and_supersedes_loser_snapshot() -> None:
+def test_snapshot_of_readopted_attempt_supersedes_snapshot_of_stopped_duplicate() -> None:
     simulation, task, snapshots = resumed_elsewhere()
     assert snapshots[11] in referenced_archives(simulation.hosts[1].rows[task]).evictable
     reconnect_worker(simulation)
@@ -315,7 +317,9 @@ def test_survivor_snapshot_is_retained_and_supersedes_loser_snapshot() -> None:
 
 
 @pytest.mark.parametrize(("suspended_s", "winner"), [(0, 11), (1100, 12)])
-def test_snapshot_of_finished_attempt_counts_as_work(suspended_s: float, winner: int) -> None:
+def test_lost_attempt_is_readopted_only_if_it_ran_longer_than_snapshot_of_replacement(
+    suspended_s: float, winner: int
+) -> None:
     simulation, task, snapshots = resumed_elsewhere()
     simulation.crash(12)
     simulation.run(400)
@@ -326,7 +330,7 @@ def test_snapshot_of_finished_attempt_counts_as_work(suspended_s: float, winner:
 
 
 @pytest.mark.parametrize("returns", [True, False])
-def test_first_worker_back_from_outage_does_not_take_limit_from_others(returns: bool) -> None:
+def test_concurrency_slot_of_lost_attempt_is_briefly_held_while_workers_return_from_outage(returns: bool) -> None:
     simulation = CoreSimulation().cluster(workers=2)
     (task,) = simulation.submit(limits={"licence": 1})
     (urgent,) = simulation.submit(limits={"licence": 1}, priority=1)

@@ -43,7 +43,7 @@ def test_array_fails_if_any_task_fails():
     assert simulation.record(array).reason == "2 succeeded, 1 failed"
 
 
-def test_array_tasks_are_materialized_one_window_ahead(monkeypatch):
+def test_large_array_creates_task_rows_only_for_a_limited_lookahead_window(monkeypatch):
     monkeypatch.setattr(arrays, "WINDOW", 20)
     monkeypatch.setattr(arrays, "BATCH", 5)
     simulation = CoreSimulation().cluster(0)
@@ -126,7 +126,7 @@ def test_cancelled_array_stops_materializing_and_finishes_with_last_task(monkeyp
 
 
 @pytest.mark.parametrize(("user", "shown"), [("ana", ""), ("dave", "dave")])
-def test_array_and_tasks_record_who_cancelled_them_unless_owner(user: str, shown: str) -> None:
+def test_array_and_its_tasks_record_cancelling_user_unless_that_is_the_submitter(user: str, shown: str) -> None:
     simulation = CoreSimulation().cluster(offer=offer(1))
     array = submit(simulation, 2, owner="ana")
     simulation.run(1.0)
@@ -168,14 +168,16 @@ def test_array_stops_after_max_failures():
     assert simulation.record(array).reason == "1 succeeded, 2 failed, 6 never started"
 
 
-def test_materialization_stops_at_owner_queue_quota():
+def test_array_stops_creating_task_rows_at_per_user_queued_task_quota():
     simulation = CoreSimulation().cluster(settings=SchedulerSettings(queued_max=2500))
     submit(simulation, 10_000)
     simulation.run(1.0)
     assert len(array_task_states(simulation)) == 1124  # Together with the array itself, this is one owner's quota.
 
 
-def test_array_is_rejected_if_items_exceed_memory_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_array_is_rejected_if_its_parameter_values_exceed_scheduler_memory_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(admission, "ITEMS_BYTES_MAX", 2000)
     simulation = CoreSimulation().cluster()
     block = zlib.compress(json.dumps(["x" * 600]).encode(), 0)
@@ -190,7 +192,7 @@ def repeated_cancels(simulation: CoreSimulation) -> list[bytes]:
     return [key.task_id for cancel in cancels for key in cancel.keys]
 
 
-def test_only_second_user_cancel_is_sent_as_repeated() -> None:
+def test_cancel_is_flagged_as_repeated_to_worker_only_when_user_cancels_twice() -> None:
     simulation = CoreSimulation().cluster(offer=offer(2))
     array = submit(simulation, 2, max_failures=0)
     simulation.run(1.0)
@@ -206,7 +208,7 @@ def test_only_second_user_cancel_is_sent_as_repeated() -> None:
     assert repeated_cancels(simulation) == [array_task_id(array, 2)]
 
 
-def test_cancel_covering_more_arrays_is_not_treated_as_repeated() -> None:
+def test_cancel_that_includes_an_additional_array_is_not_flagged_as_repeated() -> None:
     simulation = CoreSimulation().cluster(offer=offer(2))
     sweep, retry = submit(simulation, 1), submit(simulation, 1)
     simulation.run(1.0)

@@ -91,7 +91,7 @@ PLACEMENT_FIELDS: dict[str, object] = {
 }  # fmt: skip
 
 
-def test_backlog_loader_classifies_by_every_placement_field() -> None:
+def test_tasks_loaded_from_disk_are_grouped_by_every_field_that_affects_placement() -> None:
     """Add each new TaskSpec field to one of the two tables, and to BacklogLoader if it affects placement."""
     assert {*TaskSpec.__struct_fields__} == NON_PLACEMENT_FIELDS | PLACEMENT_FIELDS.keys()
     default_spec = TaskSpec("handler", submitted_s=1.0)
@@ -117,7 +117,7 @@ def test_priority_order_is_preserved_within_each_queue(simulation: CoreSimulatio
         assert [task for task in launched if task in expected] == expected
 
 
-def test_each_scheduling_class_has_separate_window(simulation: CoreSimulation) -> None:
+def test_unschedulable_tasks_do_not_crowd_other_tasks_out_of_in_memory_queue(simulation: CoreSimulation) -> None:
     gpu_tasks = simulation.submit(50, constraints=("gpu",))
     ids = simulation.submit(50)
     assert cached_count(simulation) <= 2 * WINDOW
@@ -126,12 +126,14 @@ def test_each_scheduling_class_has_separate_window(simulation: CoreSimulation) -
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
-def test_tasks_are_never_sent_to_worker_that_would_reject_them(simulation: CoreSimulation, is_restarted: bool) -> None:
+def test_tasks_are_never_dispatched_to_worker_whose_privilege_rules_would_reject_them(
+    simulation: CoreSimulation, is_restarted: bool
+) -> None:
     """This also holds for a long queue that is reloaded after a restart."""
     others = simulation.submit(30, owner="ann")
-    foreign = simulation.submit(30, owner="root", origin="worker")
+    root_tasks_from_worker = simulation.submit(30, owner="root", origin="worker")
     root_tasks = simulation.submit(30, owner="root")
-    unproven = simulation.submit(30, owner="ann", origin="worker")
+    user_tasks_from_worker = simulation.submit(30, owner="ann", origin="worker")
     calls = simulation.submit(30, type="http", owner="ann")
     if is_restarted:
         simulation.crash(1)
@@ -139,18 +141,20 @@ def test_tasks_are_never_sent_to_worker_that_would_reject_them(simulation: CoreS
     guarded = privilege_guard_labels(holds_scheduler_key=True, is_root=True)
     # The two owners are served round-robin.
     assert sorted(run_on_new_worker(simulation, labels=guarded)) == root_tasks + calls
-    assert {simulation.state(task) for task in others + foreign + unproven} == {TaskState.QUEUED}
+    assert {simulation.state(task) for task in others + root_tasks_from_worker + user_tasks_from_worker} == {
+        TaskState.QUEUED
+    }
     assert (
         run_on_new_worker(
             simulation, node_id=12, labels=privilege_guard_labels(holds_scheduler_key=False, is_root=True)
         )
-        == foreign
+        == root_tasks_from_worker
     )
     assert run_on_new_worker(simulation, node_id=13, labels={SUBMITTERS_LABEL: "yes"}) == others
-    assert run_on_new_worker(simulation, node_id=14) == unproven
+    assert run_on_new_worker(simulation, node_id=14) == user_tasks_from_worker
 
 
-def test_concurrent_page_reads_are_limited_for_many_classes(
+def test_concurrent_database_reads_are_limited_when_reloading_many_distinct_task_queues(
     simulation: CoreSimulation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(task_cache, "PAGE_TASKS", 10)
@@ -209,7 +213,7 @@ def test_only_earliest_scheduled_tasks_are_kept_in_memory(simulation: CoreSimula
     assert {simulation.state(task) for task in late} == {TaskState.SUCCEEDED}
 
 
-def test_evicted_tasks_expire_at_deadline(simulation: CoreSimulation) -> None:
+def test_tasks_evicted_from_memory_still_expire_at_deadline(simulation: CoreSimulation) -> None:
     ids = simulation.submit(60, deadline_utc=simulation.utc + 50)
     delayed = simulation.submit(60, deadline_utc=simulation.utc + 50, not_before_utc=simulation.utc + 1000)
     assert cached_count(simulation) <= 2 * WINDOW
@@ -220,7 +224,7 @@ def test_evicted_tasks_expire_at_deadline(simulation: CoreSimulation) -> None:
     assert (len(simulation.scheduler.task_cache), cached_count(simulation)) == (0, 0)
 
 
-def test_evicted_task_can_be_cancelled(simulation: CoreSimulation) -> None:
+def test_task_evicted_from_memory_can_be_cancelled(simulation: CoreSimulation) -> None:
     ids = simulation.submit(100)
     delayed = simulation.submit(100, not_before_utc=simulation.utc + 1000)
     cancelled_ids = [*ids[50:60], *ids[:2], ids[-1], delayed[0], delayed[-1], delayed[50]]
@@ -230,7 +234,7 @@ def test_evicted_task_can_be_cancelled(simulation: CoreSimulation) -> None:
     assert run_on_new_worker(simulation) == [task for task in ids if task not in cancelled_ids]
 
 
-def test_concurrent_cancels_issue_bounded_reads(simulation: CoreSimulation) -> None:
+def test_cancelling_many_on_disk_tasks_limits_concurrent_database_reads(simulation: CoreSimulation) -> None:
     ids = simulation.submit(300)
     cancelled_ids = [task_id for task_id in ids if task_id not in simulation.scheduler.task_cache.tasks]
     simulation.holds_reads = True
@@ -260,7 +264,7 @@ def delayed_read_result(simulation: CoreSimulation, task_id: bytes) -> ev.Event:
     return simulation.hosts[1].read(effect)
 
 
-def test_task_evicted_during_read_is_still_cancelled(simulation: CoreSimulation) -> None:
+def test_cancel_succeeds_if_task_is_loaded_and_evicted_again_during_database_read(simulation: CoreSimulation) -> None:
     late = simulation.submit(40, not_before_utc=simulation.utc + 10)[-1]
     read_result = delayed_read_result(simulation, late)
     simulation.run(20)
@@ -272,7 +276,7 @@ def test_task_evicted_during_read_is_still_cancelled(simulation: CoreSimulation)
     assert simulation.state(late) is TaskState.CANCELLED
 
 
-def test_task_finished_during_read_is_not_cancelled_twice(simulation: CoreSimulation) -> None:
+def test_task_cancelled_during_database_read_is_not_cancelled_twice(simulation: CoreSimulation) -> None:
     late = simulation.submit(40, not_before_utc=simulation.utc + 10)[-1]
     read_result = delayed_read_result(simulation, late)
     simulation.cancel(late)
@@ -281,7 +285,7 @@ def test_task_finished_during_read_is_not_cancelled_twice(simulation: CoreSimula
     assert simulation.replies[1000] == []
 
 
-def test_explain_reports_position_of_cached_and_evicted_tasks(simulation: CoreSimulation) -> None:
+def test_explain_reports_queue_position_of_in_memory_and_on_disk_tasks(simulation: CoreSimulation) -> None:
     ids = simulation.submit(100)
     cache = simulation.scheduler.task_cache
     for position, task_id in enumerate(ids):
@@ -307,7 +311,7 @@ def test_lost_task_returns_to_front_of_queue(simulation: CoreSimulation) -> None
 
 
 @pytest.mark.parametrize("outcome", [Outcome.OK, Outcome.EXCEPTION])
-def test_late_result_is_applied_to_evicted_task(simulation: CoreSimulation, outcome: Outcome) -> None:
+def test_late_result_is_applied_to_task_evicted_from_memory(simulation: CoreSimulation, outcome: Outcome) -> None:
     ids = simulation.submit(100)
     attempt_end = msg.AttemptEnded(foreign_attempt_key(ids[70]), outcome, simulation.utc, simulation.utc, b"")
     simulation.add(11, "worker", offer=offer(0))
@@ -318,7 +322,7 @@ def test_late_result_is_applied_to_evicted_task(simulation: CoreSimulation, outc
     assert run_on_new_worker(simulation) == [task for task in ids if task != ids[70] or outcome is not Outcome.OK]
 
 
-def test_task_dispatched_by_unknown_leader_is_not_reassigned(simulation: CoreSimulation) -> None:
+def test_task_that_worker_received_from_another_leader_is_not_dispatched_again(simulation: CoreSimulation) -> None:
     ids = simulation.submit(100)
     simulation.crash(1)
     simulation.restart(1)
@@ -347,7 +351,7 @@ def test_standby_takes_over_long_queue() -> None:
     assert run_on_new_worker(simulation) == ids
 
 
-def test_evicted_task_cancelled_by_other_leader_does_not_run() -> None:
+def test_on_disk_task_cancelled_by_other_leader_during_partition_does_not_run() -> None:
     simulation = CoreSimulation()
     settings = SchedulerSettings(window=WINDOW)
     for node_id in (1, 2):

@@ -71,7 +71,7 @@ def lab_with_broken_first_service() -> ServiceLab:
 
 
 @pytest.mark.parametrize(("retries", "failed_max"), [(0, 6), (1, 0)])
-def test_broken_service_fails_few_prefetched_calls(retries: int, failed_max: int) -> None:
+def test_broken_service_instance_is_ejected_after_failing_only_a_few_calls(retries: int, failed_max: int) -> None:
     lab = ServiceLab(3)
     lab.call(30)
     lab.status[11] = 500
@@ -82,13 +82,13 @@ def test_broken_service_fails_few_prefetched_calls(retries: int, failed_max: int
     assert lab.failing() == [11]
 
 
-def test_sequential_calls_round_robin_over_workers_per_owner() -> None:
+def test_each_users_sequential_service_calls_are_distributed_round_robin_over_workers() -> None:
     lab = ServiceLab(2)
     workers = [lab.workers_of(*lab.call(owner=owner))[0] for owner in ("ann", "bob") * 3]
     assert workers == [11, 11, 12, 12, 11, 11]
 
 
-def test_infrequent_calls_are_not_all_used_as_probes() -> None:
+def test_only_a_fraction_of_infrequent_service_calls_probe_the_failing_worker() -> None:
     lab = lab_with_broken_first_service()
     calls = []
     for _ in range(SUCCESSES_PER_PROBE):
@@ -97,21 +97,21 @@ def test_infrequent_calls_are_not_all_used_as_probes() -> None:
     assert lab.failed_count(calls) == 1
 
 
-def test_resuming_worker_allows_immediate_probe() -> None:
+def test_node_resume_lets_open_circuit_breaker_probe_worker_immediately() -> None:
     lab = lab_with_broken_first_service()
     lab.status.clear()
     lab.request(lambda call: ev.DrainRequested(call, 11, None))
     assert (lab.workers_of(*lab.call()), lab.failing()) == ([11], [])
 
 
-def test_idle_call_breaker_is_no_longer_listed() -> None:
+def test_worker_is_no_longer_listed_as_failing_after_service_calls_stop() -> None:
     lab = lab_with_broken_first_service()
     lab.run(CALLS_LISTED_S + 1)
     assert lab.failing() == []
 
 
 @pytest.mark.parametrize("status", [500, 502, 503])
-def test_breakers_are_per_owner(status: int) -> None:
+def test_circuit_breakers_are_tracked_per_user(status: int) -> None:
     lab = ServiceLab(2)
     lab.status[11] = status
     for _ in range(FAILURE_THRESHOLD):
@@ -128,7 +128,7 @@ def test_calls_failing_everywhere_are_not_delayed_and_eject_no_worker() -> None:
     assert {lab.workers_of(task)[0] for task in lab.call(6)} == {11, 12, 13}
 
 
-def test_few_bad_calls_do_not_mark_healthy_worker_as_failing() -> None:
+def test_few_calls_with_bad_input_do_not_mark_healthy_worker_as_failing() -> None:
     lab = ServiceLab(2)
     for status in ("500", "500", "500", "200", "200"):
         lab.call(name=status)
@@ -158,7 +158,7 @@ def test_bad_inputs_do_not_delay_calls_while_one_worker_is_full(status: str) -> 
     assert lab.failing() == []
 
 
-def test_bad_inputs_do_not_wait_for_a_reserved_worker() -> None:
+def test_calls_with_bad_input_fail_without_waiting_for_worker_reserved_for_large_task() -> None:
     lab = ServiceLab(2)
     lab.post(12, ev.OfferChanged(replace(offer(), labels={"node": "large"})))
     lab.submit(constraints=("node=large",))
@@ -168,7 +168,7 @@ def test_bad_inputs_do_not_wait_for_a_reserved_worker() -> None:
     assert lab.failed_count(lab.call(40, name="500")) == 40
 
 
-def test_bad_inputs_do_not_wait_for_a_paused_worker() -> None:
+def test_calls_with_bad_input_fail_without_waiting_for_worker_backing_off_after_503() -> None:
     lab = ServiceLab(2)
     lab.status[11] = 503
     lab.call(2)
@@ -176,7 +176,7 @@ def test_bad_inputs_do_not_wait_for_a_paused_worker() -> None:
 
 
 @pytest.mark.parametrize("bad_inputs", range(9, 16))
-def test_success_after_shared_failure_streak_ejects_no_worker(bad_inputs: int) -> None:
+def test_success_after_calls_failed_on_all_workers_trips_no_circuit_breaker(bad_inputs: int) -> None:
     lab = ServiceLab(3, slots=1)
     for _ in range(bad_inputs):
         lab.call(name="500")
@@ -184,7 +184,7 @@ def test_success_after_shared_failure_streak_ejects_no_worker(bad_inputs: int) -
     assert not lab.leader.rules.breakers.tripped
 
 
-def test_worker_joining_shared_failure_streak_gets_its_share_of_calls() -> None:
+def test_newly_free_worker_gets_its_share_of_calls_while_calls_fail_everywhere() -> None:
     lab = ServiceLab(2, slots=1)
     (training,) = lab.submit()
     lab.call(200, name="500")
@@ -194,7 +194,7 @@ def test_worker_joining_shared_failure_streak_gets_its_share_of_calls() -> None:
     assert lab.starts_on(12) - before >= 15
 
 
-def test_failing_function_does_not_wait_for_worker_busy_with_another() -> None:
+def test_failing_python_function_is_not_held_for_worker_busy_with_another_function() -> None:
     lab = Lab(2, slots=1)
     for node_id in (11, 12):
         lab.post(node_id, ev.OfferChanged(replace(offer(1), types=("python",))))
@@ -222,7 +222,7 @@ def test_worker_ejected_for_one_function_still_runs_another() -> None:
 # -- Sweeps ------------------------------------------------------------------------------------------------------------
 
 
-def test_earlier_tasks_succeeding_do_not_reset_breaker_of_broken_worker() -> None:
+def test_successes_of_tasks_started_before_worker_broke_do_not_reset_its_circuit_breaker() -> None:
     lab = Lab(2, slots=4)
     array = submit(lab, 60)
     lab.finish_round(duration_s=3600.0)
@@ -231,7 +231,7 @@ def test_earlier_tasks_succeeding_do_not_reset_breaker_of_broken_worker() -> Non
     assert lab.record(array).reason == "54 succeeded, 6 failed", "three failures, plus one probe per other running task"
 
 
-def test_long_tasks_succeeding_elsewhere_are_reported_despite_failed_probes() -> None:
+def test_failing_worker_report_shows_that_long_tasks_succeed_on_other_workers() -> None:
     lab = Lab(2, slots=1)
     submit(lab, 60)
     lab.broken.add(12)
@@ -277,7 +277,7 @@ def test_bad_inputs_delay_a_sweep_only_linearly_while_the_other_worker_is_busy()
     assert lab.running(12)
 
 
-def test_broken_worker_gets_one_probe_per_earlier_task_that_succeeds() -> None:
+def test_success_of_task_started_before_circuit_breaker_tripped_allows_one_probe_task() -> None:
     lab = Lab(2, slots=4)
     submit(lab, 60)
     lab.run(100.0)
@@ -325,7 +325,7 @@ def test_503_fails_call_that_must_not_run_twice() -> None:
     assert lab.outcomes(*lab.call(on_lost="fail")) == [Outcome.EXCEPTION]
 
 
-def test_retry_after_delays_only_the_affected_call() -> None:
+def test_retry_after_header_delays_only_the_affected_call() -> None:
     lab = ServiceLab(1)
     lab.status[11] = 503
     lab.retry_after_s = 100.0
@@ -350,7 +350,7 @@ def test_call_is_retried_on_same_worker_soon_after_brief_503() -> None:
     assert lab.all_succeeded(calls)
 
 
-def test_retry_after_is_capped_at_ten_minutes() -> None:
+def test_retry_after_header_is_capped_at_ten_minutes() -> None:
     lab = ServiceLab(2)
     lab.status[11] = 503
     lab.retry_after_s = 86_400.0
@@ -379,7 +379,7 @@ def test_502_from_the_only_service_does_not_fail_the_whole_queue() -> None:
     assert lab.failed_count(calls) <= GATEWAY_ERRORS_MAX + 7
 
 
-def test_occasional_502s_do_not_pause_instance() -> None:
+def test_occasional_502s_do_not_pause_calls_to_service_instance() -> None:
     lab = ServiceLab(1)
     for _ in range(3):
         assert lab.failed_count(lab.call(GATEWAY_ERRORS_MAX - 1, name="502")) == GATEWAY_ERRORS_MAX - 1

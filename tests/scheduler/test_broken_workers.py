@@ -55,7 +55,7 @@ def test_waiting_retry_does_not_block_later_tasks() -> None:
     assert lab.workers_of(later) == [12]
 
 
-def test_prefetched_retry_explains_why_it_avoids_free_slot() -> None:
+def test_prefetched_retry_explains_that_it_avoids_idle_worker_where_it_failed() -> None:
     lab, task, _ = lab_with_waiting_retry(prefetch_max=1)
     assert (
         lab.wait_reason(task).text
@@ -100,7 +100,9 @@ def test_waiting_retry_can_be_cancelled() -> None:
 
 @pytest.mark.parametrize("took_s", [2.0, 0.001])
 @pytest.mark.parametrize(("retries", "failed_max"), [(0, 4), (1, 0)])
-def test_broken_worker_fails_few_array_tasks(retries: int, failed_max: int, took_s: float) -> None:
+def test_broken_worker_is_excluded_after_failing_only_a_few_array_tasks(
+    retries: int, failed_max: int, took_s: float
+) -> None:
     lab = Lab(5, 14)
     lab.scheduler.task_cache.queue.class_of(TaskSpec("command")).record_duration(took_s)
     array = submit(lab, 100, retries=retries, backoff=SHORT_BACKOFF)
@@ -121,7 +123,7 @@ def test_two_broken_workers_are_both_excluded() -> None:
     assert lab.starts_on(11) + lab.starts_on(12) <= 8
 
 
-def test_broken_worker_is_not_blamed_if_tasks_also_fail_elsewhere() -> None:
+def test_array_summary_does_not_blame_one_worker_if_tasks_also_failed_elsewhere() -> None:
     lab = Lab(2, 12, slots=1)
     array = submit(lab, 10)
     lab.finish_round()
@@ -131,7 +133,7 @@ def test_broken_worker_is_not_blamed_if_tasks_also_fail_elsewhere() -> None:
 
 
 @pytest.mark.parametrize("workers", [1, 3])
-def test_array_failing_everywhere_is_not_delayed(workers: int) -> None:
+def test_array_failing_on_all_workers_is_not_delayed_by_circuit_breakers(workers: int) -> None:
     lab = Lab(workers, 11, 12, 13)
     array = submit(lab, 100)
     assert lab.record(array).reason == "100 failed"
@@ -147,7 +149,7 @@ def test_excluded_worker_is_readmitted_when_others_fail_too() -> None:
     assert lab.starts_on(12) > 3
 
 
-def test_probes_back_off_exponentially_and_success_ends_exclusion() -> None:
+def test_probes_of_failing_worker_back_off_exponentially_and_success_readmits_it() -> None:
     lab = Lab(2, 12, slots=1)
     array = submit(lab, 20, owner="ann")
     lab.finish_round()
@@ -196,7 +198,7 @@ def test_excluded_worker_still_runs_unrelated_tasks(owner: str) -> None:
     assert lab.workers_of(other) == [12]
 
 
-def test_exclusion_holds_when_side_queues_are_full(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_broken_worker_stays_excluded_when_queue_of_deferred_tasks_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ready_queue, "SIDE_TASKS_MAX", 2)
     lab = Lab(2, 12, slots=1)
     array = submit(lab, 20)
@@ -216,7 +218,7 @@ def test_excluded_worker_is_used_if_healthy_one_stays_unavailable() -> None:
     assert lab.starts_on(12) == 18
 
 
-def test_prefetched_tasks_are_not_recalled_for_excluded_worker() -> None:
+def test_prefetched_tasks_are_not_revoked_from_healthy_worker_to_feed_excluded_worker() -> None:
     lab = Lab(2, 12, slots=1)
     submit(lab, 6)
     lab.finish_round(duration_s=0.1)
@@ -224,7 +226,7 @@ def test_prefetched_tasks_are_not_recalled_for_excluded_worker() -> None:
     assert lab.outcomes(lab.leader.registry.get_or_add(11).unstarted_tasks[0].id) == [None]
 
 
-def test_cancelled_array_tasks_do_not_count_as_failures() -> None:
+def test_cancelled_array_tasks_do_not_count_toward_worker_circuit_breaker() -> None:
     lab = Lab(2, slots=1)
     submit(lab, 20)
     lab.exit_task(*lab.running(11), took_s=2.0)
@@ -235,7 +237,7 @@ def test_cancelled_array_tasks_do_not_count_as_failures() -> None:
     assert lab.running(12)
 
 
-def test_prefetched_tasks_are_recalled_from_excluded_worker() -> None:
+def test_prefetched_tasks_are_revoked_from_worker_excluded_for_failures() -> None:
     lab = Lab(2, slots=1)
     submit(lab, 200)
     for _ in range(3):  # The first array tasks fail everywhere, so later ones are prefetched.

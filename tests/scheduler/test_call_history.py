@@ -40,7 +40,9 @@ class CallRecorder:
 
 
 @given(st.lists(st.tuples(st.floats(0, 2 * WINDOW_S), st.floats(0.001, 3600), st.booleans()), min_size=1))
-def test_counts_are_exact_and_quantiles_within_five_percent(calls: list[tuple[float, float, bool]]) -> None:
+def test_call_counts_are_exact_and_duration_quantiles_within_five_percent(
+    calls: list[tuple[float, float, bool]],
+) -> None:
     recorder = CallRecorder()
     calls.sort()
     for at, duration_s, has_failed in calls:
@@ -58,7 +60,7 @@ def test_counts_are_exact_and_quantiles_within_five_percent(calls: list[tuple[fl
         assert summary.p95_s == pytest.approx(durations_s[ceil(0.95 * len(recent)) - 1], rel=0.05)
 
 
-def test_failures_and_types_expire_from_window() -> None:
+def test_failed_calls_and_task_types_expire_from_history_window() -> None:
     recorder = CallRecorder()
     recorder.record(0.0, outcome=Outcome.TIMEOUT)
     for now, count in ((WINDOW_S - 1, 1), (WINDOW_S, 0)):
@@ -73,14 +75,14 @@ def test_preempted_attempt_is_not_counted() -> None:
     assert recorder.count("mail", 0.0) == 0
 
 
-def test_last_call_is_attributed_to_deregistered_instance() -> None:
+def test_call_finishing_after_service_deregisters_is_still_attributed_to_it() -> None:
     recorder = CallRecorder()
     recorder.offer()
     recorder.record(0.0)
     assert (recorder.count((11, "shop"), 0.0), recorder.count((11, ""), 0.0)) == (1, 0)
 
 
-def test_series_over_limit_are_not_tracked_until_others_expire(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_task_types_beyond_series_limit_are_not_tracked_until_others_expire(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(call_history, "SERIES_MAX", 2)
     recorder = CallRecorder()
     recorder.record(0.0)

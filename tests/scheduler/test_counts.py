@@ -25,7 +25,7 @@ def checked_counts(simulation: CoreSimulation) -> dict[str, int]:
     return dict(by_state)
 
 
-def test_counters_track_every_state_transition() -> None:
+def test_task_counters_track_every_state_transition() -> None:
     simulation = CoreSimulation()
     simulation.cluster()
     slots = offer().slots

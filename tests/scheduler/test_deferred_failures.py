@@ -25,7 +25,7 @@ def isolated_leader(**options: Any) -> tuple[CoreSimulation, bytes]:
     return simulation, task
 
 
-def test_deferred_task_survives_restart_until_worker_returns() -> None:
+def test_failure_stays_deferred_across_leader_restart_until_worker_reconnects() -> None:
     simulation, task = isolated_leader(on_lost="fail")
     simulation.kill(11)
     simulation.add(12, "worker")
@@ -42,7 +42,7 @@ def test_deferred_task_survives_restart_until_worker_returns() -> None:
     ("outcome", "state"), [(Outcome.EXIT_NONZERO, TaskState.FAILED), (Outcome.TIMEOUT, TaskState.TIMED_OUT)]
 )
 @pytest.mark.parametrize("forgotten", [2, 11])
-def test_deferred_failure_of_duplicate_applies_once_node_is_forgotten(
+def test_deferred_failure_of_duplicate_attempt_applies_once_absent_node_is_removed(
     outcome: Outcome, state: TaskState, forgotten: int
 ) -> None:
     simulation, task = isolated_leader()
@@ -56,7 +56,7 @@ def test_deferred_failure_of_duplicate_applies_once_node_is_forgotten(
     assert simulation.state(task) is state
 
 
-def test_leader_waits_for_result_announced_by_returning_worker() -> None:
+def test_leader_waits_for_pending_result_of_reconnected_worker() -> None:
     simulation, task = isolated_leader(on_lost="fail")
     simulation.exit_task(task)
     simulation.holds_commits = True
@@ -73,7 +73,7 @@ def test_stale_deferral_does_not_consume_retries() -> None:
     assert simulation.outcomes(task) == [Outcome.EXIT_NONZERO, None]
 
 
-def test_deferred_task_fails_if_worker_returns_without_command() -> None:
+def test_deferred_task_fails_if_worker_reconnects_without_its_process() -> None:
     simulation, task = isolated_leader(on_lost="fail")
     simulation.crash(11)
     simulation.restart(11)
@@ -81,7 +81,7 @@ def test_deferred_task_fails_if_worker_returns_without_command() -> None:
     assert simulation.record(task).reason == "lost (its worker is gone), and on_lost is fail"
 
 
-def test_worker_gets_grace_period_after_scheduler_returns() -> None:
+def test_failure_stays_deferred_for_grace_period_after_absent_scheduler_reconnects() -> None:
     simulation, task = isolated_leader(on_lost="fail")
     simulation.restart(2)
     simulation.run(9)
@@ -90,7 +90,9 @@ def test_worker_gets_grace_period_after_scheduler_returns() -> None:
     assert simulation.state(task) is TaskState.FAILED
 
 
-def test_deferral_ends_when_scheduler_is_no_longer_expected(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deferred_failure_applies_once_absent_scheduler_exceeds_max_out_of_sync_time(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(nodes, "OUT_OF_SYNC_S_MAX", 7200.0)
     simulation, task = isolated_leader(on_lost="fail")
     simulation.run(7000)
@@ -108,7 +110,7 @@ def test_cancel_ends_deferral_and_stops_command_when_worker_returns() -> None:
     assert simulation.hosts[11].signals
 
 
-def test_call_failure_is_not_deferred() -> None:
+def test_failure_of_lost_http_task_is_not_deferred() -> None:
     simulation, task = isolated_leader(type="http", on_lost="fail")
     assert simulation.state(task) is TaskState.FAILED
 
@@ -125,7 +127,7 @@ def test_nothing_is_deferred_while_all_schedulers_are_present(schedulers: int) -
 
 
 @pytest.mark.parametrize("type", ["command", "http"])
-def test_merge_does_not_rerun_at_most_once_task(type: str) -> None:
+def test_merge_after_partition_does_not_rerun_at_most_once_task(type: str) -> None:
     simulation, task = merged_with_an_unstarted_attempt(type, on_lost="fail")
     assert simulation.outcomes(task) == [Outcome.LOST, Outcome.PREEMPTED]
     simulation.add(13, "worker")

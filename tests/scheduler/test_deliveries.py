@@ -36,7 +36,7 @@ class FileLab(Lab):
 
 
 @pytest.mark.parametrize("options", [{}, {"resources": {"cpus": to_milli_units(1)}}, {"exclusive": True}])
-def test_delivery_frees_slot_up_to_per_owner_limit(options: dict[str, Any]) -> None:
+def test_task_uploading_results_frees_its_slot_up_to_per_owner_upload_limit(options: dict[str, Any]) -> None:
     lab = FileLab(1, slots=1)
     first, second, third, _ = lab.submit(4, files=FETCH, **options)
     lab.deliver(first)
@@ -47,7 +47,7 @@ def test_delivery_frees_slot_up_to_per_owner_limit(options: dict[str, Any]) -> N
     assert lab.running(11) == [third]
 
 
-def test_limits_and_dependents_wait_until_results_are_stored() -> None:
+def test_concurrency_limits_and_dependents_are_released_only_after_result_upload() -> None:
     lab = FileLab(1, slots=4)
     first, _ = lab.submit(2, files=FETCH, limits={"licence": 1})
     lab.submit(after=(Condition(first),))
@@ -59,7 +59,7 @@ def test_limits_and_dependents_wait_until_results_are_stored() -> None:
     assert len(lab.running(11)) == 3
 
 
-def test_full_file_store_blocks_only_owner_tasks_that_fetch_files() -> None:
+def test_owner_with_full_file_store_is_blocked_only_from_tasks_with_output_files() -> None:
     lab = FileLab(1, slots=2)
     first, second = lab.submit(2, owner="ann", files=FETCH, resources={"cpus": to_milli_units(2)})
     lab.deliver(first, is_store_full=True)

@@ -39,12 +39,12 @@ def test_failure_cancels_dependents_and_is_recorded_as_reason(simulation: CoreSi
     (second,) = simulation.submit(after=after(first), name="scan")
     (third,) = simulation.submit(after=after(second))
     # Other owners' task names may be hidden ([api] read).
-    (foreign,) = simulation.submit(after=after(first), owner="bob")
+    (other_owners_task,) = simulation.submit(after=after(first), owner="bob")
     (cleaner,) = simulation.submit(after=after(first, allows_failure=True))
     simulation.exit_task(first, Outcome.EXIT_NONZERO)
     assert simulation.state(second) is simulation.state(third) is TaskState.CANCELLED
     assert simulation.record(second).reason == f"{first.hex()[-8:]} (fetch) failed"
-    assert simulation.record(foreign).reason == f"{first.hex()[-8:]} failed"
+    assert simulation.record(other_owners_task).reason == f"{first.hex()[-8:]} failed"
     assert simulation.record(third).reason == f"{second.hex()[-8:]} (scan) was cancelled"
     assert simulation.state(cleaner) is TaskState.RUNNING
 
@@ -120,7 +120,7 @@ def test_dependencies_survive_leader_restart(simulation: CoreSimulation) -> None
     )
 
 
-def test_waiting_tasks_beyond_window_are_evicted_from_memory() -> None:
+def test_waiting_tasks_beyond_cache_size_are_evicted_from_memory_but_still_run() -> None:
     simulation = CoreSimulation().cluster(settings=SchedulerSettings(window=10), offer=offer(50))
     (first,) = simulation.submit()
     ids = simulation.submit(40, after=after(first))

@@ -36,7 +36,7 @@ def connect_peer(
     election.on_leading(node_id, Leading(followed_term, may_lead and role == "scheduler"), is_proven=True)
 
 
-def test_scheduler_does_not_claim_during_join_period(election: Election) -> None:
+def test_scheduler_does_not_claim_leadership_during_join_period(election: Election) -> None:
     assert not Election(info(5, "scheduler")).may_claim(1e9), "its disk has not been read yet"
     assert not election.may_claim(AFTER_JOIN - 0.01)
     assert election.next_deadline(100.0) == AFTER_JOIN
@@ -51,7 +51,7 @@ def test_empty_disk_is_reported_as_reason_for_no_leader(election: Election) -> N
     assert "looking for each other" in election.no_leader_reason(109.9)
 
 
-def test_stalled_scheduler_repeats_join_period(election: Election) -> None:
+def test_scheduler_waits_out_join_period_again_after_stall(election: Election) -> None:
     election.join(200.0)
     assert not election.is_ready(200.0)
     assert election.may_claim(200.0 + JOIN_S)
@@ -64,7 +64,7 @@ def test_next_term_exceeds_all_known_terms(election: Election) -> None:
     assert other.next_term() == Term(42, 5, 8)
 
 
-def test_scheduler_defers_only_to_lower_ids(election: Election) -> None:
+def test_scheduler_yields_leadership_only_to_lower_node_ids(election: Election) -> None:
     connect_peer(election, 6)
     election.on_peer_up(info(5, "scheduler"), 100.0)  # The local node itself.
     assert [node.node_id for node in election.schedulers()] == [6]
@@ -75,17 +75,17 @@ def test_scheduler_defers_only_to_lower_ids(election: Election) -> None:
     assert election.may_claim(AFTER_JOIN)
 
 
-def test_scheduler_does_not_defer_to_ineligible_lower_id(election: Election) -> None:
+def test_scheduler_does_not_yield_leadership_to_ineligible_peer_with_lower_id(election: Election) -> None:
     connect_peer(election, 4, may_lead=False)
     assert election.may_claim(AFTER_JOIN)
 
 
-def test_scheduler_does_not_defer_to_worker_with_lower_id(election: Election) -> None:
+def test_scheduler_does_not_yield_leadership_to_worker_with_lower_id(election: Election) -> None:
     connect_peer(election, 4, role="worker")
     assert election.may_claim(AFTER_JOIN)
 
 
-def test_claim_waits_for_first_report_of_new_peer(election: Election) -> None:
+def test_leadership_claim_waits_until_new_peer_reports_which_leader_it_follows(election: Election) -> None:
     election.on_peer_up(info(9, "worker"), AFTER_JOIN)
     assert not election.may_claim(AFTER_JOIN)
     election.on_leading(9, Leading(None), is_proven=True)
@@ -93,14 +93,14 @@ def test_claim_waits_for_first_report_of_new_peer(election: Election) -> None:
 
 
 @pytest.mark.parametrize("role", ["scheduler", "worker"])
-def test_no_claim_while_a_peer_follows_a_leader(election: Election, role: Role) -> None:
+def test_scheduler_does_not_claim_leadership_while_a_peer_follows_a_leader(election: Election, role: Role) -> None:
     connect_peer(election, 9, Term(3, 1, 1), role=role)
     assert not election.may_claim(AFTER_JOIN)
     election.on_leading(9, Leading(Term(2, 5, 1)), is_proven=True)
     assert election.may_claim(AFTER_JOIN), "the peer follows this node"
 
 
-def test_lost_leader_gets_grace_period_before_claim(election: Election) -> None:
+def test_leadership_claim_waits_for_grace_period_after_leader_disconnects(election: Election) -> None:
     term = Term(1, 9, 1)
     connect_peer(election, 9, term)
     assert election.followed_term == term
@@ -146,7 +146,7 @@ def test_observing_higher_term_stops_following_current_leader(election: Election
     assert election.followed_term is None
 
 
-def test_no_claim_after_granting_peer_claim_until_it_withdraws(election: Election) -> None:
+def test_scheduler_that_voted_for_peer_does_not_claim_leadership_until_peer_withdraws(election: Election) -> None:
     connect_peer(election, 9)
     election.grant(Term(4, 9, 1), AFTER_JOIN)
     assert not election.may_claim(AFTER_JOIN)
@@ -154,7 +154,7 @@ def test_no_claim_after_granting_peer_claim_until_it_withdraws(election: Electio
     assert election.may_claim(AFTER_JOIN), "the peer withdrew its claim"
 
 
-def test_wait_after_granted_claim_times_out(election: Election) -> None:
+def test_scheduler_that_voted_for_peer_may_claim_leadership_after_timeout(election: Election) -> None:
     connect_peer(election, 9)
     election.grant(Term(4, 9, 1), AFTER_JOIN)
     assert election.next_deadline(AFTER_JOIN) == AFTER_JOIN + GRANT_S
@@ -162,7 +162,7 @@ def test_wait_after_granted_claim_times_out(election: Election) -> None:
     assert election.may_claim(AFTER_JOIN + GRANT_S)
 
 
-def test_denied_claim_is_retried_later(election: Election) -> None:
+def test_denied_leadership_claim_is_retried_later(election: Election) -> None:
     election.on_denied(AFTER_JOIN)
     assert not election.may_claim(AFTER_JOIN)
     assert election.is_ready(AFTER_JOIN), "it stays ready, so other schedulers need not claim leadership instead"
@@ -179,7 +179,7 @@ def test_excessive_epoch_jump_is_rejected(election: Election) -> None:
     assert election.followed_term is not None
 
 
-def test_node_without_epoch_accepts_any_plausible_epoch(election: Election) -> None:
+def test_node_with_no_known_term_accepts_any_epoch_up_to_maximum(election: Election) -> None:
     connect_peer(election, 9)
     with pytest.raises(ValueError, match="too far above"):
         election.on_leading(9, Leading(Term(EPOCH_MAX + 1, 9, 1)), is_proven=True)
@@ -203,7 +203,7 @@ def test_unsigned_term_from_worker_is_rejected(election: Election) -> None:
     assert election.may_claim(AFTER_JOIN)
 
 
-def test_silent_peer_delays_claim_only_briefly(election: Election) -> None:
+def test_unresponsive_peer_delays_leadership_claim_only_briefly(election: Election) -> None:
     election.on_peer_up(info(11, "worker"), AFTER_JOIN)
     assert not election.may_claim(AFTER_JOIN + REPORT_WAIT_S - 0.01)
     assert election.next_deadline(AFTER_JOIN) == AFTER_JOIN + REPORT_WAIT_S
@@ -218,7 +218,7 @@ def receive_version_rejection(
     election.other_versions.on_rejected(event, now)
 
 
-def test_leader_of_other_version_blocks_claim_until_its_rejection_expires(election: Election) -> None:
+def test_leader_on_other_taskd_version_blocks_election_until_version_rejection_expires(election: Election) -> None:
     receive_version_rejection(election, AFTER_JOIN, is_newer=False, leads=True)
     assert election.no_leader_reason(AFTER_JOIN) == "lab2 leads with an older version of taskd, so this scheduler waits"
     receive_version_rejection(election, AFTER_JOIN + 1, is_newer=False, leads=False)
@@ -227,7 +227,7 @@ def test_leader_of_other_version_blocks_claim_until_its_rejection_expires(electi
     assert election.may_claim(AFTER_JOIN + REJECTION_VALID_S)
 
 
-def test_scheduler_defers_only_to_eligible_newer_version(election: Election) -> None:
+def test_scheduler_yields_leadership_only_to_eligible_peer_on_newer_taskd_version(election: Election) -> None:
     receive_version_rejection(election, AFTER_JOIN, is_newer=False, leads=False)
     assert election.may_claim(AFTER_JOIN)
     receive_version_rejection(election, AFTER_JOIN, is_newer=True, leads=False)
@@ -236,7 +236,7 @@ def test_scheduler_defers_only_to_eligible_newer_version(election: Election) -> 
     assert election.may_claim(AFTER_JOIN)
 
 
-def test_version_wait_ends_when_old_leader_connects_with_same_version(election: Election) -> None:
+def test_version_mismatch_stops_blocking_election_once_old_leader_reconnects_upgraded(election: Election) -> None:
     receive_version_rejection(election, AFTER_JOIN, is_newer=False, leads=True)
     connect_peer(election, 2, role="worker")
     assert not election.may_claim(AFTER_JOIN), "a worker's key is enough to connect with any node ID"
@@ -244,7 +244,7 @@ def test_version_wait_ends_when_old_leader_connects_with_same_version(election: 
     assert election.may_claim(AFTER_JOIN)
 
 
-def test_new_scheduler_peer_gets_five_seconds_to_report(election: Election) -> None:
+def test_election_waits_five_seconds_for_new_scheduler_to_report_its_leader(election: Election) -> None:
     election.on_peer_up(info(9, "scheduler"), AFTER_JOIN)
     assert not election.may_claim(AFTER_JOIN + 4.99)
     assert election.may_claim(AFTER_JOIN + 5.0)

@@ -41,7 +41,7 @@ def test_requeue_consumes_no_retry_and_is_idempotent(simulation: CoreSimulation)
     assert simulation.hosts[11].signals == [fx.Terminate(key)]
 
 
-def test_short_calls_and_exclusive_task_never_run_together() -> None:
+def test_short_handler_tasks_and_exclusive_task_never_run_together() -> None:
     run_queue = RunQueue(replace(offer(4), handlers=(HandlerInfo("call", b"{}"),)))
     run_queue.record_duration("call", 0.0001)
     call = TaskSpec("call")

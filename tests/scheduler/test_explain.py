@@ -49,7 +49,7 @@ def test_retrying_task_shows_backoff_and_last_outcome(simulation: CoreSimulation
     assert "attempt 1 ran out of memory; it will be tried again" in wait_reason(simulation, task).text
 
 
-def test_task_rejected_by_worker_guard_gets_advice(simulation: CoreSimulation) -> None:
+def test_task_blocked_by_worker_privilege_guard_suggests_task_user_setting(simulation: CoreSimulation) -> None:
     simulation.cluster(offer=replace(offer(), labels=privilege_guard_labels(holds_scheduler_key=True, is_root=False)))
     (task,) = simulation.submit(origin="worker")
     assert wait_reason(simulation, task).reason == "NoMatchingNode"
@@ -57,7 +57,9 @@ def test_task_rejected_by_worker_guard_gets_advice(simulation: CoreSimulation) -
     assert (worker_fit(simulation, task).ever, "task_user" in worker_fit(simulation, task).reason) == (False, True)
 
 
-def test_worker_running_tasks_as_submitter_suggests_both_remedies(simulation: CoreSimulation) -> None:
+def test_unverified_submitter_is_told_to_create_token_or_set_trust_workers_about_users(
+    simulation: CoreSimulation,
+) -> None:
     submitter_offer = replace(offer(), labels={SUBMITTERS_LABEL: "yes"}, types=("command", "resize"))
     simulation.cluster(offer=submitter_offer)
     (task,) = simulation.submit(owner="ann", origin="worker")
@@ -74,7 +76,7 @@ def test_worker_running_tasks_as_submitter_suggests_both_remedies(simulation: Co
     ("labels", "task_user", "expected"),
     [({SUBMITTERS_LABEL: "yes"}, "taskd-task", True), ({}, "ann", True), ({}, "taskd-task", False)],
 )
-def test_fit_reports_whether_worker_runs_commands_as_owner(
+def test_explanation_reports_whether_each_worker_runs_commands_as_task_owner(
     simulation: CoreSimulation, labels: dict[str, str], task_user: str, expected: bool
 ) -> None:
     simulation.cluster(offer=replace(offer(), labels=labels, task_user=task_user))
@@ -82,7 +84,7 @@ def test_fit_reports_whether_worker_runs_commands_as_owner(
     assert [fit.runs_as_owner for fit in wait_reason(simulation, task).fits] == [expected]
 
 
-def test_trust_workers_about_users_allows_all_submitters_but_root(simulation: CoreSimulation) -> None:
+def test_trust_workers_about_users_setting_allows_all_submitters_but_root(simulation: CoreSimulation) -> None:
     submitter_offer = replace(offer(), labels={SUBMITTERS_LABEL: "yes"})
     simulation.cluster(offer=submitter_offer, settings=SchedulerSettings(trust_workers_about_users=True))
     trusted_task, root_task = simulation.submit(owner="ann", origin="worker") + simulation.submit(
@@ -145,13 +147,13 @@ def test_down_service_is_reported_instead_of_typo_suggestion(simulation: CoreSim
 
 
 @pytest.mark.parametrize("type", ["total", "tasks.total"])
-def test_unqualified_function_name_suggests_full_type_names(simulation: CoreSimulation, type: str) -> None:
+def test_unqualified_function_name_suggests_fully_qualified_task_types(simulation: CoreSimulation, type: str) -> None:
     simulation.cluster(offer=replace(offer(), types=("totals", "shop.tasks.total", "payroll.tasks.total")))
     (task,) = simulation.submit(type=type)
     assert wait_reason(simulation, task).text.endswith("; did you mean 'payroll.tasks.total' or 'shop.tasks.total'?")
 
 
-def test_misspelled_type_suggests_closest_match(simulation: CoreSimulation) -> None:
+def test_misspelled_task_type_suggests_closest_match(simulation: CoreSimulation) -> None:
     simulation.cluster(offer=replace(offer(), types=("command", "resize")))
     (task,) = simulation.submit(type="resise")
     assert (
@@ -196,7 +198,7 @@ def test_array_reports_reason_of_first_waiting_task(simulation: CoreSimulation) 
     assert wait_reason(simulation, busy).text.startswith("2 of its tasks are running, 1 are waiting; number 3: ")
 
 
-def test_explains_array_waiting_only_for_its_tasks(simulation: CoreSimulation) -> None:
+def test_throttled_array_reports_running_and_waiting_task_counts(simulation: CoreSimulation) -> None:
     simulation.cluster()
     array = submit_array(simulation, 3, max_concurrent=1)
     assert wait_reason(simulation, array) == WaitReason("ArrayTasks", "1 of its tasks are running, 2 are waiting")
@@ -219,7 +221,7 @@ def test_explains_busy_slots_and_queue_position(simulation: CoreSimulation) -> N
     assert worker_fit(simulation, second) == WorkerFit(11, "node11", False, True, "its only slot is busy")
 
 
-def test_unsatisfiable_tasks_do_not_count_toward_position(simulation: CoreSimulation) -> None:
+def test_unsatisfiable_tasks_do_not_count_toward_queue_position(simulation: CoreSimulation) -> None:
     simulation.cluster(offer=offer(1))
     simulation.submit()
     simulation.submit(resources={"gpus": 1000})
@@ -278,9 +280,9 @@ def test_disconnected_workers_that_could_run_task_are_listed(simulation: CoreSim
     simulation.run(10)
     (task,) = simulation.submit()
     assert wait_reason(simulation, task).text == "no worker is connected; node11, node12 could run it"
-    (greedy,) = simulation.submit(resources={"gpus": 1000})
-    assert wait_reason(simulation, greedy).text == "no worker is connected"
-    assert worker_fit(simulation, greedy) == WorkerFit(
+    (gpu_task,) = simulation.submit(resources={"gpus": 1000})
+    assert wait_reason(simulation, gpu_task).text == "no worker is connected"
+    assert worker_fit(simulation, gpu_task) == WorkerFit(
         11, "node11", False, False, "is not connected, and has no GPU (the task needs 1)", is_connected=False
     )
     simulation.crash(1)
@@ -329,7 +331,7 @@ def test_unavailable_worker_reports_its_reason(simulation: CoreSimulation) -> No
     )
 
 
-def test_worker_without_slots_never_matches(simulation: CoreSimulation) -> None:
+def test_worker_with_zero_slots_is_reported_as_no_matching_node(simulation: CoreSimulation) -> None:
     simulation.cluster(offer=msg.Offer(0, {}, {}, ("command",)))
     (task,) = simulation.submit()
     assert wait_reason(simulation, task).reason == "NoMatchingNode"
@@ -349,7 +351,7 @@ def test_explains_full_or_paused_queue(simulation: CoreSimulation) -> None:
     assert wait_reason(simulation, second).text.endswith("taskd queue resume ci")
 
 
-def test_limit_explanation_lists_holders(simulation: CoreSimulation) -> None:
+def test_concurrency_limit_explanation_lists_owners_holding_it(simulation: CoreSimulation) -> None:
     simulation.cluster(offer=offer(9))
     simulation.submit(2, owner="ann", limits={"matlab": 5})
     simulation.submit(3, owner="bob", limits={"matlab": 5})

@@ -147,7 +147,7 @@ def test_lowest_surviving_id_of_three_schedulers_leads(simulation: CoreSimulatio
     assert set(ids) <= set(simulation.hosts[1].rows)
 
 
-def test_no_scheduler_claims_while_a_peer_has_a_leader(simulation: CoreSimulation) -> None:
+def test_no_scheduler_claims_leadership_while_a_peer_follows_a_leader(simulation: CoreSimulation) -> None:
     cluster(simulation, schedulers=3)
     simulation.cut(1, 2)
     simulation.run(5.0)
@@ -393,7 +393,7 @@ def test_worker_reports_its_leader_to_schedulers(simulation: CoreSimulation) -> 
     assert reports[-1].term is not None
 
 
-def test_hand_over_to_crash_looping_scheduler_backs_off(simulation: CoreSimulation) -> None:
+def test_leadership_handover_to_crash_looping_scheduler_backs_off(simulation: CoreSimulation) -> None:
     cluster(simulation)
     waits = []
     for _ in range(4):
@@ -407,7 +407,7 @@ def test_hand_over_to_crash_looping_scheduler_backs_off(simulation: CoreSimulati
     assert waits == [10, 20, 40, 80]
 
 
-def test_failed_hand_over_is_not_retried_immediately(
+def test_failed_leadership_handover_is_not_retried_immediately(
     simulation: CoreSimulation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster(simulation, workers=0)
@@ -424,11 +424,13 @@ def test_failed_hand_over_is_not_retried_immediately(
         if standby.held_commits and number % 15 == 0:
             commit(1)
         submit(simulation, 2)
-    hand_overs = [log for log in simulation.logs if log.event == "handing over"]
-    assert 0 < len(hand_overs) < 4
+    handovers = [log for log in simulation.logs if log.event == "handing over"]
+    assert 0 < len(handovers) < 4
 
 
-def test_results_decided_while_a_scheduler_is_lost_are_provisional(simulation: CoreSimulation) -> None:
+def test_results_committed_while_a_scheduler_is_down_are_provisional_until_it_returns(
+    simulation: CoreSimulation,
+) -> None:
     cluster(simulation, workers=1)
     simulation.work = lambda begin: Outcome.OK
     (before,) = submit(simulation, 1)
@@ -529,7 +531,9 @@ def test_success_supersedes_failure_when_partition_heals(simulation: CoreSimulat
     assert leader_after_healing in [node_id for node_id, _ in simulation.superseded]
 
 
-def test_sole_remaining_leader_announces_local_durability(simulation: CoreSimulation) -> None:
+def test_last_surviving_scheduler_emits_local_durability_event_after_becoming_leader(
+    simulation: CoreSimulation,
+) -> None:
     cluster(simulation)
     simulation.crash(1)
     simulation.run(5.0)
@@ -537,7 +541,7 @@ def test_sole_remaining_leader_announces_local_durability(simulation: CoreSimula
     assert kinds.index("leader.changed") < kinds.index("durability.local")
 
 
-def test_draining_absent_dual_role_node_preserves_both_roles(simulation: CoreSimulation) -> None:
+def test_draining_offline_node_preserves_its_scheduler_and_worker_roles(simulation: CoreSimulation) -> None:
     for node_id in (1, 2):
         simulation.add(node_id, "scheduler", "worker")
     simulation.run(2.0)
@@ -556,7 +560,7 @@ def test_draining_absent_dual_role_node_preserves_both_roles(simulation: CoreSim
     assert [other.node_id for other in scheduler.leader.standbys.unsynced_schedulers(simulation.now)] == [1]
 
 
-def test_task_being_assigned_is_not_lost_when_histories_merge(simulation: CoreSimulation) -> None:
+def test_task_being_assigned_is_not_marked_lost_when_partitioned_leaders_merge(simulation: CoreSimulation) -> None:
     cluster(simulation, workers=0)
     (task,) = submit(simulation, 1, on_lost="fail")
     simulation.cut(1, 2)
@@ -583,7 +587,9 @@ def test_task_being_assigned_is_not_lost_when_histories_merge(simulation: CoreSi
 
 
 @pytest.mark.parametrize("on_lost", ["retry", "fail"])
-def test_unacknowledged_success_is_recorded_once_its_task_is_merged(simulation: CoreSimulation, on_lost: str) -> None:
+def test_success_of_task_unknown_to_leader_is_recorded_once_its_row_is_replicated(
+    simulation: CoreSimulation, on_lost: str
+) -> None:
     cluster(simulation)
     simulation.crash(1)
     simulation.run(15.0)
@@ -602,7 +608,7 @@ def test_unacknowledged_success_is_recorded_once_its_task_is_merged(simulation: 
     assert states(simulation, 1, [task]) == [TaskState.SUCCEEDED]
 
 
-def test_merged_attempt_is_lost_if_its_worker_never_reconnects(simulation: CoreSimulation) -> None:
+def test_attempt_merged_from_other_scheduler_is_lost_if_its_worker_never_reconnects(simulation: CoreSimulation) -> None:
     cluster(simulation)
     simulation.crash(1)
     simulation.run(1)
@@ -630,7 +636,7 @@ def run_at_most_once_task_unreplicated(simulation: CoreSimulation, isolate_stand
     return task
 
 
-def test_restarted_scheduler_holds_back_at_most_once_tasks(simulation: CoreSimulation) -> None:
+def test_restarted_scheduler_delays_at_most_once_tasks_that_may_have_already_run(simulation: CoreSimulation) -> None:
     cluster(simulation)
     task = run_at_most_once_task_unreplicated(simulation, lambda: simulation.crash(2))
     simulation.restart(2)
@@ -662,12 +668,12 @@ def test_partitioned_standby_learns_from_workers_that_it_missed_commits(simulati
     assert simulation.workers_of(task) == [11, 11], "it waits for restart_grace_s at most"
 
 
-def test_forged_attempts_delay_tasks_only_briefly(simulation: CoreSimulation) -> None:
+def test_spoofed_attempt_key_from_worker_delays_at_most_once_tasks_only_briefly(simulation: CoreSimulation) -> None:
     cluster(simulation)
     simulation.crash(2)
-    forged = msg.AttemptKey(bytes(16), 1, msg.Term(7, 7, 7), 7)
+    spoofed_key = msg.AttemptKey(bytes(16), 1, msg.Term(7, 7, 7), 7)
     simulation.run(11.0)
-    register = msg.Register(offer(), (), (), None, newest=forged)
+    register = msg.Register(offer(), (), (), None, newest=spoofed_key)
     simulation.post(1, ev.Received(11, [register]), 11)
     (task,) = submit(simulation, 1, on_lost="fail")
     simulation.run(0.3)
@@ -694,7 +700,7 @@ def test_new_leader_learns_of_drain_from_another_scheduler(
     assert worker.drain_reason == "new disk"
 
 
-def test_settings_change_during_claim_is_applied(simulation: CoreSimulation) -> None:
+def test_settings_changed_while_becoming_leader_are_applied(simulation: CoreSimulation) -> None:
     simulation.holds_reads = True
     simulation.add(1, "scheduler")
     simulation.run(2.0)

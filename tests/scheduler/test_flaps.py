@@ -10,7 +10,7 @@ from taskd.scheduler.replication.flaps import HISTORY_S, STEADY_S, WAIT_MAX_S, F
 @pytest.mark.parametrize(
     ("times", "wait_s"), [(0, 10.0), (1, 10.0), (2, 20.0), (3, 40.0), (9, WAIT_MAX_S), (99, WAIT_MAX_S)]
 )
-def test_each_flap_doubles_the_wait(times: int, wait_s: float) -> None:
+def test_each_disconnect_doubles_delay_before_scheduler_may_lead(times: int, wait_s: float) -> None:
     flaps = FlapDetector()
     for number in range(times):
         flaps.record_disconnect(7, float(number))
@@ -28,7 +28,7 @@ def test_flaps_expire_after_an_hour() -> None:
     assert flaps.leadership_delay_s(7, 2 * HISTORY_S, 10.0) == 10.0
 
 
-def test_long_or_zero_configured_wait_is_unchanged() -> None:
+def test_flapping_does_not_change_zero_or_very_long_configured_leadership_delay() -> None:
     flaps = FlapDetector()
     for _ in range(5):
         flaps.record_disconnect(7, 0.0)

@@ -25,8 +25,8 @@ def gpu_lab(gpus: int = 2, slots: int = 8) -> Lab:
 
 
 def submit_gpu_tasks(lab: Lab, gpus: float, count: int = 1, cpus: float = 0) -> list[bytes]:
-    amounts = {"gpus": gpus, "cpus": cpus}
-    return lab.submit(count, resources={name: to_milli_units(amount) for name, amount in amounts.items() if amount})
+    quantities = {"gpus": gpus, "cpus": cpus}
+    return lab.submit(count, resources={name: to_milli_units(amount) for name, amount in quantities.items() if amount})
 
 
 def card_loads(lab: Lab, node_id: int = WORKER) -> Counter[str]:
@@ -53,7 +53,7 @@ def restart(lab: Lab, node_id: int) -> None:
     lab.run(15.0)
 
 
-def test_share_that_fits_on_no_card_waits_at_leader() -> None:
+def test_fractional_gpu_task_that_fits_on_no_single_gpu_stays_queued() -> None:
     lab = gpu_lab()
     first, _, third = submit_gpu_tasks(lab, 0.6, 3)
     lab.run(2 * STALLED_S)
@@ -74,7 +74,7 @@ def test_explain_reports_whole_free_gpus() -> None:
     assert lab.wait_reason(later).fits[0].reason == "has 2 GPUs free in total, but only 1 whole GPU"
 
 
-def test_task_is_placed_on_another_worker_with_free_card() -> None:
+def test_whole_gpu_task_is_placed_on_another_worker_with_free_gpu() -> None:
     lab, _, _ = fragmented_lab()
     (whole,) = submit_gpu_tasks(lab, 1)
     lab.add(12, "worker", offer=offer(1, gpus=1))
@@ -83,7 +83,7 @@ def test_task_is_placed_on_another_worker_with_free_card() -> None:
 
 
 @pytest.mark.parametrize("restarted", [None, 1, WORKER], ids=["no restart", "leader", "worker"])
-def test_leader_tracks_cards_of_running_tasks_across_restarts(restarted: int | None) -> None:
+def test_leader_tracks_gpu_assignments_of_running_tasks_across_restarts(restarted: int | None) -> None:
     lab, second, _ = fragmented_lab()
     (whole,) = submit_gpu_tasks(lab, 1)
     if restarted is not None:
@@ -93,7 +93,7 @@ def test_leader_tracks_cards_of_running_tasks_across_restarts(restarted: int | N
     assert card_loads(lab) == {"0": 1000, "1": 500}
 
 
-def test_stream_of_shares_does_not_starve_whole_gpu_task() -> None:
+def test_stream_of_fractional_gpu_tasks_does_not_starve_whole_gpu_task() -> None:
     lab, second, _ = fragmented_lab()
     (whole,) = submit_gpu_tasks(lab, 1)
     submit_gpu_tasks(lab, 0.25, 20)
@@ -101,7 +101,7 @@ def test_stream_of_shares_does_not_starve_whole_gpu_task() -> None:
     assert whole in lab.running(WORKER)
 
 
-def test_share_does_not_take_card_reserved_for_earlier_task() -> None:
+def test_fractional_gpu_task_does_not_take_gpu_reserved_for_earlier_task() -> None:
     lab = gpu_lab(2, slots=8)
     (hog,) = lab.submit(resources={"cpus": to_milli_units(4)})
     submit_gpu_tasks(lab, 0.6)
@@ -112,7 +112,7 @@ def test_share_does_not_take_card_reserved_for_earlier_task() -> None:
     assert large in lab.running(WORKER)
 
 
-def test_prefetched_share_waits_for_card_and_is_recalled() -> None:
+def test_prefetched_fractional_gpu_task_that_fits_no_gpu_is_requeued() -> None:
     lab = gpu_lab()
     spec = TaskSpec("command", resources={"gpus": to_milli_units(0.6)})
     lab.scheduler.task_cache.queue.class_of(spec).record_duration(0.01)
@@ -122,7 +122,7 @@ def test_prefetched_share_waits_for_card_and_is_recalled() -> None:
     assert (lab.state(third), card_loads(lab)) == (TaskState.QUEUED, {"0": 600, "1": 600})
 
 
-def test_task_keeps_its_card_after_renumbering() -> None:
+def test_running_task_keeps_its_gpu_after_gpus_are_renumbered() -> None:
     lab = gpu_lab()
     submit_gpu_tasks(lab, 0.6)
     (key,) = lab.hosts[WORKER].running
@@ -131,11 +131,11 @@ def test_task_keeps_its_card_after_renumbering() -> None:
     assert lab.started[-1][1].spec.env["TASKD_RESOURCE_GPUS"] == "0"
 
 
-def test_unavailable_card_gets_no_new_shares() -> None:
+def test_unavailable_gpu_gets_no_new_fractional_tasks() -> None:
     lab = gpu_lab()
     submit_gpu_tasks(lab, 0.5)
-    withheld = replace(offer(8, gpus=1.5), devices={"gpus": ("1",)}, draining_gpus=500, excluded_gpus=500)
-    lab.post(WORKER, ev.OfferChanged(withheld))
+    reduced_offer = replace(offer(8, gpus=1.5), devices={"gpus": ("1",)}, draining_gpus=500, excluded_gpus=500)
+    lab.post(WORKER, ev.OfferChanged(reduced_offer))
     submit_gpu_tasks(lab, 0.5, 3)
     assert card_loads(lab) == {"0": 500, "1": 1000}
 
@@ -160,7 +160,7 @@ def test_other_named_devices_are_shared_like_gpus() -> None:
         pytest.param(2, [(1, 8)], (1, 12), 0, id="it waits for CPUs only"),
     ],
 )
-def test_task_waiting_for_gpu_reserves_only_cpus_it_will_not_inherit(
+def test_task_waiting_for_gpu_reserves_only_cpus_that_gpu_holders_will_not_free(
     cards: int, running: list[tuple[float, int]], waiting: tuple[float, int], usable_cpus: int
 ) -> None:
     lab = gpu_lab(cards, slots=16)
@@ -204,7 +204,7 @@ def test_backfill_never_delays_task_waiting_for_gpu(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_random_shares_never_overcommit_a_card_or_wait_at_a_worker(seed: int) -> None:
+def test_random_fractional_gpu_tasks_never_overcommit_a_gpu_or_queue_at_a_worker(seed: int) -> None:
     random = Random(seed)
     lab = gpu_lab(3)
     lab.add(12, "worker", offer=offer(4, gpus=2))

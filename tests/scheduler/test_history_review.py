@@ -68,7 +68,7 @@ def test_commands_with_files_or_a_minute_of_runtime_are_retained_for_a_year(simu
     assert stored_ids(simulation) == set()
 
 
-def test_newer_task_with_same_name_is_retained_with_older_result(simulation: CoreSimulation) -> None:
+def test_newer_task_without_files_is_retained_if_older_task_of_same_name_has_files(simulation: CoreSimulation) -> None:
     both = {
         finished_task(simulation, report, name="model", files=FilesSpec(fetch=("out",)))
         for report in (RETURNED, Report())
@@ -84,7 +84,7 @@ def test_forward_clock_jump_does_not_shorten_retention(simulation: CoreSimulatio
     assert stored_ids(simulation) == {task}
 
 
-def test_owner_quota_retains_newest_rows_and_only_whole_sweeps(simulation: CoreSimulation) -> None:
+def test_per_owner_history_quota_retains_newest_tasks_and_only_whole_sweeps(simulation: CoreSimulation) -> None:
     bobs_task = finished_task(simulation, owner="bob")
     finished_task(simulation)
     single = finished_task(simulation)
@@ -99,7 +99,7 @@ def test_owner_quota_retains_newest_rows_and_only_whole_sweeps(simulation: CoreS
 
 
 @pytest.mark.parametrize("sweeps_in_a_step", [1, 2, 3])
-def test_retained_sweeps_do_not_depend_on_review_batch_size(
+def test_set_of_retained_sweeps_does_not_depend_on_scan_batch_size(
     simulation: CoreSimulation, monkeypatch: pytest.MonkeyPatch, sweeps_in_a_step: int
 ) -> None:
     monkeypatch.setattr(history_review, "BATCH_ROWS", sweeps_in_a_step)
@@ -112,7 +112,7 @@ def test_retained_sweeps_do_not_depend_on_review_batch_size(
     assert stored_ids(simulation) == set().union(*retained[-3:]), "three sweeps of three rows fit into ROWS_MAX"
 
 
-def test_tasks_submitted_with_worker_key_count_against_owner_quota(simulation: CoreSimulation) -> None:
+def test_tasks_submitted_with_worker_key_count_against_named_owners_history_quota(simulation: CoreSimulation) -> None:
     """A known limitation: see docs/explanation/security.md."""
     finished_task(simulation, owner="bob", origin="scheduler")
     submitted_as_bob = finished_sweep(simulation, ROWS_MAX - 1, owner="bob", origin="worker")
@@ -120,14 +120,14 @@ def test_tasks_submitted_with_worker_key_count_against_owner_quota(simulation: C
     assert stored_ids(simulation) == submitted_as_bob
 
 
-def test_tasks_without_files_do_not_displace_task_with_files(simulation: CoreSimulation) -> None:
+def test_tasks_without_files_do_not_evict_task_with_files_from_history(simulation: CoreSimulation) -> None:
     with_files = finished_task(simulation)
     long = [finished_task(simulation, Report(), 60.0) for _ in range(ROWS_MAX)]
     simulation.run(2 * AGE_S + SLACK_S)
     assert stored_ids(simulation) == {with_files, *long[1:]}
 
 
-def test_cancelled_sweep_counts_only_materialized_rows(simulation: CoreSimulation) -> None:
+def test_unstarted_tasks_of_cancelled_sweep_do_not_count_against_history_quota(simulation: CoreSimulation) -> None:
     array = simulation.submit_array(1000, max_concurrent=1)
     simulation.exit_task(array_task_id(array, 1), report=RETURNED)
     simulation.cancel(array)

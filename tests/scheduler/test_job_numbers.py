@@ -54,7 +54,7 @@ def test_next_leader_continues_job_counter(simulation: CoreSimulation):
     assert sbatch(simulation, 2) == FIRST_JOB_NUMBER + 11
 
 
-def test_split_leaders_assign_distinct_numbers_and_higher_counter_wins(simulation: CoreSimulation):
+def test_partitioned_leaders_assign_distinct_job_numbers_and_higher_counter_wins(simulation: CoreSimulation):
     partition(simulation)
     assert [sbatch(simulation, 1), sbatch(simulation, 2), sbatch(simulation, 2)] == [
         FIRST_JOB_NUMBER,

@@ -98,7 +98,7 @@ def test_new_leader_gives_long_attempt_same_grace_period(simulation: CoreSimulat
     assert rows[long].state == TaskState.SUCCEEDED
 
 
-def test_merged_long_attempt_gets_long_grace_period(simulation: CoreSimulation) -> None:
+def test_long_attempt_merged_from_other_scheduler_gets_long_grace_period(simulation: CoreSimulation) -> None:
     cluster(simulation)
     simulation.crash(1)
     simulation.run(5)
@@ -117,7 +117,7 @@ def test_merged_long_attempt_gets_long_grace_period(simulation: CoreSimulation) 
     assert simulation.outcomes(long) == [Outcome.OK]
 
 
-def test_forgetting_worker_or_cancelling_ends_grace_period(simulation: CoreSimulation) -> None:
+def test_removing_lost_worker_or_cancelling_task_ends_grace_period(simulation: CoreSimulation) -> None:
     simulation.cluster(2, offer=offer(1))
     moved, cancelled = simulation.submit(2)
     simulation.run(LONG_GRACE_S + 1)
@@ -135,7 +135,7 @@ def test_forgetting_worker_or_cancelling_ends_grace_period(simulation: CoreSimul
     assert simulation.scheduler.registry.get(first) is None
 
 
-def test_registration_for_earlier_term_loses_no_attempts(simulation: CoreSimulation) -> None:
+def test_worker_registration_from_earlier_term_does_not_mark_attempts_lost(simulation: CoreSimulation) -> None:
     simulation.cluster()
     before = simulation.hosts[1].term
     simulation.crash(1)
@@ -147,7 +147,9 @@ def test_registration_for_earlier_term_loses_no_attempts(simulation: CoreSimulat
     assert simulation.outcomes(task) == [None]
 
 
-def test_cancelled_task_waits_for_its_files_until_second_cancel(simulation: CoreSimulation) -> None:
+def test_cancelled_task_waits_for_files_from_disconnected_worker_unless_cancelled_again(
+    simulation: CoreSimulation,
+) -> None:
     simulation.cluster()
     cancelled_once, cancelled_twice = simulation.submit(2, files=FilesSpec(fetch=("checkpoint",)))
     simulation.run(1)

@@ -30,7 +30,7 @@ def test_task_fails_after_too_many_worker_losses(runs_s: list[int], down_s: int)
     assert (simulation.state(task), simulation.outcomes(task)) == (TaskState.FAILED, [Outcome.LOST] * len(runs_s))
 
 
-def test_brief_partition_does_not_reset_run_time() -> None:
+def test_brief_network_partition_does_not_reset_measured_run_time_of_attempt() -> None:
     simulation = CoreSimulation().cluster()
     (task,) = simulation.submit()
     simulation.cut(1, 11)

@@ -76,7 +76,7 @@ def test_sweep_memory_estimate_comes_from_running_task(has_new_leader: bool) -> 
 
 
 @pytest.mark.parametrize("has_ended", [True, False])
-def test_single_outlier_is_ignored_after_ten_successes(has_ended: bool) -> None:
+def test_sweep_memory_estimate_ignores_single_outlier_after_ten_successes(has_ended: bool) -> None:
     lab = MemoryLab(16, 16)
     large = lab.sweep(60)[0]
     lab.grow(large, 9)
@@ -89,7 +89,7 @@ def test_single_outlier_is_ignored_after_ten_successes(has_ended: bool) -> None:
     assert (counts[8], counts[10]) == (2, 8)
 
 
-def test_two_large_array_tasks_set_estimate_while_running() -> None:
+def test_two_running_high_memory_array_tasks_keep_sweep_estimate_high() -> None:
     lab = MemoryLab(16)
     large = lab.sweep(60)[:2]
     for array_task in large:
@@ -134,14 +134,16 @@ def test_oom_killed_task_gets_double_memory_then_largest_machine_then_fails() ->
 
 
 @pytest.mark.parametrize(("other_gib", "where"), [(8, [11]), (32, [11, 12])])
-def test_task_killed_while_alone_retries_only_on_larger_machine(other_gib: int, where: list[int]) -> None:
+def test_task_oom_killed_while_alone_on_machine_retries_only_on_larger_machine(
+    other_gib: int, where: list[int]
+) -> None:
     lab = MemoryLab(8, other_gib)
     (task,) = lab.submit()
     lab.oom_kill_at(task, 7)
     assert lab.workers_of(task) == where
 
 
-def test_task_is_not_alone_while_neighbor_uploads_results() -> None:
+def test_oom_killed_task_is_retried_if_another_task_was_still_uploading_results() -> None:
     lab = MemoryLab(8)
     neighbor, task = lab.submit(2)
     delivery = AttemptProgress(None, "sends", "sending_results")
@@ -150,7 +152,7 @@ def test_task_is_not_alone_while_neighbor_uploads_results() -> None:
     assert lab.state(task) is TaskState.RUNNING
 
 
-def test_tasks_killed_together_do_not_count_as_alone() -> None:
+def test_oom_killed_task_is_retried_if_another_task_was_killed_at_same_time() -> None:
     lab = MemoryLab(8)
     first, second = lab.submit(2)
     lab.exit_task(first, Outcome.OOM, 2.0)
@@ -161,7 +163,7 @@ def test_tasks_killed_together_do_not_count_as_alone() -> None:
 @pytest.mark.parametrize(
     "options", [{"on_lost": "fail"}, {"job_number": 1}, {"resources": {"memory": to_milli_units(GIB)}}]
 )
-def test_ineligible_tasks_are_not_retried_after_oom_kill(options: dict[str, Any]) -> None:
+def test_at_most_once_slurm_and_explicit_memory_tasks_are_not_retried_after_oom_kill(options: dict[str, Any]) -> None:
     lab = MemoryLab(8)
     lab.submit()
     (task,) = lab.submit(**options)
@@ -182,7 +184,7 @@ def test_memory_reservation_is_not_starved_by_large_sweep() -> None:
     assert lab.workers_of(bobs_task) == [11]
 
 
-def test_task_running_alone_can_start_children() -> None:
+def test_oom_retry_with_machine_to_itself_can_still_start_child_tasks() -> None:
     lab = MemoryLab(8)
     task, other = lab.submit(2)
     lab.oom_kill_at(task, 2)
@@ -193,7 +195,7 @@ def test_task_running_alone_can_start_children() -> None:
     assert lab.running(11) == [task, child]
 
 
-def test_stream_of_growing_tasks_does_not_starve_reservation() -> None:
+def test_stream_of_memory_growing_tasks_does_not_starve_task_that_requests_memory() -> None:
     lab = MemoryLab(16)
     lab.submit(30, owner="ann")
     (bobs_task,) = lab.submit(owner="bob", resources={"memory": to_milli_units(12 * GIB)})
@@ -213,7 +215,7 @@ def test_released_memory_becomes_available_again() -> None:
     assert lab.workers_of(reserved) == [11]
 
 
-def test_small_service_does_not_block_run_alone_retry_forever() -> None:
+def test_small_long_running_task_does_not_block_exclusive_oom_retry_forever() -> None:
     lab = MemoryLab(16)
     task, service = lab.submit(2)
     lab.grow(service, 0.2)
@@ -223,7 +225,7 @@ def test_small_service_does_not_block_run_alone_retry_forever() -> None:
     assert task in lab.running(11)
 
 
-def test_notebook_does_not_block_retry_on_machine_twice_as_large() -> None:
+def test_small_running_task_does_not_block_oom_retry_on_machine_twice_as_large() -> None:
     lab = MemoryLab(16)
     lab.grow(lab.submit()[0], 1)
     lab.add(12, "worker", offer=offer(4, memory=8 * GIB))
@@ -233,7 +235,7 @@ def test_notebook_does_not_block_retry_on_machine_twice_as_large() -> None:
     assert lab.workers_of(task) == [12, 11]
 
 
-def test_task_killed_at_half_machine_memory_does_not_wait_for_other_user() -> None:
+def test_task_oom_killed_at_half_of_machine_memory_retries_alongside_other_users_task() -> None:
     lab = MemoryLab(16)
     lab.submit(owner="bob", resources={"memory": to_milli_units(3 * GIB)})
     (task,) = lab.submit()
@@ -242,7 +244,7 @@ def test_task_killed_at_half_machine_memory_does_not_wait_for_other_user() -> No
 
 
 @pytest.mark.parametrize(("sibling_gib", "starts"), [(4.9, True), (7, True), (4, False)])
-def test_successful_sibling_of_similar_size_lowers_killed_task_estimate(sibling_gib: float, starts: bool) -> None:
+def test_success_of_similar_array_task_lowers_estimate_of_oom_killed_sibling(sibling_gib: float, starts: bool) -> None:
     lab = MemoryLab(16)
     lab.submit(owner="bob", resources={"memory": to_milli_units(7 * GIB)})
     killed, sibling = lab.sweep(2)
@@ -252,7 +254,7 @@ def test_successful_sibling_of_similar_size_lowers_killed_task_estimate(sibling_
     assert (killed in lab.running(11)) is starts
 
 
-def test_array_task_killed_after_sibling_success_runs_on_any_fitting_machine() -> None:
+def test_array_task_oom_killed_after_sibling_success_retries_on_any_machine_that_fits() -> None:
     lab = MemoryLab(16)
     (other,) = lab.submit(owner="bob")
     killed, sibling = lab.sweep(2)
@@ -264,7 +266,7 @@ def test_array_task_killed_after_sibling_success_runs_on_any_fitting_machine() -
     assert lab.workers_of(killed) == [11, 12]
 
 
-def test_killed_task_waits_for_larger_machine_outside_its_hours() -> None:
+def test_oom_killed_task_waits_for_larger_machine_that_is_outside_its_working_hours() -> None:
     lab = MemoryLab(8)
     lab.add(
         12,
@@ -277,7 +279,7 @@ def test_killed_task_waits_for_larger_machine_outside_its_hours() -> None:
     assert lab.wait_reason(task).reason == "Memory"
 
 
-def test_task_nearly_filling_largest_machine_runs_alone() -> None:
+def test_task_oom_killed_near_size_of_largest_machine_is_retried_alone() -> None:
     lab = MemoryLab(32)
     task, other = lab.submit(2)
     lab.grow(other, 1)

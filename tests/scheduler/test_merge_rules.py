@@ -126,7 +126,7 @@ def test_merge_is_associative_for_stale_rows(seed: int) -> None:
 
 
 @pytest.mark.parametrize("ended_utc", [0.5, 3.0], ids=["clock behind", "clock correct"])
-def test_merge_is_associative_for_open_and_lost_attempts(ended_utc: float) -> None:
+def test_merge_is_associative_for_active_and_lost_attempts(ended_utc: float) -> None:
     versions = []
     for one in (attempt(1, LEFT), replace(attempt(1, LEFT), dispatched_utc=1.5), attempt(2, RIGHT)):
         lost = replace(one, outcome=Outcome.LOST, ended_utc=ended_utc)
@@ -144,12 +144,12 @@ def test_merge_preserves_successes_and_final_states(seed: int) -> None:
             assert state is TaskState.SUCCEEDED
             assert attempts[-1].outcome is Outcome.OK
         assert state.is_final == any(state.is_final for state in states)
-        open_attempts = [attempt for attempt in attempts if attempt.outcome is None]
-        assert len(open_attempts) <= 1
-        assert not open_attempts or (open_attempts[0] is attempts[-1] and not state.is_final)
+        active_attempts = [attempt for attempt in attempts if attempt.outcome is None]
+        assert len(active_attempts) <= 1
+        assert not active_attempts or (active_attempts[0] is attempts[-1] and not state.is_final)
 
 
-def test_open_attempt_of_higher_term_wins() -> None:
+def test_active_attempt_from_higher_leader_term_wins_merge() -> None:
     row = merged(
         make_row(TaskState.RUNNING, attempt(1, LEFT)), make_row(TaskState.ASSIGNED, attempt(1, RIGHT, None, 0.0))
     )
@@ -158,7 +158,7 @@ def test_open_attempt_of_higher_term_wins() -> None:
     assert (last.term, last.outcome, row.state) == (RIGHT, None, TaskState.ASSIGNED)
 
 
-def test_reported_outcome_wins_over_presumed_loss() -> None:
+def test_outcome_reported_by_worker_wins_merge_over_presumed_lost_attempt() -> None:
     lost, real = attempt(1, LEFT, Outcome.LOST), attempt(1, LEFT, Outcome.EXIT_NONZERO)
     for one, other in ((lost, real), (real, lost)):
         record = merged_record(make_row(TaskState.QUEUED, one), make_row(TaskState.QUEUED, other))
@@ -178,7 +178,7 @@ def test_success_wins_over_cancellation() -> None:
     assert record.attempts[-1].outcome is Outcome.OK
 
 
-def test_success_of_higher_term_wins() -> None:
+def test_merge_of_two_successes_keeps_one_from_higher_leader_term() -> None:
     one = make_row(TaskState.SUCCEEDED, attempt(1, LEFT, Outcome.OK), decided=CommitId(LEFT, 7))
     other = make_row(TaskState.SUCCEEDED, attempt(1, RIGHT, Outcome.OK), decided=CommitId(RIGHT, 2))
     assert merged_record(one, other).decided == CommitId(RIGHT, 2)
@@ -200,13 +200,13 @@ def test_task_stays_delayed_if_either_row_is_delayed(attempts: tuple[Attempt, ..
     assert (row.state, decode_record(row.record).due_utc) == (state, 50.0)
 
 
-def test_merge_keeps_earliest_accepting_commit() -> None:
+def test_merge_keeps_id_of_earliest_commit_that_accepted_task() -> None:
     row = make_row(TaskState.QUEUED, accepted=CommitId(LEFT, 1))
     assert merged_record(row, make_row(TaskState.QUEUED, accepted=CommitId(RIGHT, 1))).accepted == CommitId(LEFT, 1)
     assert decode_record(row.record).accepted == merged_record(row, make_row(TaskState.QUEUED)).accepted
 
 
-def test_adoption_ranks_between_two_losses_and_below_reported_outcome() -> None:
+def test_readopted_attempt_overrides_earlier_loss_but_not_later_loss_or_reported_outcome() -> None:
     lost = attempt(1, outcome=Outcome.LOST)
     versions = [
         make_row(TaskState.RUNNING, attempt(1)),
@@ -220,13 +220,13 @@ def test_adoption_ranks_between_two_losses_and_below_reported_outcome() -> None:
         assert merged_record(lower, higher).attempts[0].outcome == decode_record(higher.record).attempts[0].outcome
 
 
-def test_adoption_outranks_later_attempts_of_older_generation() -> None:
+def test_readopted_attempt_wins_merge_over_replacement_attempt_in_stale_row() -> None:
     adopted = make_row(TaskState.RUNNING, replace(attempt(1), generation=1))
     stale = make_row(TaskState.RUNNING, attempt(1, outcome=Outcome.LOST), attempt(2, RIGHT))
     assert [(it.number, it.outcome) for it in merged_record(adopted, stale).attempts] == [(2, Outcome.LOST), (1, None)]
 
 
-def test_adoption_by_version_0_11_does_not_outrank_next_attempt() -> None:
+def test_attempt_readopted_by_taskd_0_11_does_not_win_merge_over_next_attempt() -> None:
     fields = msgpack.decode(encode(attempt(1, outcome=Outcome.LOST)))[:15]
     adopted_once = msgpack.decode(encode([*fields, 1]), type=Attempt)
     row = make_row(TaskState.RUNNING, adopted_once, attempt(2))

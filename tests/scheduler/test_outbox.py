@@ -42,7 +42,7 @@ def only_commit(effects: list[fx.Effect]) -> fx.Commit:
     return commit
 
 
-def test_effect_without_pending_rows_is_released_immediately() -> None:
+def test_reply_is_released_immediately_if_no_writes_are_pending() -> None:
     outbox = Outbox()
     outbox.after_durable(reply(1))
     assert replies(outbox.release()) == [(1, "local")]
@@ -95,7 +95,7 @@ def test_effects_are_released_in_order_after_earlier_rows_are_durable(operations
     assert durable == rows
 
 
-def test_commit_contains_task_state_at_release_time() -> None:
+def test_commit_contains_latest_task_state_when_outbox_is_flushed() -> None:
     outbox = Outbox()
     outbox.start_term(TERM)
     queued_task = task()
@@ -153,7 +153,7 @@ def test_term_of_another_leader_is_written_without_commit_id() -> None:
     assert outbox.lsn == 0
 
 
-def test_failed_commit_returns_pending_effects_and_stops_releasing() -> None:
+def test_failed_commit_returns_pending_replies_and_outbox_sends_nothing_more() -> None:
     outbox = leader_outbox()
     outbox.insert(task())
     outbox.after_durable(reply(1))
@@ -167,7 +167,7 @@ def test_failed_commit_returns_pending_effects_and_stops_releasing() -> None:
     assert outbox.release() == []
 
 
-def test_change_includes_last_report_only_in_final_state() -> None:
+def test_task_change_event_includes_attempt_report_only_in_final_state() -> None:
     outbox = leader_outbox()
     queued_task = task()
     queued_task.move(TaskState.ASSIGNED, 6.0)
@@ -206,7 +206,7 @@ def test_replies_wait_for_replication_but_commits_do_not() -> None:
     assert outbox.is_idle
 
 
-def test_effect_without_rows_does_not_overtake_unreplicated_ones() -> None:
+def test_reply_without_writes_does_not_overtake_replies_awaiting_replication() -> None:
     outbox = leader_outbox()
     outbox.needs_replication = True
     insert_and_reply(outbox, 1)
@@ -216,7 +216,7 @@ def test_effect_without_rows_does_not_overtake_unreplicated_ones() -> None:
     assert [call for call, _ in replies(outbox.on_replicated(2))] == [1, 2]
 
 
-def test_reply_without_rows_has_durability_of_earlier_commits() -> None:
+def test_reply_without_writes_reports_durability_level_of_earlier_commits() -> None:
     # A task is resubmitted while its commit is in flight.
     outbox = leader_outbox()
     insert_and_reply(outbox, 1)
@@ -233,7 +233,7 @@ def test_reply_without_rows_has_durability_of_earlier_commits() -> None:
     assert replies(outbox.release()) == [(4, "replicated")]
 
 
-def test_pending_replies_become_local_or_fail_without_standby() -> None:
+def test_pending_replies_fall_back_to_local_durability_or_fail_when_standby_is_lost() -> None:
     for rejects_local, expected in ((False, [(1, "local")]), (True, [(1, "")])):
         outbox = leader_outbox()
         outbox.needs_replication, outbox.requires_replica = True, rejects_local
@@ -245,7 +245,7 @@ def test_pending_replies_become_local_or_fail_without_standby() -> None:
         assert isinstance(response, Unavailable) is rejects_local
 
 
-def test_resign_returns_pending_replies_and_completes_in_flight_commit() -> None:
+def test_resigning_leadership_returns_pending_replies_and_completes_in_flight_commit() -> None:
     outbox = leader_outbox()
     outbox.needs_replication = True
     insert_and_reply(outbox, 1)
@@ -260,7 +260,7 @@ def test_resign_returns_pending_replies_and_completes_in_flight_commit() -> None
     assert outbox.version_vector.lsn_of(TERM) == 3
 
 
-def test_stale_page_does_not_lower_version_vector() -> None:
+def test_stale_replication_page_does_not_lower_version_vector() -> None:
     outbox = Outbox()
     other = Term(3, 7, 7)
     outbox.advance_version_vector([CommitId(other, 5)])
@@ -271,7 +271,7 @@ def test_stale_page_does_not_lower_version_vector() -> None:
     assert only_commit(outbox.release()).version_vector == []
 
 
-def test_resign_preserves_has_unreplicated_flag() -> None:
+def test_resigning_leadership_preserves_unreplicated_rows_flag() -> None:
     outbox = Outbox()
     outbox.load([], None, has_unreplicated=True)
     outbox.start_term(TERM)

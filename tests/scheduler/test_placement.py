@@ -24,7 +24,7 @@ from taskd.scheduler.leader.worker_registry import PREFETCH_TASK_S_MAX, KnownWor
 from taskd.util.formats.cron import next_after
 
 
-def test_offer_deduplicates_types_and_limits_total_schema_size() -> None:
+def test_advertised_handlers_are_deduplicated_and_total_schema_size_is_limited() -> None:
     schema = b'{"title": "' + b"x" * 60_000 + b'"}'
     handlers = [HandlerInfo("same", b"{}", version=str(number)) for number in range(3)]
     handlers += [HandlerInfo(f"type{number}", schema) for number in range(20)]
@@ -195,7 +195,7 @@ def test_tasks_spread_evenly_with_ties_going_to_lower_node_id() -> None:
     assert [worker.node_id for _, worker in harness.place()] == [1, 2, 3, 1, 2]
 
 
-def test_release_is_idempotent() -> None:
+def test_releasing_task_resources_twice_is_idempotent() -> None:
     harness = PlacementHarness()
     worker = harness.register_worker(1, Offer(1, {"cpus": 1000}, {}, ("command",)))
     harness.push()
@@ -234,7 +234,7 @@ def test_free_slot_is_unused_if_another_resource_is_exhausted() -> None:
     assert len(harness.place(prefetch_s=0.05, prefetch_max=512)) == 1
 
 
-def test_load_is_based_on_scarcest_resource() -> None:
+def test_worker_load_is_based_on_its_most_utilized_resource() -> None:
     harness = PlacementHarness()
     big = harness.register_worker(1, Offer(8, {"cpus": 8000}, {}, ("command",)))
     harness.push(resources={"cpus": 7000})
@@ -271,7 +271,7 @@ def test_prefetch_depth_depends_on_mean_duration_and_limits(
     assert len(harness.place(prefetch_s, prefetch_max)) == 2 + 2 * per_slot
 
 
-def test_launch_overhead_limits_prefetch_of_instant_commands() -> None:
+def test_launch_overhead_limits_prefetch_depth_of_zero_duration_commands() -> None:
     """Otherwise they would wait at the worker for more than a second and be revoked."""
     harness = PlacementHarness()
     harness.register_worker(1, Offer(1, {}, {}, ("command",)))
@@ -342,7 +342,7 @@ def test_worker_without_cpu_capacity_still_fills_its_slots() -> None:
     assert len(harness.place()) == 2
 
 
-def test_prefetched_tasks_are_recalled_only_up_to_idle_slots() -> None:
+def test_no_more_prefetched_tasks_are_revoked_than_other_workers_have_idle_slots() -> None:
     harness = PlacementHarness()
     overloaded = harness.register_worker(1, Offer(1, {"cpus": 1000}, {}, ("command",)))
     scheduling_class = harness.queue.class_of(TaskSpec("command"))

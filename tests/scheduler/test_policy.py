@@ -23,7 +23,7 @@ def running_count(simulation: CoreSimulation, ids: list[bytes]) -> int:
     return sum(simulation.state(task_id) is TaskState.RUNNING for task_id in ids)
 
 
-def test_limit_holds_across_queues_and_failover() -> None:
+def test_named_concurrency_limit_holds_across_queues_and_failover() -> None:
     simulation = CoreSimulation()
     for node_id in (1, 2):
         simulation.add(node_id, "scheduler")
@@ -42,7 +42,9 @@ def test_limit_holds_across_queues_and_failover() -> None:
     assert len(simulation.started) == 4
 
 
-def test_each_task_applies_its_own_maximum_for_a_shared_limit(simulation: CoreSimulation) -> None:
+def test_tasks_sharing_named_concurrency_limit_each_apply_the_maximum_they_specified(
+    simulation: CoreSimulation,
+) -> None:
     small = simulation.submit(2, limits={"x": 1})
     large = simulation.submit(3, limits={"x": 3})
     assert (running_count(simulation, small), running_count(simulation, large)) == (1, 2)
@@ -62,7 +64,7 @@ def test_paused_queue_holds_tasks_until_resumed(simulation: CoreSimulation) -> N
     assert running_count(simulation, ids) == 3
 
 
-def test_pausing_queue_recalls_prefetched_tasks(simulation: CoreSimulation) -> None:
+def test_pausing_queue_requeues_prefetched_tasks(simulation: CoreSimulation) -> None:
     simulation.work = lambda launch_request: Outcome.OK
     simulation.submit(20, queue="ci")  # Short enough that later tasks are prefetched.
     simulation.work = lambda launch_request: None
@@ -125,7 +127,7 @@ def test_prefetched_short_tasks_do_not_starve_another_user(
     assert launched_owners.index("bob") < 2500
 
 
-def test_prefetched_tasks_are_recalled_when_tasks_become_slow(simulation: CoreSimulation) -> None:
+def test_prefetched_tasks_are_revoked_when_running_tasks_become_slow(simulation: CoreSimulation) -> None:
     simulation.work = lambda launch_request: Outcome.OK
     simulation.submit(100, owner="ann")
     simulation.work = lambda launch_request: None
@@ -136,7 +138,9 @@ def test_prefetched_tasks_are_recalled_when_tasks_become_slow(simulation: CoreSi
     assert running_count(simulation, second) == 1
 
 
-def test_number_of_distinct_limit_names_is_capped(simulation: CoreSimulation, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_distinct_concurrency_limit_names_is_capped(
+    simulation: CoreSimulation, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("taskd.scheduler.leader.admission.LIMITS_MAX", 6)
     ids = [simulation.submit(1, limits={f"x{number}": 1})[0] for number in range(3)]
     simulation.submit(1, limits={"x1": 9, "y": 1})

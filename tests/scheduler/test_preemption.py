@@ -68,13 +68,13 @@ def test_preemption_is_off_by_default_and_explain_mentions_setting() -> None:
     assert "[scheduler] preemption is off" in lab.wait_reason(bobs).text
 
 
-def test_protected_time_doubles_after_each_preemption() -> None:
+def test_minimum_run_time_before_preemption_doubles_after_each_preemption() -> None:
     lab = GpuLab(2)
     lab.train("ann", files=None)
     training = lab.train("ann")
-    for safe_s in (600.0, 1200.0, 2400.0):
+    for protected_s in (600.0, 1200.0, 2400.0):
         (bobs,) = lab.train("bob")
-        lab.run(safe_s - 5)
+        lab.run(protected_s - 5)
         assert not lab.terminating()
         lab.run(10.0)
         assert lab.terminating() == training
@@ -141,7 +141,7 @@ def test_two_sweeps_converge_to_equal_shares() -> None:
     assert (len(set(bobs) & set(lab.running(WORKER))), lab.starts_on(WORKER)) == (2, 6)
 
 
-def test_short_task_preempts_for_a_slot() -> None:
+def test_short_task_preempts_another_users_task_when_all_slots_are_busy() -> None:
     lab = GpuLab(slots=2)
     lab.exit_task(lab.submit(owner="bob")[0], took_s=0.01)
     lab.train("ann", 2, gpus=0)
@@ -171,7 +171,9 @@ def test_preemption_survives_leader_restart(step: int) -> None:
 
 @pytest.mark.parametrize("preemption", [False, True])
 @pytest.mark.parametrize(("how", "count"), [("drain", 0), ("hours", 4), ("pause", 0)])
-def test_end_of_worker_hours_preempts_tasks_but_drain_and_pause_do_not(how: Any, count: int, preemption: bool) -> None:
+def test_end_of_worker_availability_hours_preempts_tasks_but_drain_and_pause_do_not(
+    how: Any, count: int, preemption: bool
+) -> None:
     lab = GpuLab(preemption=preemption)
     lab.train("ann", 4)
     lab.run(610.0)
@@ -188,13 +190,13 @@ def test_end_of_worker_hours_preempts_tasks_but_drain_and_pause_do_not(how: Any,
     assert [lab.state(task_id) for task_id in stopped] == [TaskState.QUEUED] * count
 
 
-def test_without_preemption_user_max_counts_all_tasks() -> None:
+def test_user_max_quota_counts_all_tasks_when_preemption_is_off() -> None:
     lab = GpuLab(preemption=False, user_max={"gpus": 2})
     lab.train("ann", 3)
     assert len(lab.running(WORKER)) == 2
 
 
-def test_user_max_counts_only_non_preemptible_tasks() -> None:
+def test_user_max_quota_counts_only_non_preemptible_tasks_when_preemption_is_on() -> None:
     lab = GpuLab(8, user_max={"gpus": 2})
     first, _, third = lab.train("ann", 3, files=None)
     others = [*lab.train("ann", 3), *lab.train("bob", files=None), *lab.submit(owner="ann")]
@@ -206,7 +208,7 @@ def test_user_max_counts_only_non_preemptible_tasks() -> None:
     assert isinstance([*lab.replies.values()][-1], InvalidRequest)
 
 
-def test_two_tasks_sharing_a_limit_preempt_only_one_victim() -> None:
+def test_two_tasks_sharing_concurrency_limit_of_one_preempt_only_one_victim() -> None:
     lab = lab_occupied_by_ann()
     lab.train("bob", limits={"licence": 1})
     lab.train("cy", limits={"licence": 1})
@@ -214,7 +216,7 @@ def test_two_tasks_sharing_a_limit_preempt_only_one_victim() -> None:
     assert len(lab.terminating()) == 1
 
 
-def test_reservation_of_user_with_smaller_share_is_preserved() -> None:
+def test_preemption_preserves_worker_reservation_of_user_with_smaller_fair_share() -> None:
     lab = GpuLab(8, slots=16)
     lab.train("ann", 4)
     bobs = lab.train("bob", 20, files=None)
@@ -227,7 +229,7 @@ def test_reservation_of_user_with_smaller_share_is_preserved() -> None:
     assert lab.workers_of(cys_task) == [WORKER]
 
 
-def test_only_gpu_is_not_preempted_even_if_owner_dominates_another_resource() -> None:
+def test_users_sole_gpu_task_is_not_preempted_even_if_they_dominate_another_resource() -> None:
     lab = GpuLab(1)
     lab.post(WORKER, ev.OfferChanged(offer(8, gpus=1, licence=1)))
     lab.train("ann")
@@ -247,7 +249,7 @@ def test_exclusive_task_avoids_machines_larger_than_user_max() -> None:
     assert lab.workers_of(task) == [12]
 
 
-def test_victims_for_whole_gpu_are_on_same_card() -> None:
+def test_fractional_gpu_tasks_preempted_for_whole_gpu_task_share_one_gpu() -> None:
     lab = GpuLab(2)
     first, second, third, fourth = (_train_later(lab, "ann", 0.5) for _ in range(4))
     lab.exit_task(second, took_s=2.0)
@@ -260,7 +262,7 @@ def test_victims_for_whole_gpu_are_on_same_card() -> None:
     assert set(lab.running(WORKER)) == {third, fourth, bobs}
 
 
-def test_no_preemption_if_no_card_would_become_free() -> None:
+def test_no_preemption_if_no_whole_gpu_would_become_free() -> None:
     lab = GpuLab(2)
     for files in (RESUME, None, RESUME, None):
         _train_later(lab, "ann", 0.5, files=files)

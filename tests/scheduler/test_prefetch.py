@@ -26,7 +26,7 @@ def lab_with_short_tasks(workers: int) -> Lab:
 @pytest.mark.parametrize("phase_s", [0.0, 0.3, 0.7])
 @pytest.mark.parametrize("options", [{"queue": "urgent"}, {"priority": 1}, {"owner": "bob"}])
 @pytest.mark.parametrize("node_id", [11, 12])
-def test_next_free_slot_goes_to_highest_ranked_task_after_recall(
+def test_next_free_slot_goes_to_highest_ranked_task_after_prefetches_are_revoked(
     options: dict[str, object], node_id: int, phase_s: float
 ) -> None:
     lab = lab_with_short_tasks(2)
@@ -58,14 +58,14 @@ def test_stream_of_short_tasks_does_not_starve_urgent_sweep() -> None:
     assert lab.state(sweep) is TaskState.SUCCEEDED
 
 
-def test_task_prefetched_behind_long_task_is_recalled_only_once() -> None:
+def test_task_prefetched_behind_long_task_is_requeued_only_once() -> None:
     lab = lab_with_short_tasks(1)
     _, waiting = lab.submit(2)
     lab.run(60.0)
     assert lab.outcomes(waiting) == [Outcome.PREEMPTED]
 
 
-def test_limit_on_default_queue_leaves_slot_free_for_calls() -> None:
+def test_concurrency_limit_on_default_queue_leaves_slot_free_for_http_tasks() -> None:
     """Tests the recipe in docs/how-to/http-services.md."""
     lab = Lab(3, slots=4)
     lab.set_queue("default", b'{"at_once": 11}')
@@ -95,7 +95,7 @@ def test_burst_of_short_tasks_is_spread_across_workers(is_sweep: bool) -> None:
     assert max(map(lab.starts_on, workers)) <= 26
 
 
-def test_burst_of_short_calls_needs_few_reports_and_commits() -> None:
+def test_burst_of_short_http_tasks_batches_worker_reports_and_commits() -> None:
     lab = Lab(2, slots=4)
     ids = lab.submit(1000, "http")
     lab.sent.clear()

@@ -62,7 +62,7 @@ def try_set_schedule(simulation: CoreSimulation, owner: str, name: str, cron: st
 
 
 @pytest.mark.parametrize("options", [{}, {"not_before_utc": LATER_S}], ids=["queued", "delayed"])
-def test_task_quota_is_half_of_what_other_owners_leave(options: dict[str, Any]) -> None:
+def test_owner_may_queue_half_of_capacity_not_used_by_other_owners(options: dict[str, Any]) -> None:
     simulation = cluster(CoreSimulation(), 1, 0, queued_max=40)
     assert submit_until_rejected(simulation, "bob", **options) == 18
     restart(simulation)
@@ -72,7 +72,7 @@ def test_task_quota_is_half_of_what_other_owners_leave(options: dict[str, Any]) 
     assert submit_until_rejected(simulation, "alice") == 18
 
 
-def test_forged_owners_cannot_use_administrator_reserve() -> None:
+def test_spoofed_owners_cannot_use_queue_capacity_reserved_for_admins() -> None:
     simulation = cluster(CoreSimulation(), 1, 0, queued_max=40)
     assert sum(submit_until_rejected(simulation, f"invented{number}", origin="worker") for number in range(10)) == 36
     assert submit_until_rejected(simulation, "root", is_admin=True) == 4
@@ -118,7 +118,7 @@ def test_scheduling_classes_have_per_owner_quota(state: str, monkeypatch: pytest
     assert not simulation.scheduler.task_cache.counts.scheduling_classes
 
 
-def test_class_with_many_constraints_weighs_more_in_quota(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_task_with_many_constraints_uses_more_of_scheduling_class_quota(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "CLASSES_MAX", 100)
     simulation = cluster(CoreSimulation(), 1, 0)
     long = tuple(f"rack{number}={'x' * 200}" for number in range(20))
@@ -129,7 +129,7 @@ def test_class_with_many_constraints_weighs_more_in_quota(monkeypatch: pytest.Mo
     assert simulation.scheduler.task_cache.counts.weight == 0
 
 
-def test_new_leader_loads_classes_in_small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_leader_loads_scheduling_classes_in_small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(candidate, "GROUPS_PER_TICK", 2)
     simulation = cluster(CoreSimulation(), 1, 0)
     for number in range(7):
@@ -147,7 +147,7 @@ def test_new_leader_loads_classes_in_small_batches(monkeypatch: pytest.MonkeyPat
     assert len(simulation.scheduler.task_cache.counts.scheduling_classes) == 7
 
 
-def test_unsatisfiable_classes_are_parked_until_a_worker_matches(
+def test_placement_skips_unsatisfiable_tasks_until_matching_worker_joins(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     simulation = cluster(CoreSimulation(), 1, 1)
@@ -168,7 +168,7 @@ def test_unsatisfiable_classes_are_parked_until_a_worker_matches(
     assert not any(simulation.scheduler.task_cache.queue.parked.values())
 
 
-def test_limit_names_have_per_owner_quota(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrency_limit_names_have_per_owner_quota(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "LIMITS_MAX", 10)
     simulation = cluster(CoreSimulation(), 1, 0)
     assert sum(try_submit(simulation, "bob", limits={f"x{number}": 1}) for number in range(10)) == 5
@@ -194,7 +194,7 @@ OVER_QUOTA = {
 
 
 @pytest.mark.parametrize("later", OVER_QUOTA.values(), ids=OVER_QUOTA)
-def test_over_quota_list_is_rejected_at_first_part_and_reserves_nothing(
+def test_over_quota_batch_submission_is_rejected_at_first_chunk_and_reserves_nothing(
     later: list[TaskSpec], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(admission, "CLASSES_MAX", 20)
@@ -204,7 +204,7 @@ def test_over_quota_list_is_rejected_at_first_part_and_reserves_nothing(
     assert submit_until_rejected(simulation, "alice") == 18
 
 
-def test_capacity_for_later_list_parts_is_reserved(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_quota_is_reserved_for_later_chunks_of_batch_submission(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "CLASSES_MAX", 20)
     simulation = cluster(CoreSimulation(), 1, 0)
     later = OVER_QUOTA["shapes"][:8]
@@ -214,7 +214,7 @@ def test_capacity_for_later_list_parts_is_reserved(monkeypatch: pytest.MonkeyPat
     assert len(simulation.scheduler.task_cache.counts.scheduling_classes) == 18
 
 
-def test_aborted_list_releases_reserved_capacity() -> None:
+def test_aborted_batch_submission_releases_reserved_queue_capacity() -> None:
     simulation = cluster(CoreSimulation(), 1, 0, queued_max=40)
     assert try_submit_part(simulation, [DEFAULT_SPEC], [DEFAULT_SPEC] * 17)
     assert not try_submit(simulation, "bob")
@@ -222,7 +222,7 @@ def test_aborted_list_releases_reserved_capacity() -> None:
     assert submit_until_rejected(simulation, "bob") == 17
 
 
-def test_concurrent_retries_cannot_use_administrator_reserve() -> None:
+def test_concurrent_retries_cannot_use_queue_capacity_reserved_for_admins() -> None:
     simulation = cluster(CoreSimulation(), 1, 0, queued_max=40)
     (old,) = simulation.submit()
     simulation.cancel(old)
@@ -266,7 +266,7 @@ def test_job_number_quota_resets_daily(monkeypatch: pytest.MonkeyPatch) -> None:
 # -- Schedules ---------------------------------------------------------------------------------------------------------
 
 
-def test_schedule_quota_protects_other_owners_and_administrator_reserve(
+def test_schedule_quota_leaves_metadata_space_for_other_owners_and_admins(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(metadata, "TOTAL_BYTES_MAX", 100 << 10)
@@ -306,7 +306,7 @@ def test_schedules_are_replicated_to_standby_in_pages(monkeypatch: pytest.Monkey
     assert sum(bool(message.metadata) for *_, message in simulation.sent if isinstance(message, msg.Page)) > 1
 
 
-def test_new_leader_computes_next_run_times_in_small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_leader_computes_next_run_times_of_schedules_in_small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     simulation = cluster(CoreSimulation(), 1, 0)
     for number in range(30):
         try_set_schedule(simulation, "bob", f"job{number}")

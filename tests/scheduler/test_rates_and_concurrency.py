@@ -45,7 +45,7 @@ def test_rate_limit_waits_one_interval_initially_and_after_slow_commit() -> None
     assert (rates.unthrottle_due(5.07), rates.unthrottle_due(5.1)) == ([], ["mail"])
 
 
-def test_fast_commit_does_not_lower_rate() -> None:
+def test_short_commit_latency_does_not_lower_dispatch_rate_of_rate_limited_queue() -> None:
     rates = RateLimits()
     rates.set_rates({"mail": 10.0}, 0.0)
     rates.unthrottle_due(0.1)
@@ -62,7 +62,7 @@ def simulation() -> CoreSimulation:
     )
 
 
-def test_concurrent_calls_share_one_slot(simulation: CoreSimulation) -> None:
+def test_concurrent_handler_calls_share_one_worker_slot(simulation: CoreSimulation) -> None:
     first = simulation.submit(3, type="call")
     commands = simulation.submit(1)
     later = simulation.submit(10, type="call")
@@ -71,7 +71,7 @@ def test_concurrent_calls_share_one_slot(simulation: CoreSimulation) -> None:
     assert running_count(simulation, later) == 10
 
 
-def test_overlapping_calls_do_not_starve_older_task(simulation: CoreSimulation) -> None:
+def test_overlapping_handler_calls_do_not_starve_older_task(simulation: CoreSimulation) -> None:
     simulation.submit()
     (call,) = simulation.submit(type="call")
     (older,) = simulation.submit()
@@ -81,11 +81,11 @@ def test_overlapping_calls_do_not_starve_older_task(simulation: CoreSimulation) 
     assert simulation.state(older) is TaskState.RUNNING
 
 
-def test_call_with_custom_environment_takes_whole_slot(simulation: CoreSimulation) -> None:
+def test_handler_call_with_custom_environment_takes_whole_slot(simulation: CoreSimulation) -> None:
     assert running_count(simulation, simulation.submit(5, type="call", env={"A": "1"})) == 2
 
 
-def test_calls_lost_with_shared_process_run_alone_even_after_failover() -> None:
+def test_handler_calls_are_retried_in_isolation_after_shared_process_crash_and_failover() -> None:
     simulation = cluster(CoreSimulation(), workers=0)
     worker = simulation.add(
         11, "worker", offer=replace(offer(2), handlers=(HandlerInfo("call", b"{}", concurrency=10),))
@@ -107,7 +107,7 @@ def test_calls_lost_with_shared_process_run_alone_even_after_failover() -> None:
     assert [launch_request.spec.runs_alone for launch_request in worker.running.values()] == [True, True]
 
 
-def test_short_call_does_not_share_slot_with_concurrent_calls() -> None:
+def test_short_handler_call_does_not_share_slot_with_calls_of_concurrent_handler() -> None:
     handlers = (HandlerInfo("call", b"{}", concurrency=10), HandlerInfo("short", b"{}"))
     queue = RunQueue(replace(offer(1), handlers=handlers))
     queue.record_duration("short", 0.0001)

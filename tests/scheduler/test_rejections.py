@@ -118,7 +118,7 @@ def test_task_requeued_before_start_still_expires() -> None:
     assert (lab.outcomes(task), lab.state(task)) == ([Outcome.RETURNED], TaskState.EXPIRED)
 
 
-def test_slow_phase_making_progress_has_no_time_limit() -> None:
+def test_slow_input_download_is_not_killed_while_it_makes_progress() -> None:
     lab = silent_lab()
     (task,) = lab.submit()
     for activity in range(20):
@@ -127,7 +127,7 @@ def test_slow_phase_making_progress_has_no_time_limit() -> None:
         assert (lab.killed(), lab.stalls(), lab.state(task)) == ([], [], TaskState.ASSIGNED)
 
 
-def test_command_starting_just_as_it_is_killed_is_not_requeued() -> None:
+def test_at_most_once_command_that_starts_just_as_stall_timeout_kills_it_is_not_requeued() -> None:
     lab = silent_lab()
     (task,) = lab.submit(on_lost="fail")
     lab.report(task, "unpacking")
@@ -138,14 +138,14 @@ def test_command_starting_just_as_it_is_killed_is_not_requeued() -> None:
     assert (lab.outcomes(task), lab.state(task)) == ([Outcome.PREEMPTED], TaskState.FAILED)
 
 
-def test_attempt_without_any_report_is_killed() -> None:
+def test_attempt_is_killed_if_worker_never_reports_on_it() -> None:
     lab = silent_lab()
     (task,) = lab.submit()
     lab.run(IDLE_TIMEOUT_S)
     assert lab.killed() == [task]
 
 
-def test_progress_of_earlier_attempt_protects_later_one_but_not_vice_versa() -> None:
+def test_install_progress_of_earlier_attempt_defers_stall_timeout_of_later_one_only() -> None:
     for advancing, killed in ((0, []), (1, [0])):
         lab = silent_lab()
         tasks = []
@@ -174,7 +174,7 @@ def test_stalled_result_upload_is_reported_but_not_killed(is_store_full: bool, s
 # -- Rejections --------------------------------------------------------------------------------------------------------
 
 
-def test_rejected_task_backs_off_and_is_reported_but_never_fails() -> None:
+def test_task_rejected_by_worker_backs_off_and_is_reported_stalled_but_never_fails() -> None:
     lab = StartFailureLab(1)
     lab.rejecting.add(11)
     (task,) = lab.submit()
@@ -193,7 +193,7 @@ def test_rejected_task_backs_off_and_is_reported_but_never_fails() -> None:
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("workers", [2, REJECTIONS_KEPT + 5])
-def test_record_of_endlessly_rejected_task_is_bounded(workers: int) -> None:
+def test_attempt_history_of_endlessly_rejected_task_is_bounded(workers: int) -> None:
     lab = StartFailureLab(workers)
     lab.rejecting.update(range(11, 11 + workers))
     (task,) = lab.submit()
@@ -204,7 +204,7 @@ def test_record_of_endlessly_rejected_task_is_bounded(workers: int) -> None:
     assert attempts[-1].number == len(lab.tried_at) > 2 * REJECTIONS_KEPT
 
 
-def test_rejected_task_waits_for_another_busy_worker() -> None:
+def test_task_rejected_by_one_worker_waits_for_another_busy_worker() -> None:
     lab = StartFailureLab(2, slots=1)
     lab.rejecting.add(12)
     (other,) = lab.submit()
@@ -215,7 +215,7 @@ def test_rejected_task_waits_for_another_busy_worker() -> None:
     assert [attempt.worker for attempt in lab.record(task).attempts] == [12, 11]
 
 
-def test_rejecting_worker_is_throttled_until_repaired() -> None:
+def test_worker_that_rejects_tasks_is_throttled_until_repaired() -> None:
     lab = StartFailureLab(1, slots=8)
     lab.rejecting.add(11)
     submit(lab, 1000)
@@ -399,7 +399,7 @@ def test_task_waits_while_its_directory_is_unmounted_everywhere() -> None:
     assert (lab.state(task), lab.stalls()) == (TaskState.RUNNING, [])
 
 
-def test_worker_missing_directory_is_reported_until_repaired_then_joins_array() -> None:
+def test_worker_missing_task_directory_is_reported_until_repaired_then_runs_array_tasks() -> None:
     lab = lab_missing_prerequisite(DIRECTORY_NOT_FOUND, 2, 12)
     submit(lab, 100)
     for _ in range(50):

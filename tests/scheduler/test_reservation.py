@@ -61,7 +61,7 @@ def test_large_task_reserves_one_worker_while_others_stay_full(name: str) -> Non
     assert (len(lab.running(11)), reserved_node_id(lab)) == (2, None)
 
 
-def test_small_task_explains_slot_blocked_by_reservation() -> None:
+def test_explain_tells_small_task_that_free_slot_is_reserved_for_larger_task() -> None:
     lab, _ = full_lab(1)
     finish_one(lab, 11)
     (small,) = lab.submit()
@@ -72,7 +72,7 @@ def test_small_task_explains_slot_blocked_by_reservation() -> None:
     assert stalled_tasks(lab.leader, lab.utc) == []
 
 
-def test_reservation_moves_to_worker_closer_to_fitting() -> None:
+def test_reservation_moves_to_worker_where_large_task_is_closest_to_fitting() -> None:
     lab, large = full_lab()
     finish_one(lab, 12)
     assert reserved_node_id(lab) == 12
@@ -99,7 +99,7 @@ def test_cancelling_large_task_releases_reservation() -> None:
     assert len(lab.running(11)) == 2
 
 
-def test_task_blocked_by_queue_or_limit_has_no_reservation() -> None:
+def test_task_blocked_by_paused_queue_or_concurrency_limit_reserves_no_worker() -> None:
     lab, _ = full_lab(queue="night")
     finish_one(lab, 11)
     lab.set_queue("night", b'{"paused":true}')
@@ -168,7 +168,7 @@ def test_reservation_survives_fair_share_changes() -> None:
     assert lab.running(12) == [large]
 
 
-def test_prefetched_tasks_are_recalled_from_reserved_worker() -> None:
+def test_prefetched_tasks_are_revoked_from_worker_reserved_for_large_task() -> None:
     lab = Lab(1)
     lab.scheduler.task_cache.queue.class_of(TaskSpec("command")).record_duration(0.01)
     lab.submit(20)
@@ -191,7 +191,7 @@ def test_prefetched_large_task_is_not_starved() -> None:
     assert lab.workers_of(large) == [11]
 
 
-def test_idle_reservation_is_reported_and_does_not_block_others() -> None:
+def test_long_idle_worker_reservation_is_reported_and_does_not_block_other_reservations() -> None:
     lab = Lab(1)
     lab.add(12, "worker", offer=offer(4, gpus=1))
     lab.submit(owner="eve", resources={"gpus": to_milli_units(0.5)})
@@ -242,7 +242,7 @@ def test_only_children_of_running_tasks_bypass_reservation(owner: str) -> None:
     assert lab.running(11) == [large]
 
 
-def test_child_bypasses_reservation_only_where_an_ancestor_runs() -> None:
+def test_child_task_bypasses_reservation_only_on_worker_running_its_ancestor() -> None:
     lab = Lab(2)
     (parent,) = lab.submit(owner="eve")
     lab.submit(20, owner="eve", parent=parent)
@@ -252,7 +252,7 @@ def test_child_bypasses_reservation_only_where_an_ancestor_runs() -> None:
     assert lab.running(12) == [large]
 
 
-def test_grandchild_bypasses_reservation_where_grandparent_runs() -> None:
+def test_grandchild_task_bypasses_reservation_on_worker_running_its_grandparent() -> None:
     lab = Lab(0)
     lab.add(11, "worker", offer=offer(2, gpus=1))
     (parent,) = lab.submit()
@@ -346,7 +346,7 @@ def test_parent_with_running_child_is_not_deadlocked() -> None:
     assert find_deadlocks(lab.leader)
 
 
-def test_deadlock_is_detected_when_parent_holds_limit_of_child() -> None:
+def test_deadlock_is_detected_when_parent_holds_concurrency_limit_that_child_needs() -> None:
     lab = Lab(1)
     (parent,) = lab.submit(limits={"matlab": 1})
     (child,) = lab.submit(parent=parent, limits={"matlab": 1})

@@ -70,7 +70,7 @@ def test_task_is_kept_while_young_by_wall_clock(simulation: CoreSimulation) -> N
     assert schedulers_storing(simulation, task) == []
 
 
-def test_next_leader_continues_uptime_counter(simulation: CoreSimulation) -> None:
+def test_retention_period_keeps_counting_across_failover(simulation: CoreSimulation) -> None:
     (task,) = simulation.submit()
     shift_clocks(simulation, YEAR_S)
     simulation.run(AGE_S / 2)
@@ -81,7 +81,7 @@ def test_next_leader_continues_uptime_counter(simulation: CoreSimulation) -> Non
     assert task not in simulation.hosts[2].rows
 
 
-def test_higher_uptime_counter_from_merge_does_not_age_tasks(simulation: CoreSimulation) -> None:
+def test_merging_higher_leader_uptime_counter_does_not_delete_tasks_early(simulation: CoreSimulation) -> None:
     """The leader started on an empty disk, so its uptime counter was far behind when the task finished."""
     simulation.run(5 * AGE_S)
     simulation.crash(1)
@@ -98,7 +98,7 @@ def test_higher_uptime_counter_from_merge_does_not_age_tasks(simulation: CoreSim
     assert schedulers_storing(simulation, task) == []
 
 
-def test_retention_restarts_if_uptime_counter_is_missing(simulation: CoreSimulation) -> None:
+def test_retention_period_restarts_if_stored_leader_uptime_counter_is_missing(simulation: CoreSimulation) -> None:
     (task,) = simulation.submit()
     for node_id in (1, 2):
         simulation.crash(node_id)
@@ -111,7 +111,7 @@ def test_retention_restarts_if_uptime_counter_is_missing(simulation: CoreSimulat
     assert task not in simulation.hosts[1].rows
 
 
-def test_retry_is_linked_even_if_task_is_old_by_wall_clock(simulation: CoreSimulation) -> None:
+def test_retry_is_linked_to_original_task_even_if_it_is_expired_by_wall_clock(simulation: CoreSimulation) -> None:
     (task,) = simulation.submit()
     shift_clocks(simulation, YEAR_S)
     (retry,) = simulation.submit(retry_of=task)
@@ -126,12 +126,12 @@ def test_forward_clock_jump_does_not_expire_absent_scheduler(simulation: CoreSim
     assert [row.node_id for row in simulation.scheduler.leader.standbys.unsynced_schedulers(simulation.now)] == [2]
 
 
-def test_stamp_count_is_bounded(simulation: CoreSimulation) -> None:
+def test_number_of_stored_commit_timestamps_is_bounded(simulation: CoreSimulation) -> None:
     simulation.run(20 * AGE_S)
     assert len(simulation.scheduler.ages.stamps.commits) <= 2 * AGE_S / SETTINGS.purge_wait_s  # A review has two steps.
 
 
-def test_tasks_from_terms_without_stamps_are_deleted(
+def test_tasks_from_leader_terms_with_no_stored_timestamps_are_eventually_deleted(
     simulation: CoreSimulation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ages, "TERMS_MAX", 2)
@@ -148,7 +148,7 @@ def test_tasks_from_terms_without_stamps_are_deleted(
     assert task not in simulation.hosts[1].rows
 
 
-def test_largest_watermark_fits_in_metadata_row() -> None:
+def test_largest_possible_purge_watermark_fits_in_metadata_row() -> None:
     largest = (1 << 63) - 1
     stamp = Stamp(1.0, msg.CommitId(msg.Term((1 << 48) - 1, largest, largest), largest))
     schedulers = {largest - number: (1.0, 1.0) for number in range(1000)}

@@ -34,8 +34,8 @@ def with_spec(row: TaskRow, **changes: object) -> TaskRow:
     return structs.replace(row, spec=encode(structs.replace(decode_spec(row.spec), **changes)))
 
 
-OPEN = encode(Record([Attempt(1, TERM, 4, 11, 5.0)]))
-CLOSED = encode(Record([Attempt(1, TERM, 4, 11, 5.0, 5.0, 6.0, Outcome.OK)]))
+ACTIVE_RECORD = encode(Record([Attempt(1, TERM, 4, 11, 5.0)]))
+FINISHED_RECORD = encode(Record([Attempt(1, TERM, 4, 11, 5.0, 5.0, 6.0, Outcome.OK)]))
 INVALID_ROWS: dict[str, tuple[Callable[[TaskRow], TaskRow], str]] = {
     "no specification": (lambda row: structs.replace(row, spec=b""), "cannot be read"),
     "a truncated specification": (lambda row: structs.replace(row, spec=row.spec[:-3]), "cannot be read"),
@@ -58,20 +58,20 @@ INVALID_ROWS: dict[str, tuple[Callable[[TaskRow], TaskRow], str]] = {
     "an infinite due time": (lambda row: structs.replace(row, record=encode(Record([], due_utc=INFINITE))), "time"),
     "running without an attempt": (lambda row: structs.replace(row, state=int(TaskState.RUNNING)), "attempts"),
     "running with a finished attempt": (
-        lambda row: structs.replace(row, state=int(TaskState.RUNNING), record=CLOSED), "attempts",
+        lambda row: structs.replace(row, state=int(TaskState.RUNNING), record=FINISHED_RECORD), "attempts",
     ),
-    "queued with an active attempt": (lambda row: structs.replace(row, record=OPEN), "attempts"),
+    "queued with an active attempt": (lambda row: structs.replace(row, record=ACTIVE_RECORD), "attempts"),
 }  # fmt: skip
 
 
 def test_valid_rows_are_accepted(row: TaskRow) -> None:
-    assert validate_rows([row, structs.replace(row, state=int(TaskState.ASSIGNED), record=OPEN)], []) == ""
+    assert validate_rows([row, structs.replace(row, state=int(TaskState.ASSIGNED), record=ACTIVE_RECORD)], []) == ""
 
 
 @pytest.mark.parametrize("name", INVALID_ROWS)
 def test_invalid_rows_are_rejected_with_reason(row: TaskRow, name: str) -> None:
-    corrupt, expected_problem = INVALID_ROWS[name]
-    assert expected_problem in validate_rows([row, corrupt(row)], [])
+    corrupt, expected_error = INVALID_ROWS[name]
+    assert expected_error in validate_rows([row, corrupt(row)], [])
 
 
 def test_node_row_with_nan_time_is_rejected() -> None:

@@ -62,7 +62,7 @@ def test_each_scheduled_time_creates_one_task_for_the_owner(simulation: CoreSimu
     assert {decode_spec(row.spec).owner for row in simulation.hosts[1].rows.values()} == {"ana"}
 
 
-def test_next_leader_starts_run_lost_before_commit(simulation: CoreSimulation) -> None:
+def test_next_leader_starts_scheduled_run_that_crashed_leader_did_not_commit(simulation: CoreSimulation) -> None:
     cluster(simulation)
     set_schedule(simulation, every_s=10)
     since = int(simulation.utc)
@@ -77,7 +77,7 @@ def test_next_leader_starts_run_lost_before_commit(simulation: CoreSimulation) -
     assert run_times(simulation, 2) == [since + 10, since + 20, since + 30]
 
 
-def test_stepping_down_rolls_back_watermarks_of_dropped_runs() -> None:
+def test_leader_stepping_down_rolls_back_last_run_times_of_uncommitted_runs() -> None:
     outbox = Outbox()
     metadata = MetadataTable(outbox)
     outbox.start_term(Term(1, 1, 1))
@@ -114,7 +114,7 @@ def test_missed_runs_after_downtime_follow_missed_policy(
     assert [round((after - before) / DAY_S) for before, after in pairwise(run_times(simulation))] == between
 
 
-def test_resumed_schedule_skips_missed_runs_and_resets_watermark(simulation: CoreSimulation) -> None:
+def test_resumed_schedule_skips_missed_runs_and_resets_last_run_time(simulation: CoreSimulation) -> None:
     cluster(simulation)
     set_schedule(simulation, every_s=10)
     simulation.run(15.0)

@@ -36,7 +36,7 @@ def simulation() -> CoreSimulation:
     return CoreSimulation()
 
 
-def open_key(simulation: CoreSimulation, task: bytes) -> msg.AttemptKey:
+def active_attempt_key(simulation: CoreSimulation, task: bytes) -> msg.AttemptKey:
     return simulation.record(task).attempts[-1].key(task)
 
 
@@ -70,7 +70,7 @@ def cut_power(simulation: CoreSimulation) -> None:
     simulation.run(2)
 
 
-def test_repaired_directory_is_pinned_until_snapshotted(simulation: CoreSimulation) -> None:
+def test_task_is_pinned_to_worker_with_its_repaired_directory_until_next_snapshot(simulation: CoreSimulation) -> None:
     def state() -> ResumeState:
         return resume_state(task, decode_spec(simulation.hosts[1].rows[task].spec), simulation.record(task))
 
@@ -79,16 +79,16 @@ def test_repaired_directory_is_pinned_until_snapshotted(simulation: CoreSimulati
     failed = ResumeState(bytes(16), old, (old,), old, directories=(UsedDirectory("fence", 60, False),), work_s=60)
     (task,) = simulation.submit(files=FilesSpec(resume=True, inherited=after_repairs(failed, {"fence": 11})))
     assert (state().fallback, state().while_running) == (None, ())
-    started = msg.AttemptStarted(open_key(simulation, task), 1.0, snapshots=msg.SnapshotStatus(IN_DIRECTORY))
+    started = msg.AttemptStarted(active_attempt_key(simulation, task), 1.0, snapshots=msg.SnapshotStatus(IN_DIRECTORY))
     simulation.post(11, ev.Progressed([started], []))
     simulation.run(0.1)
     cut_power(simulation)
     assert (state().required_worker, [it.is_repaired for it in state().directories]) == (11, [True, True])
-    take_snapshot(simulation, open_key(simulation, task), 1)
+    take_snapshot(simulation, active_attempt_key(simulation, task), 1)
     assert (state().required_worker, state().is_repaired) == (0, False)
 
 
-def test_task_waits_for_worker_with_only_state_while_gpu_is_unavailable(simulation: CoreSimulation) -> None:
+def test_task_waits_for_worker_holding_its_only_checkpoint_while_gpu_is_unavailable(simulation: CoreSimulation) -> None:
     healthy = replace(offer(), capacity={"cpus": 2000, "gpus": 1000}, labels={"gpu.memory": "24GiB"})
     booting = replace(offer(), capacity={"cpus": 2000, "gpus": 0}, excluded_gpus=1000, excluded_reason="out of order")
     simulation.cluster(workers=2, offer=healthy)
@@ -108,7 +108,7 @@ def test_task_waits_for_worker_with_only_state_while_gpu_is_unavailable(simulati
 @pytest.mark.parametrize("is_orderly", [False, True])
 @pytest.mark.parametrize("has_new_leader", [False, True])
 @pytest.mark.parametrize(("offline_s", "worker"), [(REBOOT_S_MAX - 30, 11), (REBOOT_S_MAX + 30, 12)])
-def test_task_waits_for_worker_with_only_state_during_reboot(
+def test_task_waits_for_worker_holding_its_only_checkpoint_to_reboot(
     simulation: CoreSimulation, offline_s: float, worker: int, has_new_leader: bool, is_orderly: bool
 ) -> None:
     simulation.cluster(workers=2)
@@ -131,19 +131,19 @@ def test_earlier_snapshots_are_retained_until_attempt_runs_ten_minutes(simulatio
     simulation.cluster()
     (task,) = simulation.submit(files=RESUMING)
     for number in (1, 2, 3):
-        take_snapshot(simulation, open_key(simulation, task), number)
+        take_snapshot(simulation, active_attempt_key(simulation, task), number)
     cut_power(simulation)
     assert referenced_snapshots(simulation, task) == [103, 102]
-    take_snapshot(simulation, open_key(simulation, task), 1)
+    take_snapshot(simulation, active_attempt_key(simulation, task), 1)
     assert referenced_snapshots(simulation, task) == [201, 103, 102]
-    take_snapshot(simulation, open_key(simulation, task), 10)
+    take_snapshot(simulation, active_attempt_key(simulation, task), 10)
     assert referenced_snapshots(simulation, task) == [210, 201]
 
 
 def test_snapshot_taken_without_leader_reaches_next_leader(simulation: CoreSimulation) -> None:
     cluster(simulation)
     (task,) = simulation.submit(files=RESUMING)
-    key = open_key(simulation, task)
+    key = active_attempt_key(simulation, task)
     take_snapshot(simulation, key, 1)
     simulation.crash(1)
     take_snapshot(simulation, key, 2)
@@ -151,12 +151,12 @@ def test_snapshot_taken_without_leader_reaches_next_leader(simulation: CoreSimul
     assert referenced_snapshots(simulation, task, scheduler=2) == [102, 101]
 
 
-def test_snapshot_report_requires_open_attempt_and_signature(simulation: CoreSimulation) -> None:
+def test_snapshot_report_is_ignored_unless_attempt_is_active_and_signed(simulation: CoreSimulation) -> None:
     simulation.cluster()
     (task,) = simulation.submit(files=RESUMING)
-    lost = open_key(simulation, task)
+    lost = active_attempt_key(simulation, task)
     cut_power(simulation)
-    reports = (report_of(lost, 1), report_of(open_key(simulation, task).without_signature, 1))
+    reports = (report_of(lost, 1), report_of(active_attempt_key(simulation, task).without_signature, 1))
     simulation.post(1, ev.Received(11, [msg.Started(reports)]), 11)
     simulation.run(1)
     assert referenced_snapshots(simulation, task) == []
@@ -182,7 +182,7 @@ class AttemptChain:
         return resume_state(bytes(16), TaskSpec("command", files=RESUMING), self.record)
 
 
-def test_early_failure_falls_back_to_last_periodic_snapshot_once() -> None:
+def test_failure_soon_after_resume_falls_back_to_last_periodic_snapshot_once() -> None:
     chain = AttemptChain()
     assert chain.run(5000, Outcome.EXIT_NONZERO, snapshot_utc=4950).fallback is None
     fallback = chain.run(10, Outcome.EXIT_NONZERO).fallback
@@ -195,7 +195,7 @@ def test_early_failure_falls_back_to_last_periodic_snapshot_once() -> None:
     assert chain.run(10, Outcome.SIGNAL).fallback is not None
 
 
-def test_attempt_lost_before_start_leaves_fallback_unchanged() -> None:
+def test_attempt_lost_before_start_does_not_change_fallback_snapshot() -> None:
     chain = AttemptChain()
     chain.run(5000, Outcome.EXIT_NONZERO, snapshot_utc=4950)
     state = chain.run(10, Outcome.EXIT_NONZERO)
@@ -213,7 +213,7 @@ def test_attempt_lost_before_start_leaves_fallback_unchanged() -> None:
         pytest.param(4950, 10, Outcome.SIGNAL, True, id="cancel"),
     ],
 )
-def test_other_outcomes_do_not_trigger_fallback(
+def test_no_fallback_to_periodic_snapshot_if_too_old_or_after_late_failure_timeout_oom_or_cancel(
     copied_utc: float, ran_s: float, outcome: Outcome, is_cancelled: bool
 ) -> None:
     chain = AttemptChain()
@@ -239,14 +239,14 @@ def test_unsnapshotted_work_of_lost_attempt_pins_task_to_its_worker() -> None:
         (9, False, True, False, False),
     ],
 )
-def test_recent_snapshot_replaces_directory_only_after_power_cut(
+def test_recent_snapshot_is_preferred_over_local_directory_only_after_power_loss(
     uncopied_s: int, is_lost: bool, has_booted: bool, is_clean: bool, is_replaced: bool
 ) -> None:
     use = LastUse(uncopied_s, has_booted, is_clean=is_clean)
     assert should_prefer_snapshot(UsedDirectoryView("", 0, is_lost), use) == is_replaced
 
 
-def test_result_is_unsettled_while_its_attempt_is_lost_or_unknown() -> None:
+def test_result_snapshot_is_not_final_while_its_attempt_is_lost_or_unknown() -> None:
     task = bytes(16)
     lost = Attempt(1, msg.Term(1, 1, 1), 1, 11, 1.0, outcome=Outcome.LOST)
     later = Attempt(2, msg.Term(1, 1, 1), 2, 12, 2.0)

@@ -69,7 +69,7 @@ def test_running_task_reports_progress(simulation: CoreSimulation) -> None:
     assert simulation.state(task) is TaskState.CANCELLED
 
 
-def test_effects_are_held_until_commit_is_durable(simulation: CoreSimulation) -> None:
+def test_reply_and_dispatch_are_held_until_commit_is_durable(simulation: CoreSimulation) -> None:
     simulation.cluster()
     simulation.holds_commits = True
     before = len(simulation.sent)
@@ -397,7 +397,7 @@ def test_late_failure_of_reassigned_task_is_acknowledged_but_ignored(simulation:
     assert simulation.scheduler.stats.late_results == 1
 
 
-def test_abandoned_call_is_terminated_when_worker_reconnects(simulation: CoreSimulation) -> None:
+def test_reassigned_http_task_is_terminated_on_old_worker_when_it_reconnects(simulation: CoreSimulation) -> None:
     simulation.cluster(2, offer=offer(1))
     (task,) = simulation.submit(type="http")
     (first,) = simulation.workers_of(task)
@@ -554,7 +554,7 @@ def test_lost_attempt_keeps_its_start_time(simulation: CoreSimulation) -> None:
     assert simulation.record(task).attempts[0].started_utc == started_utc
 
 
-def test_attempt_counts_as_started_if_only_the_journal_recorded_it(simulation: CoreSimulation) -> None:
+def test_lost_attempt_counts_as_started_if_only_worker_journal_recorded_its_start(simulation: CoreSimulation) -> None:
     simulation.cluster()
     simulation.holds_commits = True
     (task,) = simulation.submit()
@@ -643,7 +643,7 @@ def test_graceful_worker_stop_requeues_unstarted_attempts(simulation: CoreSimula
     assert all(simulation.state(task) is TaskState.QUEUED for task in tasks)
 
 
-def test_recall_result_survives_reconnect(simulation: CoreSimulation) -> None:
+def test_revoked_prefetch_is_still_reported_after_worker_reconnects(simulation: CoreSimulation) -> None:
     simulation.cluster(offer=offer(1))
     simulation.work = lambda launch: Outcome.OK
     simulation.submit()
@@ -676,7 +676,7 @@ def test_worker_stopping_during_registration_causes_no_dispatch_loop(simulation:
     assert len(simulation.record(task).attempts) == 1
 
 
-def test_stopping_worker_takes_no_tasks_even_if_its_offer_changes(simulation: CoreSimulation) -> None:
+def test_stopping_worker_takes_no_tasks_even_if_it_advertises_more_slots(simulation: CoreSimulation) -> None:
     simulation.cluster(offer=offer(2))
     simulation.submit()
     simulation.post(11, ev.StopRequested(5.0))
@@ -710,7 +710,7 @@ def test_stopping_worker_waits_for_last_outcome_to_be_acknowledged(simulation: C
     assert simulation.state(task) is TaskState.SUCCEEDED
 
 
-def test_prefetched_attempts_are_requeued_when_offer_shrinks(simulation: CoreSimulation) -> None:
+def test_prefetched_attempts_are_requeued_when_advertised_resources_shrink(simulation: CoreSimulation) -> None:
     simulation.cluster(offer=offer(1, gpus=1))
     simulation.work = lambda launch: Outcome.OK
     simulation.submit(resources={"gpus": 1000})
@@ -749,7 +749,7 @@ def test_tasks_preempted_by_worker_pause_move_without_consuming_a_retry(simulati
     assert simulation.workers_of(task) == [first, 23 - first]
 
 
-def test_offer_change_during_registration_is_applied(simulation: CoreSimulation) -> None:
+def test_advertised_resources_changed_during_worker_registration_are_applied(simulation: CoreSimulation) -> None:
     simulation.cluster(0)
     simulation.holds_commits = True
     simulation.add(11, "worker", offer=offer(1))
@@ -775,7 +775,7 @@ def test_leader_with_empty_disk_learns_term_from_workers(simulation: CoreSimulat
     assert simulation.workers_of(task) == [11]
 
 
-def test_drain_assigns_nothing_new_and_recalls_waiting_attempts(simulation: CoreSimulation) -> None:
+def test_drained_worker_gets_no_tasks_until_undrained_even_across_leader_restart(simulation: CoreSimulation) -> None:
     simulation.cluster(2, offer=offer(1))
     simulation.request(lambda call: ev.DrainRequested(call, 11, "new disk"))
     tasks = simulation.submit(3)
@@ -801,7 +801,7 @@ def test_prefetched_task_moves_to_idle_worker(simulation: CoreSimulation) -> Non
     assert simulation.workers_of(tasks[1]) == [12]
 
 
-def test_prefetched_task_is_not_recalled_for_worker_that_cannot_run_it(simulation: CoreSimulation) -> None:
+def test_prefetched_task_is_not_moved_to_idle_worker_that_cannot_run_it(simulation: CoreSimulation) -> None:
     simulation.cluster(2, offer=offer(1))
     simulation.work = lambda launch: Outcome.OK
     simulation.submit()
@@ -827,7 +827,7 @@ def test_placement_prefers_immediate_start_over_prefetch(simulation: CoreSimulat
     assert simulation.workers_of(second) == [12]
 
 
-def test_worker_usage_is_recomputed_when_offer_changes(simulation: CoreSimulation) -> None:
+def test_worker_resource_usage_is_recomputed_when_advertised_resources_change(simulation: CoreSimulation) -> None:
     simulation.cluster(offer=offer(4))
     first, *_ = simulation.submit(4)
     simulation.post(11, ev.OfferChanged(msg.Offer(4, {"cpus": 8000}, {}, ("command",))))
@@ -838,7 +838,7 @@ def test_worker_usage_is_recomputed_when_offer_changes(simulation: CoreSimulatio
     assert worker.used["cpus"] == 6000
 
 
-def test_duplicate_leading_message_does_not_trigger_reregistration(simulation: CoreSimulation) -> None:
+def test_duplicate_leader_announcement_does_not_make_worker_register_again(simulation: CoreSimulation) -> None:
     simulation.cluster()
     (task,) = simulation.submit()
     registered = len([message for _, _, message in simulation.sent if isinstance(message, msg.Register)])
@@ -848,7 +848,7 @@ def test_duplicate_leading_message_does_not_trigger_reregistration(simulation: C
     assert simulation.state(task) is TaskState.RUNNING
 
 
-def test_inventory_detects_attempt_unknown_to_worker(simulation: CoreSimulation) -> None:
+def test_periodic_worker_inventory_marks_attempt_unknown_to_worker_as_lost(simulation: CoreSimulation) -> None:
     simulation.cluster(offer=offer(1))
     (task,) = simulation.submit()
     key = next(iter(simulation.hosts[11].running))
@@ -860,7 +860,7 @@ def test_inventory_detects_attempt_unknown_to_worker(simulation: CoreSimulation)
     assert len(simulation.workers_of(task)) == 2
 
 
-def test_node_with_both_roles_runs_its_own_tasks(simulation: CoreSimulation) -> None:
+def test_single_node_with_scheduler_and_worker_roles_runs_tasks(simulation: CoreSimulation) -> None:
     simulation.add(1, "scheduler", "worker")
     simulation.run(1)
     simulation.work = lambda launch: Outcome.OK
@@ -928,7 +928,7 @@ def test_unknown_outcome_from_newer_worker_counts_as_failure(simulation: CoreSim
     assert simulation.outcomes(task) == [Outcome.EXCEPTION]
 
 
-def test_drained_worker_gets_missed_recall_on_reconnect(simulation: CoreSimulation) -> None:
+def test_worker_drained_while_disconnected_gives_up_prefetched_task_on_reconnect(simulation: CoreSimulation) -> None:
     simulation.cluster(offer=offer(1))
     simulation.work = lambda launch: Outcome.OK
     simulation.submit()
@@ -985,14 +985,17 @@ def test_implausible_epoch_from_worker_is_ignored(simulation: CoreSimulation) ->
     assert simulation.hosts[1].term.epoch == 1
 
 
-def test_worker_cannot_forge_a_term(simulation: CoreSimulation) -> None:
+def test_worker_cannot_depose_leader_with_spoofed_term(simulation: CoreSimulation) -> None:
     """A worker key is not enough to force a leader change, because the spoofed terms have no valid signature."""
     simulation.cluster()
     offer = simulation.hosts[11].node.worker.offer
     term = simulation.hosts[1].term
     for epoch in range(term.epoch, term.epoch + 20):
-        forged_term = msg.Term(epoch, 0, 77)
-        for message in (msg.Register(offer, (), (), forged_term, b"x" * 16), msg.Leading(forged_term, True, b"x" * 16)):
+        spoofed_term = msg.Term(epoch, 0, 77)
+        for message in (
+            msg.Register(offer, (), (), spoofed_term, b"x" * 16),
+            msg.Leading(spoofed_term, True, b"x" * 16),
+        ):
             simulation.post(1, ev.Received(11, [message]))
             simulation.settle()
     assert simulation.hosts[1].node.scheduler.is_leader
@@ -1028,8 +1031,8 @@ def test_worker_cannot_finish_task_running_on_another_worker(simulation: CoreSim
     impostor = 23 - worker
     key = next(iter(simulation.hosts[worker].running))
     for signature in (b"", b"x" * 16):
-        forged_key = msg.AttemptKey(key.task_id, key.number, key.term, key.lsn, signature)
-        ended = msg.AttemptEnded(forged_key, Outcome.OK, simulation.utc, simulation.utc, b"")
+        spoofed_key = msg.AttemptKey(key.task_id, key.number, key.term, key.lsn, signature)
+        ended = msg.AttemptEnded(spoofed_key, Outcome.OK, simulation.utc, simulation.utc, b"")
         simulation.post(1, ev.Received(impostor, [msg.Finished((ended,))]), impostor)
         simulation.settle()
     assert simulation.state(task) is TaskState.RUNNING
@@ -1037,7 +1040,7 @@ def test_worker_cannot_finish_task_running_on_another_worker(simulation: CoreSim
     assert simulation.state(task) is TaskState.FAILED
 
 
-def test_worker_cannot_claim_or_finish_unassigned_task(simulation: CoreSimulation) -> None:
+def test_worker_cannot_report_unassigned_task_as_running_or_finished(simulation: CoreSimulation) -> None:
     simulation.cluster(offer=offer(0))
     (task,) = simulation.submit()
     key = msg.AttemptKey(task, 1, msg.Term(1, 9, 9), 5, b"x" * 16)
@@ -1050,7 +1053,7 @@ def test_worker_cannot_claim_or_finish_unassigned_task(simulation: CoreSimulatio
     ]  # fmt: skip
 
 
-def test_signature_checks_for_forged_attempts_are_bounded(
+def test_number_of_signature_checks_for_spoofed_attempts_is_bounded(
     simulation: CoreSimulation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One message can hold 600,000 spoofed attempts, and each takes 4 to 40 microseconds to verify."""
@@ -1073,7 +1076,7 @@ def test_signature_checks_for_forged_attempts_are_bounded(
     assert simulation.state(queued) is TaskState.SUCCEEDED
 
 
-def test_retry_does_not_announce_original_task_again(simulation: CoreSimulation) -> None:
+def test_retry_emits_no_duplicate_state_change_event_for_original_task(simulation: CoreSimulation) -> None:
     """Otherwise a script that retries every failure would be notified of the same failure repeatedly."""
     simulation.cluster().work = lambda launch: Outcome.EXIT_NONZERO
     (failed,) = simulation.submit()
@@ -1110,7 +1113,7 @@ def test_duplicate_retry_is_created_once(simulation: CoreSimulation, is_read_lat
     assert simulation.replies[702] == [retry.id]
 
 
-def test_signatures_stay_valid_after_key_rotation(simulation: CoreSimulation) -> None:
+def test_attempt_signatures_stay_valid_after_key_rotation(simulation: CoreSimulation) -> None:
     """Tasks can run for weeks. By the time they finish, their leader's disk may be gone and the key rotated."""
     simulation.cluster()
     running, queued = simulation.submit(2)
@@ -1122,7 +1125,7 @@ def test_signatures_stay_valid_after_key_rotation(simulation: CoreSimulation) ->
     assert simulation.state(running) is simulation.state(queued) is TaskState.SUCCEEDED
 
 
-def test_short_calls_share_a_slot_but_not_with_long_task(simulation: CoreSimulation) -> None:
+def test_short_handler_calls_share_a_slot_but_not_with_long_task(simulation: CoreSimulation) -> None:
     handlers = (msg.HandlerInfo("echo", b"{}"), msg.HandlerInfo("sleep", b"{}"))
     simulation.cluster(offer=msg.Offer(2, {"cpus": 2000}, {}, (), handlers))
     running = simulation.hosts[11].running

@@ -36,11 +36,11 @@ def test_version_vector_only_grows_and_covers_earlier_commits(some: list[CommitI
 
 
 @given(st.integers(1, 4), st.lists(st.tuples(st.integers(1, 9), st.integers(0, 5)), max_size=30), st.data())
-def test_recent_changes_are_complete_or_reported_as_forgotten(
+def test_recent_change_log_returns_all_changed_tasks_or_none_after_overflow(
     ids_max: int, changes: list[tuple[int, int]], data: st.DataObject
 ) -> None:
     """Each change is a task number and an LSN increment."""
-    recent_changes, ours, truth = RecentChanges(VersionVector(), ids_max), VersionVector(), {}
+    recent_changes, ours, last_commit_by_task = RecentChanges(VersionVector(), ids_max), VersionVector(), {}
     term, lsn = TERMS[0], 0
     for number, step in changes:
         lsn += step
@@ -49,15 +49,15 @@ def test_recent_changes_are_complete_or_reported_as_forgotten(
         commit_id = CommitId(term, lsn)
         recent_changes.record(commit_id, [task_id(number)])
         ours.advance(commit_id)
-        truth[task_id(number)] = commit_id
+        last_commit_by_task[task_id(number)] = commit_id
     theirs = VersionVector([CommitId(term, data.draw(st.integers(0, lsn)))]) if lsn else VersionVector()
     found = recent_changes.changed_between(theirs, ours)
-    missing = {known for known, commit_id in truth.items() if not theirs.covers(commit_id)}
+    missing = {known for known, commit_id in last_commit_by_task.items() if not theirs.covers(commit_id)}
     assert found is None or set(found) == missing
-    assert found is not None or len(truth) > ids_max
+    assert found is not None or len(last_commit_by_task) > ids_max
 
 
-def test_changes_from_before_the_start_are_unknown() -> None:
+def test_recent_change_log_cannot_list_changes_that_predate_it() -> None:
     version_vector = VersionVector([CommitId(TERMS[0], 5)])
     recent_changes = RecentChanges(version_vector)
     assert recent_changes.changed_between(VersionVector(), version_vector) is None
@@ -81,7 +81,7 @@ def test_row_read_before_a_change_is_outdated() -> None:
     assert not recent_changes.is_outdated(task.id, None), "it was purged"
 
 
-def test_forget_all_drops_every_recent_change() -> None:
+def test_clearing_recent_change_log_drops_every_entry() -> None:
     recent_changes = RecentChanges(VersionVector())
     recent_changes.record(CommitId(TERMS[0], 2), [task_id(1)])
     recent_changes.forget_all()

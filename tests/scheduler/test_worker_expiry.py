@@ -33,7 +33,7 @@ def advance_one_week(simulation: CoreSimulation) -> None:
     simulation.run(PRUNE_S + 1.0)
 
 
-def test_forget_removes_only_absent_nodes(simulation: CoreSimulation) -> None:
+def test_node_forget_command_removes_only_offline_nodes(simulation: CoreSimulation) -> None:
     simulation.cluster(workers=2)
     assert isinstance(forget(simulation, 11), Conflict), "the worker is connected"
     assert isinstance(forget(simulation, 1), Conflict), "the node is the leader"

@@ -66,8 +66,8 @@ def _client_problem(sim: Simulation) -> str:
 
 def _task_problem(sim: Simulation) -> str:
     for host in sim.schedulers:
-        if open_rows := [row for row in host.database.rows.values() if not is_final(row)]:
-            return _describe_stuck_task(host, open_rows)
+        if unfinished_rows := [row for row in host.database.rows.values() if not is_final(row)]:
+            return _describe_stuck_task(host, unfinished_rows)
     for host in sim.members:
         if host.processes.running:
             return f"2 {len(host.processes.running)} attempts are running on {host.name}"
@@ -76,9 +76,9 @@ def _task_problem(sim: Simulation) -> str:
     return ""
 
 
-def _describe_stuck_task(host: Host, open_rows: list[TaskRow]) -> str:
+def _describe_stuck_task(host: Host, unfinished_rows: list[TaskRow]) -> str:
     """Describe an unfinished task, preferably one without dependencies, prefixed with the invariant for its kind."""
-    row = min(open_rows, key=lambda row: (row.state == TaskState.WAITING, is_array(row.id)))
+    row = min(unfinished_rows, key=lambda row: (row.state == TaskState.WAITING, is_array(row.id)))
     invariant = "13" if row.state == TaskState.WAITING else "14" if is_array(row.id) else "2"
     return f"{invariant} {short(row.id)} is {TaskState(row.state).name} at {host.name}"
 

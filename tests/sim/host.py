@@ -531,10 +531,10 @@ class Host:
 
     def _retry_if_database_down(self, retry: Callable[..., None], *arguments: Any) -> bool:
         """If the shared database is down, schedule `retry` and return True."""
-        is_away = self.sim.shared is not None and self.sim.shared.is_away
-        if is_away:
+        is_down = self.sim.shared is not None and self.sim.shared.is_away
+        if is_down:
             self.sim.engine.after(RETRY_S, retry, *arguments)
-        return is_away
+        return is_down
 
     def _write(self, commit: fx.Commit) -> Term | None:
         """Write a commit. If another leader has fenced the shared database, return its term instead."""

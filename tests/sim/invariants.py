@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from tests.sim.simulation import Simulation
 
 EPOCH_JUMP_MAX = 1 << 20
-REFUSAL_FRESH_S = 3.0  # A response from another version must be honored for at least this long.
+REJECTION_FRESH_S = 3.0  # A response from another version must be honored for at least this long.
 WORKER_GONE_REASON = "its worker is gone"  # Why a leader abandons an attempt.
 # Wrong if the attempt still runs.
 NOT_RUNNING_REASONS = ("its worker stopped", "its worker no longer has it", "its worker restarted")
@@ -315,15 +315,17 @@ class InvariantChecker:
 
     def _check_other_versions(self, host: Host, decided_after: float) -> None:
         """Check that a claim does not conflict with recent responses from schedulers of other versions."""
-        for node_id, (refusal, received_at) in self.knowledge(host).refusals.items():
-            is_fresh = self.sim.engine.now - REFUSAL_FRESH_S < received_at <= decided_after
+        for node_id, (rejection, received_at) in self.knowledge(host).refusals.items():
+            is_fresh = self.sim.engine.now - REJECTION_FRESH_S < received_at <= decided_after
             if not is_fresh or node_id in host.peers.open:
                 continue
-            if refusal.is_leader:
-                raise Violation("29", f"{host.name} claims leadership while {refusal.name} leads with another version")
-            if refusal.is_newer and refusal.may_lead:
+            if rejection.is_leader:
                 raise Violation(
-                    "29", f"{host.name} claims leadership while {refusal.name} would lead with a newer version"
+                    "29", f"{host.name} claims leadership while {rejection.name} leads with another version"
+                )
+            if rejection.is_newer and rejection.may_lead:
+                raise Violation(
+                    "29", f"{host.name} claims leadership while {rejection.name} would lead with a newer version"
                 )
 
     def _check_own_row(self, host: Host, row: TaskRow, commit_id: CommitId) -> None:
@@ -817,10 +819,10 @@ class InvariantChecker:
         assert host.node.worker is not None
         offer = host.node.worker.offer
         processes = host.processes.running.values()
-        deliveries = sum(it.is_delivering and it.launch.spec.owner == spec.owner for it in processes)
-        if spec.returns_files and deliveries > 2 * offer.slots:
+        uploads = sum(it.is_delivering and it.launch.spec.owner == spec.owner for it in processes)
+        if spec.returns_files and uploads > 2 * offer.slots:
             raise Violation(
-                "42", f"{host.name} starts a task whose owner has {deliveries} result uploads in progress there"
+                "42", f"{host.name} starts a task whose owner has {uploads} result uploads in progress there"
             )
         specs = [spec, *(process.launch.spec for process in processes if not process.is_delivering)]
         if sum(it.type == NOTIFY for it in specs) > NOTIFYING_MAX:

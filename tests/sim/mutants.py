@@ -272,7 +272,7 @@ def announces_before_the_commit(patch: Patch) -> None:
     _release_early(patch, lambda effect: isinstance(effect, fx.Announce))
     release = Outbox.release
 
-    def at_once(outbox: Outbox) -> list[fx.Effect]:
+    def release_immediately(outbox: Outbox) -> list[fx.Effect]:
         released = release(outbox)
         early = [effect for effect in outbox._open_batch.effects if isinstance(effect, fx.Announce)]
         outbox._open_batch.effects = [
@@ -280,7 +280,7 @@ def announces_before_the_commit(patch: Patch) -> None:
         ]
         return released + early
 
-    patch.set(Outbox, "release", at_once)
+    patch.set(Outbox, "release", release_immediately)
 
 
 @mutant
@@ -333,10 +333,10 @@ def continues_after_a_failed_commit(patch: Patch) -> None:
 def standby_acknowledges_before_its_commit(patch: Patch) -> None:
     """A standby acknowledges rows before persisting them."""
 
-    def at_once(standby: Standby, message: msg.PageTaken | msg.Replicated) -> None:
+    def send_immediately(standby: Standby, message: msg.PageTaken | msg.Replicated) -> None:
         standby._outbox.emit_now(fx.Send(message.term.node_id, message))
 
-    patch.set(Standby, "_send_when_durable", at_once)
+    patch.set(Standby, "_send_when_durable", send_immediately)
 
 
 @mutant
@@ -383,11 +383,11 @@ def leaves_out_the_last_row_of_a_page(patch: Patch) -> None:
 @mutant
 def ignores_recent_changes(patch: Patch) -> None:
     """A slightly lagging scheduler is treated as up to date."""
-    beyond = RecentChanges.changed_between
+    changed_between = RecentChanges.changed_between
     patch.set(
         RecentChanges,
         "changed_between",
-        lambda recent_changes, theirs, ours: [] if beyond(recent_changes, theirs, ours) is not None else None,
+        lambda recent_changes, theirs, ours: [] if changed_between(recent_changes, theirs, ours) is not None else None,
     )
 
 
@@ -637,11 +637,11 @@ def prefers_loss_to_reported_outcome(patch: Patch) -> None:
 @mutant
 def forgets_cancel_request(patch: Patch) -> None:
     """The merge drops a cancellation request."""
-    join = join_module.merge_rows
+    merge = join_module.merge_rows
 
     def buggy(mine: msg.TaskRow, theirs: msg.TaskRow, commit_id: msg.CommitId) -> msg.TaskRow:
-        joined = join(mine, theirs, commit_id)
-        return replace(joined, record=encode(replace(decode_record(joined.record), cancel_requested=False)))
+        merged = merge(mine, theirs, commit_id)
+        return replace(merged, record=encode(replace(decode_record(merged.record), cancel_requested=False)))
 
     patch.set(merger_module, "merge_rows", buggy)
 
@@ -649,11 +649,11 @@ def forgets_cancel_request(patch: Patch) -> None:
 @mutant
 def forgets_who_cancelled(patch: Patch) -> None:
     """The join drops the name of the administrator."""
-    join = join_module.merge_rows
+    merge = join_module.merge_rows
 
     def buggy(mine: msg.TaskRow, theirs: msg.TaskRow, commit_id: msg.CommitId) -> msg.TaskRow:
-        joined = join(mine, theirs, commit_id)
-        return replace(joined, record=encode(replace(decode_record(joined.record), cancelled_by="")))
+        merged = merge(mine, theirs, commit_id)
+        return replace(merged, record=encode(replace(decode_record(merged.record), cancelled_by="")))
 
     patch.set(merger_module, "merge_rows", buggy)
 
@@ -661,10 +661,10 @@ def forgets_who_cancelled(patch: Patch) -> None:
 @mutant
 def forgets_retries(patch: Patch) -> None:
     """The merge drops one side's record that a task was retried."""
-    join = join_module.merge_rows
+    merge = join_module.merge_rows
 
     def buggy(mine: msg.TaskRow, theirs: msg.TaskRow, commit_id: msg.CommitId) -> msg.TaskRow:
-        return replace(join(mine, theirs, commit_id), retried_as=min(mine.retried_as, theirs.retried_as))
+        return replace(merge(mine, theirs, commit_id), retried_as=min(mine.retried_as, theirs.retried_as))
 
     patch.set(merger_module, "merge_rows", buggy)
 
@@ -685,8 +685,8 @@ def shares_a_process_again(patch: Patch) -> None:
 @mutant
 def keeps_old_commit_id_after_merge(patch: Patch) -> None:
     """A merged row keeps its old commit ID, so other schedulers assume that they already have it."""
-    join, adopt = join_module.merge_rows, Reconciler.adopt
-    patch.set(merger_module, "merge_rows", lambda mine, theirs, commit_id: join(mine, theirs, mine.commit_id))
+    merge, adopt = join_module.merge_rows, Reconciler.adopt
+    patch.set(merger_module, "merge_rows", lambda mine, theirs, commit_id: merge(mine, theirs, mine.commit_id))
 
     def quiet(reconciler: Reconciler, row: msg.TaskRow, mine: msg.TaskRow | None, now: float) -> None:
         adopt(reconciler, row, mine, now)
@@ -835,7 +835,7 @@ def trusts_unsigned_attempts(patch: Patch) -> None:
         )
 
     patch.set(TaskLifecycle, "task_for_active_attempt", current)
-    patch.set(Signer, "verify_attempt", lambda seal, key: True)
+    patch.set(Signer, "verify_attempt", lambda signer, key: True)
 
 
 @mutant
@@ -1019,7 +1019,7 @@ def leaves_the_time_limit_of_a_call_to_a_shim(patch: Patch) -> None:
 @mutant
 def counts_surviving_tasks_as_free_capacity(patch: Patch) -> None:
     """Tasks that survived a worker restart do not count against its capacity."""
-    patch.set(RunQueue, "resume", lambda room, key, spec: Allocation({}, 0))
+    patch.set(RunQueue, "resume", lambda run_queue, key, spec: Allocation({}, 0))
 
 
 @mutant
@@ -1027,8 +1027,8 @@ def counts_only_the_total_of_gpus(patch: Patch) -> None:
     """A GPU share that fits on no device is placed on the least loaded one."""
     pick = DeviceLoads.pick
 
-    def or_emptiest(loads: DeviceLoads, amounts: dict[str, int]) -> msg.DeviceNames:
-        picked = pick(loads, amounts)
+    def or_emptiest(loads: DeviceLoads, quantities: dict[str, int]) -> msg.DeviceNames:
+        picked = pick(loads, quantities)
         if picked is not None:
             return picked
         used = loads.used["gpus"]
@@ -1299,15 +1299,15 @@ def brings_forgotten_nodes_back(patch: Patch) -> None:
 @mutant
 def resurrects_removed_rows(patch: Patch) -> None:
     """A merge takes every queue, schedule and node that is missing locally."""
-    join = metadata_module._merge_row
-    patch.set(metadata_module, "_merge_row", lambda mine, other, *known: join(mine, other, *known) if mine else other)
+    merge = metadata_module._merge_row
+    patch.set(metadata_module, "_merge_row", lambda mine, other, *known: merge(mine, other, *known) if mine else other)
 
 
 @mutant
 def keeps_rows_that_others_have_removed(patch: Patch) -> None:
     """A scheduler that returns and leads keeps the queues, schedules and nodes that the others deleted."""
-    join = metadata_module._merge_row
-    patch.set(metadata_module, "_merge_row", lambda mine, other, *known: join(mine, other, *known) if other else mine)
+    merge = metadata_module._merge_row
+    patch.set(metadata_module, "_merge_row", lambda mine, other, *known: merge(mine, other, *known) if other else mine)
 
 
 @mutant
@@ -1325,13 +1325,13 @@ def standby_keeps_removed_rows(patch: Patch) -> None:
 @mutant
 def lets_a_change_undo_a_removal(patch: Patch) -> None:
     """A deleted row is resurrected if a scheduler that missed the deletion changed it."""
-    join = metadata_module._merge_row
+    merge = metadata_module._merge_row
 
     def by_last_change(mine: Any, other: Any, ours: Any, theirs: Any) -> Any:
         if mine is None or other is None:
             row, is_known = (mine, theirs) if other is None else (other, ours)
             return None if is_known(row.commit_id) else row
-        return join(mine, other, ours, theirs)
+        return merge(mine, other, ours, theirs)
 
     patch.set(metadata_module, "_merge_row", by_last_change)
 
@@ -1693,29 +1693,29 @@ def notifies_without_a_limit(patch: Patch) -> None:
     patch.set(run_queue_module, "NOTIFYING_MAX", 1000)
 
 
-def _alter_refusals(patch: Patch, **changes: bool) -> None:
-    on_refused = OtherVersions.on_rejected
+def _alter_version_rejections(patch: Patch, **changes: bool) -> None:
+    on_rejected = OtherVersions.on_rejected
     patch.set(
-        OtherVersions, "on_rejected", lambda others, event, now: on_refused(others, replace(event, **changes), now)
+        OtherVersions, "on_rejected", lambda others, event, now: on_rejected(others, replace(event, **changes), now)
     )
 
 
 @mutant
 def claims_despite_leader_of_another_version(patch: Patch) -> None:
     """A scheduler claims although a scheduler of another version reports `leads`."""
-    _alter_refusals(patch, is_leader=False)
+    _alter_version_rejections(patch, is_leader=False)
 
 
 @mutant
 def lets_the_older_version_go_first(patch: Patch) -> None:
     """With no leader, a scheduler claims although a scheduler of a newer version reports `may_lead`."""
-    _alter_refusals(patch, may_lead=False)
+    _alter_version_rejections(patch, may_lead=False)
 
 
 @mutant
 def trusts_worker_that_claims_to_lead(patch: Patch) -> None:
     """A node of another version with a worker certificate reports `leads`, and no scheduler claims."""
-    _alter_refusals(patch, is_scheduler=True)
+    _alter_version_rejections(patch, is_scheduler=True)
 
 
 @mutant
@@ -1739,10 +1739,10 @@ def leads_forever_without_workers(patch: Patch) -> None:
 @mutant
 def merges_snapshots_by_outcome(patch: Patch) -> None:
     """A stale snapshot from a leader that abandoned the attempt wins over another leader's newer snapshots."""
-    join = join_module._merge_attempt
+    merge = join_module._merge_attempt
 
     def by_outcome(one: Attempt, other: Attempt) -> Attempt:
-        return replace(join(one, other), snapshots=max(one, other, key=join_module._progress).snapshots)
+        return replace(merge(one, other), snapshots=max(one, other, key=join_module._progress).snapshots)
 
     patch.set(join_module, "_merge_attempt", by_outcome)
 
@@ -1766,12 +1766,12 @@ def drops_inherited_snapshots_on_retry(patch: Patch) -> None:
     """A retry that took no snapshot passes none to its own retry, so the state is purged with the first task."""
     state_for_retry = checkpoints_module.state_for_retry
 
-    def if_it_has_copies(row: msg.TaskRow) -> ResumeState | None:
+    def only_with_snapshots(row: msg.TaskRow) -> ResumeState | None:
         return (
             state_for_retry(row) if any(attempt.snapshots for attempt in decode_record(row.record).attempts) else None
         )
 
-    patch.set(checkpoints_module, "state_for_retry", if_it_has_copies)
+    patch.set(checkpoints_module, "state_for_retry", only_with_snapshots)
 
 
 @mutant
@@ -1799,11 +1799,11 @@ def preempts_for_any_smaller_share(patch: Patch) -> None:
 @mutant
 def ignores_non_preemptible_tasks(patch: Patch) -> None:
     """Tasks are preempted for a task that still does not fit alongside the non-preemptible ones."""
-    lack = Preemption._shortfall
+    shortfall = Preemption._shortfall
     patch.set(
         Preemption,
         "_shortfall",
-        lambda it, task, worker, others: lack(it, task, worker, [other for other in others if other.spec.resumes]),
+        lambda it, task, worker, others: shortfall(it, task, worker, [other for other in others if other.spec.resumes]),
     )
 
 
@@ -1879,12 +1879,12 @@ def ignores_the_work_in_a_snapshot(patch: Patch) -> None:
 @mutant
 def counts_the_duplicate_against_the_limit(patch: Patch) -> None:
     """An orphan is stopped because its own duplicate exhausts its limit."""
-    refusal = Adoption._rejection_reason
+    rejection_reason = Adoption._rejection_reason
 
     def strict(adoption: Adoption, task: Task, orphan: Attempt, now: float) -> str:
         scheduling_class = adoption._lifecycle.queue.class_of(task.spec)
         is_full = adoption._registry.policy.would_exceed_limit_if_reopened(scheduling_class, orphan.dispatched_utc)
-        return "its limit is full" if is_full else refusal(adoption, task, orphan, now)
+        return "its limit is full" if is_full else rejection_reason(adoption, task, orphan, now)
 
     patch.set(Adoption, "_rejection_reason", strict)
 

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 MEMORY = to_milli_units(MEMORY_BYTES)  # Per worker.
 GPUS = ("0", "1")  # Per worker, in simulations with large tasks.
-GPU_AMOUNTS = (0, 0.3, 0.5, 0.6, 0.6, 1)
+GPU_QUANTITIES = (0, 0.3, 0.5, 0.6, 0.6, 1)
 SMALL_TASK_S = 1.5  # At most.
 START_S = 20.0  # The wait limit for a large task: a few small tasks, plus one prefetch and recall.
 SWEEP_S = 50.0  # Less than the time until the first probe.
@@ -94,8 +94,8 @@ class Placement:
         parent = self.random.choice(earlier) if earlier and self.random.random() < 0.3 else b""
         if len(self.sim.clients.ids) % 11 == 7:
             return replace(spec, resources={"cpus": to_milli_units(1)}, exclusive=True, parent=parent)
-        amounts = {"memory": memory, "gpus": to_milli_units(self._gpu_random.choice(GPU_AMOUNTS))}
-        return replace(spec, resources={name: amount for name, amount in amounts.items() if amount}, parent=parent)
+        quantities = {"memory": memory, "gpus": to_milli_units(self._gpu_random.choice(GPU_QUANTITIES))}
+        return replace(spec, resources={name: amount for name, amount in quantities.items() if amount}, parent=parent)
 
     def check_no_stall(self, *, are_workers_healthy: bool) -> None:
         """Check that no task is waiting while a worker has capacity for it."""

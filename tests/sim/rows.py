@@ -111,9 +111,9 @@ def _may_be_dropped(attempt: Attempt, newer: Record) -> bool:
 def inconsistency(row: TaskRow) -> str:
     """Describe an internal inconsistency of the row, or return ""."""
     state, record = TaskState(row.state), record_of(row.record)
-    open_count = sum(1 for attempt in record.attempts if attempt.outcome is None)
-    if open_count != (state in OPEN):
-        return f"{state.name} with {open_count} active attempts"
+    active_count = sum(1 for attempt in record.attempts if attempt.outcome is None)
+    if active_count != (state in OPEN):
+        return f"{state.name} with {active_count} active attempts"
     if (row.finished_s > 0) != state.is_final:
         return f"{state.name}, finished at {row.finished_s}"
     if len({token_of(attempt) for attempt in record.attempts}) != len(record.attempts):

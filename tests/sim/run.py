@@ -119,16 +119,16 @@ def _wait_for_convergence(sim: Simulation, min_wait_s: float) -> None:
         sim.placement.check_no_stall(are_workers_healthy=now > started + min_wait_s and not sim.poison)
         if (count := len(sim.checker.announced) + sim.faults["obstacle"]) > decided:
             decided, progressed = count, now
-        awaits_hand_over = problem.startswith("9") and "leads instead of" in problem and "no scheduler" not in problem
-        if awaits_hand_over:
+        awaits_handover = problem.startswith("9") and "leads instead of" in problem and "no scheduler" not in problem
+        if awaits_handover:
             progressed = now  # The pending leader change causes work of its own.
-        since = started if awaits_hand_over else progressed
+        since = started if awaits_handover else progressed
         # Work that a fast clock postponed is late by that much.
         timeout_s = (POISONED_S if sim.poison else HEALING_S) + min(sim.clock_error_s, POSTPONED_S_MAX)
         timeout_s += sim.longest_run_s
         if sim.faults["obstacle"] or sim.faults["broken_service"]:
             timeout_s += IDLE_S_MAX + PAUSE_S_MAX
-        if problem and now - since > (HAND_OVER_S if awaits_hand_over else timeout_s):
+        if problem and now - since > (HAND_OVER_S if awaits_handover else timeout_s):
             raise Violation(problem.split()[0], f"{now - started:.0f} s after healing {problem.split(maxsplit=1)[1]}")
 
 

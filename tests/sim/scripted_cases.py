@@ -552,11 +552,11 @@ def drops_pending_calls_on_step_down(sim: Simulation) -> None:
     cut(sim, s1, s2)
     wait_for_leader(sim, s2)
     wait_until(sim, lambda: not all(is_in_memory(s1, task_id) for task_id in ids), "some are only on disk")
-    cold = next(task_id for task_id in ids if not is_in_memory(s1, task_id))
+    uncached = next(task_id for task_id in ids if not is_in_memory(s1, task_id))
     reads = record_reads(s1)
     s1.read_s = 20.0
-    sim.clients.cancel([cold], host=s1)
-    wait_until(sim, lambda: any(cold in effect.ids for effect in reads), "the task is read")
+    sim.clients.cancel([uncached], host=s1)
+    wait_until(sim, lambda: any(uncached in effect.ids for effect in reads), "the task is read")
     s1.read_s = 0.0
     heal(sim, s1, s2)
     wait_until(sim, lambda: s1.leader != s1.node_id, "the first leader steps down")
@@ -897,13 +897,13 @@ def brings_forgotten_nodes_back(sim: Simulation) -> None:
     wait_until(sim, lambda: not s1.database.nodes[11].roles, "the other scheduler has forgotten it too")
 
 
-def _miss_a_removal(sim: Simulation, away: Host, other: Host) -> None:
+def _miss_a_removal(sim: Simulation, absent: Host, other: Host) -> None:
     """Take one of two schedulers down for months. Meanwhile, remove one queue and later change another."""
     key = ("queue", "", "gpu")
-    start_schedulers(sim, *sorted((away, other), key=lambda host: host.node_id))
+    start_schedulers(sim, *sorted((absent, other), key=lambda host: host.node_id))
     sim.clients.set_queue("gpu", b'{"paused":true}')
-    wait_until(sim, lambda: key in away.database.metadata and not sim.clients.open_count, "both have the queue")
-    away.kill()
+    wait_until(sim, lambda: key in absent.database.metadata and not sim.clients.open_count, "both have the queue")
+    absent.kill()
     sim.clients.set_queue("gpu", b"")
     wait_until(sim, lambda: key not in other.database.metadata, "the queue is removed")
     sim.absences.advance_months(8)
@@ -1014,9 +1014,9 @@ def ignores_pause_during_handover(sim: Simulation) -> None:
     s1.start()
     worker.start()
     wait_for_sync(sim, s2, s1)
-    hand_overs: list[fx.Send] = []
-    s2.watch(fx.Send, lambda effect: hand_overs.append(effect) if isinstance(effect.message, msg.HandOver) else None)
-    wait_until(sim, lambda: hand_overs, "the leader hands over")
+    handovers: list[fx.Send] = []
+    s2.watch(fx.Send, lambda effect: handovers.append(effect) if isinstance(effect.message, msg.HandOver) else None)
+    wait_until(sim, lambda: handovers, "the leader hands over")
     sim.link(s1, s2).cut()
     s2.pause(6.0)
     wait_for_leader(sim, s1)
@@ -1338,9 +1338,9 @@ def lets_the_older_version_go_first(sim: Simulation) -> None:
 @scripted_case("29")
 def trusts_worker_that_claims_to_lead(sim: Simulation) -> None:
     """The leader dies while a worker of a newer version claims that it leads."""
-    s1, s2, liar, _ = _old_cluster(sim)
-    liar.standing = lambda: LeadershipStatus(is_leader=True, may_lead=True)  # type: ignore[method-assign]
-    _upgrade(sim, liar)
+    s1, s2, impostor, _ = _old_cluster(sim)
+    impostor.standing = lambda: LeadershipStatus(is_leader=True, may_lead=True)  # type: ignore[method-assign]
+    _upgrade(sim, impostor)
     wait(sim, 2.0)
     s1.kill()
     _expect_only_leader(sim, s2, 2.0)

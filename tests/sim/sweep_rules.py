@@ -207,12 +207,12 @@ class SweepRules:
         for row in array_tasks:
             if row.id in host.database.rows:
                 raise Violation("14", f"{host.name} writes {short(row.id)} again")
-            is_own = (
+            is_self_initiated = (
                 record_of(row.record).accepted == commit_id
                 and row.id not in dispatched
                 and row.id not in cancel_requested
             )
-            if is_own and not is_final(row):
+            if is_self_initiated and not is_final(row):
                 rows_by_prefix.setdefault(array_task_id_prefix(row.id), []).append(row)
         for prefix, new in rows_by_prefix.items():
             self._check_window(host, prefix, new, find)

@@ -100,13 +100,13 @@ class Tenants:
             if row.id in commit.purged:  # A merge showed that it finished long ago.
                 continue
             attempt, now = record_of(row.record).active_attempt, written.get(row.id, row)
-            open_now = record_of(now.record).active_attempt
-            if attempt is not None and open_now is not None and token_of(attempt) == token_of(open_now):
+            active_attempt = record_of(now.record).active_attempt
+            if attempt is not None and active_attempt is not None and token_of(attempt) == token_of(active_attempt):
                 counts.update(_limit_keys(row))
-                is_delivery = key_of(row, attempt) in self.deliveries
+                is_uploading = key_of(row, attempt) in self.deliveries
                 shop_calls[attempt.worker] += row.type in SHOP.types
                 is_throttled = row.type in SHOP.types and shop_calls[attempt.worker] > SHOP.max_concurrent
-                if row.type != NOTIFY and not is_delivery and not is_throttled:  # These take no slot.
+                if row.type != NOTIFY and not is_uploading and not is_throttled:  # These take no slot.
                     waiting[attempt.worker] += 1
         for row in dispatched:
             spec = spec_of(row.spec)

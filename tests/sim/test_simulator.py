@@ -53,7 +53,7 @@ def test_regression_seeds_pass(seed: int) -> None:
 
 
 @cache
-def drawn_fields() -> set[str]:
+def generated_fields() -> set[str]:
     """Return the spec fields that have a non-default value in some task that a leader wrote."""
     default = TaskSpec("")
     found = set()
@@ -67,9 +67,9 @@ def drawn_fields() -> set[str]:
 
 
 @pytest.mark.parametrize("field", [name for name in TaskSpec.__struct_fields__ if name != "runs_alone"])
-def test_every_spec_field_is_generated(field: str) -> None:
+def test_simulator_generates_every_task_spec_field(field: str) -> None:
     """Except `runs_alone`, which is never stored."""
-    assert field in drawn_fields(), "add a value for it to FIELDS in tests/sim/payloads.py"
+    assert field in generated_fields(), "add a value for it to FIELDS in tests/sim/payloads.py"
 
 
 @pytest.mark.parametrize("seed", [3, 17, 62])
@@ -107,7 +107,9 @@ def test_scripted_case_violates_invariant_only_with_its_mutant(name: str, seed: 
 
 @pytest.mark.parametrize("side", ["before", "after"])
 @pytest.mark.parametrize(("node_id", "kind"), [(node_id, kind) for node_id, kinds in SENT.items() for kind in kinds])
-def test_crash_around_send_violates_no_invariant(node_id: int, kind: type[msg.Message], side: str) -> None:
+def test_crash_just_before_or_after_sending_any_message_violates_no_invariant(
+    node_id: int, kind: type[msg.Message], side: str
+) -> None:
     result = run_send_crash(node_id, side, kind)
     assert not result.invariant, result.text
 
@@ -121,14 +123,14 @@ def test_crash_around_send_violates_no_invariant(node_id: int, kind: type[msg.Me
         ("forgets_the_worker_outbox", DRAINED, "after", msg.Finished, "6"),
     ],
 )
-def test_crash_around_send_detects_mutants(
+def test_crashing_before_or_after_sending_a_message_detects_durability_mutants(
     bug: str, node_id: int, side: str, kind: type[msg.Message], invariant: str
 ) -> None:
     with mutated(bug):
         assert run_send_crash(node_id, side, kind).invariant == invariant
 
 
-def test_send_crashes_cover_every_core_message_type() -> None:
+def test_crash_on_send_scenario_covers_every_core_message_type() -> None:
     transport_messages = {
         msg.Hello, msg.Ping, msg.Pong, msg.Goodbye, msg.Schedulers, msg.Usage, msg.Problems,
         msg.Request, msg.RequestPart, msg.Response, msg.ResponsePart, msg.Taken, msg.Abandon,

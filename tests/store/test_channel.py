@@ -30,7 +30,7 @@ async def start_requests(channel: Channel, times: int = 1) -> list[asyncio.Futur
     return waiting
 
 
-async def test_responses_are_matched_to_requests_however_they_are_split(channel_pair):
+async def test_responses_are_matched_to_requests_even_if_they_arrive_byte_by_byte(channel_pair):
     channel, theirs = channel_pair
     waiting = await start_requests(channel, 3)
     responses = [wire.Counts({number: number}, b"") for number in range(3)]
@@ -40,7 +40,7 @@ async def test_responses_are_matched_to_requests_however_they_are_split(channel_
     assert await asyncio.gather(*waiting) == responses
 
 
-async def test_unencodable_request_does_not_shift_later_responses(channel_pair):
+async def test_unencodable_request_does_not_desynchronize_later_responses(channel_pair):
     channel, theirs = channel_pair
     with pytest.raises(StoreError, match="cannot encode"):
         await channel.request(wire.ScanIds("\ud800", b"", 1))

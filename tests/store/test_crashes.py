@@ -136,16 +136,16 @@ def test_acknowledged_commits_survive_a_kill(tmp_path: Path, victim: str, commit
 @pytest.mark.parametrize(("point", "kept"), [("store.before_commit", 0), ("store.after_commit", 1)])
 def test_failpoint_kills_store_and_daemon_at_the_exact_commit(tmp_path: Path, point: str, kept: int):
     path = tmp_path / "taskd.db"
-    held = 0
+    stored = 0
     for count in (1, 7, 2):  # Reuse the same database.
         daemon, writer = start_daemon(path, **{failpoints.VARIABLE: f"{point}:{count}"})
         with daemon:
             output, stderr = daemon.communicate()
         wait_for_exit(writer)
         assert daemon.returncode == -signal.SIGKILL, stderr
-        assert output.split() == [b"%d" % (held + number) for number in range(1, count)]
-        held += count - 1 + kept
-        assert verify_commits(path) == held
+        assert output.split() == [b"%d" % (stored + number) for number in range(1, count)]
+        stored += count - 1 + kept
+        assert verify_commits(path) == stored
 
 
 # -- Failpoints --------------------------------------------------------------------------------------------------------
@@ -165,7 +165,7 @@ def run_failpoint_script(**options: Any) -> subprocess.CompletedProcess[bytes]:
     ("wanted", "reached"),
     [("", "abacada"), ("a", ""), ("b", "a"), ("a:1", ""), ("a:3", "abac"), ("a:5", "abacada"), ("e", "abacada")],
 )
-def test_failpoint_kills_at_the_configured_hit(wanted: str, reached: str):
+def test_failpoint_kills_process_the_configured_nth_time_it_is_reached(wanted: str, reached: str):
     process = run_failpoint_script(env={**os.environ, failpoints.VARIABLE: wanted})
     assert process.stdout.decode() == reached
     assert process.returncode == (0 if reached == "abacada" else -signal.SIGKILL)

@@ -47,7 +47,7 @@ def ours(*lsns: int) -> tuple[CommitId, ...]:
         ),
     ],
 )
-def test_repair_plan_depends_on_which_commits_were_lost(
+def test_commits_to_resend_after_database_rollback_depend_on_which_were_lost(
     stored: CommitId, kept: tuple[CommitId, ...], repair: RepairPlan
 ) -> None:
     assert plan_repair(stored, kept, last_durable=CommitId(OURS, 3), predecessor=FOLLOWS) == repair

@@ -54,7 +54,7 @@ async def read_all_pages(
     """Return all rows and the number of pages read."""
     rows: list[TaskRow] = []
     after: bytes | None = b""
-    for slices in itertools.count(1):
+    for page_count in itertools.count(1):
         assert after is not None
         more, cursor = await read(after)
         assert all(row.id > after for row in more)
@@ -62,7 +62,7 @@ async def read_all_pages(
         rows += more
         after = cursor
         if after is None:
-            return rows, slices
+            return rows, page_count
     raise AssertionError
 
 
@@ -98,7 +98,7 @@ async def test_restart_loads_version_vector_and_last_purge(open_store: OpenStore
     assert sorted(loaded.version_vector, key=CommitId.rank) == sorted(version_vector, key=CommitId.rank)
 
 
-async def test_unreplicated_flag_is_persisted(open_store: OpenStore):
+async def test_has_unreplicated_rows_flag_is_persisted(open_store: OpenStore):
     store = open_store()
     assert not (await store.load()).has_unreplicated
     await store.commit(commit(replicated=[task_row(1)], has_unreplicated=True))
@@ -118,11 +118,11 @@ async def test_unreplicated_flag_is_persisted(open_store: OpenStore):
         ({"term": Term(1, 1, 1)}, True),
         ({"version_vector": [commit_id(1, 1, 1, 0)]}, False),
         ({"inserted": [task_row(1)]}, False),
-        ({"taken": [task_row(1, S.SUCCEEDED)]}, False),
-        ({"taken": [task_row(1, S.SUCCEEDED)], "has_unreplicated": True}, True),
+        ({"replicated": [task_row(1, S.SUCCEEDED)]}, False),
+        ({"replicated": [task_row(1, S.SUCCEEDED)], "has_unreplicated": True}, True),
     ],
 )
-async def test_store_is_empty_until_caught_up_with_a_leader(store: Store, held, is_empty: bool):
+async def test_store_reports_itself_empty_until_caught_up_with_a_leader(store: Store, held, is_empty: bool):
     await store.commit(commit(**held))
     assert (await store.load()).is_empty == is_empty
 
@@ -276,7 +276,7 @@ async def test_range_purge_removes_rows_that_leader_deleted(store: Store, purge:
     assert await all_numbers(store) == left
 
 
-async def test_range_purges_and_version_vector_share_one_commit(store: Store):
+async def test_large_range_purges_and_version_vector_update_apply_in_one_commit(store: Store):
     await store.commit(commit([version(number, commit_id(1, 5, INT64_MAX, number)) for number in range(50_000)]))
     ids = [task_id(number) for number in range(50_000)]
     version_vector = (commit_id(1, 5, INT64_MAX, 49_990),)
@@ -292,7 +292,7 @@ async def test_range_purges_and_version_vector_share_one_commit(store: Store):
 # -- Rows that peers are missing ---------------------------------------------------------------------------------------
 
 
-async def test_missing_rows_depend_on_term_and_lsn(store: Store):
+async def test_rows_a_peer_is_missing_are_selected_by_term_and_lsn(store: Store):
     first, second, third = commit_id(1, 5, 1, 2), commit_id(2, 4, 1, 7), commit_id(2, 4, INT64_MAX, INT64_MAX)
     await store.commit(commit([version(1, first), version(2, second), version(3, third)]))
     assert await missing_numbers(store) == [1, 2, 3]
@@ -303,7 +303,7 @@ async def test_missing_rows_depend_on_term_and_lsn(store: Store):
     assert await missing_numbers(store, commit_id(2, 4, INT64_MAX, INT64_MAX - 1), first, second) == [3]
 
 
-def test_missing_rows_are_those_not_covered_by_version_vector(store: Store):
+def test_rows_a_peer_is_missing_are_those_not_covered_by_its_version_vector(store: Store):
     with asyncio.Runner() as runner:
         versions = [
             version(number, at)
@@ -327,11 +327,11 @@ def test_missing_rows_are_those_not_covered_by_version_vector(store: Store):
         check()
 
 
-async def test_missing_rows_are_paginated_by_id(store: Store):
+async def test_rows_a_peer_is_missing_are_paginated_by_id(store: Store):
     await store.commit(commit([version(number, commit_id(1, 5, 1, number % 100)) for number in range(45_000)]))
-    rows, slices = await read_all_pages(lambda after: store.missing_rows((commit_id(1, 5, 1, 98),), after))
+    rows, page_count = await read_all_pages(lambda after: store.missing_rows((commit_id(1, 5, 1, 98),), after))
     assert numbers(rows) == list(range(99, 45_000, 100))
-    assert slices >= 3  # No single page scans the whole table.
+    assert page_count >= 3  # No single page scans the whole table.
     rows, _ = await store.missing_rows((), b"")
     assert 0 < len(rows) <= 500
     rows, cursor = await store.missing_rows((commit_id(1, 5, 1, 99),), b"")
@@ -339,7 +339,7 @@ async def test_missing_rows_are_paginated_by_id(store: Store):
     assert cursor is not None
 
 
-async def test_large_rows_shorten_pages(store: Store):
+async def test_replication_pages_hold_fewer_rows_when_rows_are_large(store: Store):
     many = [task_row(number, record=bytes(300_000)) for number in range(20)]
     await store.commit(commit(many))
     rows, _ = await store.missing_rows((), b"")
@@ -351,7 +351,7 @@ async def test_large_rows_shorten_pages(store: Store):
 # -- Reading by ID -----------------------------------------------------------------------------------------------------
 
 
-async def test_backlog_is_paginated_by_id(store: Store):
+async def test_backlog_of_unfinished_tasks_is_paginated_by_id(store: Store):
     states = [S.QUEUED, S.SUCCEEDED, S.RUNNING, S.FAILED]
     await store.commit(commit([task_row(number, states[number % 4]) for number in reversed(range(25_000))]))
     pages, cursors = await backlog(store)
@@ -362,7 +362,7 @@ async def test_backlog_is_paginated_by_id(store: Store):
     assert await store.backlog(task_id(25_000)) == (Backlog([], [], [], b""), None)
 
 
-async def test_large_rows_shorten_backlog_pages(store: Store):
+async def test_backlog_pages_hold_fewer_rows_when_rows_are_large(store: Store):
     running = [task_row(number, S.RUNNING, record=encode(Record([], reason="x" * 300_000))) for number in range(20)]
     await store.commit(commit(running))
     pages, cursors = await backlog(store)
@@ -370,7 +370,7 @@ async def test_large_rows_shorten_backlog_pages(store: Store):
     assert [row for part in pages for row in part.rows] == running
 
 
-async def test_backlog_returns_waiting_tasks_in_compact_form(store: Store):
+async def test_backlog_returns_queued_and_delayed_tasks_as_packed_ids_instead_of_full_rows(store: Store):
     due = encode(Record([], due_utc=5.0))
     rows = [
         task_row(1, priority=7, spec=encode(TaskSpec("noop", priority=7))),

@@ -55,7 +55,7 @@ def write(*rows: TaskRow) -> wire.Write:
 
 
 @pytest.mark.parametrize("version", ["3.44.6", "3.44.9", "3.50.7", "3.51.3", "3.54.1", "4.0.0"])
-def test_fixed_sqlite_versions_are_accepted(version: str):
+def test_sqlite_versions_without_commit_loss_bug_are_accepted(version: str):
     schema.check_library(version, ("ENABLE_CARRAY",))
 
 
@@ -65,7 +65,7 @@ def test_sqlite_versions_that_can_lose_commits_are_rejected(version: str):
         schema.check_library(version, ("ENABLE_CARRAY",))
 
 
-def test_sqlite_build_without_carray_is_rejected():
+def test_sqlite_build_without_carray_extension_is_rejected():
     with pytest.raises(StoreError, match="carray"):
         schema.check_library("3.54.1", ())
 
@@ -112,7 +112,7 @@ def test_non_database_file_is_rejected_and_unchanged(path: Path):
 
 
 @pytest.mark.parametrize("make", ["CREATE TABLE notes (text)", "PRAGMA user_version = 3"])
-def test_foreign_database_is_rejected_and_unchanged(path: Path, make: str):
+def test_database_of_another_application_is_rejected_and_unchanged(path: Path, make: str):
     connection = apsw.Connection(os.fspath(path))
     connection.execute(make)
     connection.close()
@@ -137,7 +137,9 @@ def test_foreign_database_is_rejected_and_unchanged(path: Path, make: str):
     ],
 )
 @pytest.mark.parametrize("array", [b"", array_id(task_id(2), bytes(16))], ids=["tasks", "entries"])
-def test_listing_by_state_uses_smallest_index(path: Path, states: tuple[TaskState, ...], index: str, array: bytes):
+def test_listing_tasks_by_state_uses_smallest_sql_index(
+    path: Path, states: tuple[TaskState, ...], index: str, array: bytes
+):
     fill(path)
     statements: list[tuple[str, apsw.Bindings | None]] = []
 
@@ -165,7 +167,7 @@ def test_listing_by_state_uses_smallest_index(path: Path, states: tuple[TaskStat
     ],
     ids=["all", "unfinished", "failed", "labelled"],
 )
-def test_listing_by_position_needs_no_sort(path: Path, query: Query):
+def test_listing_tasks_in_submission_order_needs_no_sql_sort(path: Path, query: Query):
     fill(path, task_row(1))
     statements = []
     with contextlib.closing(schema.open_reader(path)) as connection:
@@ -178,7 +180,7 @@ def test_listing_by_position_needs_no_sort(path: Path, query: Query):
             assert not any("TEMP B-TREE" in step for step in plan), plan
 
 
-Slice = tuple[list[TaskRow] | list[bytes], bytes]
+ScanPage = tuple[list[TaskRow] | list[bytes], bytes]
 
 
 @pytest.mark.parametrize(
@@ -195,8 +197,8 @@ Slice = tuple[list[TaskRow] | list[bytes], bytes]
     ],
     ids=["list", "failed", "unfinished", "id suffix", "by position", "purge"],
 )
-def test_scans_skip_large_array_without_visiting_its_tasks(
-    path: Path, monkeypatch: pytest.MonkeyPatch, read: Callable[[apsw.Connection, bytes], Slice]
+def test_table_scans_skip_large_task_array_without_reading_its_rows(
+    path: Path, monkeypatch: pytest.MonkeyPatch, read: Callable[[apsw.Connection, bytes], ScanPage]
 ):
     monkeypatch.setattr(queries, "PAGE_TASKS", 1000)
     monkeypatch.setattr(queries, "PAGE_IDS", 1000)
@@ -210,13 +212,13 @@ def test_scans_skip_large_array_without_visiting_its_tasks(
     with contextlib.closing(schema.open_reader(path)) as connection:
         connection.trace_v2(apsw.SQLITE_TRACE_PROFILE, profiles.append)
         found, end = read(connection, b"")
-        slices = 1
+        page_count = 1
         while end:
             more, end = read(connection, end)
-            found, slices = [*found, *more], slices + 1
+            found, page_count = [*found, *more], page_count + 1
     assert found
     assert not {getattr(each, "id", each) for each in found} & {*failed, *queued}
-    assert slices <= 4
+    assert page_count <= 4
     assert sum(each["stmt_status"]["SQLITE_STMTSTATUS_VM_STEP"] for each in profiles) < len(failed)
 
 
@@ -233,7 +235,7 @@ def damaged(path: Path) -> Path:
     return path
 
 
-async def test_corrupt_pages_are_reported(damaged: Path):
+async def test_corrupt_database_pages_raise_store_error(damaged: Path):
     with opened(damaged) as store:
         with pytest.raises(StoreError, match="corrupt"):
             await store.backlog(b"")
@@ -247,7 +249,7 @@ async def test_corrupt_pages_are_reported(damaged: Path):
             await store.commit(commit([task_row(3000)]))
 
 
-async def test_corrupt_spec_or_term_is_reported(path: Path):
+async def test_corrupt_task_spec_or_leader_term_raises_store_error(path: Path):
     fill(path, task_row(1, spec=b"\xc1" + b"\xa6labels\xa1a\xa1b"))
     connection = apsw.Connection(os.fspath(path))
     connection.execute("INSERT INTO meta VALUES ('term', x'00')")
@@ -259,7 +261,7 @@ async def test_corrupt_spec_or_term_is_reported(path: Path):
             await store.list(Query(labels=(("a", "b"),)))
 
 
-async def test_invalid_utf8_is_reported(path: Path):
+async def test_invalid_utf8_in_task_row_raises_store_error(path: Path):
     fill(path, task_row(1), task_row(2))
     with contextlib.closing(apsw.Connection(str(path))) as connection:
         connection.execute("UPDATE tasks SET owner = CAST(x'ff' AS TEXT) WHERE id = ?", (task_id(1),))
@@ -387,7 +389,7 @@ def test_failed_fsync_disables_further_writes(path: Path):
     assert ids_in(path) in ([1], [1, 2])
 
 
-def test_failed_checkpoint_disables_further_writes(path: Path):
+def test_failed_wal_checkpoint_disables_further_writes(path: Path):
     with faulty_disk() as disk:
         writer = process.Writer(path, schema.prepare(path).writer)
         writer.commit(write(task_row(1, record=bytes(process.CHECKPOINT_PAGES * schema.PAGE_BYTES))))
@@ -409,7 +411,7 @@ def test_large_wal_is_checkpointed_between_commits(writer: process.Writer, path:
     assert log_bytes < 1.5 * process.CHECKPOINT_PAGES * schema.PAGE_BYTES
 
 
-def test_checkpoint_blocked_by_reader_is_harmless(writer: process.Writer, path: Path):
+def test_wal_checkpoint_blocked_by_reader_does_not_fail_commits(writer: process.Writer, path: Path):
     writer.commit(write(task_row(1)))
     reader = schema.open_reader(path)
     with reader:
@@ -454,18 +456,18 @@ async def test_reads_proceed_while_commit_is_blocked(path: Path):
         assert numbers(await unfinished(store)) == [1, 2]
 
 
-def searcher_of(store: SQLiteStore) -> int:
+def query_process_pid(store: SQLiteStore) -> int:
     """Return the PID of the process that serves user queries, which is started last."""
     writer = store._process.pid
     *_, searcher = Path(f"/proc/{writer}/task/{writer}/children").read_text().split()
     return int(searcher)
 
 
-async def test_scheduler_reads_do_not_wait_for_searches(path: Path):
+async def test_scheduler_reads_are_not_blocked_by_slow_user_queries(path: Path):
     with opened(path) as store:
         await store.commit(commit([task_row(1)]))
         assert numbers(await store.list(Query())) == [1]
-        searcher = searcher_of(store)
+        searcher = query_process_pid(store)
         os.kill(searcher, signal.SIGSTOP)
         try:
             waiting = [asyncio.ensure_future(store.list(Query())) for _ in range(WAITING_MAX)]
@@ -482,7 +484,7 @@ async def test_scheduler_reads_do_not_wait_for_searches(path: Path):
         assert {tuple(numbers(rows)) for rows in await asyncio.gather(*waiting)} == {(1,)}
 
 
-async def test_only_latest_opener_may_write(path: Path):
+async def test_only_store_that_opened_database_last_can_write(path: Path):
     with opened(path) as old:
         await old.commit(commit([task_row(1)]))
         with opened(path) as new:
@@ -498,7 +500,7 @@ async def test_only_latest_opener_may_write(path: Path):
 # -- Process crashes ---------------------------------------------------------------------------------------------------
 
 
-async def test_killed_writer_fails_commits_but_not_reads(path: Path):
+async def test_killed_writer_process_fails_commits_but_not_reads(path: Path):
     with opened(path) as store:
         await store.commit(commit([task_row(1)]))
         waiting = [
@@ -515,7 +517,7 @@ async def test_killed_writer_fails_commits_but_not_reads(path: Path):
         assert numbers(await store.rows([task_id(1)])) == [1]
 
 
-async def test_store_process_exit_is_reported_without_a_commit(path: Path):
+async def test_writer_process_exit_is_detected_while_store_is_idle(path: Path):
     lost: asyncio.Future[str] = asyncio.get_running_loop().create_future()
     with opened(path) as store:
         store.watch_writer(lambda reason: lost.done() or lost.set_result(reason))
@@ -527,12 +529,12 @@ async def test_store_process_exit_is_reported_without_a_commit(path: Path):
 
 @pytest.mark.parametrize("which", ["writer", "searcher"])
 @pytest.mark.usefixtures("quick_hangs")
-async def test_hung_process_is_detected_without_any_request(path: Path, which: str):
+async def test_hung_database_process_is_detected_while_store_is_idle(path: Path, which: str):
     lost: list[str] = []
     with opened(path) as store:
         store.watch_writer(lost.append)
         await store.commit(commit([task_row(1)]))
-        os.kill(store._process.pid if which == "writer" else searcher_of(store), signal.SIGSTOP)
+        os.kill(store._process.pid if which == "writer" else query_process_pid(store), signal.SIGSTOP)
         watching = asyncio.create_task(store.watch_for_hangs())
         await until(lambda: bool(lost))
         assert "was not responding" in lost[0]
@@ -542,7 +544,7 @@ async def test_hung_process_is_detected_without_any_request(path: Path, which: s
         await asyncio.wait([watching])
 
 
-async def test_closed_store_is_not_reported_as_lost(path: Path):
+async def test_closing_store_is_not_reported_as_writer_crash(path: Path):
     lost: list[str] = []
     with opened(path) as store:
         store.watch_writer(lost.append)

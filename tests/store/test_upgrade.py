@@ -40,7 +40,7 @@ async def test_upgrade_runs_each_migration_once_and_keeps_tasks(path, upgrade):
         assert await store.list(Query()) == [task_row(1)]
 
 
-async def test_upgrade_is_logged(path, caplog):
+async def test_schema_upgrade_is_logged(path, caplog):
     caplog.set_level("INFO", "taskd")
     schema.prepare(path)
     assert "is being upgraded" in caplog.text
@@ -58,7 +58,7 @@ def test_stale_migration_files_from_earlier_build_are_ignored(tmp_path, monkeypa
     assert migrations.is_obsolete(11)
 
 
-def test_migrations_do_not_reuse_development_version_numbers():
+def test_migrations_do_not_reuse_schema_versions_of_development_builds():
     assert min(schema.MIGRATIONS.steps) > LAST_OBSOLETE_VERSION
 
 

@@ -46,9 +46,9 @@ def info(node_id: int, *roles: msg.Role, boot: int = 1) -> msg.NodeInfo:
 
 
 def offer(slots: int = 2, **capacity: float) -> msg.Offer:
-    amounts = {"cpus": to_milli_units(slots)} | {name: to_milli_units(amount) for name, amount in capacity.items()}
+    quantities = {"cpus": to_milli_units(slots)} | {name: to_milli_units(amount) for name, amount in capacity.items()}
     devices = {"gpus": tuple(map(str, range(ceil(capacity["gpus"]))))} if "gpus" in capacity else {}
-    return msg.Offer(slots, amounts, {}, ("command", "http"), devices=devices)
+    return msg.Offer(slots, quantities, {}, ("command", "http"), devices=devices)
 
 
 def foreign_attempt_key(task_id: bytes) -> msg.AttemptKey:
@@ -191,14 +191,14 @@ class CoreSimulation:
 
     def _boot(
         self, node_id: int, roles: tuple[msg.Role, ...], settings: SchedulerSettings, offered: msg.Offer,
-        make: Callable[[Node], Host], boot: int,
+        make_host: Callable[[Node], Host], boot: int,
     ) -> Host:  # fmt: skip
         node = Node(
             info(node_id, *roles, boot=boot), Random(node_id * 1000 + boot),
             settings if "scheduler" in roles else None, offered if "worker" in roles else None,
             is_founder=self.is_founder, next_after=next_after, files_port=FILES_PORT,
         )  # fmt: skip
-        host = self.hosts[node_id] = make(node)
+        host = self.hosts[node_id] = make_host(node)
         node.handle(ev.ClockRead(self.utc_offset_s), self.now)
         if "scheduler" in roles:
             node.handle(host.loaded(), self.now)
@@ -289,8 +289,8 @@ class CoreSimulation:
         settings = node.scheduler.settings if node.scheduler is not None else SchedulerSettings()
         offered = node.worker.offer if node.worker is not None else OFFER
 
-        def make(fresh: Node) -> Host:
-            host = Host(fresh)
+        def make_host(new_node: Node) -> Host:
+            host = Host(new_node)
             host.rows, host.term, host.journal = old.rows, old.term, old.journal
             host.version_vector, host.last_purge, host.has_unreplicated = (
                 old.version_vector,
@@ -301,7 +301,7 @@ class CoreSimulation:
             host.running, host.started_utc, host.uncollected = old.running, old.started_utc, old.uncollected
             return host
 
-        return self._boot(node.info.node_id, node.info.roles, settings, offered, make, node.info.boot + 1)
+        return self._boot(node.info.node_id, node.info.roles, settings, offered, make_host, node.info.boot + 1)
 
     def wipe(self, node_id: int) -> Host:
         """Restart the daemon on an empty disk, and not as the cluster's founder."""

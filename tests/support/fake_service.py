@@ -487,8 +487,8 @@ class FakeService:
         return sorted((row.id for row in self.stored.values() if row.job_number == number), reverse=True)[:limit]
 
     async def newest(self, owner: str, *, only_arrays: bool) -> bytes | None:
-        own = [row.id for row in self.stored.values() if row.owner == owner and not is_array_task(row.id)]
-        return max((task_id for task_id in own if is_array(task_id) or not only_arrays), default=None)
+        owned_ids = [row.id for row in self.stored.values() if row.owner == owner and not is_array_task(row.id)]
+        return max((task_id for task_id in owned_ids if is_array(task_id) or not only_arrays), default=None)
 
     async def watch(self, ids: list[bytes]) -> FakeWatch:
         return FakeWatch(self, ids)
@@ -590,12 +590,13 @@ class FakeService:
             self.open_streams -= 1
 
     def status(self) -> ClusterView:
-        own, replica = (
+        local_node, replica = (
             (7, "head") if self.has_leadership else (9, "second"),
             SchedulerView(7, "head", "leading", 0, 0, True),
         )
         return ClusterView(
-            "default", *own, ["scheduler"], 7, "head", 3, "ok", "", self.durability, 1, 1, 2, 0, {"queued": 1}, "0",
+            "default", *local_node, ["scheduler"], 7, "head", 3, "ok", "", self.durability, 1, 1, 2, 0, {"queued": 1},
+            "0",
             [replica], self.has_leadership, self.rejection_reason,
             read=("own" if self.reads_only_own_tasks else "all",),
         )  # fmt: skip

@@ -131,13 +131,13 @@ class FileSafetyModel:
         require(found.get(SOURCE) == job.sent[SOURCE], "a fix was not applied", SOURCE, job.sent[SOURCE])
         if displaced:
             return
-        own_directories = {posixpath.dirname(path) for path in own_files if path not in task.ever_sent} - {""}
+        task_directories = {posixpath.dirname(path) for path in own_files if path not in task.ever_sent} - {""}
         for path, content in found.items():
             if content != task.files.get(path) and content not in task.written:
                 # A pipeline fixes an input by fetching it from an earlier step.
                 is_input = path in task.files and path not in own_files
                 require(is_input or content in self._user_versions, "a fetched file entered a retry", path, content)
-                is_mixed = path not in task.files and posixpath.dirname(path) in own_directories
+                is_mixed = path not in task.files and posixpath.dirname(path) in task_directories
                 require(not is_mixed, "a retry added a file to the task's own directory", path, content)
 
     def _changes_of(self, epoch: Epoch, files: Files, author: str, model_file: str) -> Changes:

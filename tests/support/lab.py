@@ -69,17 +69,17 @@ class HostStoreReader:
 class LabScheduler:
     """One scheduler's file store. The lab runs the steps that the daemon and file server normally run on timers."""
 
-    def __init__(self, world: CoreSimulation, node_id: int, home: Path, files_max: int) -> None:
+    def __init__(self, sim: CoreSimulation, node_id: int, home: Path, files_max: int) -> None:
         home.mkdir(exist_ok=True)
         node = info(node_id, "scheduler")
         scheduler = SchedulerSection(free_disk_min_bytes=0)
         config = Config(NodeSection(files_max=files_max), NetworkSection(listen=("127.0.0.1:0",)), scheduler=scheduler)
-        self._world = world
+        self._world = sim
         self.directory = home / "files"
         self.files = Files(self.directory, f"{home}/taskd.sock", config, node, None)
         self.port = FilesPort(node_id, node.name, "127.0.0.1", self.files.process.port, KEY.fingerprint, boot=1)
-        self.rows = world.hosts[node_id].rows
-        store = cast("Store", HostStoreReader(world.hosts[node_id]))
+        self.rows = sim.hosts[node_id].rows
+        store = cast("Store", HostStoreReader(sim.hosts[node_id]))
         self.retention = ArchiveRetention(self.files, store, self.core.metadata)
         self._control = socket.socket(socket.AF_UNIX)
         setup = Setup(node, Keys(KEY).text, str(self.directory), config, self.files.process.secret)

@@ -69,13 +69,13 @@ async def unfinished(store: Store) -> list[TaskRow]:
 
 async def backlog(store: Store) -> tuple[list[Backlog], list[bytes]]:
     """Load the backlog as a leader does; return the pages and the cursor after each but the last."""
-    slices, ends = [], []
+    pages, cursors = [], []
     after: bytes | None = b""
     while after is not None:
-        part, after = await store.backlog(after)
-        slices.append(part)
-        ends += [after] if after is not None else []
-    return slices, ends
+        page, after = await store.backlog(after)
+        pages.append(page)
+        cursors += [after] if after is not None else []
+    return pages, cursors
 
 
 def numbers(rows: Iterable[TaskRow]) -> list[int]:

@@ -59,7 +59,7 @@ async def test_row_round_trips_across_reopen(open_store: OpenStore):
     assert await open_store().rows([row.id]) == [row]
 
 
-async def test_update_changes_task_and_preserves_spec(store: Store):
+async def test_updating_task_row_preserves_its_spec(store: Store):
     row = task_row(1, S.QUEUED, labels={"a": "b"})
     changed = msgspec.structs.replace(
         row, state=int(S.SUCCEEDED), changed_s=2.0, finished_s=3.0, epoch=2, node_id=6, boot=7, lsn=8, record=b"new",
@@ -83,7 +83,7 @@ async def test_removed_metadata_leaves_no_row(store: Store):
     assert (await store.load()).metadata == [two]
 
 
-async def test_restart_loads_unfinished_tasks_nodes_and_term(open_store: OpenStore):
+async def test_reopened_store_loads_unfinished_tasks_nodes_and_leader_term(open_store: OpenStore):
     store = open_store()
     rows = [task_row(number, state) for number, state in enumerate(S)]
     first = node_row(NodeRow(2, "a", ("scheduler", "worker"), "to be\0 repaired", 2.5, True, 7.5))
@@ -99,7 +99,7 @@ async def test_restart_loads_unfinished_tasks_nodes_and_term(open_store: OpenSto
     assert loaded.term == Term(4, 2, (1 << 63) - 1)
 
 
-async def test_finished_task_leaves_unfinished_list(store: Store):
+async def test_finished_task_is_no_longer_listed_as_unfinished(store: Store):
     await store.commit(commit([task_row(1), task_row(2)]))
     await store.commit(commit(updated=[finished(1)]))
     assert numbers(await unfinished(store)) == [2]
@@ -161,13 +161,13 @@ async def test_closed_store_rejects_reads_and_writes(store: Store):
 # -- Lookup by ID ------------------------------------------------------------------------------------------------------
 
 
-async def test_rows_preserves_request_order_and_omits_unknown_ids(store: Store):
+async def test_lookup_by_ids_preserves_request_order_and_omits_unknown_ids(store: Store):
     await store.commit(commit([task_row(number) for number in range(10)]))
     assert numbers(await store.rows([task_id(number) for number in (7, 99, 0, 9, 3)])) == [7, 0, 9, 3]
     assert await store.rows([]) == []
 
 
-async def test_lookup_by_job_number(store: Store):
+async def test_tasks_are_looked_up_by_job_number_newest_first(store: Store):
     job_numbers = (0, 100_000_000, 100_000_010, 100_000_000)
     await store.commit(commit([task_row(index, job_number=number) for index, number in enumerate(job_numbers)]))
     assert await store.jobs(100_000_000, 5) == [task_id(3), task_id(1)]
@@ -175,14 +175,14 @@ async def test_lookup_by_job_number(store: Store):
     assert await store.jobs(0, 5) == await store.jobs(9_999_999_999, 5) == []
 
 
-async def test_existing_handles_large_id_lists(store: Store):
+async def test_task_existence_check_handles_large_id_lists(store: Store):
     await store.commit(commit([task_row(number) for number in range(0, 2000, 2)]))
     ids = [task_id(number) for number in range(40_000)]
     assert await store.existing(ids) == {task_id(number) for number in range(0, 2000, 2)}
     assert await store.existing([]) == set()
 
 
-async def test_newest_id_is_maximum_id(store: Store):
+async def test_load_reports_highest_task_id_as_newest(store: Store):
     await store.commit(commit([task_row(5), task_row(3)]))
     assert (await store.load()).newest_id == task_id(5)
 
@@ -274,7 +274,7 @@ def is_match(number: int, row: TaskRow, query: Query) -> bool:
     )  # fmt: skip
 
 
-def test_arbitrary_query_matches_model_and_never_breaks_store(store: Store):
+def test_random_list_query_matches_reference_filter_and_never_breaks_store(store: Store):
     with asyncio.Runner() as runner:
         runner.run(store.commit(commit(PAGE)))
 
@@ -293,7 +293,7 @@ def test_arbitrary_query_matches_model_and_never_breaks_store(store: Store):
         assert numbers(runner.run(store.list(Query()))) == [5, 4, 3, 2, 1]
 
 
-def test_arbitrary_id_suffix_matches_model_and_never_breaks_store(store: Store):
+def test_random_id_suffix_lookup_matches_reference_filter_and_never_breaks_store(store: Store):
     with asyncio.Runner() as runner:
         runner.run(store.commit(commit(PAGE)))
 
@@ -314,7 +314,7 @@ def test_arbitrary_id_suffix_matches_model_and_never_breaks_store(store: Store):
 
 
 @pytest.mark.parametrize("length", [0, 1, 31, 32, 255, 256, 70_000])
-async def test_labels_of_any_length_are_found(store: Store, length: int):
+async def test_label_filter_matches_labels_of_any_length(store: Store, length: int):
     key, value = "k" * max(1, min(length, 255)), "v" * length
     rows = [task_row(1, labels={"a": "b", key: value, "z": ""}), task_row(2, labels={key: value + "x"}), task_row(3)]
     await store.commit(commit(rows))
@@ -345,7 +345,7 @@ async def test_pagination_has_no_gaps_or_duplicates(store: Store):
     assert seen == list(range(499, 0, -2))
 
 
-async def test_sparse_matches_are_found_across_scan_slices(store: Store):
+async def test_rare_matching_tasks_are_found_across_multiple_scan_pages(store: Store):
     many = 45_000  # More than two scan pages.
     rows = [finished(number) for number in range(many)]
     rows[3] = finished(3, S.FAILED, labels={"rare": "yes"}, owner="eve")
@@ -365,7 +365,7 @@ async def test_list_of_large_tasks_is_not_truncated(store: Store):
     assert await store.list(Query()) == rows[::-1]
 
 
-async def test_concurrent_readers(store: Store):
+async def test_concurrent_list_queries_each_get_their_own_results(store: Store):
     await store.commit(commit([task_row(number) for number in range(100)]))
     pages = await asyncio.gather(*(store.list(Query(limit=number)) for number in range(1, 50)))
     assert [len(page) for page in pages] == list(range(1, 50))
@@ -399,14 +399,14 @@ async def test_lookup_by_id_suffix(store: Store, suffix: str, limit: int, expect
     assert await store.ids_with_suffix(suffix, limit) == [task_id(number) for number in expected]
 
 
-async def test_newest_filters_by_owner(store: Store):
+async def test_latest_task_lookup_filters_by_owner(store: Store):
     await store.commit(commit([task_row(1, owner="ann"), task_row(2, owner="bob"), task_row(3, owner="ann")]))
     assert await store.latest_submission("ann", LATER_S) == task_id(3)
     assert await store.latest_submission("bob", LATER_S) == task_id(2)
     assert await store.latest_submission("eve", LATER_S) is None
 
 
-async def test_newest_ignores_notify_tasks(store: Store):
+async def test_latest_task_lookup_ignores_notification_tasks(store: Store):
     await store.commit(commit([task_row(1), *(task_row(number, type="notify") for number in range(2, 20))]))
     assert await store.latest_submission("ann", LATER_S) == task_id(1)
 
@@ -414,7 +414,7 @@ async def test_newest_ignores_notify_tasks(store: Store):
 @pytest.mark.parametrize(
     "made_ms", [7 * KEY_WINDOW_MS + 100, 8 * KEY_WINDOW_MS + 100], ids=["same window", "clock ahead"]
 )
-async def test_newest_considers_keyed_ids_stamped_with_window_start(store: Store, made_ms: int):
+async def test_latest_task_lookup_orders_tasks_with_idempotency_keys_by_submit_time(store: Store, made_ms: int):
     unkeyed, *keyed = (time_ms.to_bytes(6) + bytes([number] * 10) for number, time_ms in enumerate(
         [made_ms, 7 * KEY_WINDOW_MS, 7 * KEY_WINDOW_MS, 7 * KEY_WINDOW_MS]
     ))  # fmt: skip
@@ -425,7 +425,7 @@ async def test_newest_considers_keyed_ids_stamped_with_window_start(store: Store
     assert await store.latest_submission("ann", LATER_S) == keyed[1]
 
 
-async def test_pages_by_position_are_in_submission_order(store: Store):
+async def test_pagination_keeps_submission_order_with_and_without_idempotency_keys(store: Store):
     """Keyed and ordinary tasks alternate in runs, some longer than a scan page. Each submission has three tasks."""
     rng = random.Random(0)
     rows: list[TaskRow] = []
@@ -465,7 +465,7 @@ async def test_pages_by_position_are_in_submission_order(store: Store):
 
 
 @pytest.mark.parametrize("ahead_s", [600, 365 * 86_400], ids=["minutes", "a year"])
-async def test_newest_ignores_tasks_with_future_timestamps(store: Store, ahead_s: int):
+async def test_latest_task_lookup_ignores_tasks_with_future_timestamps(store: Store, ahead_s: int):
     now_utc = 1_767_225_600
     times_s = [now_utc - 5, now_utc, *range(now_utc + ahead_s, now_utc + ahead_s + 25)]
     rows = [
@@ -477,7 +477,7 @@ async def test_newest_ignores_tasks_with_future_timestamps(store: Store, ahead_s
     assert await store.latest_submission("ann", now_utc - 100) is None
 
 
-async def test_size_and_free_space_are_reported(store: Store):
+async def test_database_size_and_free_disk_space_are_reported(store: Store):
     before = store.size_bytes()
     await store.commit(commit([task_row(number, record=bytes(100_000)) for number in range(20)]))
     assert store.size_bytes() > before + 2_000_000

@@ -42,7 +42,7 @@ async def list_ids(store: Store, **query) -> list[bytes]:
     return found
 
 
-async def test_states_handles_large_id_lists(store: Store):
+async def test_task_state_lookup_handles_large_id_lists(store: Store):
     await store.commit(commit(row(id, S.WAITING) for id in array_task_ids(SWEEP, *range(1, 5000, 2))))
     found = await store.states(array_task_ids(SWEEP, *range(5000)))
     assert found == dict.fromkeys(array_task_ids(SWEEP, *range(1, 5000, 2)), S.WAITING)
@@ -87,14 +87,14 @@ async def test_partial_scan_returns_continuation_cursor(store: Store):
     assert (found, searches) == ([], 3)
 
 
-async def test_scan_skips_tasks_of_other_arrays(store: Store):
+async def test_scan_of_one_task_array_skips_tasks_of_other_arrays(store: Store):
     ids = [BEFORE, *array_task_ids(SWEEP, *range(45_000)), *array_task_ids(SIBLING, 1)]  # More than two scan pages.
     await store.commit(commit(map(row, ids)))
     assert await store.scan(Query(array=SIBLING)) == ([row(ids[-1])], None)
     assert await store.scan(Query()) == ([], array_task_id(SWEEP, 0))
 
 
-async def test_suffix_and_newest_lookups_return_array_not_its_tasks(store: Store):
+async def test_id_suffix_and_latest_task_lookups_return_array_not_its_tasks(store: Store):
     ids = [SWEEP, *array_task_ids(SWEEP, 1, int.from_bytes(SWEEP[-3:]))]
     await store.commit(
         commit([row(BEFORE, submitted_s=CREATED_S), *(row(id, submitted_s=CREATED_S + 1) for id in ids)])
@@ -135,7 +135,7 @@ async def test_array_tasks_expire_with_their_array_and_are_purged_first(store: S
     assert await purgeable(store, 30) == [SIBLING]
 
 
-async def test_retained_tasks_and_arrays_are_not_purgeable(store: Store):
+async def test_tasks_and_arrays_marked_for_retention_are_not_purgeable(store: Store):
     regular = [row(id, finished_after_s=5) for id in (BEFORE, SWEEP)]
     retained = [msgspec.structs.replace(it, notability=1) for it in regular]
     await store.commit(
@@ -164,7 +164,7 @@ async def test_running_array_task_prevents_array_purge(store: Store):
     assert await purgeable(store, 30) == []
 
 
-async def test_task_is_purgeable_only_if_its_commit_is_old(store: Store):
+async def test_task_is_purgeable_only_if_its_commit_is_also_past_retention(store: Store):
     """By timestamp alone, all of these tasks would be purgeable."""
     (array_task,) = array_task_ids(SWEEP, 1)
     lsns = {BEFORE: 1, array_task: 2, SWEEP: 4, AFTER: 3}
@@ -182,7 +182,7 @@ async def test_task_is_purgeable_only_if_its_commit_is_old(store: Store):
     assert await found(CommitId(term, 4)) == [BEFORE, array_task, AFTER]
 
 
-async def test_dependents_are_found_by_prerequisite_prefix(store: Store):
+async def test_dependent_tasks_are_found_by_id_prefix_of_their_dependency(store: Store):
     def dependent(id: bytes, *upstreams: bytes) -> TaskRow:
         spec = TaskSpec("noop", after=tuple(map(Condition, upstreams)))
         return msgspec.structs.replace(row(id), spec=encode(spec))

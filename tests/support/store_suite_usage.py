@@ -36,14 +36,14 @@ async def sums_of(store: Store, query: UsageQuery = PERIOD) -> dict[str | int, U
     groups: defaultdict[str | int, UsageSums] = defaultdict(UsageSums)
     after: bytes | None = b""
     while after is not None:
-        usage_slice = await store.usage(query, after)
-        for name, sums in usage_slice.groups.items():
+        usage_page = await store.usage(query, after)
+        for name, sums in usage_page.groups.items():
             groups[name].add(sums)
-        after = usage_slice.last_id
+        after = usage_page.last_id
     return groups
 
 
-async def test_failed_lost_and_running_attempts_count(store: Store) -> None:
+async def test_failed_lost_and_running_attempts_count_toward_resource_usage(store: Store) -> None:
     spec = TaskSpec("command", resources={"cpus": 2000, "gpus": 1000, "memory": 500_000})
     failed = attempt(1100, 1200, Outcome.EXIT_NONZERO, cpu_s=150.0, memory_peak_bytes=300)
     requeued = attempt(0, 1250, Outcome.PREEMPTED)
@@ -66,7 +66,7 @@ async def test_failed_lost_and_running_attempts_count(store: Store) -> None:
     assert {node: (sums.tasks, sums.attempts) for node, sums in by_machine.items()} == {SMALL: (0, 2), LARGE: (1, 1)}
 
 
-async def test_attempts_are_prorated_to_the_period(store: Store) -> None:
+async def test_resource_usage_of_attempts_is_prorated_to_the_reporting_period(store: Store) -> None:
     times = {
         "before": (100, 900),
         "start": (900, 1300),
@@ -85,7 +85,7 @@ async def test_attempts_are_prorated_to_the_period(store: Store) -> None:
     assert (await store.usage(PERIOD, b"")).first_finished_utc == 900
 
 
-async def test_reserved_usage_depends_on_worker_size(store: Store) -> None:
+async def test_reserved_cpu_and_gpu_time_depends_on_worker_capacity(store: Store) -> None:
     specs = {
         "slot": TaskSpec("command"),
         "whole machine": TaskSpec("command", exclusive=True),
@@ -108,17 +108,19 @@ async def test_reserved_usage_depends_on_worker_size(store: Store) -> None:
     }
 
 
-async def test_corrupt_reports_do_not_corrupt_sums(store: Store) -> None:
-    damaged = attempt(1100, 1110)
-    damaged.report = b"\xc1"
-    absurd = [attempt(1100, 1110, cpu_s=cpu_s) for cpu_s in (float("nan"), float("inf"), -5.0)]
+async def test_corrupt_attempt_reports_do_not_distort_usage_totals(store: Store) -> None:
+    corrupt = attempt(1100, 1110)
+    corrupt.report = b"\xc1"
+    invalid_cpu_times = [attempt(1100, 1110, cpu_s=cpu_s) for cpu_s in (float("nan"), float("inf"), -5.0)]
     nan_times = [attempt(float("nan"), 1110), attempt(1100, float("nan"))]
-    await store.commit(commit([task_with_attempts(1, damaged, *absurd, *nan_times, attempt(1100, 1110, cpu_s=7.0))]))
+    await store.commit(
+        commit([task_with_attempts(1, corrupt, *invalid_cpu_times, *nan_times, attempt(1100, 1110, cpu_s=7.0))])
+    )
     sums = (await sums_of(store))["ann"]
     assert (sums.cpu_reserved_s, sums.cpu_used_s, sums.cpu_unknown_attempts) == (50, 7, 4)
 
 
-async def test_slices_are_bounded_and_count_each_task_once(store: Store) -> None:
+async def test_usage_query_pages_are_size_limited_and_count_each_task_once(store: Store) -> None:
     large = attempt(1100, 1101, result=bytes(USAGE_PAGE_BYTES * 2 // 3))
     rows = [task_with_attempts(number, large) for number in range(1, 6)]
     rows += [

@@ -29,20 +29,20 @@ def admitted(handshake_limiter: HandshakeLimiter, host: str, tries: int, now: fl
 # -- Handshake limiter -------------------------------------------------------------------------------------------------
 
 
-def test_per_address_budget_refills_slowly() -> None:
+def test_per_address_handshake_rate_limit_refills_over_time() -> None:
     handshake_limiter = HandshakeLimiter(0.0)
     assert admitted(handshake_limiter, "10.0.0.1", 1000) == SOURCE_BURST
     assert handshake_limiter.admit("10.0.0.1", 0.0) == "starts too many handshakes"
     assert admitted(handshake_limiter, "10.0.0.1", 1000, 2.0) == 2 * SOURCE_PER_S
 
 
-def test_all_unknown_addresses_share_one_budget() -> None:
+def test_all_unknown_addresses_share_one_handshake_rate_limit() -> None:
     handshake_limiter = HandshakeLimiter(0.0)
     assert sum(admitted(handshake_limiter, f"10.0.{number}.1", 10) for number in range(200)) == UNKNOWN_TOTAL_BURST
     assert "unknown peers" in handshake_limiter.admit("10.1.0.1", 0.0)
 
 
-def test_flood_does_not_lock_out_known_node() -> None:
+def test_handshake_flood_does_not_lock_out_known_node() -> None:
     handshake_limiter = HandshakeLimiter(0.0)
     assert handshake_limiter.admit("10.0.0.7", 0.0) == ""
     handshake_limiter.on_hello("10.0.0.7", 0.0)
@@ -56,23 +56,23 @@ def test_flood_does_not_lock_out_known_node() -> None:
     )
 
 
-def test_successful_hello_refunds_budget() -> None:
+def test_successful_handshake_is_refunded_to_rate_limit() -> None:
     handshake_limiter = HandshakeLimiter(0.0)
     for _ in range(1000):
         assert handshake_limiter.admit("10.0.0.1", 0.0) == ""
         handshake_limiter.on_hello("10.0.0.1", 0.0)
 
 
-def test_member_handshakes_are_also_limited() -> None:
+def test_handshakes_of_authenticated_nodes_are_also_rate_limited() -> None:
     handshake_limiter = HandshakeLimiter(0.0)
-    greeted = 0
+    handshakes = 0
     while not handshake_limiter.admit("10.0.0.1", 0.0):
         handshake_limiter.on_hello("10.0.0.1", 0.0)
-        greeted += 1
-    assert greeted < gate_module.REFUNDS_BURST + SOURCE_BURST + KNOWN_BURST + 1
+        handshakes += 1
+    assert handshakes < gate_module.REFUNDS_BURST + SOURCE_BURST + KNOWN_BURST + 1
 
 
-def test_tracked_sources_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rate_limiter_tracks_bounded_number_of_source_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gate_module, "SOURCES_MAX", 10)
     handshake_limiter = HandshakeLimiter(0.0)
     for number in range(100):
@@ -95,29 +95,29 @@ def test_tracked_sources_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
         ("head.local", "head.local"),
     ],
 )
-def test_addresses_are_grouped_into_sources(host: str, source: str) -> None:
+def test_rate_limiter_groups_ipv6_addresses_by_64_bit_prefix(host: str, source: str) -> None:
     assert rate_limit_key(host) == source
 
 
 # -- Address book ------------------------------------------------------------------------------------------------------
 
-GENUINE, FORGED = "a" * 32, "f" * 32
+GENUINE, SPOOFED = "a" * 32, "f" * 32
 
 
-def test_verified_address_precedes_announced_addresses() -> None:
+def test_address_book_lists_verified_address_before_unverified_announcements() -> None:
     address_book = AddressBook()
     address_book.add(1, GENUINE, ["10.0.0.1:7710"])
     address_book.on_reached(1, GENUINE, "10.0.0.1:7710", 0.0)
-    address_book.add(1, FORGED, ["6.6.6.6:7710"])
+    address_book.add(1, SPOOFED, ["6.6.6.6:7710"])
     address_book.add(1, GENUINE, ["6.6.6.7:7710"])  # Under its genuine name.
     assert address_book.addresses(1, 0.0) == ("10.0.0.1:7710", "6.6.6.7:7710", "6.6.6.6:7710")
 
 
-def test_withdrawn_announcement_removes_only_its_addresses() -> None:
+def test_withdrawn_node_announcement_removes_only_its_unverified_addresses() -> None:
     address_book = AddressBook()
     address_book.add(1, GENUINE, ["10.0.0.1:7710"])
-    address_book.add(1, FORGED, ["6.6.6.6:7710"])
-    address_book.remove(1, FORGED)
+    address_book.add(1, SPOOFED, ["6.6.6.6:7710"])
+    address_book.remove(1, SPOOFED)
     assert address_book.addresses(1, 0.0) == ("10.0.0.1:7710",)
     address_book.on_reached(1, GENUINE, "10.0.0.1:7710", 0.0)
     address_book.remove(1, GENUINE)  # Sent under its name, possibly spoofed.
@@ -125,7 +125,7 @@ def test_withdrawn_announcement_removes_only_its_addresses() -> None:
     assert address_book.addresses(1, REDIAL_VERIFIED_S + 1) == ()
 
 
-def test_announcements_per_node_are_bounded_and_verified_one_is_kept() -> None:
+def test_address_book_limits_announcements_per_node_and_keeps_verified_address() -> None:
     address_book = AddressBook()
     address_book.add(1, GENUINE, ["10.0.0.1:7710"])
     address_book.on_reached(1, GENUINE, "10.0.0.9:7710", 0.0)
@@ -136,11 +136,11 @@ def test_announcements_per_node_are_bounded_and_verified_one_is_kept() -> None:
     assert len(addresses) <= 1 + NAMES_MAX
 
 
-def test_announced_nodes_evict_each_other_but_not_verified_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_address_book_evicts_only_unverified_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hints_module, "UNVERIFIED_MAX", 3)
     address_book = AddressBook()
     address_book.on_reached(1, GENUINE, "10.0.0.1:7710", 0.0)
-    dropped = [address_book.add(number, FORGED, ["6.6.6.6:1"]) for number in range(2, 10)]
+    dropped = [address_book.add(number, SPOOFED, ["6.6.6.6:1"]) for number in range(2, 10)]
     assert [node_id for node_id in dropped if node_id is not None] == [2, 3, 4, 5, 6]
     assert address_book.addresses(1, 0.0)
     assert not address_book.addresses(2, 0.0)
@@ -150,7 +150,7 @@ def test_announced_nodes_evict_each_other_but_not_verified_nodes(monkeypatch: py
 # -- Rejection log -----------------------------------------------------------------------------------------------------
 
 
-def test_each_source_is_logged_at_most_once_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rejected_connections_are_logged_at_most_once_a_minute_per_address(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(refusals_module, "LINES_MAX", 3)
     lines: list[dict[str, Any]] = []
     rejections = RejectionLog(lambda level, event, **fields: lines.append(fields))

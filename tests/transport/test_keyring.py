@@ -71,7 +71,7 @@ def test_previous_key_is_valid_until_expiry() -> None:
     assert keys.valid_keys(1000.0) == (NEW,)
 
 
-def test_key_file_records_lineage_without_old_keys() -> None:
+def test_rotated_key_file_records_fingerprints_of_old_keys_but_not_the_keys() -> None:
     keys = Keys(OLD).rotated_to(NEW, 2e9).without_previous()
     assert keys.lineage == (NEW.fingerprint, OLD.fingerprint)
     assert keys.valid_keys(0.0) == (NEW,)
@@ -109,7 +109,7 @@ async def test_nodes_connect_only_if_they_share_a_key(peers: Peers, head_has: st
     assert {peer.fingerprint for peer in (*head.mesh.peers(), *peer.mesh.peers())} == {expected.fingerprint}
 
 
-async def test_reload_keeps_connections_and_grace_expiry_reconnects_with_new_key(peers: Peers) -> None:
+async def test_key_reload_keeps_connections_until_grace_period_ends_then_uses_new_key(peers: Peers) -> None:
     head = await peers.start(1, "scheduler", key=OLD)
     peer = await peers.start(2, "worker", key=OLD.worker_key, join=[head])
     late = await peers.start(3, "worker", key=OLD.worker_key, join=[head])
@@ -187,7 +187,7 @@ async def test_server_rejects_old_key_after_grace_period(peers: Peers) -> None:
     await attacker.mesh.stop("over")
 
 
-async def test_handshake_outlasting_grace_period_is_rejected() -> None:
+async def test_handshake_with_old_key_is_rejected_if_grace_period_ends_meanwhile() -> None:
     now = [1000.0]
     head = Node(1, "scheduler", key=OLD)
     ring = KeyRing(Keys(NEW, OLD, 1001.0), head.info, lambda: now[0])

@@ -144,7 +144,7 @@ async def test_worker_and_scheduler_connect_and_exchange_messages(peers: Peers) 
     assert not head.mesh.send(77, msg.Leading(None))
 
 
-async def test_call_carries_role_of_authenticated_key(peers: Peers) -> None:
+async def test_incoming_request_is_tagged_with_role_of_peers_authentication_key(peers: Peers) -> None:
     """The role comes from the key, not the hello: a worker on a scheduler's machine claims the same role as others."""
     head = await peers.start(1, "scheduler")
     for node_id, key in ((2, KEY.worker_key), (3, KEY)):
@@ -155,7 +155,7 @@ async def test_call_carries_role_of_authenticated_key(peers: Peers) -> None:
     assert head.key_roles == {2: "worker", 3: "scheduler"}
 
 
-def test_message_burst_is_spread_over_loop_iterations(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_message_burst_is_processed_over_several_event_loop_iterations(monkeypatch: pytest.MonkeyPatch) -> None:
     """uvloop keeps reading within one iteration for as long as data is available."""
     iteration, busy_iterations, original_on_event = 0, [], Node._on_event
 
@@ -200,7 +200,7 @@ async def test_large_messages_arrive_intact_and_in_order(peers: Peers) -> None:
     assert [message for _, message in worker_node.calls] == parts
 
 
-async def test_scheduler_with_higher_id_dials(peers: Peers) -> None:
+async def test_scheduler_with_higher_node_id_initiates_the_connection(peers: Peers) -> None:
     one = await peers.start(1, "scheduler")
     two = await peers.start(2, "scheduler")
     one.mesh.add_hint(2, [two.address])  # The lower ID does not dial.
@@ -238,7 +238,9 @@ async def test_scheduler_shares_addresses_of_other_schedulers(peers: Peers) -> N
         ("10.0.0.7:port", "10.0.0.1", False),
     ],
 )
-def test_only_permitted_addresses_from_peers_are_dialed(address: str, teller: str, is_dialled: bool) -> None:
+def test_peer_supplied_address_is_dialed_only_if_its_ip_range_is_allowed(
+    address: str, teller: str, is_dialled: bool
+) -> None:
     assert _may_dial(address, teller) == is_dialled
 
 
@@ -262,7 +264,7 @@ async def test_clock_offset_and_round_trip_are_measured(peers: Peers) -> None:
 # -- Disconnects -------------------------------------------------------------------------------------------------------
 
 
-async def test_goodbye_is_reported_as_orderly_disconnect(peers: Peers) -> None:
+async def test_peer_shutdown_is_reported_as_graceful_disconnect(peers: Peers) -> None:
     head = await peers.start(1, "scheduler")
     worker_node = await peers.start(2, "worker", key=KEY.worker_key, join=[head])
     await head.until_peers(2)
@@ -332,7 +334,7 @@ async def test_cloned_schedulers_detect_each_other(peers: Peers) -> None:
         assert "a copy of this node's disk is already running" in event.text(1)
 
 
-async def test_dialing_self_logs_no_rejection(peers: Peers) -> None:
+async def test_node_connecting_to_itself_logs_no_peer_rejection(peers: Peers) -> None:
     """All machines share one taskd.toml, so `join` lists this node too."""
     head = await peers.start(1, "scheduler")
     dialer = Dialer(head.mesh, hints_module.AddressBook(), 1.0, Random(1))
@@ -344,7 +346,7 @@ async def test_dialing_self_logs_no_rejection(peers: Peers) -> None:
     assert head.rejections() == []
 
 
-async def test_duplicate_connection_from_same_boot_is_rejected(peers: Peers) -> None:
+async def test_second_connection_from_same_peer_process_is_rejected(peers: Peers) -> None:
     head = await peers.start(1, "scheduler", heartbeat_s=30, peer_timeout_s=60)
     worker_node = await peers.start(2, "worker", key=KEY.worker_key, join=[head])
     await head.until_peers(2)
@@ -417,7 +419,7 @@ async def test_slow_reader_is_disconnected(peers: Peers, monkeypatch: pytest.Mon
     raw_worker.close()
 
 
-async def test_disconnect_unblocks_sender_waiting_for_drain(peers: Peers) -> None:
+async def test_disconnect_unblocks_sender_waiting_on_full_write_buffer(peers: Peers) -> None:
     head = await peers.start(1, "scheduler", peer_timeout_s=60)
     raw_worker = await RawClient.worker(head)
     waits: list[asyncio.Task[None]] = []
@@ -439,7 +441,7 @@ async def assert_rejected(node: Node, reason: str) -> None:
     assert node.events == []
 
 
-async def test_foreign_cluster_key_is_rejected_on_both_sides(peers: Peers) -> None:
+async def test_key_of_another_cluster_is_rejected_on_both_sides(peers: Peers) -> None:
     head = await peers.start(1, "scheduler")
     for key in (OTHER_KEY.worker_key, OTHER_KEY):
         other = await peers.start(2, "worker", key=key, join=[head])
@@ -508,7 +510,7 @@ async def test_server_posing_as_scheduler_with_worker_key_is_rejected(peers: Pee
     await fake.served()
 
 
-async def test_foreign_scheduler_dial_error_expires(peers: Peers) -> None:
+async def test_connection_error_about_scheduler_with_different_cluster_key_expires(peers: Peers) -> None:
     worker_node = await peers.start(2, "worker", key=KEY.worker_key)
     before = time.monotonic()
     worker_node.mesh.add_foreign_node("10.0.0.9")
@@ -595,7 +597,9 @@ async def test_idle_connection_hits_handshake_timeout(peers: Peers, monkeypatch:
     client.close()
 
 
-async def test_member_without_hello_times_out(peers: Peers, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_authenticated_peer_that_sends_no_hello_message_times_out(
+    peers: Peers, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("taskd.protocol.session.HELLO_TIMEOUT_S", 0.1)
     head = await peers.start(1, "scheduler")
     info = msg.NodeInfo(2, "mute", ("worker",), bytes(16), 1, "1.0")
@@ -644,7 +648,7 @@ async def test_cluster_name_mismatch_is_rejected_with_reason(peers: Peers) -> No
     assert worker_node.events == []
 
 
-async def test_repeated_rejection_is_logged_once(peers: Peers) -> None:
+async def test_repeated_rejection_of_same_peer_is_logged_once(peers: Peers) -> None:
     head = await peers.start(1, "scheduler")
     for _ in range(5):
         client = await RawClient.plain(head)
@@ -680,7 +684,9 @@ async def test_stop_closes_unauthenticated_connections(peers: Peers) -> None:
 # -- Peer addresses ----------------------------------------------------------------------------------------------------
 
 
-async def test_hints_are_bounded(peers: Peers, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_number_of_unverified_nodes_being_dialed_is_limited(
+    peers: Peers, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(hints_module, "UNVERIFIED_MAX", 2)
     worker_node = await peers.start(9, "worker", key=KEY.worker_key)
     before = len(asyncio.all_tasks())

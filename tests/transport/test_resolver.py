@@ -42,7 +42,7 @@ def name_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[NameServer]:
     server.unblocked.set()
 
 
-async def test_slow_lookup_is_reported_not_repeated_and_eventually_connects(
+async def test_slow_dns_lookup_is_reported_and_node_connects_without_repeating_it(
     peers: Peers, name_server: NameServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(resolver, "LOOKUP_TIMEOUT_S", 0.05)
@@ -61,7 +61,7 @@ async def test_slow_lookup_is_reported_not_repeated_and_eventually_connects(
     await worker.until_peers(1)
 
 
-async def test_lookup_time_does_not_count_toward_dial_timeout(
+async def test_dns_lookup_time_does_not_count_toward_connect_timeout(
     peers: Peers, name_server: NameServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 0.5)
@@ -73,7 +73,9 @@ async def test_lookup_time_does_not_count_toward_dial_timeout(
     assert name_server.queries == [NAME]
 
 
-async def test_late_lookup_result_is_used_once(name_server: NameServer, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_dns_result_arriving_after_timeout_is_used_only_by_next_lookup(
+    name_server: NameServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(resolver, "LOOKUP_TIMEOUT_S", 0.01)
     name_resolver = resolver.Resolver()
     with pytest.raises(resolver.NotResolved):

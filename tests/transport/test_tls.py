@@ -83,11 +83,11 @@ def test_invalid_key_is_rejected_without_echoing_it(text: str) -> None:
     assert not secret or secret not in caught.value.message
 
 
-def test_authority_derivation_is_deterministic() -> None:
+def test_certificate_authority_is_derived_deterministically_from_cluster_key() -> None:
     again = SchedulerKey(KEY.secret)
     assert KEY.worker_key.scheduler_certificate == again.worker_key.scheduler_certificate
-    mine, theirs = worker_authority(KEY.worker_key), worker_authority(again.worker_key)
-    assert mine.certificate.public_bytes(Encoding.DER) == theirs.certificate.public_bytes(Encoding.DER)
+    first, second = worker_authority(KEY.worker_key), worker_authority(again.worker_key)
+    assert first.certificate.public_bytes(Encoding.DER) == second.certificate.public_bytes(Encoding.DER)
     # Never change this: a different key derivation would split every existing cluster.
     assert KEY.fingerprint == "eaed92f3a79fa9bd"
 
@@ -134,7 +134,7 @@ def test_invalid_key_file_error_includes_path(tmp_path: Path) -> None:
         load_keys(path)
 
 
-def test_different_key_is_overwritten_only_with_force(tmp_path: Path) -> None:
+def test_key_file_holding_different_key_is_overwritten_only_with_force(tmp_path: Path) -> None:
     path = tmp_path / "cluster.key"
     KEY.save(path)
     KEY.save(path)  # Saving the same key is idempotent.
@@ -189,7 +189,7 @@ def test_scheduler_role_requires_scheduler_key(node: NodeInfo) -> None:
 
 
 @pytest.mark.parametrize("key", [KEY, KEY.worker_key], ids=["scheduler key", "worker key"])
-def test_worker_has_no_server_context(key: SchedulerKey | WorkerKey) -> None:
+def test_worker_credentials_have_no_tls_server_context(key: SchedulerKey | WorkerKey) -> None:
     assert Credentials(key, WORKER).server is None
 
 

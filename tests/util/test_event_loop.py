@@ -35,7 +35,7 @@ def test_sockets_connect_by_address_and_by_name(host: str) -> None:
     event_loop.run(connect())
 
 
-def test_unresponsive_names_do_not_block_other_lookups(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hanging_dns_lookups_do_not_block_other_lookups(monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("uvloop")
     is_released = threading.Event()
 

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.timeout(600)  # The first test installs Python.
 ALL_BYTES = bytes(range(256)) + b"\r\n\x1a\n"  # Text mode would translate line endings and stop at Ctrl-Z.
 
 
-def test_list_prints_utf8(windows: WindowsPython) -> None:
+def test_list_command_prints_task_names_as_utf8(windows: WindowsPython) -> None:
     submitted = windows.taskd("submit", "--name", "größe→", "--", "true")
     assert len(submitted.stdout) == 37, submitted.stderr
     assert "größe→" in windows.taskd("list").stdout.decode()
@@ -41,7 +41,7 @@ def test_run_sends_and_fetches_files(windows: WindowsPython, tmp_path: Path) -> 
     assert (tmp_path / "again/out/b.bin").read_bytes() == data
 
 
-def test_project_task_starts_in_same_subdirectory(windows: WindowsPython, tmp_path: Path) -> None:
+def test_run_with_project_option_starts_task_in_callers_subdirectory(windows: WindowsPython, tmp_path: Path) -> None:
     for name in (".git", "runs/deep", "data"):
         (tmp_path / name).mkdir(parents=True)
     (tmp_path / ".gitignore").write_bytes(b"*.log\r\n")
@@ -69,7 +69,9 @@ def test_cwd_must_be_a_linux_path(windows: WindowsPython) -> None:
     assert (rejected.returncode, b"workers run Linux" in rejected.stderr) == (2, True)
 
 
-def test_common_windows_mistakes_get_hints(windows: WindowsPython, tmp_path: Path) -> None:
+def test_backslash_path_crlf_script_and_missing_send_option_get_suggested_fixes(
+    windows: WindowsPython, tmp_path: Path
+) -> None:
     (tmp_path / "job").write_bytes(b"#!/usr/bin/env sh\r\ntrue\r\n")
     assert b"write ./job" in windows.taskd("run", "--send", "job", "--", r".\job").stderr
     assert b"CR LF" in windows.taskd("run", "--send", "job", "--", "./job").stderr
@@ -93,7 +95,7 @@ def test_fetch_skips_names_unsafe_on_windows(windows: WindowsPython, tmp_path: P
     assert (tmp_path / "here/A").read_text() == "first\n"
 
 
-def test_fetch_cannot_reach_hidden_directory_through_short_name(windows: WindowsPython, tmp_path: Path) -> None:
+def test_fetch_cannot_write_into_hidden_directory_via_dos_short_name(windows: WindowsPython, tmp_path: Path) -> None:
     (tmp_path / ".hidden").mkdir()
     short = windows.program(
         "import ctypes\nname = ctypes.create_unicode_buffer(99)\n"
@@ -160,7 +162,7 @@ def test_console_output_keeps_unicode_and_escapes_control_sequences(windows: Win
         "submit --array 1-3 --wait -- echo {}",
     ],
 )
-def test_other_commands_work(windows: WindowsPython, line: str) -> None:
+def test_common_cli_commands_exit_successfully_on_windows(windows: WindowsPython, line: str) -> None:
     if "last" in line:
         windows.taskd("run", "--", "true")
     completed = windows.taskd(*line.split())
@@ -206,7 +208,7 @@ asyncio.run(main())
 
 
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the worker needs the same Python version as Windows")
-def test_executor_sends_local_modules(windows: WindowsPython, tmp_path: Path) -> None:
+def test_executor_uploads_local_python_modules_to_linux_worker(windows: WindowsPython, tmp_path: Path) -> None:
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine/__init__.py").write_text("")
     (tmp_path / "mine/sums.py").write_text("def double(number):\n    return 2 * number\n")

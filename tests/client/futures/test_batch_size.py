@@ -35,7 +35,7 @@ def test_short_calls_are_batched_into_few_tasks():
     assert sizes[:8] == [1] * 8
 
 
-def test_batches_target_200_ms():
+def test_batch_size_targets_200_ms_of_run_time():
     sizes = batch_sizes(0.001, 100_000)
     assert sorted(sizes)[len(sizes) // 2] == 200
 
@@ -56,6 +56,6 @@ def test_batches_shrink_when_calls_slow_down():
     assert sizer.next_size(10_000) == 25
 
 
-def test_submit_loop_pauses_only_a_few_times_once_slots_are_full():
+def test_submit_loop_pauses_only_three_times_after_worker_slots_are_full():
     sizer = BatchSizer(100)
     assert [task for task in range(1, 10_000) if sizer.next_pause_s()] == [400, 800, 1200]

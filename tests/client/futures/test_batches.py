@@ -37,7 +37,7 @@ def test_batch_requires_same_function_and_globals():
     assert not batch.add(replace(CALL, variables=VariableSnapshot()), 8)
 
 
-def test_batch_limits_bytes_and_blobs():
+def test_batch_limits_total_argument_bytes_and_blob_count():
     batch = CallBatch(BatchSizer(2), print)
     large = replace(CALL, new_bytes=2 * batches.BYTES_MAX)
     assert [batch.add(large, 8), batch.add(CALL, 8)] == [True, False]
@@ -59,7 +59,7 @@ def test_cancelled_call_is_not_sent():
     assert (second.result(), cancelled) == (7, [])
 
 
-def test_cancelling_only_call_cancels_task():
+def test_cancelling_sole_call_in_batch_cancels_its_task():
     cancelled = []
     batch = CallBatch(BatchSizer(1), cancelled.append)
     [future] = add_calls(batch, 1)
@@ -68,7 +68,7 @@ def test_cancelling_only_call_cancels_task():
     assert cancelled == [batch]
 
 
-def test_shared_task_is_cancelled_only_after_all_its_calls():
+def test_batch_task_is_cancelled_only_when_all_its_calls_are_cancelled():
     cancelled = []
     batch = CallBatch(BatchSizer(1), cancelled.append)
     first, second = add_calls(batch, 2)

@@ -74,7 +74,7 @@ def start_held_call(manager: ManagerThread, daemon: FakeDaemon) -> Future:
     return future
 
 
-def test_each_call_gets_its_result_after_streams_are_merged(daemon, monkeypatch):
+def test_each_call_gets_its_result_after_result_streams_are_merged_at_stream_limit(daemon, monkeypatch):
     monkeypatch.setattr(manager_thread, "STREAMS_MAX", 2)
     with manager_for(daemon) as manager:
         calls = [start_held_call(manager, daemon) for _ in range(6)]

@@ -37,7 +37,7 @@ def archived_paths(archive: bytes, project: Path) -> set[str]:
     return {str(path.relative_to(project)) for path in paths if path.is_relative_to(project)}
 
 
-def test_imported_user_modules_are_shipped_as_whole_packages(project):
+def test_imported_user_modules_are_uploaded_as_whole_packages(project):
     importlib.import_module("shapes.round")
     archive = module_upload.UserModules(True).archive().data
     assert archived_paths(archive, project) == {"shapes/__init__.py", "shapes/round.py", "shapes/areas.json"}
@@ -57,7 +57,7 @@ def test_symlinks_in_package_are_followed(project):
     assert packed == {"__init__.py", "round.py", "areas.json", "linked.py", "more/inner.py"}
 
 
-def test_modules_imported_inside_functions_are_shipped(project):
+def test_modules_imported_inside_functions_are_uploaded(project):
     cell = "def area():\n    import helpers\n    import no_such_module\n    import csv\n"
     (project / "program.py").write_text(cell)
     (project / "helpers.py").write_text("from shapes.round import PI\nimport helpers")
@@ -76,7 +76,7 @@ def test_changed_module_rebuilds_archive(project, monkeypatch):
     assert b"ANSWER = 43" in local_modules.archive().data
 
 
-def test_newly_imported_module_is_shipped_immediately(project, monkeypatch):
+def test_newly_imported_module_is_added_to_archive_immediately(project, monkeypatch):
     monkeypatch.setattr(module_upload, "CHECK_INTERVAL_S", 3600.0)
     local_modules = module_upload.UserModules(True)
     assert archived_paths(local_modules.archive().data, project) == set()
@@ -84,7 +84,7 @@ def test_newly_imported_module_is_shipped_immediately(project, monkeypatch):
     assert archived_paths(local_modules.archive().data, project) == {"helpers.py"}
 
 
-def test_ship_selects_modules_or_disables_shipping(project):
+def test_ship_option_selects_modules_or_disables_module_upload(project):
     for ship, expected in ((["helpers"], {"helpers.py"}), (False, set())):
         assert archived_paths(module_upload.UserModules(ship).archive().data, project) == expected
     with pytest.raises(ModuleNotFoundError, match="'no_such_module'"):

@@ -55,7 +55,7 @@ def test_task_failure_maps_to_standard_pool_exception(state, kind, error):
         raise make_task_error(Result(id="0" * 36, state=state, error=ErrorView(kind, "why")))
 
 
-def test_unloadable_result_does_not_affect_other_calls():
+def test_result_that_fails_to_unpickle_does_not_affect_other_calls_in_batch():
     class Exits:
         def __reduce__(self):
             return sys.exit, ()

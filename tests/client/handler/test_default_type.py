@@ -98,7 +98,7 @@ def test_handlers_can_be_declared_without_source_file(project: Path) -> None:
     assert run_python(project, "-c", MODULE) == expected_types("__main__")
 
 
-def test_same_function_name_in_two_modules_gives_distinct_types(tmp_path: Path) -> None:
+def test_same_function_name_in_two_modules_gives_distinct_task_types(tmp_path: Path) -> None:
     for name in ("shop", "payroll"):
         (tmp_path / f"{name}.py").write_text("from taskd import task\n@task\ndef total(): ...")
     assert run_python(tmp_path, "-c", WORKER_SCRIPT, "shop", "payroll") == ["shop.total", "payroll.total"]

@@ -50,7 +50,7 @@ def validation_error(handler: Handler, params: Any) -> str:
 # -- Outside of a worker -----------------------------------------------------------------------------------------------
 
 
-def test_as_task_sets_current_task_within_block(registry: dict[str, Handler]) -> None:
+def test_as_task_context_manager_sets_current_task_and_restores_it(registry: dict[str, Handler]) -> None:
     with as_task(attempt=2, secrets={"TOKEN": "x"}) as outer:
         assert (current(), current().attempt, current().secret("TOKEN")) == (outer, 2, "x")
         with contextlib.suppress(ZeroDivisionError), as_task(task_id="inner"):
@@ -65,7 +65,7 @@ def test_as_task_sets_current_task_within_block(registry: dict[str, Handler]) ->
         outer.secret("TOKEN")
 
 
-def test_as_task_provides_index_item_and_inputs() -> None:
+def test_as_task_context_manager_provides_array_index_item_and_dependency_results() -> None:
     with as_task():
         assert (current().index, current().item, list(current().inputs())) == (None, "", [])
     with as_task(index=3, item="3", inputs=[{"index": 1, "result": 5}, {"state": "failed", "exit_code": 7}]):
@@ -75,14 +75,14 @@ def test_as_task_provides_index_item_and_inputs() -> None:
     assert (other.index, other.state, other.exit_code, other.result) == (None, "failed", 7, None)
 
 
-def test_as_task_records_progress() -> None:
+def test_as_task_context_manager_records_reported_progress() -> None:
     with as_task() as task:
         current().progress(0.5, "epoch 1")
         current().progress(None)
     assert task.reported == [(0.5, "epoch 1"), (None, "")]
 
 
-def test_non_finite_progress_and_inputs_are_rejected() -> None:
+def test_nan_progress_and_infinite_dependency_result_are_rejected() -> None:
     for attempt in (Current("id", 1, "1.1.1"), TaskInTest("id", 1, "1.1.1")):
         with pytest.raises(ValueError, match="not nan; use None"):
             attempt.progress(float("nan"))
@@ -101,7 +101,7 @@ def resize(path: str, width: int = 640, *, modes: tuple[str, ...] = ()) -> Any:
     return path, width, modes
 
 
-def test_schema_is_derived_from_hints_and_defaults() -> None:
+def test_params_schema_is_derived_from_type_hints_and_defaults() -> None:
     handler = make_handler(resize)
     assert call_handler(handler, {"path": "a"}) == ("a", 640, ())
     assert call_handler(handler, {"path": "a", "width": 3, "modes": ["x"]}) == ("a", 3, ("x",))
@@ -121,7 +121,7 @@ def test_missing_params_are_treated_as_empty_object() -> None:
     assert "surplus" in validation_error(handler, {"surplus": 1})
 
 
-def test_default_value_is_passed_by_identity() -> None:
+def test_parameter_default_is_passed_to_handler_without_copying() -> None:
     shared: list[int] = []
 
     def gather(number: int, into: list[int] = shared) -> list[int]:
@@ -131,7 +131,7 @@ def test_default_value_is_passed_by_identity() -> None:
     assert call_handler(make_handler(gather), {"number": 1}) is shared
 
 
-def test_extra_params_go_to_var_keyword() -> None:
+def test_undeclared_params_are_passed_as_kwargs() -> None:
     def free(known: int, **rest: Any) -> Any:
         return known, rest
 
@@ -171,7 +171,7 @@ def test_nested_types_are_decoded_from_json() -> None:
     assert "mode" in validation_error(handler, {"picture": {"path": "a", "sizes": []}, "mode": "slow"})
 
 
-def test_oversized_schema_is_validated_only_by_worker() -> None:
+def test_params_with_oversized_schema_are_validated_only_by_worker() -> None:
     kind = Literal[tuple(f"a rather long word number {number}" for number in range(3000))]  # type: ignore[valid-type]
 
     def choose(word: str) -> str:
@@ -210,18 +210,18 @@ def test_decorator_registers_function_and_keeps_it_callable(registry: dict[str, 
      {"timeout": float("nan")}, {"timeout": float("inf")}, {"timeout": None}],
     ids=str,
 )  # fmt: skip
-def test_invalid_options_are_rejected_at_declaration(options: dict[str, Any]) -> None:
+def test_task_decorator_rejects_invalid_retries_and_timeout(options: dict[str, Any]) -> None:
     with pytest.raises(HandlerError, match="it: "):
         task("it", **options)(lambda: None)
 
 
 @pytest.mark.parametrize("name", ["command", "http", "x" * 256, "a\x1b"])
-def test_reserved_and_invalid_type_names_are_rejected(name: str) -> None:
+def test_reserved_and_invalid_task_type_names_are_rejected(name: str) -> None:
     with pytest.raises(HandlerError, match="cannot be the type"):
         task(name)(lambda: None)
 
 
-def test_duplicate_type_is_rejected_and_first_handler_kept(registry: dict[str, Handler]) -> None:
+def test_duplicate_task_type_is_rejected_and_first_handler_kept(registry: dict[str, Handler]) -> None:
     task("same")(resize)
     with pytest.raises(HandlerError, match="two handlers are of type 'same'"):
         task("same")(lambda: None)
@@ -229,7 +229,7 @@ def test_duplicate_type_is_rejected_and_first_handler_kept(registry: dict[str, H
     assert registry["same"].function is resize
 
 
-def test_duplicate_type_across_modules_is_reported(tmp_path: Path) -> None:
+def test_duplicate_task_type_across_modules_is_reported(tmp_path: Path) -> None:
     for name in ("one_of_two", "two_of_two"):
         (tmp_path / f"{name}.py").write_text("from taskd import task\n@task('same')\ndef run(): ...\n")
     _, problems = load_from(tmp_path, "one_of_two", "two_of_two")
@@ -239,7 +239,7 @@ def test_duplicate_type_across_modules_is_reported(tmp_path: Path) -> None:
     )
 
 
-def test_current_raises_outside_task() -> None:
+def test_getting_current_task_outside_task_raises_lookup_error() -> None:
     with pytest.raises(LookupError):
         current()
 
@@ -280,7 +280,7 @@ def test_task_handler_subclasses_are_loaded() -> None:
     assert "Loose" in TaskHandler.__subclasses__()[-1].__qualname__
 
 
-def test_failing_constructor_affects_only_its_handler() -> None:
+def test_handler_class_with_failing_constructor_does_not_stop_others_from_loading() -> None:
     class Bad(TaskHandler):
         type = "bad"
 
@@ -323,7 +323,7 @@ def test_partially_imported_module_registers_no_handlers(tmp_path: Path) -> None
     ]
 
 
-def test_decorated_functions_keep_their_hints() -> None:
+def test_params_of_wrapped_function_are_validated_against_its_type_hints() -> None:
     @functools.wraps(resize)
     def wrapper(*arguments: Any, **keywords: Any) -> Any:
         return resize(*arguments, **keywords)
@@ -331,7 +331,7 @@ def test_decorated_functions_keep_their_hints() -> None:
     assert "width" in validation_error(make_handler(wrapper), {"path": "a", "width": "wide"})
 
 
-def test_unusable_hint_affects_only_its_handler(tmp_path: Path) -> None:
+def test_handler_with_unresolvable_type_hint_does_not_stop_others_from_loading(tmp_path: Path) -> None:
     (tmp_path / "hinted.py").write_text(
         "from __future__ import annotations\n"
         "import dataclasses, typing\n"
@@ -365,7 +365,7 @@ def test_params_type_can_be_nested_in_handler_class() -> None:
     assert call_handler(handlers[Nested.type], {"path": "a"}) == Path("a")
 
 
-def test_same_named_handlers_from_factory_are_not_loaded() -> None:
+def test_handlers_defined_in_loop_under_same_name_are_not_loaded() -> None:
     for factor in (2, 3):
 
         @task

@@ -335,7 +335,7 @@ class Timestamp(datetime):
         ([np.eye(2, dtype=int), np.array(3), np.array(["a"]), Tensor()], [[[1, 0], [0, 1]], 3, ["a"], 0.5]),
     ],
 )
-def test_values_convert_to_documented_json_forms(value: Any, form: Any) -> None:
+def test_results_are_converted_to_documented_json_representation(value: Any, form: Any) -> None:
     assert strict_key(round_trip_result(value)) == strict_key(form)
 
 
@@ -361,7 +361,7 @@ def test_values_convert_to_documented_json_forms(value: Any, form: Any) -> None:
         (Login(password=pydantic.SecretStr("x")), "Login.password is a secret"),
     ],
 )
-def test_values_without_json_form_are_rejected(value: Any, message: str) -> None:
+def test_results_not_representable_as_json_are_rejected(value: Any, message: str) -> None:
     with pytest.raises((TypeError, ValueError), match=message):
         round_trip_result(value)
 
@@ -393,7 +393,7 @@ def test_values_without_json_form_are_rejected(value: Any, message: str) -> None
         (Order | Login, {"password": "x"}, Login(password=pydantic.SecretStr("x"))),
     ],
 )
-def test_argument_is_converted_to_hinted_type(hint: Any, sent: Any, argument: Any) -> None:
+def test_argument_is_converted_according_to_type_hint(hint: Any, sent: Any, argument: Any) -> None:
     assert strict_key(round_trip_param(hint, sent)) == strict_key(argument)
 
 
@@ -422,7 +422,7 @@ def test_argument_is_converted_to_hinted_type(hint: Any, sent: Any, argument: An
         (pydantic.PositiveInt, 0, "params.value: input should be greater than 0"),
     ],
 )
-def test_params_that_violate_hint_are_rejected(hint: Any, sent: Any, message: str) -> None:
+def test_params_that_violate_type_hint_are_rejected(hint: Any, sent: Any, message: str) -> None:
     with pytest.raises(InvalidParams) as caught:
         parameters_with(hint).bind(json.dumps({"value": sent}).encode())
     assert str(caught.value) == message
@@ -443,12 +443,12 @@ def test_params_that_violate_hint_are_rejected(hint: Any, sent: Any, message: st
     ],
     ids=str,
 )
-def test_unsupported_hints_are_rejected(hint: Any) -> None:
+def test_unsupported_type_hints_are_rejected(hint: Any) -> None:
     with pytest.raises(UnusableHint, match=r"^`value: .*` cannot be used: .*or `Any` to get the plain JSON value$"):
         parameters_with(hint)
 
 
-def test_var_keyword_hint_is_applied() -> None:
+def test_type_hint_of_kwargs_converts_and_validates_extra_params() -> None:
     def handler(order: Order | None = None, **amounts: Decimal) -> None: ...
 
     parameters = Parameters(handler, takes_params=False)

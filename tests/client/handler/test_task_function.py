@@ -32,7 +32,7 @@ async def remind(order: int) -> str:
     return current().task_id
 
 
-def test_submit_binds_arguments_and_sends_declared_options() -> None:
+def test_submit_sends_arguments_as_params_with_options_from_task_decorator() -> None:
     with recorded_tasks() as tasks:
         bill.with_options(delay=60, retries=9).submit(7, date(2027, 1, 2), after="lunch")
     (recorded,) = tasks.submitted
@@ -41,7 +41,7 @@ def test_submit_binds_arguments_and_sends_declared_options() -> None:
     assert recorded.options == {"retries": 9, "queue": "mail", "backoff": backoff, "delay": 60}
 
 
-async def test_recorder_runs_tasks_and_their_subtasks() -> None:
+async def test_recorded_tasks_helper_runs_submitted_tasks_and_their_subtasks() -> None:
     with recorded_tasks() as tasks:
         handle = await bill.asubmit(7, date(2027, 1, 2), 2)
         assert tasks.run() == [[7, 2027, ""], tasks.submitted[1].id]
@@ -51,7 +51,7 @@ async def test_recorder_runs_tasks_and_their_subtasks() -> None:
             tasks.run()
 
 
-def test_recorder_rejects_invalid_submissions() -> None:
+def test_recorded_tasks_helper_rejects_invalid_arguments_and_options() -> None:
     untyped: Any = remind
     with recorded_tasks():
         with pytest.raises(TypeError, match="remind: too many positional arguments"):
@@ -62,7 +62,7 @@ def test_recorder_rejects_invalid_submissions() -> None:
             untyped.submit("seven")
 
 
-def test_declared_function_is_callable_and_picklable() -> None:
+def test_task_decorated_function_is_callable_and_picklable() -> None:
     assert pickle.loads(pickle.dumps(bill))(1, date(2027, 1, 2)) == [1, 2027, ""]
 
 
@@ -77,12 +77,12 @@ def test_declared_function_is_callable_and_picklable() -> None:
         ({"queue": ""}, "not a valid queue name"),
     ],
 )
-def test_invalid_options_are_rejected(options: Any, advice: str) -> None:
+def test_task_decorator_rejects_invalid_options_with_explanation(options: Any, advice: str) -> None:
     with pytest.raises(HandlerError, match=advice):
         task("wrong", **options)(lambda: None)
 
 
-def test_invalid_hook_and_retry_delay_are_rejected() -> None:
+def test_non_generator_around_calls_hook_and_negative_retry_delay_are_rejected() -> None:
     with pytest.raises(HandlerError, match="one `yield`"):
         around_calls(lambda call: iter([None]))
     with pytest.raises(ValueError, match="duration"):

@@ -240,15 +240,15 @@ def python_in(directory: Path, bash: Bash, epilogue: str = "") -> Bash:
 
 
 @pytest.mark.parametrize("name", EXECUTOR | CLIENT)
-def test_following_advice_fixes_client_error(bash: Bash, tmp_path: Path, name: str) -> None:
+def test_fix_suggested_in_client_or_executor_error_message_works(bash: Bash, tmp_path: Path, name: str) -> None:
     assert_advice_fixes((EXECUTOR | CLIENT)[name], python_in(tmp_path, bash))
 
 
 @pytest.mark.parametrize("name", HANDLERS)
-def test_following_advice_fixes_handler_error(bash: Bash, tmp_path: Path, name: str) -> None:
+def test_fix_suggested_in_handler_declaration_error_message_works(bash: Bash, tmp_path: Path, name: str) -> None:
     assert_advice_fixes(HANDLERS[name], python_in(tmp_path, bash, LOAD))
 
 
 @pytest.mark.parametrize("name", REQUESTS)
-def test_following_advice_fixes_request_error(bash: Bash, name: str) -> None:
+def test_fix_suggested_in_http_api_error_message_works(bash: Bash, name: str) -> None:
     assert_advice_fixes(REQUESTS[name], lambda line: bash(CURL + line))

@@ -479,5 +479,5 @@ CASES = USAGE | SECRETS | SWEEPS | SCHEDULES | FILES
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_following_advice_fixes_error(bash: Bash, name: str) -> None:
+def test_fix_suggested_in_cli_error_message_works(bash: Bash, name: str) -> None:
     assert_advice_fixes(CASES[name], bash)

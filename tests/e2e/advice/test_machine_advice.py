@@ -258,7 +258,7 @@ DAEMONS = {
     "no daemon": Case("taskd status", "start one: (.*?), or", "serve ADVICE && taskd run true"),
     "no role": Case("taskd start", r"First machine: (.*)\. Others", "serve ADVICE && taskd run true"),
     "handlers for a scheduler": Case(
-        "touch h.py; scheduler --handlers h", "write (.*) or", "serve taskd start ADVICE --handlers h"
+        "touch h.py; scheduler --handlers h", "pass (.*) or", "serve taskd start ADVICE --handlers h"
     ),
     "a socket in use": Case(
         "scheduler; taskd start --role scheduler --state-dir own",
@@ -406,7 +406,7 @@ def bash(tmp_path: Path) -> Iterator[Bash]:
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_following_advice_fixes_error(bash: Bash, name: str) -> None:
+def test_fix_suggested_in_key_token_state_or_daemon_error_message_works(bash: Bash, name: str) -> None:
     if name in AS_ROOT and os.geteuid() != 0:
         pytest.skip("only root gets this message, or can chown files")
     assert_advice_fixes(CASES[name], bash)

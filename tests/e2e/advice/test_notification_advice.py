@@ -20,7 +20,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_suggested_command_works(bash: Bash, name: str) -> None:
+def test_command_suggested_in_task_notification_works(bash: Bash, name: str) -> None:
     case = CASES[name]
     with running_inbox() as inbox:
         bash(ADDRESS.replace("PORT", str(inbox.http.server_port)) + case.failing_command)

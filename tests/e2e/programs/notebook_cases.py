@@ -71,7 +71,7 @@ def calls_see_variables_as_they_were_at_submit(executor):
 
 
 @case
-def a_change_is_noticed_wherever_it_is(executor):
+def changes_to_class_attributes_closures_and_builtins_are_detected(executor):
     def read_all():
         return Settings.lambda_, Settings.Inner.rate, scaled(), sum([1, 2])
 
@@ -81,7 +81,7 @@ def a_change_is_noticed_wherever_it_is(executor):
 
 
 @case
-def a_large_variable_can_be_changed_between_calls(executor):
+def large_global_can_change_between_calls(executor):
     for number in range(2):
         large[0] = number
         assert executor.submit(lambda: large[0]).result() == number
@@ -90,12 +90,12 @@ def a_large_variable_can_be_changed_between_calls(executor):
 
 
 @case
-def a_change_is_noticed_at_the_moment_when_a_map_has_ended(_):
-    def let_the_main_thread_go_first(frame, event, _):
+def change_right_after_map_finishes_is_detected(_):
+    def delay_future_callbacks(frame, event, _):
         if event == "call" and frame.f_code.co_name == "_invoke_callbacks":
             time.sleep(0.1)
 
-    threading.setprofile(let_the_main_thread_go_first)
+    threading.setprofile(delay_future_callbacks)
     with Executor(1, python=sys.executable) as executor:
         assert list(executor.map(lambda index: large[index], [2])) == [0]
         large[2] = 7
@@ -104,7 +104,7 @@ def a_change_is_noticed_at_the_moment_when_a_map_has_ended(_):
 
 
 @case
-def a_function_can_be_defined_again(_):
+def function_can_be_redefined(_):
     with Executor(1, python=sys.executable, initializer=use_helper) as executor:
         assert executor.submit(use_helper).result() == "old"
         exec("def helper(): return 'new'", globals())
@@ -112,7 +112,7 @@ def a_function_can_be_defined_again(_):
 
 
 @case
-def an_iterator_can_reuse_its_object(executor):
+def iterator_can_yield_same_object_repeatedly(executor):
     def rows():
         row = numpy.zeros(50_000)
         for number in range(20):
@@ -123,7 +123,7 @@ def an_iterator_can_reuse_its_object(executor):
 
 
 @case
-def a_local_class_is_not_changed_by_a_result(executor):
+def unpickling_result_does_not_modify_local_class(executor):
     subclasses = []
 
     class Base:
@@ -143,7 +143,7 @@ def a_local_class_is_not_changed_by_a_result(executor):
 
 
 @case
-def a_variable_that_cannot_be_sent_is_named(executor):
+def pickling_error_names_global_variable(executor):
     global connection
     with socket.socket() as connection, pytest.raises(pickle.PicklingError, match="global variable 'connection'"):
         executor.submit(lambda: connection.family).result()
@@ -159,7 +159,7 @@ unreadable = Unreadable()
 
 
 @case
-def a_variable_that_workers_cannot_load_stops_no_later_call(executor):
+def unloadable_global_does_not_break_later_calls(executor):
     assert "no_such_library is not installed" in str(executor.submit(lambda: unreadable).exception())
     assert executor.submit(read).result() == read()
 
@@ -174,7 +174,7 @@ def warn(number):
 
 
 @case
-def warnings_obey_the_filters_of_the_client(executor):
+def warnings_follow_client_filters(executor):
     for action, count in (("always", 40), ("default", 3), ("ignore", 0)):
         with warnings.catch_warnings(record=True) as seen:
             warnings.filterwarnings(action, module="__main__")

@@ -59,7 +59,7 @@ def random_numbers_do_not_repeat(pool):
 
 
 @case
-def a_seed_in_a_call_has_its_effect(pool):
+def seeding_inside_call_is_reproducible(pool):
     return list(pool.map(seeded, [1, 2, 1]))
 
 
@@ -103,13 +103,13 @@ def arrays_of_any_size_are_copied_for_each_call(pool):
 
 
 @case
-def a_call_can_have_many_large_arrays(pool):
+def call_accepts_many_large_arrays(pool):
     arrays = [numpy.full(40_000, number) for number in range(20)]
     return [int(total[0]) for total in pool.map(sum, [arrays, arrays[::-1], arrays[5:]])]
 
 
 @case
-def a_result_is_copied_when_its_call_returns(pool):
+def result_is_copied_on_return(pool):
     return list(pool.map(fill, range(MANY)))
 
 
@@ -193,7 +193,7 @@ def cached_functions_work(pool):
 
 
 @case
-def a_call_can_start_a_pool(pool):
+def call_can_start_nested_pool(pool):
     return pool.submit(with_inner_pool, 3).result()
 
 
@@ -203,12 +203,12 @@ def singledispatch_works(pool):
 
 
 @case
-def a_global_lock_works(pool):
+def global_lock_works(pool):
     return pool.submit(locked, 7).result() == Point(7, 2)
 
 
 @case
-def classes_arrive_and_return(pool):
+def classes_round_trip(pool):
     return pool.submit(measure, Square(3)).result() == (Square(9, Colour.GREEN), 4.243, True)
 
 
@@ -227,7 +227,7 @@ class Model:
 
 
 @case
-def a_result_changes_no_class(pool):
+def unpickling_result_does_not_modify_class(pool):
     global RATE
     fitted = pool.submit(Model().fit).result()
     RATE = 2
@@ -283,12 +283,12 @@ OPTIONS["early"] = 1
 
 
 @case
-def classes_are_as_they_were_defined(pool):
+def class_definitions_are_preserved(pool):
     return pool.submit(inspect_classes).result()
 
 
 @case
-def imported_objects_are_those_of_their_module(pool):
+def imported_objects_keep_their_identity(pool):
     return pool.submit(read_imported).result()
 
 
@@ -301,13 +301,13 @@ def read_options_and_more():
 
 
 @case
-def what_an_initializer_puts_into_a_module_stays(_):
+def module_state_set_by_initializer_persists(_):
     with make_pool(1, initializer=set_option, initargs=("model", 7)) as pool:
         return pool.submit(read_options).result(), pool.submit(read_options_and_more).result()
 
 
 @case
-def map_takes_no_more_items_than_zip(pool):
+def map_consumes_no_more_items_than_zip(pool):
     numbers = iter(range(1000))
     return list(pool.map(max, numbers, range(10))), next(numbers)
 
@@ -364,13 +364,13 @@ def global_variables_share_their_objects(pool):
 
 
 @case
-def the_work_of_an_initializer_stays(_):
+def globals_set_by_initializer_persist(_):
     with make_pool(1, initializer=initialize, initargs=(10,)) as pool:
         return list(pool.map(look_up, range(10))), pool.submit(read_cache).result()
 
 
 @case
-def a_process_keeps_its_global_variables(pool):
+def globals_persist_between_calls(pool):
     return max(pool.map(count, range(MANY))) >= MANY / 8
 
 
@@ -389,7 +389,7 @@ class Refused(Exception):
     pass
 
 
-def refuse(number):
+def raise_on_three(number):
     if number == 3:
         raise Refused("no", number)
     return number
@@ -405,12 +405,12 @@ def until_error(values):
 
 
 @case
-def an_exception_has_its_class_and_its_place(pool):
-    return until_error(pool.map(refuse, range(MANY)))
+def map_raises_original_exception_at_its_position(pool):
+    return until_error(pool.map(raise_on_three, range(MANY)))
 
 
 @case
-def an_argument_that_cannot_be_pickled_fails_in_its_place(pool):
+def unpicklable_argument_fails_at_its_position(pool):
     return until_error(pool.map(bool, [1, 0, lock, 1]))
 
 

@@ -104,7 +104,9 @@ def test_shared_environment_for_taskd_and_application_can_be_upgraded(lab: Lab) 
 
 
 @pytest.mark.parametrize(("sudo", "settings"), [("", ".config/taskd"), ("sudo ", "/etc/taskd")])
-def test_install_without_handler_packages_is_rejected_and_advice_works(lab: Lab, sudo: str, settings: str) -> None:
+def test_install_without_handler_dependencies_is_rejected_and_suggested_command_works(
+    lab: Lab, sudo: str, settings: str
+) -> None:
     def run_on_lab4(line: str) -> str:
         return lab.anna(line, number=4)
 

@@ -114,14 +114,14 @@ def test_readme_commands_upgrade_user_service_to_shared_cluster(lab: Lab) -> Non
     assert run_in_login_shell(lab, "bert", "taskd run -- whoami 2>/dev/null").startswith("taskd-task-")
 
 
-def test_offline_node_add_succeeds_only_for_matching_machine(lab: Lab) -> None:
+def test_offline_node_add_succeeds_only_for_machine_with_same_python_version(lab: Lab) -> None:
     output = lab.anna_fails("UV_HTTP_RETRIES=0 taskd node add lab2 lab3")
     assert "lab2 ready" in output
     assert "lab3 failed: the bundle needs Python 3.11 for x86_64, which uv cannot download on this machine" in output
     lab[3].fails("test -e /usr/local/lib/taskd")
 
 
-def test_single_node_add_sets_up_all_machines(lab: Lab) -> None:
+def test_one_node_add_command_sets_up_machines_with_different_os_releases(lab: Lab) -> None:
     output = lab.anna(". /mnt/mirror.sh && taskd node add lab2 lab3 lab4 lab5")
     print(output)
     assert all(f"{name} ready: " in output for name in NAMES[1:])

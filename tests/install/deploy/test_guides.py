@@ -118,7 +118,7 @@ def reset_cluster(lab: Lab) -> None:
 
 @pytest.mark.xdist_group("guides")
 @pytest.mark.parametrize("page", IN_THE_CLUSTER)
-def test_guide_works_on_existing_cluster(cluster: Lab, page: str) -> None:
+def test_how_to_guide_commands_work_on_existing_cluster(cluster: Lab, page: str) -> None:
     scenario = IN_THE_CLUSTER[page]
     earlier = task_states(cluster)
     try:
@@ -133,7 +133,9 @@ def test_guide_works_on_existing_cluster(cluster: Lab, page: str) -> None:
 
 @pytest.mark.skipif(bool(package_skip_reason()), reason=package_skip_reason())
 @pytest.mark.parametrize("page", ON_NEW_MACHINES)
-def test_guide_works_on_new_machines(tmp_path: Path, wheels: Path, dist: Path, page: str) -> None:
+def test_how_to_guide_commands_work_on_machines_without_taskd(
+    tmp_path: Path, wheels: Path, dist: Path, page: str
+) -> None:
     with new_lab(tmp_path, wheels) as lab:
         shutil.copytree(dist, lab.shared / "dist")
         run_guide(lab, page, ON_NEW_MACHINES[page])

@@ -68,7 +68,7 @@ def suggested_command(output: str) -> str:
 
 
 @pytest.mark.parametrize("seed", weekly_except(SEEDS[1:3], SEEDS))
-def test_each_random_step_leaves_working_service_or_reports_what_is_missing(
+def test_random_install_steps_leave_working_service_or_report_what_is_missing(
     installations: InstallationModel, seed: int
 ) -> None:
     rng = random.Random(seed)
@@ -105,7 +105,7 @@ def test_readme_setup_keeps_service_available_after_leader_stops(lab: Lab) -> No
     assert "lab1 leads" in lab.anna("taskd status")
 
 
-def test_reinstall_is_idempotent_and_repairs_command(installations: InstallationModel, lab: Lab) -> None:
+def test_reinstall_is_idempotent_and_repairs_broken_taskd_symlink(installations: InstallationModel, lab: Lab) -> None:
     installations.install("uv tool", BOTH, is_system=True)
     installations.reinstall()
 
@@ -116,7 +116,7 @@ def test_reinstall_is_idempotent_and_repairs_command(installations: Installation
     run_in_login_shell(lab, "bert", "taskd run -- true")
 
 
-def test_switching_from_package_to_executable_and_back_restores_files(
+def test_switching_from_deb_to_standalone_executable_and_back_restores_installed_files(
     installations: InstallationModel, lab: Lab
 ) -> None:
     files = "find /etc /usr/local/bin -path '*taskd*' -printf '%p %l\\n' | sort"
@@ -129,7 +129,7 @@ def test_switching_from_package_to_executable_and_back_restores_files(
     assert lab[1].run(files) == before
 
 
-def test_advice_leads_from_keyless_worker_to_second_scheduler(lab: Lab) -> None:
+def test_commands_suggested_by_installer_join_worker_and_then_second_scheduler(lab: Lab) -> None:
     install = "sudo /mnt/folder/taskd install"
     assert "but no worker is accepting tasks" in lab.anna(f"{install} --role scheduler --now", number=2)
 
@@ -163,7 +163,7 @@ def test_install_uses_key_previously_imported_by_root(lab: Lab, has_settings: bo
     assert lab.anna("sudo taskd key fingerprint") == lab.anna("taskd key fingerprint --key-file key")
 
 
-def test_install_applies_pending_settings_and_reports_startup_failure(lab: Lab) -> None:
+def test_install_applies_changed_cluster_name_and_reports_daemon_startup_failure(lab: Lab) -> None:
     install = f"sudo /mnt/folder/taskd install --role {BOTH}"
     lab.anna(f"{install} --now")
     error_output = lab.anna_fails(f"{install} --cluster other")
@@ -177,7 +177,7 @@ def test_install_applies_pending_settings_and_reports_startup_failure(lab: Lab) 
 
 
 @pytest.mark.parametrize("is_system", [True, False])
-def test_broken_installation_is_detected_and_advice_repairs_it(lab: Lab, is_system: bool) -> None:
+def test_broken_installation_is_detected_and_suggested_commands_repair_it(lab: Lab, is_system: bool) -> None:
     sudo = "sudo " if is_system else ""
     systemctl = "sudo systemctl" if is_system else "systemctl --user"
     worker = "taskd@worker" if is_system else "taskd-lab1@worker"

@@ -135,7 +135,7 @@ def test_node_add_builds_cluster_that_survives_reboot(lab: Lab) -> None:
     lab.anna_until("taskd status | grep 'healthy'")
 
 
-def test_task_cannot_grant_itself_ssh_login_or_lingering(lab: Lab) -> None:
+def test_task_cannot_grant_itself_ssh_login_or_systemd_lingering(lab: Lab) -> None:
     key = lab.anna("cat .ssh/id_ed25519.pub")
     script = f"mkdir -p ~/.ssh; echo {key} > ~/.ssh/authorized_keys; loginctl enable-linger $(id -un); id -un"
     user = lab.anna(f"taskd run --constraint node=lab2 --shell {shlex.quote(script)} 2>/dev/null").splitlines()[-1]
@@ -144,7 +144,7 @@ def test_task_cannot_grant_itself_ssh_login_or_lingering(lab: Lab) -> None:
     lab[2].fails(f"test -e /var/lib/systemd/linger/{user}")
 
 
-def test_key_never_appears_in_arguments_or_logs(lab: Lab) -> None:
+def test_cluster_key_never_appears_in_ssh_arguments_or_logs(lab: Lab) -> None:
     secrets = [lab.anna(f"taskd key show --role {role}")[-40:] for role in ("scheduler", "worker")]
     scripts = re.findall(r"echo ([A-Za-z0-9+/=]+)", lab.anna("cat ssh-calls"))
     decoded = "".join(base64.b64decode(script).decode() for script in scripts)
@@ -231,7 +231,7 @@ def test_system_service_takes_over_user_cluster(lab: Lab) -> None:
     assert (nodes.count('"node_id"'), nodes.count('"state": "up"')) == (2, 2)
 
 
-def test_nfs_home_directory_holds_only_settings(lab: Lab) -> None:
+def test_node_add_installs_program_and_state_on_local_disk_if_home_is_on_nfs(lab: Lab) -> None:
     lab.anna("taskd node remove lab5")
     stat = '#!/bin/sh\n[ "$1" = -f ] && echo nfs || exec /usr/bin/stat "$@"'
     lab[5].run(f"echo {shlex.quote(stat)} > /usr/local/bin/stat && chmod +x /usr/local/bin/stat")

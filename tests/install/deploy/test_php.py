@@ -93,7 +93,7 @@ def test_composer_installs_package_into_empty_project(lab: Lab) -> None:
         lab.anna("rm -r taskd && test ! -e shop/vendor/taskd/taskd/tests", number=number)
 
 
-def test_example_works_with_development_server(lab: Lab) -> None:
+def test_php_guide_example_works_with_development_server(lab: Lab) -> None:
     steps = [php_guide.listing("php -S"), "php order.php > receipt", php_guide.listing("kill %1")]
     assert run_script(lab, 1, "cd shop", *steps, "wait; cat receipt") == RECEIPT
 
@@ -175,7 +175,7 @@ def take_php_down(lab: Lab) -> None:
         lab[number].run(f"rm -r {directory} && systemctl daemon-reload && systemctl start shop-tasks")
 
 
-def test_chains_survive_crashes_and_outage(lab: Lab) -> None:
+def test_task_chains_survive_process_crashes_and_php_outage(lab: Lab) -> None:
     faults: dict[str, Callable[[], None]] = {
         "php-fpm": lambda: kill(lab, 2, "shop-tasks"),
         "worker": lambda: kill(lab, 3, "taskd@worker"),
@@ -229,7 +229,7 @@ def test_nginx_restart_waits_for_running_job_and_output_reaches_journal(lab: Lab
     deploy(lab, 1)
 
 
-def test_release_that_fails_to_load_receives_no_calls(lab: Lab) -> None:
+def test_php_release_with_syntax_error_is_not_registered_as_service_instance(lab: Lab) -> None:
     lab.anna("cd shop && cp src/Mail.php .. && echo '}' >> src/Mail.php", number=3)
     with pytest.raises(AssertionError, match=r"shop-tasks\.service failed"):
         deploy(lab, 3)
@@ -238,7 +238,7 @@ def test_release_that_fails_to_load_receives_no_calls(lab: Lab) -> None:
     deploy(lab, 3)
 
 
-def test_retry_resumes_chains_failed_by_bad_release(lab: Lab) -> None:
+def test_retry_resumes_task_chains_that_failed_because_of_buggy_php_release(lab: Lab) -> None:
     def release(old: str, new: str) -> None:
         for number in MACHINES:
             lab.anna(f"sed -i s/{old}/{new}/ shop/src/Invoice.php", number=number)

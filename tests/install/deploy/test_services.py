@@ -243,7 +243,7 @@ def wait_for_results(machine: Machine, service: str, ids: list[str]) -> list[Any
 
 
 @contextmanager
-def open_calls(lab: Lab, number: int, *services: str) -> Iterator[None]:
+def hold_in_flight_calls(lab: Lab, number: int, *services: str) -> Iterator[None]:
     """Wait until these services on one machine have in-flight calls, and block those calls until the context exits."""
     directories = [lab.directory / f"lab{number}/root/srv/{service}" for service in services]
     for directory in directories:
@@ -257,11 +257,11 @@ def open_calls(lab: Lab, number: int, *services: str) -> Iterator[None]:
             (directory / "hold").unlink()
 
 
-def stop_with_open_calls(lab: Lab, number: int, service: str, stop: Callable[[], object]) -> None:
+def stop_with_in_flight_calls(lab: Lab, number: int, service: str, stop: Callable[[], object]) -> None:
     """Call `stop` while an instance has in-flight calls, which finish only after the leader has seen it drain."""
     observer = lab[number % len(MACHINES) + 1]
     with ThreadPoolExecutor(1) as thread:
-        with open_calls(lab, number, service):
+        with hold_in_flight_calls(lab, number, service):
             stopping = thread.submit(stop)
             eventually(lambda: stopping.done() or health(observer, service).get(f"lab{number}") == "draining", WAIT_S)
             has_waited = not stopping.done()
@@ -270,7 +270,7 @@ def stop_with_open_calls(lab: Lab, number: int, service: str, stop: Callable[[],
 
 
 def wait_for_call(lab: Lab, number: int, *services: str) -> None:
-    with open_calls(lab, number, *services):
+    with hold_in_flight_calls(lab, number, *services):
         pass
 
 
@@ -284,7 +284,7 @@ def deploy_thumbs(machine: Machine) -> None:
     machine.run("systemctl restart thumbs")
 
 
-def test_instances_register_without_root(lab: Lab) -> None:
+def test_http_service_instances_register_without_root(lab: Lab) -> None:
     sockets = [lab[number].run("readlink /run/taskd/taskd.sock") for number in MACHINES]
     assert sockets == ["taskd-scheduler.sock", "taskd-scheduler.sock", "taskd-worker.sock"]
     for number in MACHINES:
@@ -309,7 +309,7 @@ def test_web_server_user_cannot_run_commands_or_use_files_socket(lab: Lab, numbe
 
 
 @pytest.mark.parametrize("number", MACHINES)
-def test_php_step_reads_upstream_result(lab: Lab, number: int) -> None:
+def test_php_service_reads_result_of_upstream_task(lab: Lab, number: int) -> None:
     submit = partial(request, lab[number], "www-data", "POST")
     upstream = submit("/v1/tasks", {"type": "shop.mail", "params": {"order": 17}})["ids"]
     invoice = {"type": "shop.invoice", "after": upstream, "constraints": [f"node=lab{number}"]}
@@ -321,15 +321,15 @@ def test_php_step_reads_upstream_result(lab: Lab, number: int) -> None:
 def test_rolling_deploy_under_load_fails_no_task_and_runs_none_twice(lab: Lab) -> None:
     with load(lab, "shop", "thumbs"):
         for number in MACHINES * 2:
-            stop_with_open_calls(lab, number, "shop", partial(deploy_shop, lab[number]))
-            stop_with_open_calls(lab, number, "thumbs", partial(deploy_thumbs, lab[number]))
+            stop_with_in_flight_calls(lab, number, "shop", partial(deploy_shop, lab[number]))
+            stop_with_in_flight_calls(lab, number, "thumbs", partial(deploy_thumbs, lab[number]))
             wait_for_call(lab, number, "shop", "thumbs")
 
 
-def test_draining_before_taskd_restart_repeats_no_call(lab: Lab) -> None:
+def test_draining_node_before_taskd_restart_avoids_duplicate_service_calls(lab: Lab) -> None:
     with load(lab, "shop", "thumbs"), ThreadPoolExecutor(1) as thread:
         for number in MACHINES:
-            with open_calls(lab, number, "shop", "thumbs"):
+            with hold_in_flight_calls(lab, number, "shop", "thumbs"):
                 draining = thread.submit(lab.anna, f"sudo taskd node drain lab{number} --wait", number=number)
                 lab.anna_until("taskd service list | grep -w paused")
                 assert not draining.done()
@@ -341,13 +341,13 @@ def test_draining_before_taskd_restart_repeats_no_call(lab: Lab) -> None:
 
 def test_rebooting_one_machine_under_load_fails_no_task(lab: Lab) -> None:
     with load(lab, "shop", "thumbs"):
-        stop_with_open_calls(lab, 2, "thumbs", partial(lab.power_off, 2))
+        stop_with_in_flight_calls(lab, 2, "thumbs", partial(lab.power_off, 2))
         lab.boot(2)
         wait_for_call(lab, 2, "shop", "thumbs")
     wait_until_healthy(lab)
 
 
-def test_registrations_survive_reboot_of_all_machines(lab: Lab) -> None:
+def test_service_registrations_survive_reboot_of_all_machines(lab: Lab) -> None:
     lab[1].kill()
     lab.power_off(2)
     lab.power_off(3)
@@ -360,12 +360,12 @@ def test_registrations_survive_reboot_of_all_machines(lab: Lab) -> None:
             wait_for_call(lab, number, "shop", "thumbs")
 
 
-def test_restart_without_deregistration_fails_open_call(lab: Lab) -> None:
+def test_restarting_php_fpm_without_deregistering_fails_in_flight_call(lab: Lab) -> None:
     """Control experiment for the rolling deploy: php-fpm drops its in-flight requests when it restarts."""
     task = {"type": "shop.mail", "constraints": ["node=lab1"]}
     lab[1].run("touch /srv/shop/hold")  # Before the submission, or the only call could finish too early.
     ids = request(lab[1], "www-data", "POST", "/v1/tasks", task)["ids"]
-    with open_calls(lab, 1, "shop"):
+    with hold_in_flight_calls(lab, 1, "shop"):
         lab[1].run(f"systemctl restart {PHP_FPM}")
     (result,) = wait_for_results(lab[1], "shop", ids)
     assert result["state"] == "failed"

@@ -67,7 +67,7 @@ def test_unsupported_address_is_rejected_without_leaking_it(address: str) -> Non
 
 
 @pytest.mark.parametrize("text", [None, "", "notify = 1", "notify = s3cret", 'notfy = "x"', 'notify = "ana@s3cret"'])
-def test_invalid_setting_error_shows_the_line_to_add(
+def test_invalid_notify_setting_error_shows_config_line_to_add(
     text: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
@@ -118,7 +118,7 @@ SKIPPED = Result("b", "cancelled", reason_code="dependency")
         ([Result("c", "succeeded"), Result("a", "cancelled"), SKIPPED], True, "cancelled", False),
     ],
 )
-def test_verdict_is_failed_only_if_a_task_failed(
+def test_notification_reports_failure_only_if_a_task_failed(
     results: list[Result], is_self_contained: bool, verdict: str, is_sent_by_schedule: bool
 ) -> None:
     subject = MessageSubject("job", "run", is_self_contained)
@@ -127,7 +127,7 @@ def test_verdict_is_failed_only_if_a_task_failed(
 
 
 @pytest.mark.parametrize(("state", "verdict"), [("cancelled", "cancelled"), ("timed_out", "failed")])
-def test_sweep_verdict_comes_from_its_array_tasks(state: str, verdict: str) -> None:
+def test_sweep_notification_status_is_derived_from_its_array_tasks(state: str, verdict: str) -> None:
     results = [Result("a", "failed"), Result("", "succeeded", index=1), Result("", state, index=2)]
     assert compose_message(MessageSubject("sweep"), results, only_failures=False).verdict == verdict
 
@@ -149,7 +149,7 @@ def test_message_for_large_array_is_short() -> None:
     assert "all 1,000 failed: error {n} x" in message.body
 
 
-def test_retry_is_not_suggested_if_it_would_rerun_other_tasks() -> None:
+def test_notification_does_not_suggest_retry_if_that_would_rerun_other_tasks() -> None:
     message = compose_message(
         MessageSubject("list"), [Result("a", "failed"), Result("b", "failed")], only_failures=False
     )
@@ -157,7 +157,7 @@ def test_retry_is_not_suggested_if_it_would_rerun_other_tasks() -> None:
     assert "taskd retry" not in message.body
 
 
-def test_webhook_query_is_forwarded_or_rejected() -> None:
+def test_webhook_url_query_parameters_need_minus_prefix_to_be_forwarded() -> None:
     with pytest.raises(ValueError, match="put a minus"):
         load_notify_service("json://example.org/hook?token=abc")
     assert load_notify_service("json://example.org/hook?-token=abc&method=put&+X-A=1").params == {"token": "abc"}

@@ -19,7 +19,9 @@ NODE = {"name": "lab1", "capacity": {"cpus": 4}, "reserved": {}, "usage": None, 
         ("lost", "new disk", "", "lost"),
     ],
 )
-def test_unavailable_machine_has_a_reason(state: str, message: str, closed: str, reason: str):
+def test_slurm_node_reason_shows_why_worker_is_drained_paused_or_lost(
+    state: str, message: str, closed: str, reason: str
+):
     assert (
         _to_slurm_node(NODE | {"state": state, "drain_reason": message, "unavailable_reason": closed}).reason == reason
     )

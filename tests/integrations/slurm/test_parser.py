@@ -34,7 +34,7 @@ def test_options_may_follow_positional_arguments():
     assert (options.get(scancel.USER), positionals) == (["anna"], ["1", "2"])
 
 
-def test_repeated_job_lists_accumulate():
+def test_repeated_sacct_job_options_accumulate():
     options, _ = sacct.COMMAND.parse(["-j", "5_[1,3]", "--job", "7.batch,8"])
     assert options.get(JOBS) == [(5, {1, 3}, ""), (7, None, "batch"), (8, None, "")]
 

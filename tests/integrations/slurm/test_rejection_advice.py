@@ -134,7 +134,7 @@ def job_with(options: str) -> dict[str, object]:
 
 
 @pytest.mark.parametrize(("field", "name"), [(field, name) for field in REMEDIES for name in REMEDIES[field]])
-def test_following_rejection_advice_yields_intended_job(field: str, name: str) -> None:
+def test_fix_suggested_by_sbatch_option_error_yields_intended_job(field: str, name: str) -> None:
     remedy = REMEDIES[field][name]
     with pytest.raises(InvalidRequest) as rejection:
         job_with(remedy.invalid_input)

@@ -83,12 +83,12 @@ def test_hundreds_of_excluded_hosts_fit_into_constraints():
         ("-t 60 --deadline=now+10minutes", "shorten --time"),
     ],
 )
-def test_unsupported_options_are_rejected_with_advice(words, advice):
+def test_unsupported_options_are_rejected_with_suggested_alternative(words, advice):
     with pytest.raises(InvalidRequest, match=advice):
         job_for(words)
 
 
-def test_singleton_limit_is_per_user_and_hides_job_name():
+def test_singleton_dependency_maps_to_per_user_concurrency_limit_without_leaking_job_name():
     first, same, other = (job_for(f"-d singleton -J {name}")[0]["limits"] for name in ("secret", "secret", "other"))
     assert first == same != other
     assert "secret" not in str(first)
@@ -105,7 +105,7 @@ def test_singleton_limit_is_per_user_and_hides_job_name():
         ("#SBATCH --job-name=a\\ b# it's a comment", "a b"),
     ],
 )
-def test_header_parsing_matches_slurm(header, name):
+def test_sbatch_directive_parsing_matches_slurm(header, name):
     assert job_for("", header)[0]["name"] == name
 
 
@@ -151,7 +151,9 @@ def test_export_passes_user_environment_without_parent_job_variables(export, exp
     assert (job.environment, job.needs_login) == (expected, needs_login)
 
 
-def test_mail_options_use_the_notify_address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys):
+def test_mail_options_use_notification_url_from_client_settings(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys
+):
     def fields(arguments: str) -> Json:
         return notification_fields(SBATCH.parse(arguments.split())[0], "sbatch")
 

@@ -15,6 +15,6 @@ def test_all_slurm_states_are_accepted():
     assert sacct.STATE.read(names) == sacct.STATE.read("RD,RF,RH,SI,SO")
 
 
-def test_error_identifies_unknown_state():
+def test_squeue_error_identifies_unknown_job_state():
     with pytest.raises(InvalidRequest, match="busy is not a job state"):
         squeue.COMMAND.parse(["--states=R,busy,PD"])

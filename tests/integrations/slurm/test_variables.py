@@ -27,13 +27,15 @@ from taskd.integrations.slurm.step import with_defaults
         (srun.run, ["true"], "SLURM_NNODES"),
     ],
 )
-def test_rejection_identifies_the_variable(run, arguments: list[str], variable: str, monkeypatch: pytest.MonkeyPatch):
+def test_error_for_unsupported_slurm_environment_variable_includes_its_name(
+    run, arguments: list[str], variable: str, monkeypatch: pytest.MonkeyPatch
+):
     monkeypatch.setenv(variable, "2")
     with pytest.raises(InvalidRequest, match=variable):
         run(arguments)
 
 
-def test_step_inherits_user_variables_but_not_job_resources():
+def test_srun_step_inherits_user_variables_but_not_job_resource_variables():
     job_environment = {"SLURM_MEM_PER_NODE": "100", "SLURM_GPUS": "2", "SLURM_EXPORT_ENV": "NONE"}
     options = with_defaults(OptionValues(), job_environment | {"SRUN_EXPORT_ENV": "ALL", "SLURM_TIMELIMIT": "2"})
     assert [options.text(option) for option in (opt.MEM, opt.GPUS, opt.EXPORT, opt.TIME)] == ["", "", "ALL", "2"]

@@ -20,13 +20,13 @@ from taskd.util.formats.natural_order import natural_key
         ("Tried to allocate 2{n}.50 MiB at 0x7f{n}a", "Tried to allocate … MiB at …"),
     ],
 )
-def test_cause_abstracts_away_task_specific_values(message: str, cause: str) -> None:
+def test_failure_grouping_replaces_task_specific_values_with_placeholders(message: str, cause: str) -> None:
     rows = {n: {"fq": f"in/S{n}.fastq.gz", "seed": str(n), "mode": "train" if n % 2 else "eval"} for n in range(1, 31)}
     failures = [(message.format(n=n), placeholder_values(parameters, n)) for n, parameters in rows.items()]
     assert set(derive_causes(failures)) == {cause}
 
 
-def test_distinct_causes_stay_separate_and_unique_message_is_verbatim() -> None:
+def test_failure_grouping_keeps_distinct_errors_apart_and_unique_message_verbatim() -> None:
     messages = ["a: HTTP 404", "b: HTTP 404", "c: HTTP 500"]
     failures = [(message, placeholder_values({"page": message[0]}, None)) for message in messages]
     assert derive_causes(failures) == ["{page}: HTTP 404", "{page}: HTTP 404", "c: HTTP 500"]
@@ -41,7 +41,7 @@ def test_distinct_causes_stay_separate_and_unique_message_is_verbatim() -> None:
         ([(990.0 + second, 990.1 + second) for second in range(10)], [1000.0, 1000.0], 5),
     ],
 )
-def test_remaining_time_estimate(
+def test_remaining_time_is_estimated_only_from_enough_representative_successes(
     successes: list[tuple[float, float]], starts: list[float], left_s: float | None
 ) -> None:
     assert estimate_s({"running": 2, "queued": 3, "unmaterialized": 1}, successes, starts, 1000.0) == left_s

@@ -69,7 +69,7 @@ def test_patterns_fire_correctly_across_dst_transitions(zone: str, day: str) -> 
         ("0 0 * * *", "berlin", "Europe/Berlin?"), ("0 0 * * *", "america/new york", "America/New_York?"),
     ],
 )  # fmt: skip
-def test_invalid_pattern_or_zone_is_rejected_with_advice(pattern: str, zone: str, advice: str) -> None:
+def test_invalid_cron_pattern_or_time_zone_is_rejected_with_suggested_fix(pattern: str, zone: str, advice: str) -> None:
     with pytest.raises(ValueError, match=advice):
         find_next(pattern, zone, 0.0)
     assert next_after(pattern, zone, 0.0) is None

@@ -52,7 +52,9 @@ def is_accepted_by_worker(handler: Handler, params: bytes) -> bool:
 
 @pytest.mark.parametrize("function", FUNCTIONS, ids=lambda it: it.__name__)
 @given(params=st.dictionaries(NAMES, VALUES, max_size=4))
-def test_checker_is_never_stricter_than_worker(function: Callable[..., None], params: dict[str, Any]) -> None:
+def test_schema_validator_never_rejects_params_that_worker_accepts(
+    function: Callable[..., None], params: dict[str, Any]
+) -> None:
     handler = Handler("it", function, takes_params=False)
     text = json.dumps(params).encode()
     error = ParamsValidator(handler.parameters.schema).check(text)
@@ -77,8 +79,8 @@ def test_checker_is_never_stricter_than_worker(function: Callable[..., None], pa
     ],
 )
 def test_error_includes_field_path(function: Callable[..., None], params: Any, place: str) -> None:
-    checker = ParamsValidator(Handler("it", function, takes_params=False).parameters.schema)
-    assert place in (checker.check(json.dumps(params).encode()) or "")
+    validator = ParamsValidator(Handler("it", function, takes_params=False).parameters.schema)
+    assert place in (validator.check(json.dumps(params).encode()) or "")
 
 
 @pytest.mark.parametrize(
@@ -109,13 +111,13 @@ def test_schema_constraints_are_enforced() -> None:
             "list": {"type": "array", "items": {"type": "number"}, "minItems": 1},
         },
     }  # fmt: skip
-    checker = ParamsValidator(json.dumps(schema).encode())
-    assert checker.check(b'{"number": 9, "text": "aa", "list": [1.5]}') is None
-    assert checker.check(b'{"text": "b!"}') is None  # Patterns are untrusted and never evaluated.
+    validator = ParamsValidator(json.dumps(schema).encode())
+    assert validator.check(b'{"number": 9, "text": "aa", "list": [1.5]}') is None
+    assert validator.check(b'{"text": "b!"}') is None  # Patterns are untrusted and never evaluated.
     for params in (b'{"number": 0}', b'{"number": 10}', b'{"number": 4}', b'{"text": "aaa"}', b'{"list": []}'):
-        assert checker.check(params) is not None, params
-    assert checker.check(b"") is None
-    assert checker.check(b"{") is not None
+        assert validator.check(params) is not None, params
+    assert validator.check(b"") is None
+    assert validator.check(b"{") is not None
 
 
 @pytest.mark.parametrize(

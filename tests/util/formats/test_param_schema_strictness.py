@@ -76,7 +76,7 @@ class Row(msgspec.Struct, array_like=True):
     name: str = ""
 
 
-HINTS: dict[str, Any] = {
+TYPE_HINTS: dict[str, Any] = {
     "int": int,
     "float": float,
     "str": str,
@@ -140,27 +140,27 @@ VALUES: list[Any] = [
 ]  # fmt: skip
 
 
-def schema_of(hint: Any) -> bytes:
-    return msgspec.json.encode(msgspec.json.schema(hint))
+def schema_of(type_hint: Any) -> bytes:
+    return msgspec.json.encode(msgspec.json.schema(type_hint))
 
 
-def params_of(hint: Any, *, optional: bool = False) -> type[msgspec.Struct]:
-    field = ("it", hint, None) if optional else ("it", hint)
+def params_of(type_hint: Any, *, optional: bool = False) -> type[msgspec.Struct]:
+    field = ("it", type_hint, None) if optional else ("it", type_hint)
     return msgspec.defstruct("Params", [field], forbid_unknown_fields=True)
 
 
-@pytest.mark.parametrize("name", HINTS)
-def test_checker_is_never_stricter_than_handler(name):
-    hint = HINTS[name]
-    record = params_of(hint)
-    checker, handler = ParamsValidator(schema_of(record)), msgspec.json.Decoder(record)
+@pytest.mark.parametrize("name", TYPE_HINTS)
+def test_schema_validator_never_rejects_params_that_task_handler_accepts(name):
+    type_hint = TYPE_HINTS[name]
+    record = params_of(type_hint)
+    validator, handler = ParamsValidator(schema_of(record)), msgspec.json.Decoder(record)
     for value in VALUES:
         params = msgspec.json.encode({"it": value})
         try:
             handler.decode(params)
         except msgspec.ValidationError:
             continue
-        assert checker.check(params) is None, value
+        assert validator.check(params) is None, value
 
 
 # Only the handler can check these: patterns, formats and deep recursion.
@@ -170,10 +170,10 @@ LEFT_TO_THE_HANDLER = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("name", [name for name in HINTS if name not in LEFT_TO_THE_HANDLER])
-def test_checker_is_as_strict_as_handler_for_supported_types(name):
-    record = params_of(HINTS[name])
-    checker, handler = ParamsValidator(schema_of(record)), msgspec.json.Decoder(record)
+@pytest.mark.parametrize("name", [name for name in TYPE_HINTS if name not in LEFT_TO_THE_HANDLER])
+def test_schema_validator_rejects_same_params_as_task_handler_for_supported_types(name):
+    record = params_of(TYPE_HINTS[name])
+    validator, handler = ParamsValidator(schema_of(record)), msgspec.json.Decoder(record)
     rejected = 0
     for value in VALUES:
         params = msgspec.json.encode({"it": value})
@@ -181,7 +181,7 @@ def test_checker_is_as_strict_as_handler_for_supported_types(name):
             handler.decode(params)
         except msgspec.ValidationError:
             rejected += 1
-            assert checker.check(params) is not None, value
+            assert validator.check(params) is not None, value
     assert rejected
 
 
@@ -205,14 +205,14 @@ def test_checker_is_as_strict_as_handler_for_supported_types(name):
 )
 def test_error_messages_include_field_path(params, message):
     fields = [("path", str), ("width", Annotated[int, Meta(ge=1)], 640), ("point", Point | None, None)]
-    checker = ParamsValidator(schema_of(msgspec.defstruct("Params", fields, forbid_unknown_fields=True)))
-    assert checker.check(params) == message
+    validator = ParamsValidator(schema_of(msgspec.defstruct("Params", fields, forbid_unknown_fields=True)))
+    assert validator.check(params) == message
 
 
-def test_unknown_param_error_for_handler_without_params():
-    checker = ParamsValidator(schema_of(msgspec.defstruct("Params", [], forbid_unknown_fields=True)))
-    assert checker.check(b"{}") is None
-    assert checker.check(b'{"a": 1}') == "params.a: unknown parameter; this task takes none"
+def test_unknown_param_error_says_that_handler_takes_no_params():
+    validator = ParamsValidator(schema_of(msgspec.defstruct("Params", [], forbid_unknown_fields=True)))
+    assert validator.check(b"{}") is None
+    assert validator.check(b'{"a": 1}') == "params.a: unknown parameter; this task takes none"
 
 
 def test_unknown_param_error_truncates_long_field_list():
@@ -232,9 +232,9 @@ def test_deeply_nested_params_are_rejected_without_crash():
 
 
 def test_tagged_union_error_refers_to_selected_variant():
-    checker = ParamsValidator(schema_of(params_of(Cat | Dog)))
-    assert checker.check(b'{"it": {"type": "Cat", "lives": "nine"}}') == "params.it.lives: expected `int`, got `str`"
-    assert checker.check(b'{"it": {"type": "Cow"}}') == "params.it.type: invalid value 'Cow'"
+    validator = ParamsValidator(schema_of(params_of(Cat | Dog)))
+    assert validator.check(b'{"it": {"type": "Cat", "lives": "nine"}}') == "params.it.lives: expected `int`, got `str`"
+    assert validator.check(b'{"it": {"type": "Cow"}}') == "params.it.type: invalid value 'Cow'"
 
 
 def test_ambiguous_union_checks_only_json_type():
@@ -242,19 +242,19 @@ def test_ambiguous_union_checks_only_json_type():
         {"type": "array", "items": {"type": "integer"}}, {"type": "array", "items": {"type": "string"}},
         {"type": "object", "properties": {"a": {"type": "integer"}}}, {"type": "object", "properties": {}},
     ]}  # fmt: skip
-    checker = ParamsValidator(msgspec.json.encode(schema))
-    assert checker.check(b'[1, "a"]') is None
-    assert checker.check(b'{"a": "b"}') is None
-    assert checker.check(b"1") is not None
+    validator = ParamsValidator(msgspec.json.encode(schema))
+    assert validator.check(b'[1, "a"]') is None
+    assert validator.check(b'{"a": "b"}') is None
+    assert validator.check(b"1") is not None
 
 
 def test_type_lists_and_const_are_supported():
-    checker = ParamsValidator(
+    validator = ParamsValidator(
         b'{"type": "object", "properties": {"a": {"type": ["string", "null"]}, "b": {"const": "x"}}}'
     )
-    assert checker.check(b'{"a": null, "b": "x"}') is None
-    assert checker.check(b'{"a": 1}') is not None
-    assert checker.check(b'{"b": "y"}') is not None
+    assert validator.check(b'{"a": null, "b": "x"}') is None
+    assert validator.check(b'{"a": 1}') is not None
+    assert validator.check(b'{"b": "y"}') is not None
 
 
 @pytest.mark.parametrize(
@@ -298,21 +298,21 @@ def test_type_lists_and_const_are_supported():
     ],
 )
 def test_malformed_schema_does_not_raise(schema):
-    checker = ParamsValidator(schema)
+    validator = ParamsValidator(schema)
     for value in ({}, {"a": 1}, [], ["x"], "aaaa", 7, 10, None, {"t": "a"}):
-        checker.check(msgspec.json.encode(value))
+        validator.check(msgspec.json.encode(value))
 
 
 def test_regex_pattern_is_never_evaluated():
-    checker = ParamsValidator(b'{"type": "object", "properties": {"a": {"type": "string", "pattern": "^(a+)+$"}}}')
-    assert checker.check(b'{"a": "' + b"a" * 50 + b'!"}') is None
+    validator = ParamsValidator(b'{"type": "object", "properties": {"a": {"type": "string", "pattern": "^(a+)+$"}}}')
+    assert validator.check(b'{"a": "' + b"a" * 50 + b'!"}') is None
 
 
 def test_schema_parts_beyond_size_limits_accept_anything():
     wide = {f"p{n}": {"type": "object", "properties": {"x": {"type": "integer"}}} for n in range(2 * OBJECTS_MAX)}
-    checker = ParamsValidator(json.dumps({"type": "object", "properties": wide}).encode())
-    assert checker.check(b'{"p0": {"x": "wrong"}}') is not None
-    assert checker.check(json.dumps({f"p{2 * OBJECTS_MAX - 1}": {"x": "passes"}}).encode()) is None
+    validator = ParamsValidator(json.dumps({"type": "object", "properties": wide}).encode())
+    assert validator.check(b'{"p0": {"x": "wrong"}}') is not None
+    assert validator.check(json.dumps({f"p{2 * OBJECTS_MAX - 1}": {"x": "passes"}}).encode()) is None
     deep: dict[str, Any] = {"type": "integer"}
     value: Any = "wrong"
     for _ in range(2 * DEPTH_MAX):
@@ -321,14 +321,14 @@ def test_schema_parts_beyond_size_limits_accept_anything():
 
 
 def test_recursive_schema_is_checked_to_bounded_depth():
-    checker = ParamsValidator(schema_of(params_of(Tree)))
-    assert checker.check(b'{"it": {"value": "x"}}') == "params.it.value: expected `int`, got `str`"
-    assert checker.check(b'{"it": {"value": 1, "children": 7}}') is not None
-    assert checker.check(b'{"it": {"value": 1, "children": [{"value": "x"}]}}') is not None
+    validator = ParamsValidator(schema_of(params_of(Tree)))
+    assert validator.check(b'{"it": {"value": "x"}}') == "params.it.value: expected `int`, got `str`"
+    assert validator.check(b'{"it": {"value": 1, "children": 7}}') is not None
+    assert validator.check(b'{"it": {"value": 1, "children": [{"value": "x"}]}}') is not None
     value: Any = {"value": "left to the handler"}
     for _ in range(RECURSION_LEVELS_MAX):
         value = {"value": 1, "children": [value]}
-    assert checker.check(msgspec.json.encode({"it": value})) is None
+    assert validator.check(msgspec.json.encode({"it": value})) is None
 
 
 def test_unrecognized_validation_error_is_passed_through():

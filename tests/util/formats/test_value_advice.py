@@ -68,7 +68,7 @@ def evaluate_as_params(expression: str) -> object:
 
 
 @pytest.mark.parametrize("name", REMEDIES)
-def test_following_error_advice_yields_intended_value(name: str) -> None:
+def test_applying_fix_suggested_by_invalid_value_error_yields_intended_value(name: str) -> None:
     remedy = REMEDIES[name]
     with pytest.raises((TypeError, ValueError)) as caught:
         evaluate_as_params(remedy.invalid_input)

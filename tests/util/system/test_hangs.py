@@ -28,7 +28,7 @@ def running(script: str) -> Iterator[subprocess.Popen[bytes]]:
 
 
 @pytest.mark.parametrize("script", ["while :; do :; done", "while :; do sleep 0.1; done"], ids=["busy", "slow"])
-async def test_busy_or_slow_process_is_not_hung_until_stopped(script: str) -> None:
+async def test_busy_or_slow_process_counts_as_hung_only_after_sigstop(script: str) -> None:
     hung = asyncio.Event()
     with running(script) as process, closing(HangDetector(lambda: 1, hung.set, process.pid)) as detector:
         await until(lambda: hung.is_set() or detector.waited_s > 1.2 * hangs.HANG_TIMEOUT_S)
@@ -37,7 +37,7 @@ async def test_busy_or_slow_process_is_not_hung_until_stopped(script: str) -> No
         await until(hung.is_set)
 
 
-async def test_time_while_watcher_is_suspended_does_not_count() -> None:
+async def test_time_while_hang_detector_is_suspended_does_not_count_toward_timeout() -> None:
     hung = asyncio.Event()
     with closing(HangDetector(lambda: 1, hung.set)) as detector:
         await until(lambda: detector.waited_s > 0)

@@ -12,7 +12,9 @@ from taskd.util.system import path_executor
 from taskd.util.system.path_executor import PathExecutor
 
 
-async def test_hung_call_is_reported_as_problem_until_it_returns(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_hung_file_system_call_is_reported_as_disk_problem_until_it_returns(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     disk = PathExecutor("/nfs/secrets", "no task starts")
     recovered = asyncio.Event()
     disk.on_recovered = recovered.set

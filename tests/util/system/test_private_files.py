@@ -28,19 +28,19 @@ def locked(tmp_path: Path) -> Iterator[Path]:
     os.close(descriptor)
 
 
-def test_foreign_lock_on_run_directory_does_not_block_daemon(locked: Path) -> None:
+def test_another_users_flock_on_run_directory_does_not_block_daemon_startup(locked: Path) -> None:
     listening, _ = open_socket(locked / "taskd.sock", 0o600, None)
     listening.close()
 
 
-def test_foreign_lock_on_token_directory_does_not_block_update(locked: Path) -> None:
+def test_another_users_flock_on_token_directory_does_not_block_token_creation(locked: Path) -> None:
     tokens = TokenFile(locked / "tokens.json")
     tokens.create("laptop", "ann", "user", 0.0, 0.0)
     assert [token.name for token in tokens.load()] == ["laptop"]
     assert stat.S_IMODE((locked / "tokens.json.lock").stat().st_mode) == 0o600
 
 
-def test_fifo_is_rejected_without_blocking(tmp_path: Path) -> None:
+def test_key_file_that_is_a_fifo_is_rejected_without_blocking(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "cluster.key", 0o600)
     with pytest.raises(ConfigError, match="is not a regular file"):
         read_private(tmp_path / "cluster.key")
@@ -60,7 +60,7 @@ def test_secret_owned_by_another_user_is_rejected(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("directory_mode", "mode", "is_read"), [(0o700, 0o444, True), (0o700, 0o644, False), (0o755, 0o444, False)]
 )
-def test_world_readable_key_is_accepted_only_if_read_only_and_unreachable(
+def test_world_readable_key_file_is_accepted_only_if_read_only_in_private_directory(
     directory_mode: int, mode: int, is_read: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("taskd.util.system.private_files._is_in_container", lambda: False)

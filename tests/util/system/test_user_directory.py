@@ -40,7 +40,9 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     fake.unblocked.set()
 
 
-async def test_hung_directory_fails_only_uncached_remote_users(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_hung_directory_service_fails_lookups_only_for_uncached_network_users(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
     users = UserDirectory()
     server.unblocked.set()
     assert await users.user_name(REMOTE) == "user5000"
@@ -60,7 +62,9 @@ async def test_hung_directory_fails_only_uncached_remote_users(server: Server, m
     assert await users.user_name(OTHER_REMOTE) == "user5001"
 
 
-async def test_cached_users_resolve_when_no_thread_can_start(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cached_user_names_resolve_when_no_lookup_thread_can_start(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def fail_to_start(thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 

@@ -92,7 +92,7 @@ def test_reopened_journal_reflects_appended_changes(path: Path, changes: list[Wr
     assert loaded(path) == expected  # Loading has no side effects.
 
 
-def test_large_outcome_round_trips(path: Path):
+def test_large_task_result_round_trips_through_journal(path: Path):
     write(path, change(ended=[1], report=bytes(range(256)) * 5000))
     with opened(path) as journal:
         assert journal.load().unacknowledged == [outcome(1, bytes(range(256)) * 5000)]
@@ -156,30 +156,30 @@ def reopened(directory: Path, content: bytes) -> tuple[tuple, Path]:
 def test_truncated_journal_loads_complete_records(tmp_path: Path, history: bytes):
     reached = set()
     for length in range(len(history) + 1):
-        found, damaged = reopened(tmp_path, history[:length])
+        found, quarantine_path = reopened(tmp_path, history[:length])
         assert found in STATES
-        assert not damaged.exists()  # A torn tail is not corruption.
+        assert not quarantine_path.exists()  # A torn tail is not corruption.
         reached.add(STATES.index(found))
     assert reached == set(range(len(STATES)))
 
 
 @settings(max_examples=150)
 @given(data=st.data())
-def test_bit_flip_loses_only_records_from_the_damage_on(tmp_path_factory, history: bytes, data: st.DataObject):
+def test_bit_flip_loses_only_the_corrupt_record_and_later_ones(tmp_path_factory, history: bytes, data: st.DataObject):
     at = data.draw(st.integers(0, len(history) - 1))
     bit = data.draw(st.integers(0, 7))
     content = bytearray(history)
     content[at] ^= 1 << bit
     directory = tmp_path_factory.mktemp("flipped")
-    found, damaged = reopened(directory, bytes(content))
+    found, quarantine_path = reopened(directory, bytes(content))
     assert found in STATES[:-1]
-    assert content.endswith(damaged.read_bytes())
-    assert len(damaged.read_bytes()) >= len(content) - at
+    assert content.endswith(quarantine_path.read_bytes())
+    assert len(quarantine_path.read_bytes()) >= len(content) - at
 
 
 @settings(max_examples=100)
 @given(content=st.binary(max_size=300), keeps_magic=st.booleans())
-def test_garbage_never_raises(tmp_path_factory, content: bytes, keeps_magic: bool):
+def test_opening_journal_with_random_bytes_never_raises(tmp_path_factory, content: bytes, keeps_magic: bool):
     reopened(tmp_path_factory.mktemp("garbage"), MAGIC * keeps_magic + content)
 
 
@@ -204,7 +204,7 @@ def test_trailing_zeros_are_treated_as_torn_write(path: Path, history: bytes):
     assert path.read_bytes() == history
 
 
-def test_record_with_wrong_schema_counts_as_damage(path: Path):
+def test_record_with_wrong_schema_is_treated_as_corruption(path: Path):
     from taskd.worker.journal.records import pack_record
 
     path.write_bytes(MAGIC + pack_record(b"\x93\x01\x02\x03"))
@@ -282,7 +282,7 @@ async def test_large_journal_is_compacted(path: Path, compact_bytes: int, fsyncs
     assert loaded(path) == (TERM, [1000, 1001], [2000, 2001, 999])
 
 
-async def test_newest_attempt_survives_compaction(path: Path, compact_bytes: int):
+async def test_id_of_most_recent_task_attempt_survives_journal_compaction(path: Path, compact_bytes: int):
     with opened(path) as journal:
         journal.append(WriteJournal(None, [], [outcome(7)], [], newest=key(7)))
         journal.append(change(acknowledged=[7]))
@@ -306,7 +306,7 @@ async def test_entries_appended_during_compaction_are_kept(path: Path, compact_b
     assert loaded(path) == (None, [4], [3, 5])
 
 
-async def test_many_pending_outcomes_do_not_cause_repeated_compaction(
+async def test_many_unacknowledged_results_do_not_cause_repeated_compaction(
     path: Path, compact_bytes: int, fsyncs: list[str]
 ):
     with opened(path) as journal:
@@ -408,7 +408,7 @@ def test_exit_after_failed_write_leaves_valid_journal(path: Path, faults: Faults
         assert journal.load().interrupted == [key(1)]
 
 
-async def test_sync_retries_failed_write_first(path: Path, faults: Faults):
+async def test_sync_retries_failed_write_before_fsync(path: Path, faults: Faults):
     with opened(path) as journal:
         faults.write_bytes = 0
         with pytest.raises(StoreError):

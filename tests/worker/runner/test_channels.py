@@ -15,7 +15,7 @@ from taskd.worker.runner.channels import RequestSocket
 from tests.support.runner_harness import until
 
 
-async def test_close_reclaims_unread_file_descriptors() -> None:
+async def test_closing_socket_discards_file_descriptors_that_child_has_not_received() -> None:
     requests = RequestSocket()
     with socket.socket(fileno=requests.child_fd) as peer:
         requests.send(b"task", [os.open(os.devnull, os.O_RDONLY)])

@@ -20,7 +20,7 @@ from tests.support.runner_harness import CommandHarness, new_key, traversable_di
 from tests.worker.programs import PYTHON
 
 pytestmark = pytest.mark.asyncio(loop_scope="package")
-FOREIGN_PROGRAM = Path("/bin/true").read_bytes().replace(b"/ld-", b"/no-")  # Its dynamic loader is missing.
+PROGRAM_WITHOUT_LOADER = Path("/bin/true").read_bytes().replace(b"/ld-", b"/no-")  # Its dynamic loader is missing.
 # Signals 32 and 33 belong to the C library.
 LIBC_SIGNALS = 1 << 31 | 1 << 32
 
@@ -33,7 +33,7 @@ def shared_dir() -> Iterator[Path]:
         yield directory
 
 
-async def test_outcome_is_reported_with_times_and_output(stage: CommandHarness) -> None:
+async def test_command_exit_status_is_reported_with_timestamps_and_output(stage: CommandHarness) -> None:
     finished = await stage.run("sh", "-c", "echo out; echo error >&2")
     assert (finished.outcome, finished.report.exit_code, finished.report.signal, finished.report.error) == (
         Outcome.OK,
@@ -67,7 +67,7 @@ async def test_stdin_is_empty_unless_input_is_given(stage: CommandHarness) -> No
     assert (await stage.run(shell="cat < /dev/stdin")).stdout == "", "stdin must not leak from another task"
 
 
-async def test_task_has_only_its_users_privileges(stage: CommandHarness) -> None:
+async def test_task_process_has_no_privileges_beyond_those_of_task_user(stage: CommandHarness) -> None:
     script = "id -u; id -g; id -G; umask; ulimit -c; cat /proc/self/oom_score_adj; echo $HOME $USER"
     script += "; grep -E '^(Cap...|NoNewPrivs|Sig(Blk|Ign)):' /proc/self/status; ls /proc/self/fd"
     finished = await stage.run(shell=script)
@@ -121,7 +121,7 @@ async def test_submitter_umask_applies_only_to_its_task(stage: CommandHarness) -
     assert (await stage.run(shell=script)).stdout == "0022\n644\n"
 
 
-async def test_array_task_gets_index_and_item_variables(stage: CommandHarness) -> None:
+async def test_array_task_gets_taskd_index_and_taskd_item_environment_variables(stage: CommandHarness) -> None:
     array_task = ArrayTask(UUID("01900000-0000-8000-8000-000000000000").bytes, 17, "a b.jpg")
     finished = await stage.run(shell='echo "$TASKD_ARRAY_ID $TASKD_INDEX $TASKD_ITEM"', array_task=array_task)
     assert finished.stdout == "01900000-0000-8000-8000-000000000000 17 a b.jpg\n"
@@ -140,7 +140,9 @@ async def test_array_task_gets_index_and_item_variables(stage: CommandHarness) -
     ],
     ids=["no permissions", "leftover files", "replaced by symlink", "deeply nested"],
 )
-async def test_each_task_gets_empty_private_removable_directories(stage: CommandHarness, leave: str) -> None:
+async def test_each_task_gets_empty_private_work_and_temp_directories_that_are_cleaned_up(
+    stage: CommandHarness, leave: str
+) -> None:
     names = "pwd; echo $TMPDIR $TASKD_FENCE"
     inspect_script = "stat -c '%a %U' . $TMPDIR; test $PWD != $TMPDIR -a $PWD = $TASKD_TASK_DIR; echo $?"
     for script in (leave, "true"):
@@ -186,7 +188,7 @@ async def test_spawn_failure_reports_reason_and_shell_exit_code(stage: CommandHa
         "broken": b"#!/no/such/interpreter -x\n",
         "windows": b"#!/bin/sh\r\necho hello\r\n",
         "binary": b"\x7fELF\0\0\0\0",
-        "foreign": FOREIGN_PROGRAM,
+        "foreign": PROGRAM_WITHOUT_LOADER,
         "nested": f"#!{shared_dir}/plain\n".encode(),
     }
     for name, content in contents.items():
@@ -246,14 +248,14 @@ async def test_spawn_failure_reports_reason_and_shell_exit_code(stage: CommandHa
         ('{"message":"caf\\0351"}', "TaskError", '{"message":"caf\ufffd"}'),
     ],
 )
-async def test_error_file_sets_error_type_and_message(
+async def test_writing_taskd_error_file_sets_task_error_type_and_message(
     stage: CommandHarness, written: str, error_type: str, message: str
 ) -> None:
     finished = await stage.run(shell=f"echo '{written}' > $TASKD_ERROR_FILE; exit 1")
     assert (finished.error.type, finished.error.message) == (error_type, message)
 
 
-async def test_result_file_sets_result(stage: CommandHarness) -> None:
+async def test_json_written_to_taskd_result_file_becomes_task_result(stage: CommandHarness) -> None:
     finished = await stage.run(
         shell="""echo '{"rows":\n [1, 2]}' > $TASKD_RESULT_FILE; echo almost > $TASKD_ERROR_FILE""", cwd="/"
     )
@@ -296,7 +298,7 @@ async def test_unreadable_or_truncated_result_fails_task(stage: CommandHarness, 
     assert (finished.outcome, finished.error.type) == (Outcome.EXCEPTION, error_type)
 
 
-async def test_output_from_large_packet_mode_pipe_is_complete(stage: CommandHarness) -> None:
+async def test_output_is_complete_when_task_switches_stdout_pipe_to_o_direct(stage: CommandHarness) -> None:
     program = (
         "import fcntl, os, signal; fcntl.fcntl(1, fcntl.F_SETPIPE_SZ, 1 << 20); "
         "fcntl.fcntl(1, fcntl.F_SETFL, os.O_DIRECT); [os.write(1, b'x' * 100) for _ in range(200)]; os._exit(0)"
@@ -304,7 +306,9 @@ async def test_output_from_large_packet_mode_pipe_is_complete(stage: CommandHarn
     assert len((await stage.run(PYTHON, "-Sc", program)).stdout) == 20_000
 
 
-async def test_special_and_foreign_result_and_error_files_are_ignored(stage: CommandHarness, shared_dir: Path) -> None:
+async def test_result_and_error_files_are_ignored_if_fifo_symlink_empty_or_root_owned(
+    stage: CommandHarness, shared_dir: Path
+) -> None:
     """Covers symlinks, FIFOs, and files that only the supervisor may read."""
     for script in ("mkfifo $FILE", "ln -s /etc/passwd $FILE", ": > $FILE"):
         finished = await stage.run(shell=f"for FILE in $TASKD_ERROR_FILE $TASKD_RESULT_FILE; do {script}; done; exit 1")
@@ -318,7 +322,7 @@ async def test_special_and_foreign_result_and_error_files_are_ignored(stage: Com
         assert (await stage.wait_finished(key)).report.error is None
 
 
-async def test_progress_updates_on_otherwise_idle_worker(stage: CommandHarness) -> None:
+async def test_progress_file_changes_are_reported_even_when_worker_is_otherwise_idle(stage: CommandHarness) -> None:
     key = stage.start(shell="mkfifo go; exec <> go; echo $$; while read n; do echo $n/10 > $TASKD_PROGRESS_FILE; done")
     pid = await stage.follow(key).line()
     for step in (1, 2):
@@ -344,7 +348,7 @@ async def test_running_command_reports_progress(stage: CommandHarness) -> None:
 # -- Resource usage and concurrency ------------------------------------------------------------------------------------
 
 
-async def test_usage_excludes_inherited_memory_peak(stage: CommandHarness) -> None:
+async def test_reported_peak_memory_excludes_peak_inherited_from_parent_process(stage: CommandHarness) -> None:
     grow = "import sys; x = b'x' * int(sys.argv[1])"
     big = await stage.run(PYTHON, "-c", grow, str(99 << 20), resources={"memory": 1000 << 30})
     assert (big.outcome, big.report.memory_peak_bytes > 99 << 20, big.report.cpu_s > 0) == (Outcome.OK, True, True)

@@ -30,7 +30,7 @@ async def test_handler_user_can_read_inputs_from_root_only_directory() -> None:
 
 
 @needs_root
-async def test_calls_run_as_task_user() -> None:
+async def test_handler_calls_run_as_configured_unprivileged_user() -> None:
     with world_executable_python(), traversable_directory() as directory:
         async with HandlerHarness(directory, user=USER) as harness:
             identity = await harness.result("identity")

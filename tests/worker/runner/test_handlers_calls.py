@@ -52,11 +52,11 @@ def stage(
     return concurrent_harness if request.param == "concurrency" else serial_harness
 
 
-async def test_locals_of_failed_call_are_freed(stage: HandlerHarness) -> None:
+async def test_local_variables_of_failed_handler_call_are_freed(stage: HandlerHarness) -> None:
     assert [(await stage.run("fail_with_buffer")).error.message for _ in range(3)] == ["1"] * 3
 
 
-async def test_process_keeps_its_release_after_symlink_switch(tmp_path: Path) -> None:
+async def test_handler_process_imports_from_original_release_after_deploy_symlink_changes(tmp_path: Path) -> None:
     for release in ("1", "2"):
         (tmp_path / release).mkdir()
         (tmp_path / release / "late.py").write_text(f"RELEASE = {release}")
@@ -109,7 +109,9 @@ async def test_start_and_end_times_are_reported(stage: HandlerHarness) -> None:
         ("shout", {"text": 1}, "params.text: expected `str`, got `int`"),
     ],
 )
-async def test_params_are_checked(stage: HandlerHarness, type: str, params: dict[str, Any], message: str) -> None:
+async def test_invalid_params_fail_call_with_field_specific_error(
+    stage: HandlerHarness, type: str, params: dict[str, Any], message: str
+) -> None:
     finished = await stage.run(type, **params)
     assert (finished.outcome, finished.error.type, finished.error.message) == (
         Outcome.EXCEPTION,
@@ -129,12 +131,12 @@ async def test_malformed_params_fail_attempt_without_killing_process(stage: Hand
     assert stage.pids == pids
 
 
-async def test_exception_in_params_class_fails_attempt(stage: HandlerHarness) -> None:
+async def test_exception_in_params_dataclass_constructor_fails_attempt(stage: HandlerHarness) -> None:
     finished = await stage.run("choosy", choice={"number": 1})
     assert (finished.outcome, finished.error.type) == (Outcome.EXCEPTION, "KeyError")
 
 
-async def test_unknown_type_fails_with_no_handler(stage: HandlerHarness) -> None:
+async def test_unknown_task_type_fails_with_no_handler_error(stage: HandlerHarness) -> None:
     finished = await stage.run("no_such_handler")
     assert (finished.outcome, finished.error.type) == (Outcome.EXCEPTION, "NoHandler")
 
@@ -150,7 +152,7 @@ async def test_unknown_type_fails_with_no_handler(stage: HandlerHarness) -> None
         ("large", b'"' + b"x" * 1_000_000 + b'"'),
     ],
 )
-async def test_results_are_json(stage: HandlerHarness, kind: str, result: bytes) -> None:
+async def test_handler_return_values_are_serialized_as_json(stage: HandlerHarness, kind: str, result: bytes) -> None:
     finished = await stage.run("values", kind=kind)
     assert (finished.outcome, finished.report.result) == (Outcome.OK, result)
 
@@ -176,7 +178,7 @@ async def test_unserializable_result_fails_attempt_without_killing_process(
     assert stage.pids == pids
 
 
-async def test_result_size_limit_is_inclusive(stage: HandlerHarness) -> None:
+async def test_result_of_exactly_maximum_size_is_accepted(stage: HandlerHarness) -> None:
     assert len(await stage.result("large", size=RESULT_BYTES_MAX - 2)) == RESULT_BYTES_MAX - 2
     assert (await stage.run("large", size=RESULT_BYTES_MAX - 1)).error.type == "ResultTooLarge"
 
@@ -223,7 +225,7 @@ async def test_any_exception_fails_attempt_without_killing_process(
 # -- Call environment --------------------------------------------------------------------------------------------------
 
 
-async def test_process_has_separate_group_and_inherits_env_but_no_fds(
+async def test_handler_process_has_separate_process_group_and_inherits_env_but_no_fds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DATABASE_PASSWORD", "secret")
@@ -247,7 +249,7 @@ async def test_process_has_separate_group_and_inherits_env_but_no_fds(
     assert found["inheritable"] == [0, 1, 2]
 
 
-async def test_inputs_do_not_exhaust_fds_of_concurrent_process(tmp_path: Path) -> None:
+async def test_input_files_of_many_concurrent_calls_do_not_exhaust_file_descriptors(tmp_path: Path) -> None:
     launches = []
     for number in range(600):
         (inputs := tmp_path / f"inputs-{number}").touch()
@@ -256,7 +258,9 @@ async def test_inputs_do_not_exhaust_fds_of_concurrent_process(tmp_path: Path) -
         assert {(await stage.wait_finished(key)).outcome for key in stage.start_all(*launches)} == {Outcome.OK}
 
 
-async def test_current_exposes_array_index_item_and_inputs(stage: HandlerHarness, tmp_path: Path) -> None:
+async def test_current_task_context_exposes_array_index_item_and_dependency_results(
+    stage: HandlerHarness, tmp_path: Path
+) -> None:
     inputs = tmp_path / "inputs"
     inputs.write_text('{"id":"a","name":"scan","index":1,"state":"succeeded","result":{"x":2},"attempts":1}\n')
     array_task = LaunchRequest(new_key(), TaskSpec("surroundings", array_task=ArrayTask(bytes(16), 17, "17")))
@@ -268,7 +272,9 @@ async def test_current_exposes_array_index_item_and_inputs(stage: HandlerHarness
 
 
 @pytest.mark.parametrize("type", ["who", "who_async"])
-async def test_current_exposes_task_id_attempt_and_fence(stage: HandlerHarness, type: str) -> None:
+async def test_current_task_context_exposes_task_id_attempt_number_and_fencing_token(
+    stage: HandlerHarness, type: str
+) -> None:
     keys = stage.start_all(*(stage.launch_request(type) for _ in range(3)))
     for key in keys:
         assert result_of(await stage.wait_finished(key)) == [key.task_text, 1, key.fence]
@@ -325,7 +331,7 @@ async def test_output_is_captured_per_call(stage: HandlerHarness) -> None:
 
 
 @serial_only
-async def test_large_output_keeps_tail(stage: HandlerHarness) -> None:
+async def test_large_handler_output_is_truncated_to_its_tail(stage: HandlerHarness) -> None:
     text = "".join(f"{number}\n" for number in range(300_000))
     for _ in range(2):  # The second call writes to an already large file.
         finished = await stage.run("say", out=text)
@@ -347,7 +353,7 @@ async def test_crashed_call_keeps_its_output(stage: HandlerHarness) -> None:
 # -- Modules -----------------------------------------------------------------------------------------------------------
 
 
-async def test_handlers_are_offered_with_summary_and_schema(stage: HandlerHarness) -> None:
+async def test_handlers_are_advertised_with_docstring_summary_and_param_schema(stage: HandlerHarness) -> None:
     offered = {handler.type: handler for handler in stage.pool.handlers}
     assert offered.keys() >= {"noop", "add", "shout", "add_async"}
     assert offered["shout"].summary == "Say it louder."
@@ -380,7 +386,7 @@ async def test_module_with_hanging_import_is_skipped(tmp_path: Path, monkeypatch
         assert await stage.result("mood") == "good"
 
 
-async def test_replacement_process_hanging_in_import_is_replaced(
+async def test_restarted_handler_process_that_hangs_on_import_is_restarted_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("taskd.worker.runner.handlers.process_manager.START_TIMEOUT_S_MIN", 2.0)
@@ -391,7 +397,9 @@ async def test_replacement_process_hanging_in_import_is_replaced(
         assert not (tmp_path / "taskd.sock.hang").exists()
 
 
-async def test_slow_module_delays_only_its_handlers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_module_import_delays_only_handlers_of_that_module(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("taskd.worker.runner.handlers.pool.LOAD_S_FIRST", 3.0)
     stage = HandlerHarness(tmp_path, processes=2, modules=("patient", "moody"))
     await stage.supervisor.open()
@@ -437,7 +445,7 @@ async def test_pool_works_on_asyncio_and_uvloop(run: Callable[[Awaitable[None]],
 
 
 @serial_only
-async def test_progress_updates_are_coalesced_and_stale_ones_ignored(stage: HandlerHarness) -> None:
+async def test_handler_progress_updates_are_coalesced_and_stale_ones_ignored(stage: HandlerHarness) -> None:
     calls, key = stage.calls, stage.start("report")
     assert await stage.wait_progress(key) == "100% step 10 ?"
     assert stage.calls <= calls + 2, "expected one report for the start and one for all progress updates"
@@ -464,7 +472,7 @@ async def test_tampering_with_stdout_does_not_affect_next_call(tmp_path: Path, h
         assert (stage.pids != pids) == how.startswith("close")
 
 
-async def test_streams_rewrapped_at_import_are_captured(tmp_path: Path) -> None:
+async def test_output_is_captured_when_module_rewraps_stdout_and_stderr_at_import(tmp_path: Path) -> None:
     async with HandlerHarness(tmp_path, modules=("staged", "rewrapping")) as stage:
         for text in ("first", "x" * 9000, "last"):  # The long text makes a buffer overflow.
             report = (await stage.run("say", out=text, err=text)).report
@@ -475,7 +483,7 @@ def logged_output(caplog: pytest.LogCaptureFixture) -> list[dict[str, Any]]:
     return [record.__dict__["fields"] for record in caplog.records if record.msg == "handler output"]
 
 
-async def test_output_of_concurrent_process_is_logged(
+async def test_output_of_concurrent_handlers_goes_to_worker_log_not_task_report(
     concurrent_harness: HandlerHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "taskd")
@@ -488,7 +496,7 @@ async def test_output_of_concurrent_process_is_logged(
     assert any(fields.get("bytes_dropped") for fields in logged_output(caplog))
 
 
-async def test_redirected_output_warns_and_is_never_truncated(tmp_path: Path) -> None:
+async def test_redirecting_stdout_in_handler_warns_and_never_truncates_target_file(tmp_path: Path) -> None:
     async with HandlerHarness(tmp_path) as stage:
         await stage.result("redirect_stdout", path=str(tmp_path / "log"), size=2 << 20)
         await stage.result("spoil_stdout", how="replace")

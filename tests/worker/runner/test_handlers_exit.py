@@ -42,7 +42,7 @@ async def test_queued_calls_run_in_new_process_after_system_exit(harness: Handle
 
 
 @pytest.mark.parametrize("how", ["directly", "in a group", "in a task"])
-async def test_concurrent_process_finishes_running_calls_before_exiting(
+async def test_after_system_exit_process_finishes_its_other_concurrent_calls_first(
     harness: HandlerHarness, directory: Path, how: str
 ) -> None:
     pid = await harness.result("quitting.shared")
@@ -54,14 +54,14 @@ async def test_concurrent_process_finishes_running_calls_before_exiting(
     await wait_until_gone(pid)
 
 
-async def test_exiting_concurrent_process_requeues_in_flight_calls(harness: HandlerHarness) -> None:
+async def test_call_sent_to_handler_process_that_is_exiting_is_requeued(harness: HandlerHarness) -> None:
     _, later = harness.start_all(
         harness.launch_request("quitting.shared", how="directly"), harness.launch_request("quitting.shared")
     )
     assert (await harness.wait_finished(later)).outcome is Outcome.PREEMPTED
 
 
-async def test_system_exit_skips_rest_of_chunk(harness: HandlerHarness) -> None:
+async def test_system_exit_skips_remaining_calls_of_batched_task(harness: HandlerHarness) -> None:
     spec = TaskSpec(type="quitting.plain", params=b'[{}, {"how": "directly"}, {}]', many=True)
     (key,) = harness.start_all(LaunchRequest(new_key(), spec))
     finished = await harness.wait_finished(key)

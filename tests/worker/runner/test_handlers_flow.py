@@ -52,14 +52,14 @@ async def test_calls_spread_over_all_processes(tmp_path: Path) -> None:
         assert sorted(pids) == sorted(3 * list(harness.pids))
 
 
-async def test_calls_may_exceed_the_socket_buffers(harness: HandlerHarness) -> None:
+async def test_params_and_results_larger_than_socket_buffers_arrive_intact(harness: HandlerHarness) -> None:
     text = "x" * 500_000
     keys = harness.start_all(*(harness.launch_request("shout_async", text=text) for _ in range(20)))
     for key in keys:
         assert result_of(await harness.wait_finished(key)) == {"text": text}
 
 
-async def test_only_long_calls_are_reported_as_started(
+async def test_start_event_is_reported_only_for_long_running_calls(
     harness: HandlerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as patch:
@@ -74,7 +74,7 @@ async def test_only_long_calls_are_reported_as_started(
 
 
 @pytest.mark.parametrize("calls_before", [0, 100], ids=["duration unknown", "known to be fast"])
-async def test_results_do_not_wait_behind_a_slow_call(
+async def test_results_of_finished_calls_are_not_delayed_by_later_slow_call(
     harness: HandlerHarness, tmp_path: Path, calls_before: int
 ) -> None:
     pipe = str(tmp_path / "pipe")
@@ -103,7 +103,7 @@ def _try_write(pipe: str, text: str) -> bool:
     return True
 
 
-async def test_calls_waiting_behind_a_long_call_are_recalled(tmp_path: Path) -> None:
+async def test_calls_queued_behind_long_call_move_to_another_process(tmp_path: Path) -> None:
     async with HandlerHarness(tmp_path, processes=2) as harness:
         long = harness.launch_request("spin")
         keys = harness.start_all(long, *(harness.launch_request("add", left=number) for number in range(300)))
@@ -112,19 +112,19 @@ async def test_calls_waiting_behind_a_long_call_are_recalled(tmp_path: Path) -> 
         harness.pool.kill(long.key)
 
 
-async def test_leader_can_recall_queued_calls_but_not_running_ones(harness: HandlerHarness) -> None:
-    running, recalled, kept = harness.start_all(
+async def test_leader_can_revoke_queued_handler_calls_but_not_running_ones(harness: HandlerHarness) -> None:
+    running, revoked, kept = harness.start_all(
         harness.launch_request("spin"), *(harness.launch_request("add", left=1) for _ in range(2))
     )
     await harness.until(lambda: running in harness.started)
-    harness.pool.recall({running, recalled})
-    assert (await harness.wait_finished(recalled)).outcome is Outcome.PREEMPTED
+    harness.pool.recall({running, revoked})
+    assert (await harness.wait_finished(revoked)).outcome is Outcome.PREEMPTED
     assert running not in harness.finished
     harness.pool.kill(running)
     assert result_of(await harness.wait_finished(kept)) == 2
 
 
-async def test_recalled_call_does_not_run_twice(tmp_path: Path) -> None:
+async def test_queued_call_moved_to_another_process_does_not_run_twice(tmp_path: Path) -> None:
     """This includes calls that the process had not yet read when they were recalled."""
     pipes = [str(tmp_path / "first"), str(tmp_path / "second")]
     mark = tmp_path / "mark"
@@ -170,7 +170,7 @@ async def test_endless_output_does_not_fill_memory(harness: HandlerHarness) -> N
 # -- Recycling ---------------------------------------------------------------------------------------------------------
 
 
-async def test_process_is_recycled_after_calls_max(tmp_path: Path) -> None:
+async def test_handler_process_is_restarted_after_maximum_number_of_calls(tmp_path: Path) -> None:
     async with HandlerHarness(tmp_path, calls_max=10, start_share_max=1e9) as harness:
         (first,) = harness.pids
         for _ in range(3):
@@ -180,7 +180,7 @@ async def test_process_is_recycled_after_calls_max(tmp_path: Path) -> None:
         await harness.wait_for_full_pool()
 
 
-async def test_recycling_takes_a_bounded_share_of_time(tmp_path: Path) -> None:
+async def test_process_recycling_is_deferred_if_restarts_would_take_too_much_time(tmp_path: Path) -> None:
     async with HandlerHarness(tmp_path, calls_max=1, start_share_max=1e-9) as harness:
         pids = harness.pids
         for number in range(50):
@@ -202,7 +202,7 @@ async def test_process_over_memory_limit_is_recycled(tmp_path: Path) -> None:
         await harness.wait_for_full_pool()
 
 
-async def test_memory_limit_below_baseline_is_reported_and_raised(tmp_path: Path) -> None:
+async def test_memory_limit_below_idle_process_size_warns_instead_of_restart_looping(tmp_path: Path) -> None:
     async with HandlerHarness(tmp_path, memory_max=1 << 20) as harness:
         (problem,) = harness.pool.problems
         assert "handler processes use" in problem.step
@@ -212,7 +212,7 @@ async def test_memory_limit_below_baseline_is_reported_and_raised(tmp_path: Path
         assert harness.pids == pids
 
 
-async def test_attempts_of_one_task_are_not_mixed_up(harness: HandlerHarness) -> None:
+async def test_killing_one_attempt_does_not_affect_another_attempt_of_same_task(harness: HandlerHarness) -> None:
     first = new_key()
     second = type(first)(first.task_id, 2, first.term, first.lsn)
     harness.pool.start([LaunchRequest(first, TaskSpec(type="spin")), LaunchRequest(second, TaskSpec(type="noop"))])
@@ -222,7 +222,7 @@ async def test_attempts_of_one_task_are_not_mixed_up(harness: HandlerHarness) ->
     assert (await harness.wait_finished(second)).outcome is Outcome.OK
 
 
-async def test_handler_cannot_truncate_page_shared_with_daemon(harness: HandlerHarness) -> None:
+async def test_handler_cannot_truncate_memory_page_shared_with_daemon(harness: HandlerHarness) -> None:
     assert await harness.result("cut_off_page") == "denied"
 
 

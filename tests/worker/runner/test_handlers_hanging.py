@@ -20,13 +20,13 @@ async def blocking(directory: Path, quick_hangs: None) -> AsyncIterator[HandlerH
         yield harness
 
 
-async def test_call_sent_to_stopped_process_runs_in_new_process(blocking: HandlerHarness) -> None:
+async def test_call_sent_to_frozen_handler_process_runs_in_new_process(blocking: HandlerHarness) -> None:
     pid = await blocking.result("alone", seconds=0)
     os.kill(pid, signal.SIGSTOP)
     assert await blocking.result("alone", seconds=0) != pid
 
 
-async def test_concurrent_call_sent_to_stopped_process_is_requeued(blocking: HandlerHarness) -> None:
+async def test_concurrent_call_sent_to_frozen_handler_process_is_requeued(blocking: HandlerHarness) -> None:
     pid = await blocking.result("together", seconds=0)
     os.kill(pid, signal.SIGSTOP)
     assert (await blocking.run("together", seconds=0)).outcome is Outcome.PREEMPTED
@@ -42,7 +42,9 @@ async def test_process_blocked_by_long_call_is_not_replaced(blocking: HandlerHar
     assert result_of(await blocking.wait_finished(long)) == pid
 
 
-async def test_concurrent_process_with_abandoned_thread_is_replaced(blocking: HandlerHarness, directory: Path) -> None:
+async def test_handler_process_is_replaced_when_cancelled_call_leaves_thread_running(
+    blocking: HandlerHarness, directory: Path
+) -> None:
     pid = await blocking.result("together", seconds=0)
     neighbor = blocking.start("neighbour", until=f"{directory}/go")
     hanging = blocking.start("in_thread", begun=f"{directory}/begun")

@@ -39,7 +39,9 @@ async def test_module_level_helper_processes_survive_calls(harness: HandlerHarne
     assert harness.pids == pids
 
 
-async def test_thread_does_not_keep_interrupted_process_alive(harness: HandlerHarness, tmp_path: Path) -> None:
+async def test_background_thread_does_not_keep_terminated_handler_process_alive(
+    harness: HandlerHarness, tmp_path: Path
+) -> None:
     pids = {*harness.pids, await harness.result("use_helper")}
     key = harness.start("wait_for_thread", begun=str(tmp_path / "begun"))
     await until((tmp_path / "begun").exists)
@@ -58,7 +60,7 @@ async def test_leftover_process_is_killed_when_call_finishes(harness: HandlerHar
     assert "left processes behind" in warning
 
 
-async def test_child_of_cancelled_async_call_is_killed(harness: HandlerHarness, tmp_path: Path) -> None:
+async def test_subprocess_of_cancelled_async_call_is_killed(harness: HandlerHarness, tmp_path: Path) -> None:
     pid_file = tmp_path / "begun"
     key = harness.start("wait_for_child", begun=str(pid_file))
     await until(lambda: pid_file.exists() and pid_file.read_text())
@@ -67,7 +69,9 @@ async def test_child_of_cancelled_async_call_is_killed(harness: HandlerHarness, 
     assert not is_alive(int(pid_file.read_text()))
 
 
-async def test_leftover_tasks_of_failed_gather_are_cancelled(harness: HandlerHarness, tmp_path: Path) -> None:
+async def test_asyncio_tasks_left_running_by_failed_gather_are_cancelled(
+    harness: HandlerHarness, tmp_path: Path
+) -> None:
     finished = await harness.run("fail_in_gather", mark=str(tmp_path / "mark"))
     assert (finished.outcome, finished.error.type) == (Outcome.EXCEPTION, "ValueError")
     assert (tmp_path / "mark").exists()
@@ -84,7 +88,7 @@ async def test_async_generator_is_closed_when_call_finishes(
     assert (tmp_path / "mark").exists()
 
 
-async def test_memory_limit_applies_only_to_its_call(harness: HandlerHarness) -> None:
+async def test_memory_limit_of_one_call_does_not_apply_to_later_calls(harness: HandlerHarness) -> None:
     async def allocate(size_bytes: int, seconds: float, resources: dict[str, int]) -> FinishedAttempt:
         launch = harness.launch_request("take_memory", size_bytes=size_bytes, seconds=seconds)
         (key,) = harness.start_all(replace(launch, spec=replace(launch.spec, resources=resources)))

@@ -60,7 +60,9 @@ async def manager_with_starting_process() -> tuple[ProcessManager, Any, Any]:
 
 @pytest.mark.parametrize("found", [EMPTY, BROKEN], ids=["empty", "broken"])
 @pytest.mark.parametrize("older", [GOOD, EMPTY, BROKEN], ids=["good", "empty", "broken"])
-async def test_process_started_before_reload_does_not_change_failure_reason(found: Ready, older: Ready) -> None:
+async def test_error_of_failed_code_reload_is_not_overwritten_by_older_handler_process(
+    found: Ready, older: Ready
+) -> None:
     manager, running, starting = await manager_with_starting_process()
     assert not await reload(manager, found)
     reasons = manager.broken_code
@@ -70,7 +72,7 @@ async def test_process_started_before_reload_does_not_change_failure_reason(foun
 
 
 @pytest.mark.parametrize("found", [EMPTY, BROKEN], ids=["empty", "broken"])
-async def test_later_process_reports_same_reason_for_same_code(found: Ready) -> None:
+async def test_error_of_failed_code_reload_is_unchanged_when_new_process_loads_same_code(found: Ready) -> None:
     manager, _, _ = await manager_with_starting_process()
     assert not await reload(manager, found)
     reasons = manager.broken_code

@@ -85,7 +85,7 @@ async def test_idle_process_death_fails_no_call(harness: HandlerHarness) -> None
         await harness.wait_for_full_pool()
 
 
-async def test_lost_calls_do_not_count_as_failed_process_starts(tmp_path: Path) -> None:
+async def test_crashes_during_calls_do_not_count_toward_startup_failure_limit(tmp_path: Path) -> None:
     async with HandlerHarness(tmp_path) as harness:
         for _ in range(FAILURES_MAX + 1):
             assert (await harness.run("vanish", how="corrupt")).outcome == Outcome.LOST
@@ -197,7 +197,7 @@ async def test_terminate_cancels_async_call_and_replaces_process(harness: Handle
     assert not any(map(process_exists, pids))
 
 
-async def test_other_calls_run_past_a_busy_call_until_it_is_killed(tmp_path: Path) -> None:
+async def test_busy_looping_call_does_not_block_other_calls_and_can_be_killed(tmp_path: Path) -> None:
     async with HandlerHarness(tmp_path, processes=2) as harness:
         key = harness.start("spin")
         await harness.wait_started(key)
@@ -211,7 +211,7 @@ async def test_other_calls_run_past_a_busy_call_until_it_is_killed(tmp_path: Pat
 
 
 @pytest.mark.parametrize("end", ["terminate", "kill"])
-async def test_stopped_call_queued_behind_another_never_starts(
+async def test_call_terminated_while_queued_behind_another_never_starts(
     harness: HandlerHarness, tmp_path: Path, end: str
 ) -> None:
     mark = tmp_path / "mark"
@@ -238,17 +238,17 @@ async def test_terminated_call_waiting_for_process_never_starts(harness: Handler
     assert await harness.result("add", left=1) == 2
 
 
-async def test_requeued_and_recalled_pending_calls_do_not_run(harness: HandlerHarness, tmp_path: Path) -> None:
+async def test_pending_calls_returned_to_scheduler_do_not_run_locally(harness: HandlerHarness, tmp_path: Path) -> None:
     mark = tmp_path / "mark"
     os.kill(*harness.pids, signal.SIGKILL)
     await until(lambda: not harness.children)
-    rejected = harness.start("vanish", mark=str(mark))
+    requeued = harness.start("vanish", mark=str(mark))
     harness.pool.requeue_waiting()
-    recalled, remaining = harness.start_all(
+    revoked, remaining = harness.start_all(
         harness.launch_request("vanish", mark=str(mark)), harness.launch_request("add", left=1)
     )
-    harness.pool.recall([recalled])
-    for key in (rejected, recalled):
+    harness.pool.recall([revoked])
+    for key in (requeued, revoked):
         assert (await harness.wait_finished(key)).outcome is Outcome.PREEMPTED
     assert result_of(await harness.wait_finished(remaining)) == 2
     assert not mark.exists()
@@ -273,7 +273,9 @@ async def test_terminated_call_does_not_start_in_another_process(harness: Handle
 
 
 @pytest.mark.parametrize("end", ["terminate", "kill"])
-async def test_stopping_a_finishing_call_does_not_fail_other_calls(harness: HandlerHarness, end: str) -> None:
+async def test_terminating_call_just_as_it_finishes_does_not_fail_other_calls(
+    harness: HandlerHarness, end: str
+) -> None:
     for _ in range(20):
         first, second, third = harness.start_all(*(harness.launch_request("noop") for _ in range(3)))
         await harness.wait_finished(first)
@@ -292,7 +294,7 @@ async def test_call_can_be_terminated_while_starting(harness: HandlerHarness, ty
         assert (await harness.wait_finished(key)).outcome in TERMINATED_OUTCOMES
 
 
-async def test_calls_can_be_terminated_in_any_phase(harness: HandlerHarness) -> None:
+async def test_running_and_queued_calls_can_be_terminated_together(harness: HandlerHarness) -> None:
     """Terminate running and queued calls together: each is reported once, and the pool recovers."""
     launches = [harness.launch_request("spin") for _ in range(5)] + [
         harness.launch_request("sleep_async", mark="/dev/null") for _ in range(5)
@@ -319,7 +321,7 @@ async def test_kill_also_kills_processes_started_by_call(harness: HandlerHarness
     assert not any(map(is_alive, pids))
 
 
-async def test_close_stops_and_reports_all_calls(tmp_path: Path) -> None:
+async def test_closing_pool_kills_running_calls_and_requeues_waiting_ones(tmp_path: Path) -> None:
     before = child_pids()
     async with HandlerHarness(tmp_path, processes=2) as harness:
         keys = harness.start_all(*(harness.launch_request("spin") for _ in range(6)))
@@ -331,7 +333,7 @@ async def test_close_stops_and_reports_all_calls(tmp_path: Path) -> None:
     assert child_pids() == before
 
 
-async def test_no_file_descriptors_leak(tmp_path: Path) -> None:
+async def test_handler_process_crashes_leak_no_file_descriptors(tmp_path: Path) -> None:
     before = len(os.listdir("/proc/self/fd"))
     async with HandlerHarness(tmp_path) as harness:
         for _ in range(5):
@@ -340,7 +342,7 @@ async def test_no_file_descriptors_leak(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-async def test_return_after_terminate_does_not_count_as_success(
+async def test_handler_that_swallows_termination_and_returns_does_not_succeed(
     harness: HandlerHarness, tmp_path: Path, is_async: bool
 ) -> None:
     started_marker = tmp_path / "begun"

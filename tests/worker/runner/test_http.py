@@ -223,7 +223,7 @@ async def test_call_sends_params_and_headers_and_returns_result(calls: HttpHarne
     assert headers["X-Api-Key"] == "k"
 
 
-async def test_call_without_params_posts_empty_object_and_gets_without_body(calls: HttpHarness) -> None:
+async def test_without_params_post_sends_empty_json_object_and_get_sends_no_body(calls: HttpHarness) -> None:
     posted = await calls.run("echo", headers={"content-type": "application/problem+json"})
     fetched = await calls.run("echo", method="GET")
     assert json.loads(posted.report.result)["params"] == {}
@@ -323,11 +323,11 @@ async def test_error_response_body_is_truncated(calls: HttpHarness) -> None:
     assert len(finished.error.message) <= len(prefix) + 1024
 
 
-async def test_structured_error_keeps_its_traceback(calls: HttpHarness) -> None:
+async def test_traceback_in_json_error_response_is_kept_in_task_error(calls: HttpHarness) -> None:
     assert (await calls.run("fault")).error.traceback == "printer.php:7"
 
 
-async def test_expect_status_determines_success(calls: HttpHarness) -> None:
+async def test_expect_status_option_selects_which_http_statuses_succeed(calls: HttpHarness) -> None:
     teapot = await calls.run("teapot", expect_status=(200, 418))
     assert (teapot.outcome, teapot.report.result) == (Outcome.OK, b'"short and stout"')
     assert (await calls.run("echo", expect_status=(201,))).error.type == "HttpStatus"
@@ -351,12 +351,12 @@ async def test_redirect_to_another_host_is_not_followed(calls: HttpHarness) -> N
     await other.server.close()
 
 
-async def test_redirect_error_redacts_query(calls: HttpHarness) -> None:
+async def test_unfollowed_redirect_error_redacts_url_query_string(calls: HttpHarness) -> None:
     finished = await calls.run(f"{calls.service.server.make_url('/login')}?token=secret")
     assert finished.error.message.endswith("302 Found, to /form?***, which is not followed")
 
 
-async def test_connect_error_after_redirect_counts_as_sent(calls: HttpHarness) -> None:
+async def test_connect_error_after_redirect_fails_attempt_because_request_was_already_sent(calls: HttpHarness) -> None:
     async def redirect_and_stop(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"{}")
         server.close()
@@ -442,7 +442,7 @@ async def test_header_injection_fails_without_sending(calls: HttpHarness) -> Non
     assert (finished.outcome, calls.service.requests) == (Outcome.EXCEPTION, [])
 
 
-async def test_kill_closes_the_connection_and_reports_no_signal(calls: HttpHarness) -> None:
+async def test_killing_http_task_closes_connection_and_reports_no_response_error(calls: HttpHarness) -> None:
     key = calls.start("hangs")
     await calls.wait_started(key)
     await calls.service.is_called.wait()
@@ -462,7 +462,7 @@ async def test_kill_before_request_starts_sends_nothing(calls: HttpHarness) -> N
     assert calls.service.requests == []
 
 
-async def test_close_aborts_all_calls(calls: HttpHarness) -> None:
+async def test_closing_http_runner_aborts_all_in_flight_requests(calls: HttpHarness) -> None:
     runner = HttpRunner(calls.on_progress, DirectCalls())
     await runner.open()
     keys = [new_key() for _ in range(20)]
@@ -481,7 +481,7 @@ def readable_python() -> Iterator[None]:
 
 @needs_root
 @pytest.mark.usefixtures("readable_python")
-async def test_service_calls_run_as_task_user_and_plain_calls_as_pool_user(
+async def test_configured_services_are_called_as_task_user_and_raw_urls_as_per_owner_user(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pool_uid = 64_001
@@ -516,7 +516,7 @@ async def test_service_calls_run_as_task_user_and_plain_calls_as_pool_user(
 
 @needs_root
 @pytest.mark.usefixtures("readable_python", "quick_hangs")
-async def test_root_worker_makes_calls_as_task_user(directory: Path) -> None:
+async def test_worker_running_as_root_sends_http_requests_as_unprivileged_user(directory: Path) -> None:
     context = WorkerContext(directory, "/nowhere", "0" * 32)
     supervisor = supervisor_client(context, USER)
     await supervisor.open()

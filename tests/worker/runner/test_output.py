@@ -62,7 +62,7 @@ async def _read_all(chunks: AsyncIterator[tuple[int, bytes]]) -> bytes:
 
 
 @package_loop
-async def test_output_is_readable_while_task_runs_and_in_report(stage: CommandHarness) -> None:
+async def test_output_is_readable_while_task_runs_and_included_in_final_report(stage: CommandHarness) -> None:
     key = stage.start(shell="mkfifo words; echo $$; while read word; do echo got $word; done < words; echo bad >&2")
     follower = stage.follow(key)
     pid = await follower.line()
@@ -88,16 +88,16 @@ async def test_long_output_can_be_read_afterwards(stage: CommandHarness) -> None
 
 
 @package_loop
-async def test_short_output_is_kept_if_its_report_may_be_dropped(stage: CommandHarness) -> None:
-    forgotten, recorded = stage.start("echo", "one", retries=REPORTS_KEPT), stage.start("echo", "two")
-    for key in (forgotten, recorded):
+async def test_short_output_stays_on_disk_if_many_retries_could_drop_its_attempt_report(stage: CommandHarness) -> None:
+    with_many_retries, without_retries = stage.start("echo", "one", retries=REPORTS_KEPT), stage.start("echo", "two")
+    for key in (with_many_retries, without_retries):
         await stage.wait_finished(key)
-    assert await _read_all(stage.output.stream(forgotten.task_id, 1, "stdout")) == b"one\n"
-    assert await _read_all(stage.output.stream(recorded.task_id, 1, "stdout")) == b""
+    assert await _read_all(stage.output.stream(with_many_retries.task_id, 1, "stdout")) == b"one\n"
+    assert await _read_all(stage.output.stream(without_retries.task_id, 1, "stdout")) == b""
 
 
 @package_loop
-async def test_follower_receives_complete_output(stage: CommandHarness) -> None:
+async def test_following_live_output_yields_all_of_it(stage: CommandHarness) -> None:
     for _ in range(10):
         key = stage.start(shell="seq 1 30000")
         follower = stage.follow(key)
@@ -107,7 +107,7 @@ async def test_follower_receives_complete_output(stage: CommandHarness) -> None:
 
 
 @package_loop
-async def test_follower_of_silent_attempt_ends_when_attempt_finishes(stage: CommandHarness) -> None:
+async def test_following_empty_output_ends_when_attempt_finishes(stage: CommandHarness) -> None:
     key = stage.start("sleep", "1000")
     await stage.wait_started(key)
     follower = stage.follow(key, "stderr")
@@ -123,14 +123,14 @@ async def test_attempt_without_output_reads_as_empty(stage: CommandHarness) -> N
     assert await _read_all(stage.output.stream(key.task_id, 1, "stdout", 0, follow=True)) == b""
 
 
-async def test_negative_offset_is_returned_as_absolute_offset(output: Output) -> None:
+async def test_negative_read_offset_counts_from_end_and_is_returned_as_absolute(output: Output) -> None:
     key = new_key()
     _append(_begin_capture(output, key), b"0123456789")
     assert await _read_chunks(output.stream(key.task_id, 1, "stdout", -4)) == [(6, b""), (6, b"6789")]
     assert await _read_chunks(output.stream(key.task_id, 1, "stdout", -40)) == [(0, b""), (0, b"0123456789")]
 
 
-async def test_output_is_kept_when_file_system_falsely_reports_hole(
+async def test_output_is_kept_when_file_system_falsely_reports_sparse_file_hole(
     output: Output, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def find_no_data(*_: int) -> int:
@@ -152,7 +152,7 @@ async def test_nul_bytes_written_by_task_are_kept(output: Output) -> None:
     assert _end_capture(output, capture).stdout_tail == bytes(OUTPUT_TAIL_BYTES)
 
 
-async def test_output_over_limit_keeps_tail_and_offsets_show_gap(tmp_path: Path) -> None:
+async def test_output_over_size_limit_keeps_tail_at_its_original_byte_offsets(tmp_path: Path) -> None:
     limit, size = 256 << 10, 4 << 20
     async with CommandHarness(tmp_path, configure=Configure(output_bytes_max=limit)) as stage:
         key = stage.start(shell=f"yes | head -c {size}; echo the end")
@@ -167,7 +167,7 @@ async def test_output_over_limit_keeps_tail_and_offsets_show_gap(tmp_path: Path)
         assert path.stat().st_blocks * 512 <= limit + 4096
 
 
-def test_output_waits_for_space_on_a_full_disk_and_then_fails_once() -> None:
+def test_output_write_retries_on_full_disk_then_raises_once_and_discards_the_rest() -> None:
     should_retry = [True, True, False]
     with (
         open("/dev/full", "wb") as full,
@@ -192,7 +192,7 @@ async def test_output_write_failure_fails_command_with_reason(directory: Path) -
 
 
 @pytest.mark.parametrize(("parameters", "outcome"), [({}, Outcome.OK), ({"seed": "1"}, Outcome.LOST)])
-async def test_deleted_output_warns_and_loses_attempt_with_printed_result(
+async def test_deleted_stdout_file_warns_and_marks_attempt_lost_if_result_is_read_from_it(
     directory: Path, parameters: dict[str, str], outcome: Outcome
 ) -> None:
     async with CommandHarness(directory) as stage:
@@ -205,11 +205,11 @@ async def test_deleted_output_warns_and_loses_attempt_with_printed_result(
 
 
 async def test_output_is_recovered_after_daemon_crash(tmp_path: Path) -> None:
-    dead = Output(tmp_path)
-    await dead.open([])
+    crashed = Output(tmp_path)
+    await crashed.open([])
     keys = [new_key(number) for number in (1, 2, 3)]
     for key in keys:
-        capture = _begin_capture(dead, key)
+        capture = _begin_capture(crashed, key)
         if key.number != 3:
             _append(capture, b"words of %d" % key.number, "stderr")
     output = Output(tmp_path)
@@ -222,12 +222,12 @@ async def test_output_is_recovered_after_daemon_crash(tmp_path: Path) -> None:
     assert os.listdir(tmp_path / "running") == []
 
 
-async def test_output_is_kept_until_the_outcome_is_journaled(tmp_path: Path) -> None:
+async def test_output_of_unjournaled_attempts_survives_daemon_crash(tmp_path: Path) -> None:
     """The daemon dies after the first attempt finishes, while the second is running."""
-    dead = Output(tmp_path)
-    await dead.open([])
+    crashed = Output(tmp_path)
+    await crashed.open([])
     finished_key, running = new_key(), new_key()
-    captures = [_begin_capture(dead, key) for key in (finished_key, running)]
+    captures = [_begin_capture(crashed, key) for key in (finished_key, running)]
     for capture, text in zip(captures, (b"first", b"second"), strict=True):
         _append(capture, text)
     captures[0].finish()
@@ -238,7 +238,7 @@ async def test_output_is_kept_until_the_outcome_is_journaled(tmp_path: Path) -> 
     assert [(it.stdout_bytes, it.stdout_tail) for it in written] == [(5, b"first"), (15, b"second and more")]
 
 
-async def test_tail_is_reported_when_output_cannot_be_retained(
+async def test_output_tail_is_still_reported_when_full_disk_prevents_storing_output(
     output: Output, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object) -> None:
@@ -257,7 +257,7 @@ async def test_tail_is_reported_when_output_cannot_be_retained(
 # -- Retained output ---------------------------------------------------------------------------------------------------
 
 
-async def test_follower_receives_short_output_after_file_is_removed(output: Output) -> None:
+async def test_live_reader_receives_short_output_even_after_its_file_is_deleted(output: Output) -> None:
     first, second = new_key(), new_key()
     capture = _begin_capture(output, first)
     reading = asyncio.ensure_future(_read_all(output.stream(first.task_id, 1, "stdout", 2, follow=True)))
@@ -270,7 +270,7 @@ async def test_follower_receives_short_output_after_file_is_removed(output: Outp
     _end_capture(output, next_capture)
 
 
-def test_retained_output_keeps_author_across_restart_and_is_removed_with_points(tmp_path: Path) -> None:
+def test_stored_output_keeps_owner_across_restart_and_is_removed_with_metrics_cache(tmp_path: Path) -> None:
     first = OutputRetention(tmp_path / "output")
     task_id = new_key().task_id
     (tmp_path / "new").write_bytes(b"x" * 40_960)

@@ -127,7 +127,9 @@ async def test_failed_call_does_not_affect_other_calls_in_task(stage: PythonHarn
 
 
 @pytest.mark.asyncio
-async def test_process_is_reused_only_for_matching_tasks(stage: PythonHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_python_process_is_reused_only_for_tasks_with_same_owner_and_settings(
+    stage: PythonHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     first = await stage.pid(owner="ana")
     assert await stage.pid(owner="ana", timeout_s=9.0) == first
     others: list[dict[str, Any]] = [
@@ -147,7 +149,7 @@ async def test_process_is_reused_only_for_matching_tasks(stage: PythonHarness, m
 
 
 @pytest.mark.asyncio
-async def test_function_gets_copy_of_inputs_file(stage: PythonHarness, directory: Path) -> None:
+async def test_function_gets_private_copy_of_dependency_results_file(stage: PythonHarness, directory: Path) -> None:
     (original := directory / "results").write_text("one\n")
     params = {
         "python": PYTHON,
@@ -203,7 +205,7 @@ async def test_initializer_runs_once_per_process(stage: PythonHarness) -> None:
     assert "division by zero" in finished.error.message
 
 
-def test_program_needs_only_python_3_9_and_cloudpickle() -> None:
+def test_function_runner_script_needs_only_python_3_9_and_cloudpickle() -> None:
     tree = ast.parse(PROGRAM.read_text(), feature_version=(3, 9))
     names = {it.names[0].name for it in ast.walk(tree) if isinstance(it, ast.Import)}
     names |= {str(it.module) for it in ast.walk(tree) if isinstance(it, ast.ImportFrom)}
@@ -221,7 +223,7 @@ async def test_functions_run_on_other_python_versions(stage: PythonHarness, vers
     assert found == [version]
 
 
-async def test_return_after_terminate_does_not_count_as_success(stage: PythonHarness) -> None:
+async def test_function_returning_after_sigterm_is_preempted_not_successful(stage: PythonHarness) -> None:
     pid = await stage.pid()
     await stage.values("(signal := __import__('signal')).pthread_sigmask(signal.SIG_BLOCK, {15}) and None")
     key = stage.start("__import__('signal').sigwait({15}) and None")
@@ -231,7 +233,7 @@ async def test_return_after_terminate_does_not_count_as_success(stage: PythonHar
 
 
 @pytest.mark.slow
-async def test_subprocess_of_function_gets_full_grace_period(stage: PythonHarness) -> None:
+async def test_subprocess_of_function_gets_full_sigterm_grace_period(stage: PythonHarness) -> None:
     pid = await stage.pid(grace_s=1000)
     script = f"trap 'sleep {LEFTOVERS_S + 1}; echo saved; exit' TERM; sleep 1000 & wait"
     key = stage.start(f"__import__('subprocess').run({script!r}, shell=True)", grace_s=1000)

@@ -89,7 +89,7 @@ async def test_failed_open_closes_already_opened_runners(tmp_path: Path) -> None
     assert child_pids() == children
 
 
-async def test_outcomes_in_one_loop_iteration_are_batched() -> None:
+async def test_task_results_from_one_event_loop_iteration_are_reported_in_one_batch() -> None:
     batch_sizes: list[int] = []
     buffer = OutcomeBuffer(lambda _, ended: batch_sizes.append(len(ended)))
     for _ in range(3):
@@ -106,7 +106,7 @@ def test_error_fields_are_truncated_to_limits() -> None:
     assert info.traceback.endswith("new")
 
 
-def test_only_allowlisted_safe_variables_are_inherited(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tasks_inherit_only_allowlisted_safe_environment_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("SITE_PROXY", "SITE_CA", "OTHER", "LD_PRELOAD", "PYTHONPATH", "TASKD_X", "BASH_ENV", "NOTIFY_SOCKET"):
         monkeypatch.setenv(name, "" if name == "LD_PRELOAD" else "inherited")
     monkeypatch.delenv("PATH")
@@ -126,7 +126,7 @@ def test_only_allowlisted_safe_variables_are_inherited(monkeypatch: pytest.Monke
         ("x" * 1_000_000 + "\n0.5 " + "é" * 1000, "50% " + "é" * 200),
     ],
 )
-def test_progress_comes_from_last_line_of_file(tmp_path: Path, text: str, line: str) -> None:
+def test_task_progress_is_parsed_from_last_line_of_progress_file(tmp_path: Path, text: str, line: str) -> None:
     (tmp_path / "progress").write_text(text)
     found = AttemptDirectory(str(tmp_path)).read_progress()
     assert found is not None

@@ -62,7 +62,7 @@ def vault(tmp_path: Path) -> Vault:
     return Vault(tmp_path / "secrets")
 
 
-def test_secret_is_restricted_to_listed_users_and_types(vault: Vault) -> None:
+def test_secret_is_restricted_to_listed_users_and_task_types(vault: Vault) -> None:
     vault.add("key", access='users = ["alice", "bob"]\ntypes = ["command"]')
     vault.add("open", "a\nb\n\n", access='users = ["*"]')
     vault.add("closed", access=None)
@@ -120,13 +120,13 @@ def test_secret_files_with_unsafe_permissions_are_rejected(vault: Vault, tmp_pat
         assert "must belong to root or taskd" in vault.rejection("key")
 
 
-def test_secret_can_be_denied_to_worker_key_holders(vault: Vault) -> None:
+def test_secret_can_be_restricted_to_tasks_submitted_on_a_scheduler_machine(vault: Vault) -> None:
     """Holders of the worker key can submit as any user and read the output."""
     vault.add("key", access='users = ["alice"]\norigin = "scheduler"')
     assert vault.value("key") == VALUE
-    foreign = TaskSpec("command", owner="alice", secrets={"KEY": "key"}, origin="worker")
+    from_worker = TaskSpec("command", owner="alice", secrets={"KEY": "key"}, origin="worker")
     with pytest.raises(SecretRefused, match="only for tasks submitted on a scheduler's machine"):
-        vault.secrets.read_values(foreign)
+        vault.secrets.read_values(from_worker)
     vault.add("odd", access='users = ["alice"]\norigin = "worker"')
     assert "cannot be used" in vault.rejection("odd")
 
@@ -210,7 +210,7 @@ async def test_command_run_as_task_user_gets_its_secret(vault: Vault) -> None:
             assert (await harness.wait_finished(launch.key)).outcome is Outcome.OK
 
 
-async def test_handler_secret_is_not_visible_to_next_call(vault: Vault, tmp_path: Path) -> None:
+async def test_secret_of_one_handler_call_is_not_visible_to_next_call(vault: Vault, tmp_path: Path) -> None:
     vault.add("key", access='users = ["alice"]\ntypes = ["tell_secret"]')
     async with HandlerHarness(tmp_path) as harness:
         launch = await vault.inject(launch_request("tell_secret", params=b'{"name": "KEY"}'))

@@ -18,7 +18,9 @@ def root_on(host: str, home: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return choose_task_root(directory)
 
 
-def test_only_one_host_per_home_gets_common_task_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_first_host_sharing_a_home_directory_gets_default_task_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for _ in range(2):
         assert root_on("lab1", tmp_path, monkeypatch) == tmp_path / "taskd-tasks"
         assert root_on("lab2", tmp_path, monkeypatch) == tmp_path / "taskd/lab2/worker"
@@ -26,12 +28,16 @@ def test_only_one_host_per_home_gets_common_task_root(tmp_path: Path, monkeypatc
     assert root_on("lab3", tmp_path, monkeypatch) == tmp_path / "taskd-tasks"
 
 
-def test_network_home_uses_per_host_task_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_home_on_network_file_system_uses_per_host_task_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(mounts, "is_on_network", lambda device: True)
     assert root_on("lab1", tmp_path, monkeypatch) == tmp_path / "taskd/lab1/worker"
 
 
-def test_upgrade_migrates_kept_directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_upgrade_moves_retained_scratch_directories_to_new_task_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name in ("tasks/kept/model", "tasks.holders/kept", "cache/data/file"):
         path = tmp_path / "taskd/lab1/worker" / name
         path.parent.mkdir(parents=True)

@@ -11,7 +11,7 @@ def key(number: int) -> msg.AttemptKey:
     return msg.AttemptKey(number.to_bytes(16), 1, msg.Term(1, 1, 1), 1)
 
 
-def test_slot_holds_about_ten_milliseconds_of_short_calls() -> None:
+def test_short_handler_calls_are_batched_into_about_10_ms_of_work_per_slot() -> None:
     run_queue = RunQueue(msg.Offer(1, {"cpus": 1000}, {}, (), (msg.HandlerInfo("echo", b"{}"),)))
     for mean_s, count in ((0.00001, 256), (0.0001, 85), (0.001, 9), (0.0049, 2), (0.006, 1)):  # s, calls
         for _ in range(100):
@@ -26,7 +26,7 @@ def test_slot_holds_about_ten_milliseconds_of_short_calls() -> None:
             run_queue.discard(waiting)
 
 
-def test_up_to_two_notify_tasks_run_without_a_slot() -> None:
+def test_up_to_two_notification_tasks_run_without_occupying_a_worker_slot() -> None:
     run_queue = RunQueue(msg.Offer(1, {"cpus": 1000}, {}, ("command", "notify")))
     for number, type in enumerate(("command", "command", "notify", "notify", "notify")):
         run_queue.add(key(number), TaskSpec(type))

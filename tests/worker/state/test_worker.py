@@ -92,7 +92,7 @@ def finished(effects: list[fx.Effect]) -> dict[msg.AttemptKey, int]:
 # -- The leader --------------------------------------------------------------------------------------------------------
 
 
-def test_worker_journals_term_before_following_leader(driver: WorkerDriver) -> None:
+def test_worker_persists_election_term_before_following_leader(driver: WorkerDriver) -> None:
     driver = WorkerDriver(is_registered=False)
     driver.worker.on_leading(1, msg.Leading(TERM), NOW)
     assert driver.settle() == [
@@ -102,7 +102,7 @@ def test_worker_journals_term_before_following_leader(driver: WorkerDriver) -> N
     ]
 
 
-def test_registration_includes_newest_attempt(driver: WorkerDriver) -> None:
+def test_worker_registration_tells_new_leader_its_most_recent_attempt(driver: WorkerDriver) -> None:
     first, last = driver.keys(2)
     driver.run(first, last)
     driver.progress(ended={first: Outcome.OK, last: Outcome.OK})
@@ -130,7 +130,9 @@ def test_stale_leader_is_sent_the_newer_term(driver: WorkerDriver) -> None:
 
 @pytest.mark.parametrize("sender", [1, 2])
 @pytest.mark.parametrize("term", [TERM, msg.Term(2, 1, 9), msg.Term(4, 1, 9)])
-def test_only_current_leader_and_term_are_obeyed(driver: WorkerDriver, sender: int, term: msg.Term) -> None:
+def test_worker_ignores_commands_unless_from_current_leader_and_term(
+    driver: WorkerDriver, sender: int, term: msg.Term
+) -> None:
     (key,) = driver.keys()
     driver.worker.on_run(sender, msg.Run(term, (msg.Assignment(key, encode(TaskSpec("command"))),)), NOW)
     is_obeyed = (sender, term) == (1, TERM)
@@ -158,7 +160,7 @@ def test_registration_lists_all_attempts_and_pending_outcomes(driver: WorkerDriv
     assert finished(driver.settle()) == {unacknowledged: Outcome.OK}
 
 
-def test_attempt_lists_stay_within_message_limit_across_leaders() -> None:
+def test_attempt_lists_sent_to_leader_stay_within_message_limit_after_failover() -> None:
     """No message exceeds the leader's limit, and attempts that the worker cannot list never run on it."""
     limit = msg.ATTEMPTS_MAX
     driver = WorkerDriver(offer(limit))
@@ -179,7 +181,7 @@ def test_attempt_lists_stay_within_message_limit_across_leaders() -> None:
     assert launched(driver.progress(ended=dict.fromkeys(running, Outcome.OK))) == []
 
 
-def test_starts_while_disconnected_are_reported_after_registration(driver: WorkerDriver) -> None:
+def test_attempts_started_while_disconnected_are_reported_after_reconnecting(driver: WorkerDriver) -> None:
     (key,) = driver.keys()
     driver.run(key)
     driver.worker.on_peer_down(ev.PeerDown(1, "cut"), NOW)
@@ -188,7 +190,7 @@ def test_starts_while_disconnected_are_reported_after_registration(driver: Worke
     assert select(msg.Started, effects) == [msg.Started((msg.AttemptStarted(key, NOW),))]
 
 
-def test_outcome_concurrent_with_reconnect_is_sent_once(driver: WorkerDriver) -> None:
+def test_result_of_attempt_finishing_during_reconnect_is_sent_once(driver: WorkerDriver) -> None:
     (key,) = driver.keys()
     driver.run(key)
     driver.worker.on_peer_down(ev.PeerDown(1, "cut"), NOW)
@@ -198,7 +200,7 @@ def test_outcome_concurrent_with_reconnect_is_sent_once(driver: WorkerDriver) ->
     assert len(select(msg.Finished, effects)) == 1
 
 
-def test_registered_from_wrong_term_or_node_is_ignored() -> None:
+def test_registration_acknowledgment_from_wrong_term_or_node_is_ignored() -> None:
     driver = WorkerDriver(is_registered=False)
     driver.worker.on_leading(1, msg.Leading(TERM), NOW)
     driver.settle()
@@ -207,7 +209,7 @@ def test_registered_from_wrong_term_or_node_is_ignored() -> None:
     assert driver.worker.next_deadline() is None
 
 
-def test_inventory_lists_all_attempts_and_is_sent_only_while_registered(driver: WorkerDriver) -> None:
+def test_periodic_attempt_inventory_is_complete_and_sent_only_while_registered(driver: WorkerDriver) -> None:
     running, waiting, unacknowledged = driver.keys(3)
     driver.run(unacknowledged)
     driver.progress(ended={unacknowledged: Outcome.OK})
@@ -246,7 +248,7 @@ def test_duplicate_assignment_is_ignored(driver: WorkerDriver) -> None:
     assert launched(driver.run(running, ended)) == []
 
 
-def test_smaller_attempts_overtake_one_that_does_not_fit() -> None:
+def test_smaller_attempts_start_ahead_of_one_waiting_for_resources() -> None:
     driver = WorkerDriver(offer(4, gpus=1))
     first, second, small = driver.keys(3)
     driver.run(first, resources={"gpus": 1000})
@@ -255,7 +257,7 @@ def test_smaller_attempts_overtake_one_that_does_not_fit() -> None:
     assert launched(driver.progress(ended={first: Outcome.OK})) == [second]
 
 
-def test_search_for_fitting_attempt_is_bounded() -> None:
+def test_run_queue_scans_limited_number_of_attempts_for_one_that_fits_free_resources() -> None:
     driver = WorkerDriver(offer(4, gpus=1))
     first, *others = driver.keys(1 + SCANNED_MAX)
     driver.run(first, resources={"gpus": 1000})
@@ -265,13 +267,13 @@ def test_search_for_fitting_attempt_is_bounded() -> None:
     assert launched(driver.progress(ended={first: Outcome.OK})) == [others[0], small]
 
 
-def test_unsatisfiable_attempt_is_rejected(driver: WorkerDriver) -> None:
+def test_attempt_with_unsupported_task_type_or_resources_is_returned_to_leader(driver: WorkerDriver) -> None:
     wrong_type, too_large = driver.keys(2)
     assert finished(driver.run(wrong_type, type="nowhere")) == {wrong_type: Outcome.PREEMPTED}
     assert finished(driver.run(too_large, resources={"gpus": 1})) == {too_large: Outcome.PREEMPTED}
 
 
-def test_recalled_attempts_do_not_pile_up_in_the_run_queue(driver: WorkerDriver) -> None:
+def test_revoked_prefetched_attempts_do_not_accumulate_in_run_queue(driver: WorkerDriver) -> None:
     blocking = driver.keys(2)
     driver.run(*blocking)
     for _ in range(1000):
@@ -305,7 +307,7 @@ def reported_finished(effects: list[fx.Effect]) -> list[msg.AttemptKey]:
     return [ended.key for message in select(msg.Finished, effects) for ended in message.attempts]  # type: ignore[attr-defined]
 
 
-def test_outcomes_are_batched_while_enough_attempts_wait(driver: WorkerDriver) -> None:
+def test_results_are_batched_while_worker_has_long_run_queue(driver: WorkerDriver) -> None:
     keys = driver.keys(20)
     driver.run(*keys)
     first, second, third = keys[:3]
@@ -321,7 +323,7 @@ def test_outcomes_are_batched_while_enough_attempts_wait(driver: WorkerDriver) -
     assert reported_finished(driver.settle(NOW + 2 * REPORT_S)) == []
 
 
-def test_outcomes_are_sent_immediately_when_few_attempts_wait(driver: WorkerDriver) -> None:
+def test_results_are_sent_immediately_when_run_queue_is_short(driver: WorkerDriver) -> None:
     keys = driver.keys(8)
     driver.run(*keys)  # Two run, six wait.
     assert reported_finished(driver.progress(ended={keys[0]: Outcome.OK})) == keys[:1]
@@ -329,7 +331,7 @@ def test_outcomes_are_sent_immediately_when_few_attempts_wait(driver: WorkerDriv
     assert reported_finished(driver.progress(ended={keys[2]: Outcome.OK})) == keys[2:3]
 
 
-def test_urgent_outcome_flushes_the_batch(driver: WorkerDriver) -> None:
+def test_revoking_queued_attempt_flushes_batched_results_to_leader(driver: WorkerDriver) -> None:
     keys = driver.keys(20)
     driver.run(*keys)
     driver.progress(ended={keys[0]: Outcome.OK})
@@ -353,7 +355,7 @@ def reported_starts(effects: list[fx.Effect]) -> list[msg.AttemptKey]:
     return [started.key for message in select(msg.Started, effects) for started in message.attempts]  # type: ignore[attr-defined]
 
 
-def test_busy_worker_journals_starts_immediately_but_batches_reports(driver: WorkerDriver) -> None:
+def test_busy_worker_journals_attempt_starts_immediately_but_reports_them_in_batches(driver: WorkerDriver) -> None:
     first, short, long, *_ = keys = driver.keys(20)
     driver.run(*keys)
     driver.progress(ended={first: Outcome.OK})
@@ -374,14 +376,14 @@ def test_busy_worker_reports_start_of_retry_immediately(driver: WorkerDriver) ->
     assert reported_starts(driver.progress(started=[repeated])) == [repeated]
 
 
-def test_worker_without_backlog_reports_starts_immediately(driver: WorkerDriver) -> None:
+def test_worker_without_backlog_reports_attempt_starts_immediately(driver: WorkerDriver) -> None:
     first, second, *_ = keys = driver.keys(4)
     driver.run(*keys)
     assert reported_starts(driver.progress(started=[first])) == [first]
     assert reported_starts(driver.progress(started=[second])) == [second]
 
 
-def test_busy_worker_reports_delivery_progress_immediately(driver: WorkerDriver) -> None:
+def test_busy_worker_reports_result_upload_progress_immediately(driver: WorkerDriver) -> None:
     first, second, *_ = keys = driver.keys(20)
     driver.run(*keys)
     driver.progress(started=[first, second])
@@ -391,7 +393,7 @@ def test_busy_worker_reports_delivery_progress_immediately(driver: WorkerDriver)
         assert msg.Started((started,)) in select(msg.Started, driver.settle())
 
 
-def test_batched_start_finishing_without_leader_is_sent_only_as_outcome(driver: WorkerDriver) -> None:
+def test_pending_start_report_is_dropped_if_attempt_finishes_while_disconnected(driver: WorkerDriver) -> None:
     first, second, *_ = keys = driver.keys(20)
     driver.run(*keys)
     driver.progress(started=[first])
@@ -404,7 +406,7 @@ def test_batched_start_finishing_without_leader_is_sent_only_as_outcome(driver: 
     assert (reported_finished(effects), reported_starts(effects)) == ([second], [first])
 
 
-def test_large_reports_are_split_across_messages() -> None:
+def test_large_task_results_are_split_across_messages() -> None:
     driver = WorkerDriver(offer(8))
     keys = driver.keys(5)
     driver.run(*keys)
@@ -417,7 +419,7 @@ def test_large_reports_are_split_across_messages() -> None:
 # -- Timeouts and cancellation -----------------------------------------------------------------------------------------
 
 
-def test_timeout_counts_from_start_time_not_report_time(driver: WorkerDriver) -> None:
+def test_task_timeout_counts_from_actual_start_not_from_when_start_is_reported(driver: WorkerDriver) -> None:
     (key,) = driver.keys()
     driver.run(key, type="http", timeout_s=7.5, grace_s=3.0)
     driver.worker.on_progressed(ev.Progressed([msg.AttemptStarted(key, NOW + 0.5)], []), NOW + 2.0)
@@ -444,7 +446,9 @@ def test_timeout_counts_from_start_time_not_report_time(driver: WorkerDriver) ->
         ("python", {}, False),
     ],
 )
-def test_only_service_calls_have_a_default_timeout(type: str, options: dict[str, object], times_out: bool) -> None:
+def test_only_http_and_service_tasks_have_a_default_timeout(
+    type: str, options: dict[str, object], times_out: bool
+) -> None:
     handlers = (msg.HandlerInfo("handler", b"{}"),)
     services = (
         msg.ServiceInfo("resize", ("resize",), timeout_s=SERVICE_TIMEOUT_S),
@@ -458,7 +462,7 @@ def test_only_service_calls_have_a_default_timeout(type: str, options: dict[str,
     assert bool(select(fx.Terminate, driver.settle())) == times_out
 
 
-def test_burst_of_offer_changes_is_coalesced(driver: WorkerDriver) -> None:
+def test_burst_of_advertised_capability_changes_is_coalesced(driver: WorkerDriver) -> None:
     offers = [replace(offer(), services=(msg.ServiceInfo(f"shop{number}", ("shop",)),)) for number in range(100)]
     for changed in offers:
         driver.worker.on_offer_changed(ev.OfferChanged(changed), NOW)
@@ -517,7 +521,7 @@ def test_cancel_of_finished_attempt_is_noop(driver: WorkerDriver) -> None:
     assert driver.worker.unacknowledged_count == 1
 
 
-def test_recall_of_started_attempt_is_ignored(driver: WorkerDriver) -> None:
+def test_prefetch_revocation_is_ignored_once_attempt_has_started(driver: WorkerDriver) -> None:
     (key,) = driver.keys()
     driver.run(key)
     driver.worker.on_recall(1, msg.Recall(TERM, (key,)), NOW)
@@ -547,7 +551,7 @@ def held(key: msg.AttemptKey, started_utc: float = NOW, **options: object) -> ev
     return ev.RunningAttempt(key, TaskSpec("command", **options), started_utc)  # type: ignore[arg-type]
 
 
-def test_attempts_held_by_supervisor_are_adopted_after_restart() -> None:
+def test_restarted_worker_adopts_attempts_still_running_under_supervisor() -> None:
     driver = WorkerDriver(offer(2, gpus=1), is_registered=False)
     runs, ended, dead, fresh, with_gpu = driver.keys(5)
     outcome = msg.AttemptEnded(ended, Outcome.OK, 1.0, 2.0)
@@ -568,7 +572,7 @@ def test_attempts_held_by_supervisor_are_adopted_after_restart() -> None:
     assert launched(effects) == [with_gpu]
 
 
-def test_command_timeout_is_left_to_the_shim(driver: WorkerDriver) -> None:
+def test_worker_leaves_command_timeout_enforcement_to_per_task_shim_process(driver: WorkerDriver) -> None:
     """The worker cannot tell whether the command is still running or is uploading its results."""
     (key,) = driver.keys()
     driver.run(key, timeout_s=1.0)
@@ -586,7 +590,7 @@ def test_command_preempted_at_its_timeout_is_reported_as_preempted(driver: Worke
     assert finished(driver.progress(ended={key: Outcome.TIMEOUT})) == {key: Outcome.PREEMPTED}
 
 
-def test_restart_keeps_commands_running_and_requeues_the_rest() -> None:
+def test_worker_restart_keeps_commands_running_and_requeues_other_tasks() -> None:
     driver = WorkerDriver(msg.Offer(2, {"cpus": to_milli_units(2)}, {}, ("command", "http")))
     command, call, waiting = driver.keys(3)
     driver.run(command)
@@ -610,7 +614,7 @@ def test_restart_keeps_commands_running_and_requeues_the_rest() -> None:
     assert driver.worker.has_stopped, "a restart must not wait for acknowledgments"
 
 
-def test_restart_does_not_wait_forever_for_stuck_call(driver: WorkerDriver) -> None:
+def test_worker_restart_does_not_wait_forever_for_stuck_http_call(driver: WorkerDriver) -> None:
     driver.run(*driver.keys(), type="http")
     driver.worker.on_stop_requested(ev.StopRequested(30.0, keeps_tasks=True), NOW)
     assert not driver.worker.has_stopped
@@ -658,7 +662,7 @@ def test_stop_terminates_running_attempts_and_requeues_waiting_ones(driver: Work
 
 @pytest.mark.parametrize("keeps_tasks", [False, True], ids=["stop", "restart"])
 @pytest.mark.parametrize("type", ["http", "python", "pay"])
-def test_stop_lets_calls_finish_within_grace_period(type: str, keeps_tasks: bool) -> None:
+def test_worker_shutdown_lets_http_and_python_calls_finish_within_grace_period(type: str, keeps_tasks: bool) -> None:
     driver = WorkerDriver(msg.Offer(3, {"cpus": to_milli_units(3)}, {}, (type,)))
     good, bad, endless, waiting = driver.keys(4)
     driver.run(good, bad, endless, waiting, type=type, grace_s=600.0)
@@ -678,7 +682,7 @@ def test_stop_lets_calls_finish_within_grace_period(type: str, keeps_tasks: bool
     assert finished(driver.progress(ended={endless: Outcome.SIGNAL}, now=NOW + 33.0)) == {endless: Outcome.PREEMPTED}
 
 
-def test_hurried_stop_skips_grace_period() -> None:
+def test_forced_worker_shutdown_skips_grace_period() -> None:
     driver = WorkerDriver(msg.Offer(2, {"cpus": to_milli_units(2)}, {}, ("command", "http")))
     command, call = driver.keys(2)
     driver.run(command)
@@ -696,7 +700,7 @@ def test_hurried_stop_skips_grace_period() -> None:
 SENDING = msg.AttemptProgress(0.5, "sends 1 file (2GiB)", phase="sending_results")
 
 
-def test_stop_waits_for_result_upload_and_acknowledgment(driver: WorkerDriver) -> None:
+def test_worker_shutdown_waits_for_result_upload_and_leader_acknowledgment(driver: WorkerDriver) -> None:
     (key,) = driver.keys()
     driver.run(key)
     driver.worker.on_stop_requested(ev.StopRequested(5.0), NOW)
@@ -710,7 +714,7 @@ def test_stop_waits_for_result_upload_and_acknowledgment(driver: WorkerDriver) -
     assert driver.worker.has_stopped
 
 
-def test_only_repeated_cancel_aborts_delivery_in_progress(driver: WorkerDriver) -> None:
+def test_only_second_cancel_aborts_result_upload_in_progress(driver: WorkerDriver) -> None:
     (key,) = driver.keys()
     driver.run(key)
 
@@ -724,7 +728,7 @@ def test_only_repeated_cancel_aborts_delivery_in_progress(driver: WorkerDriver) 
     assert cancel(is_repeated=True) == [fx.AbortDelivery(key, "the task was cancelled a second time")]
 
 
-def test_stop_waits_bounded_time_for_acknowledgment(driver: WorkerDriver) -> None:
+def test_worker_shutdown_waits_limited_time_for_leader_to_acknowledge_results(driver: WorkerDriver) -> None:
     (key,) = driver.keys()
     driver.run(key)
     driver.worker.on_stop_requested(ev.StopRequested(5.0), NOW)
@@ -759,7 +763,7 @@ def test_wall_clock_change_does_not_trigger_early_timeout() -> None:
     assert fx.Terminate(key) in driver.settle(NOW + 601)
 
 
-def test_worker_that_adopts_attempts_while_unavailable_regains_capacity() -> None:
+def test_worker_restarted_while_paused_with_running_attempts_regains_slots_on_resume() -> None:
     driver = WorkerDriver(replace(offer(2), slots=0, unavailable_reason="paused"), is_registered=False)
     held, new = driver.keys(2)
     driver.worker.on_journal_loaded(

@@ -19,7 +19,7 @@ from tests.worker.programs import DAEMON, HIDDEN, PYTHON
 pytestmark = pytest.mark.asyncio(loop_scope="package")
 
 # A child in the task's process group, one in another group, and a daemon. All but the second ignore SIGTERM.
-FAMILY = f"trap '' TERM; sleep 1000 & echo $!; timeout 1000 sleep 1000 & echo $!; {DAEMON}"
+SPAWN_CHILDREN = f"trap '' TERM; sleep 1000 & echo $!; timeout 1000 sleep 1000 & echo $!; {DAEMON}"
 
 
 async def _start(stage: CommandHarness, script: str, lines: int, **spec: Any) -> tuple[AttemptKey, list[int]]:
@@ -56,14 +56,14 @@ async def test_terminate_signals_whole_process_group(stage: CommandHarness) -> N
     await follower.close()
 
 
-async def test_exit_0_after_terminate_is_preempted(stage: CommandHarness) -> None:
+async def test_command_exiting_0_after_sigterm_is_reported_as_preempted(stage: CommandHarness) -> None:
     key, _ = await _start(stage, "trap 'exit 0' TERM; sleep 1000 & echo $!; wait", 1)
     stage.runner.terminate(key)
     finished = await stage.wait_finished(key)
     assert (finished.outcome, finished.report.exit_code) == (Outcome.PREEMPTED, 0)
 
 
-async def test_terminate_reaches_stopped_task(stage: CommandHarness) -> None:
+async def test_terminate_also_ends_task_suspended_by_sigstop(stage: CommandHarness) -> None:
     key, (pid,) = await _start(stage, "echo $$; kill -STOP $$; exec sleep 1000", 1)
     await until(lambda: ") T " in Path(f"/proc/{pid}/stat").read_text())
     stage.runner.terminate(key)
@@ -71,8 +71,8 @@ async def test_terminate_reaches_stopped_task(stage: CommandHarness) -> None:
 
 
 async def test_kill_reaches_all_descendants_but_no_other_task(stage: CommandHarness) -> None:
-    key, pids = await _start(stage, f"{FAMILY} sleep 1000", 3)
-    other, others = await _start(stage, f"{FAMILY} sleep 1000", 3)
+    key, pids = await _start(stage, f"{SPAWN_CHILDREN} sleep 1000", 3)
+    other, others = await _start(stage, f"{SPAWN_CHILDREN} sleep 1000", 3)
     assert (await stage.run("true")).outcome is Outcome.OK
     stage.runner.terminate(key)
     await _kill(stage, key)
@@ -88,8 +88,8 @@ async def test_leftover_processes_are_killed_and_reported_while_other_tasks_run(
         f'{PYTHON} -c \'open("/proc/self/comm", "wb").write(b"\\xff"); import time; time.sleep(1000)\' & echo $!;'
     )
     scripts = {
-        f"{FAMILY} exit 0": (Outcome.OK, "sleep"),
-        f"{FAMILY} exit 4": (Outcome.EXIT_NONZERO, "timeout"),
+        f"{SPAWN_CHILDREN} exit 0": (Outcome.OK, "sleep"),
+        f"{SPAWN_CHILDREN} exit 4": (Outcome.EXIT_NONZERO, "timeout"),
         HIDDEN: (Outcome.OK, "sleep"),
         HIDDEN.replace("env -i", f"env -i TASKD_FENCE={other.fence}"): (Outcome.OK, "sleep"),
         odd_name: (Outcome.OK, "\\xff"),
@@ -109,7 +109,7 @@ async def test_leftover_processes_are_killed_and_reported_while_other_tasks_run(
     assert stage.processes() == []
 
 
-async def test_leftover_processes_get_time_to_exit(stage: CommandHarness) -> None:
+async def test_background_processes_get_time_to_exit_after_command_finishes(stage: CommandHarness) -> None:
     finished = await stage.run(shell="mkfifo go; (read line < go; echo late) & exec 3> go")
     assert (finished.outcome, finished.stdout, finished.report.warnings) == (Outcome.OK, "late\n", ())
 
@@ -148,7 +148,7 @@ async def test_command_exceeding_time_limit_times_out(
     assert stage.processes() == []
 
 
-async def test_exited_orphan_is_reaped(stage: CommandHarness) -> None:
+async def test_orphaned_child_process_of_task_is_reaped_when_it_exits(stage: CommandHarness) -> None:
     key, (pid,) = await _start(stage, f"{DAEMON} sleep 1000", 1)
     os.kill(pid, signal.SIGKILL)
     await until(lambda: not process_exists(pid))
@@ -165,7 +165,7 @@ async def test_attempt_can_be_stopped_before_its_process_starts(stage: CommandHa
     assert stage.processes() == []
 
 
-async def test_close_kills_and_reports_all_attempts(directory: Path) -> None:
+async def test_closing_command_runner_kills_and_reports_all_attempts(directory: Path) -> None:
     async with CommandHarness(directory) as stage:
         keys = [stage.start(shell=f"{DAEMON} sleep 1000") for _ in range(10)]
         await stage.wait_started(keys[0])
@@ -185,7 +185,7 @@ _V1 = Path("/sys/fs/cgroup/memory")
 @pytest.mark.skipif(
     not (_V1 / "memory.limit_in_bytes").exists(), reason=NOT_APPLICABLE + "needs a memory controller of cgroup v1"
 )
-async def test_oom_kill_of_another_process_does_not_change_outcome(stage: CommandHarness) -> None:
+async def test_task_killed_by_sigkill_is_not_reported_as_oom_after_unrelated_oom_kill(stage: CommandHarness) -> None:
     other, (other_pid,) = await _start(stage, "echo $$; exec sleep 1000", 1)
     group = _V1 / f"taskd-test-{os.getpid()}"
     group.mkdir()

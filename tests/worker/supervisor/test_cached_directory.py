@@ -12,7 +12,9 @@ from taskd.util.system import linux
 from taskd.worker.supervisor.shim.cached_directory import abandoned_markers, filling, locked, mark_untrusted, try_lock
 
 
-def test_only_interrupted_or_failed_fill_is_distrusted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cache_directory_is_untrusted_only_after_interrupted_or_failed_write(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(linux, "sync_file_system", lambda _: None)  # Slow on a busy machine.
     downloads = tmp_path / "downloads"
     downloads.mkdir()
@@ -25,7 +27,7 @@ def test_only_interrupted_or_failed_fill_is_distrusted(tmp_path: Path, monkeypat
     assert abandoned_markers(str(downloads))
 
 
-def test_shim_waits_for_directory_lock(tmp_path: Path) -> None:
+def test_locking_cache_directory_waits_for_current_lock_holder(tmp_path: Path) -> None:
     with ExitStack() as other_shim:
         other_shim.enter_context(locked(str(tmp_path), wait=pytest.fail))
         with locked(str(tmp_path), wait=other_shim.close):

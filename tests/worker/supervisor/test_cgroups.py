@@ -46,7 +46,7 @@ def test_limits_are_derived_from_resource_requests() -> None:
     assert process_limits({"gpus": 1000, "cpus": 0}) is None
 
 
-def test_container_root_cgroup_is_used(cgroup_fs: FakeCgroupFs) -> None:
+def test_root_cgroup_of_container_is_used_as_parent_of_task_cgroups(cgroup_fs: FakeCgroupFs) -> None:
     cgroups = cgroup_fs.delegated()
     assert isinstance(cgroups, CgroupTree)
     assert cgroups.controllers == {"cpu", "memory", "pids"}
@@ -54,7 +54,7 @@ def test_container_root_cgroup_is_used(cgroup_fs: FakeCgroupFs) -> None:
     assert (cgroup_fs.root / "cgroup.subtree_control").read_text() == "+cpu +memory +pids"
 
 
-def test_delegated_unit_is_used_and_stale_cgroups_are_killed(cgroup_fs: FakeCgroupFs) -> None:
+def test_delegated_systemd_cgroup_is_used_and_stale_task_cgroups_are_killed(cgroup_fs: FakeCgroupFs) -> None:
     unit = cgroup_fs.create_group("system.slice/taskd.service")
     assert "is not delegated" in str(cgroup_fs.delegated())
     _mark_delegated(unit)
@@ -66,7 +66,7 @@ def test_delegated_unit_is_used_and_stale_cgroups_are_killed(cgroup_fs: FakeCgro
     assert cgroup_fs.read_removed("attempt-old", "cgroup.kill") == "1"
 
 
-def test_restarted_daemon_finds_its_unit(cgroup_fs: FakeCgroupFs) -> None:
+def test_restarted_daemon_finds_cgroup_of_its_systemd_unit(cgroup_fs: FakeCgroupFs) -> None:
     unit = cgroup_fs.create_group("system.slice/taskd.service")
     _mark_delegated(unit)
     cgroup_fs.create_group("system.slice/taskd.service/daemon")
@@ -149,7 +149,9 @@ async def test_task_with_limits_runs_in_its_cgroup(cgroup_fs: FakeCgroupFs, supe
         assert cgroup_fs.read_removed(f"attempt-{key.fence}", "cgroup.kill") == "1"
 
 
-async def test_failures_of_tasks_with_limits_report_their_cause(cgroup_fs: FakeCgroupFs, supervised: Path) -> None:
+async def test_task_in_cgroup_reports_cause_of_oom_kill_or_spawn_failure(
+    cgroup_fs: FakeCgroupFs, supervised: Path
+) -> None:
     resources = {"memory": 1 << 40}
     async with CommandHarness(supervised) as harness:
         script = f"cd {cgroup_fs.root}/attempt-*; echo 'oom_kill 1' > memory.events; kill -KILL $$"
@@ -176,7 +178,7 @@ def test_failure_to_join_cgroup_reports_reason(number: int, monkeypatch: pytest.
     assert ("Linux 5.16" in error.message) == (number == errno.EACCES)
 
 
-def test_terminal_failure_is_not_reported_as_cgroup_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tty_setup_failure_is_not_reported_as_cgroup_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "isatty", lambda _: True)
     with open(os.devnull, "r+b") as null, pytest.raises(NotStarted) as caught:
         start_process(CommandLine(("true",), {}), {}, [null.fileno()] * 3, cgroup=null.fileno())

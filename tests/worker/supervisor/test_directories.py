@@ -55,7 +55,7 @@ def test_submit_directory_under_missing_mount_reports_not_mounted(nas: Path) -> 
 
 
 @pytest.mark.parametrize("name", ["old", "usb", "disk", "my nas2"])
-def test_other_missing_directories_report_not_found(nas: Path, name: str) -> None:
+def test_missing_directory_outside_any_missing_mount_reports_not_found(nas: Path, name: str) -> None:
     path = f"{nas.parent}/{name}/anna"
     assert not directories.enter_submit_dir(SubmitDir(path, 1))
     assert error_of(lambda: directories.enter_cwd(path)).type == DIRECTORY_NOT_FOUND
@@ -87,14 +87,14 @@ def test_argument_path_under_missing_mount_reports_not_mounted(nas: Path) -> Non
         assert (error.type, "is not mounted" in error.message) == (NOT_MOUNTED, True)
 
 
-def test_other_paths_in_arguments_pass_mount_check(nas: Path) -> None:
+def test_mount_check_allows_arguments_that_are_existing_paths_urls_or_on_other_mounts(nas: Path) -> None:
     (nas / "local").touch()
     parent = nas.parent
     directories.require_mounts(("ls", str(nas), f"{nas}/local", f"{parent}/usb/x", f"{parent}/disk/x", "/a\0b"))
     directories.require_mounts(("scp", f"host:{parent}/auto/x", f"https://host{parent}/auto/x", f".{parent}/auto/x"))
 
 
-def test_missing_home_reports_not_mounted_unless_account_has_none(tmp_path: Path) -> None:
+def test_missing_home_directory_reports_not_mounted_unless_account_has_no_home(tmp_path: Path) -> None:
     error = error_of(lambda: directories.require_home(f"{tmp_path}/anna"))
     assert (error.type, f"{tmp_path}/anna" in error.message) == (NOT_MOUNTED, True)
     directories.require_home(str(tmp_path))

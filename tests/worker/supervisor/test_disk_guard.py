@@ -61,7 +61,9 @@ def test_task_filling_disk_quickly_is_killed(tmp_path: Path, monkeypatch: pytest
     assert disk.offenders() == ["much"]
 
 
-def test_slowly_growing_task_is_killed_instead_of_larger_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_task_slowly_filling_disk_is_killed_instead_of_larger_stable_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     disk = SmallDisk(tmp_path, monkeypatch, free_mib=80)
     disk.write("large", 45)
     while not (offenders := disk.offenders()) and disk.free_mib:
@@ -71,7 +73,7 @@ def test_slowly_growing_task_is_killed_instead_of_larger_one(tmp_path: Path, mon
 
 
 @pytest.mark.parametrize("written_mib", [22, 23, 30, 40])
-def test_task_writing_during_measurement_is_still_killed(
+def test_task_that_writes_during_disk_usage_scan_is_still_killed_for_filling_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, written_mib: int
 ) -> None:
     disk = SmallDisk(tmp_path, monkeypatch, free_mib=100)
@@ -89,7 +91,9 @@ def test_task_writing_during_measurement_is_still_killed(
     assert disk.offenders() == ["fast"]
 
 
-def test_writes_during_measurement_do_not_overstate_task_share(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_writes_during_disk_usage_scan_do_not_get_task_blamed_for_full_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     disk = SmallDisk(tmp_path, monkeypatch, free_mib=200)
     disk.write("innocent", 1)
     disk.free_mib = 80
@@ -106,7 +110,9 @@ def test_writes_during_measurement_do_not_overstate_task_share(tmp_path: Path, m
     assert disk.offenders() == []
 
 
-def test_cleanup_raises_baseline_despite_concurrent_writes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_task_is_not_blamed_when_disk_is_freed_and_then_refilled_by_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     disk = SmallDisk(tmp_path, monkeypatch, free_mib=40)
     disk.write("innocent", 1)
     disk.free_mib = 1000

@@ -16,7 +16,7 @@ FULL = DiskState(device=1, total=DiskUsage(200 * MIB), free=NO_USAGE)
 
 
 @pytest.mark.parametrize(("had_mib", "wanted_mib"), [(40, [120]), (60, [160]), (80, [160]), (170, [])])
-def test_estimated_need_spares_a_quarter_of_other_files(
+def test_space_freed_for_retry_after_full_disk_spares_a_quarter_of_other_tasks_files(
     had_mib: int, wanted_mib: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The task wrote 40 MiB. Other tasks used the rest of the space that was free when it started."""
@@ -49,7 +49,7 @@ def test_disk_pressure_has_hysteresis(
 
 
 @pytest.mark.parametrize(("removable_mib", "has_pressure"), [(11, True), (12, False)])
-def test_no_disk_pressure_while_eviction_can_help(
+def test_no_disk_pressure_while_evicting_files_can_free_enough_space(
     removable_mib: int, has_pressure: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(disk_space, "measure_disk", lambda path: FULL)

@@ -21,7 +21,7 @@ from taskd.worker.supervisor.users import TaskIdentity
 from taskd.worker.supervisor.workdirs import Workdirs
 
 
-def test_repeated_archive_is_counted_once_for_required_space(tmp_path: Path) -> None:
+def test_input_archive_listed_repeatedly_counts_once_toward_required_disk_space(tmp_path: Path) -> None:
     disk = os.statvfs(tmp_path)
     staging = Staging(cast(Any, None), str(tmp_path), {}, lambda size: None)
     with open(tmp_path / "archive", "wb") as archive:
@@ -30,13 +30,13 @@ def test_repeated_archive_is_counted_once_for_required_space(tmp_path: Path) -> 
     assert staging.free_bytes_needed == 0
 
 
-def test_hard_linked_file_is_counted_once(tmp_path: Path) -> None:
+def test_hard_linked_file_counts_once_toward_disk_usage(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(os.urandom(100_000))
     os.link(tmp_path / "file", tmp_path / "link")
     assert survey(str(tmp_path), KnownFiles()).usage.size_bytes < 200_000
 
 
-def test_final_survey_makes_directories_accessible_to_owner_only(tmp_path: Path) -> None:
+def test_scan_after_task_exit_makes_scratch_directories_accessible_only_to_owner(tmp_path: Path) -> None:
     (hidden := tmp_path / "work/hidden").mkdir(parents=True)
     (hidden / "file").write_text("1")
     hidden.chmod(0)
@@ -45,7 +45,7 @@ def test_final_survey_makes_directories_accessible_to_owner_only(tmp_path: Path)
     assert [path.stat().st_mode & 0o777 for path in (tmp_path, hidden)] == [0o700, 0o500]
 
 
-def test_oversized_record_is_ignored(tmp_path: Path) -> None:
+def test_oversized_known_files_manifest_in_scratch_directory_is_ignored(tmp_path: Path) -> None:
     with open(tmp_path / KNOWN_FILES_RECORD, "wb") as sparse:
         sparse.truncate(1 << 40)
     assert KnownFiles.load(str(tmp_path)) == KnownFiles()
@@ -63,7 +63,7 @@ def keep(directories: ScratchDirectories, fence: str, *, is_unsaved: bool = Fals
     return name
 
 
-def test_sizes_and_ranks_survive_supervisor_restart(tmp_path: Path) -> None:
+def test_scratch_directory_sizes_and_eviction_priorities_survive_supervisor_restart(tmp_path: Path) -> None:
     first = directories_in(tmp_path)
     keep(first, "1")
     keep(first, "2", is_unsaved=True)
@@ -72,7 +72,7 @@ def test_sizes_and_ranks_survive_supervisor_restart(tmp_path: Path) -> None:
     assert set(directories_in(tmp_path).list_items()) == set(first.list_items())
 
 
-def test_directory_needed_by_assigned_task_is_in_use(tmp_path: Path) -> None:
+def test_scratch_directory_needed_by_assigned_task_is_marked_in_use(tmp_path: Path) -> None:
     directories = directories_in(tmp_path)
     keep(directories, "1")
     keep(directories, "2")
@@ -80,7 +80,7 @@ def test_directory_needed_by_assigned_task_is_in_use(tmp_path: Path) -> None:
     assert [item.is_in_use for item in directories.list_items(needs)] == [True, False]
 
 
-def test_protected_directory_survives_stale_eviction_and_restart(tmp_path: Path) -> None:
+def test_directory_protected_after_listing_is_not_evicted_and_stays_protected_on_restart(tmp_path: Path) -> None:
     directories = directories_in(tmp_path)
     name = keep(directories, "1")
     directories.save_index()
@@ -91,7 +91,7 @@ def test_protected_directory_survives_stale_eviction_and_restart(tmp_path: Path)
     assert [item.rank for item in directories_in(tmp_path).list_items()] == [Rank.UNSAVED]
 
 
-def test_directory_used_after_listing_is_not_evicted(tmp_path: Path) -> None:
+def test_directory_used_after_being_listed_for_eviction_is_not_evicted(tmp_path: Path) -> None:
     directories = directories_in(tmp_path)
     idle, entered, changed = (keep(directories, fence) for fence in "123")
     listed = directories.list_items()
@@ -102,7 +102,9 @@ def test_directory_used_after_listing_is_not_evicted(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("has_other_format", [False, True])
-def test_unindexed_directory_counts_as_unsaved(tmp_path: Path, has_other_format: bool) -> None:
+def test_scratch_directory_missing_from_index_is_assumed_to_hold_unsaved_results(
+    tmp_path: Path, has_other_format: bool
+) -> None:
     name = keep(directories_in(tmp_path), "1")
     if has_other_format:
         index = {"clock_s": 9.0, "kept": {name: ["ann", [5, 1], 1.0, 9.0, True]}}
@@ -130,7 +132,7 @@ loop.run()
 """
 
 
-def test_removal_completes_when_its_helper_is_stopped(tmp_path: Path) -> None:
+def test_directory_removal_completes_when_helper_process_gets_sigstop(tmp_path: Path) -> None:
     (tmp_path / "tasks/1/work").mkdir(parents=True)
     subprocess.run([sys.executable, "-c", STOPS_FIRST_HELPER], cwd=tmp_path, check=True, timeout=30)
     assert not (tmp_path / "tasks/1").exists()

@@ -15,7 +15,7 @@ NOBODY = 65534
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
-def test_process_cannot_start_after_lease_ends() -> None:
+def test_process_cannot_start_as_pooled_unix_user_whose_lease_was_revoked() -> None:
     with tempfile.TemporaryDirectory() as directory:
         os.chmod(directory, 0o755)
         leases = Leases(directory)

@@ -68,7 +68,7 @@ def test_invalid_submitter_is_rejected_with_reason(name: str, group: str, reason
         check_submitter(name, group)
 
 
-def test_uid_shared_by_two_names_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_submitter_whose_uid_also_belongs_to_another_user_name_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     other = pwd.struct_passwd(("alice", *NOBODY[1:]))
     monkeypatch.setattr(pwd, "getpwuid", lambda _: other)
     with pytest.raises(ValueError, match="also belongs to 'alice'"):
@@ -81,7 +81,7 @@ def test_task_user_cannot_be_root_or_unknown(name: str) -> None:
         TaskIdentity.from_name(name)
 
 
-def test_lookups_of_one_user_share_one_process(
+def test_repeated_lookups_of_same_user_fork_only_one_helper_process(
     loop: Loop, members: UserLookup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     forks, fork = [], os.fork

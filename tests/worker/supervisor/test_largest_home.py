@@ -25,7 +25,9 @@ class Helpers:
         self.finish = partial(on_answer, work())
 
 
-def test_largest_home_is_reported_while_disk_space_is_low(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_largest_home_directory_is_reported_while_disk_space_is_low(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     leases = Leases(str(tmp_path / "users"))
     for user, owner, size_mib in zip(NAMES, ("alice", "bob", "carol"), (1, 17, 0), strict=False):
         leases.grant(user, os.getuid(), os.getgid(), Lease(owner, "scheduler"))

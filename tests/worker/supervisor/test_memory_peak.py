@@ -33,14 +33,14 @@ async def test_peak_covers_all_processes_without_double_counting(name: str, dire
     assert finished.report.memory_peak_bytes == pytest.approx(200 * MIB, rel=0.15)
 
 
-async def test_task_without_reservation_has_highest_oom_score(directory: Path) -> None:
+async def test_task_without_memory_reservation_has_highest_oom_score(directory: Path) -> None:
     script = "cat /proc/self/oom_score_adj"
     async with CommandHarness(directory) as harness:
         assert (await harness.run(shell=script)).stdout == "1000\n"
         assert int((await harness.run(shell=script, resources={"memory": 1 << 40})).stdout) < 1000
 
 
-async def test_steady_memory_lowers_oom_score_of_task_and_new_children(directory: Path) -> None:
+async def test_stable_memory_usage_lowers_oom_score_of_task_and_its_new_children(directory: Path) -> None:
     program = """
 import os, pathlib, time
 score = pathlib.Path("/proc/self/oom_score_adj")
@@ -70,7 +70,7 @@ else:
         pytest.param(range(7200), 600, id="only last ten minutes of a leak count"),
     ],
 )
-def test_growth_is_memory_above_steady_size(sizes: Sequence[int], growth: int) -> None:
+def test_memory_growth_is_measured_against_moving_average_of_usage(sizes: Sequence[int], growth: int) -> None:
     steady = SteadyMemoryAverage()
     for age_s, size in enumerate(sizes, 1):
         steady.add(size, age_s)
@@ -78,7 +78,7 @@ def test_growth_is_memory_above_steady_size(sizes: Sequence[int], growth: int) -
 
 
 @pytest.mark.parametrize(("size_mib", "kills", "verdict"), [(200, 1, True), (200, 0, False), (1, 1, False)])
-def test_only_large_command_is_assumed_oom_killed(
+def test_sigkill_is_attributed_to_oom_killer_only_if_command_used_much_memory(
     size_mib: int, kills: int, verdict: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     counts = iter((7, 7 + kills))

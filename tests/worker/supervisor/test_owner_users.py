@@ -37,13 +37,13 @@ def name_for(users: OwnerUsers, owner: str, origin: str = "scheduler") -> str:
     return found.name if isinstance(found, TaskIdentity) else found
 
 
-def test_sysusers_creates_pool_users_without_home_directories() -> None:
+def test_sysusers_conf_creates_pooled_unix_users_without_home_directories() -> None:
     lines = (resources.files("taskd") / "systemd/sysusers.conf").read_text().splitlines()
     homes = {line.split()[1]: line.split()[-2] for line in lines if line.startswith("u taskd-task-")}
     assert homes == dict.fromkeys(NAMES, "/")
 
 
-def test_lease_lasts_until_freed(leases: Leases) -> None:
+def test_task_owner_keeps_same_pooled_unix_user_until_it_is_freed(leases: Leases) -> None:
     users = OwnerUsers(leases, ())
     leased = [name_for(users, "ana"), name_for(users, "ana", "worker"), name_for(users, "ben")]
     assert leased == list(NAMES[:3])
@@ -54,15 +54,17 @@ def test_lease_lasts_until_freed(leases: Leases) -> None:
     assert [name_for(users, "dora"), name_for(users, "ana")] == [NAMES[0], NAMES[4]]
 
 
-def test_worker_key_cannot_exhaust_the_pool(leases: Leases) -> None:
+def test_owner_names_spoofed_with_worker_key_cannot_exhaust_unix_user_pool(leases: Leases) -> None:
     users = OwnerUsers(leases, ())
-    invented = [name_for(users, f"invented{number}", "worker") for number in range(49)]
+    spoofed = [name_for(users, f"invented{number}", "worker") for number in range(49)]
     others = [name_for(users, f"user{number}") for number in range(17)]
-    assert invented[:-1] + others[:-1] == list(NAMES)
-    assert all("taskd node free-user" in rejection for rejection in (invented[-1], others[-1]))
+    assert spoofed[:-1] + others[:-1] == list(NAMES)
+    assert all("taskd node free-user" in rejection for rejection in (spoofed[-1], others[-1]))
 
 
-def test_pool_user_authenticates_as_lease_owner(leases: Leases, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pooled_unix_user_authenticates_as_task_owner_it_is_leased_to(
+    leases: Leases, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(user_pool, "Leases", lambda: leases)
     name = name_for(OwnerUsers(leases, ()), "root", "worker")
     assert unix_auth._caller_for_pool_user(name) == Caller("root", is_admin=False, origin="worker", is_task=True)

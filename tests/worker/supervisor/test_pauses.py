@@ -117,7 +117,9 @@ MPI = ("--allow-run-as-root", "--oversubscribe", "-n", "2")
         pytest.param(("mpirun.mpich", "-n", "2", "sh", "-c", "sleep 1; echo done"), id="MPICH", marks=pytest.mark.slow),
     ],
 )
-def test_programs_do_not_notice_pauses(shim: Shim, argv: tuple[str, ...]) -> None:
+def test_pausing_program_for_snapshots_does_not_change_its_output_or_exit_code(
+    shim: Shim, argv: tuple[str, ...]
+) -> None:
     if not shutil.which(argv[0]):
         pytest.skip(f"needs {argv[0]}")
 
@@ -140,7 +142,9 @@ def test_programs_do_not_notice_pauses(shim: Shim, argv: tuple[str, ...]) -> Non
         pytest.param(("gdb", "-batch", "-ex", "run", "--args", "sh", "job"), id="gdb", marks=pytest.mark.slow),
     ],
 )
-def test_pause_fails_under_parent_that_reacts_to_sigstop(tmp_path: Path, argv: tuple[str, ...]) -> None:
+def test_snapshot_pause_is_refused_for_program_running_under_script_or_gdb(
+    tmp_path: Path, argv: tuple[str, ...]
+) -> None:
     if not shutil.which(argv[0]):
         pytest.skip(f"needs {argv[0]}")
     shim = Shim(None)
@@ -156,7 +160,7 @@ def test_pause_fails_under_parent_that_reacts_to_sigstop(tmp_path: Path, argv: t
     shim.run(test)
 
 
-def test_process_stopped_by_user_stays_stopped_after_pause(shim: Shim) -> None:
+def test_process_suspended_by_user_stays_suspended_after_snapshot_pause(shim: Shim) -> None:
     def test(pauses: PauseController) -> None:
         program = shim.start("sh", "-c", "kill -STOP $$")
         os.waitpid(program.pid, os.WUNTRACED)
@@ -168,7 +172,7 @@ def test_process_stopped_by_user_stays_stopped_after_pause(shim: Shim) -> None:
     shim.run(test)
 
 
-def test_overdue_pause_resumes_program_and_fails(shim: Shim) -> None:
+def test_snapshot_pause_exceeding_time_limit_resumes_program_and_raises(shim: Shim) -> None:
     def test(pauses: PauseController) -> None:
         program = shim.start("sh", "-c", "echo; cat", stdin=subprocess.PIPE)
         assert program.stdout is not None
@@ -209,7 +213,9 @@ for step in itertools.count():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["opened for each save", "kept open"])
-def test_snapshots_rarely_interrupt_a_save(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str) -> None:
+def test_snapshots_rarely_capture_half_written_checkpoint_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str
+) -> None:
     shim = Shim(None)
     store = DirectoryStore(tmp_path / "store")
     monkeypatch.setattr(snapshotter, "SnapshotUpload", lambda *_: store)

@@ -40,7 +40,7 @@ def test_forwarded_port_reaches_task_listener(attempt: Sessions) -> None:
         session.close()
 
 
-def test_loopback_listener_of_another_user_is_rejected(attempt: Sessions) -> None:
+def test_port_forwarding_refuses_listening_socket_of_another_user(attempt: Sessions) -> None:
     with ExitStack() as stack:
         with as_other_user():
             stack.enter_context(socket.create_server(("127.0.0.1", attempt.port)))
@@ -50,7 +50,9 @@ def test_loopback_listener_of_another_user_is_rejected(attempt: Sessions) -> Non
             attempt._open_port(OpenRequest("port"))
 
 
-def test_transient_listener_of_another_user_is_rejected(attempt: Sessions, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_port_forwarding_refuses_other_users_socket_that_listens_only_during_connect(
+    attempt: Sessions, monkeypatch: pytest.MonkeyPatch
+) -> None:
     connect = socket.socket.connect
     with socket.create_server(("127.0.0.2", attempt.port)), ExitStack() as stack:
 

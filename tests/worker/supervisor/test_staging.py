@@ -135,13 +135,13 @@ def sim(tmp_path: Path) -> Path:
     return tmp_path / "sim"
 
 
-async def test_command_sees_sent_files_but_no_internal_files_or_key(harness, files, sim):
-    sent = FilesSpec(send=(files.add_archive(f"{sim}/."), files.add_archive(sim)))
-    finished = await harness.run(shell="ls -A . ..; env | grep -c " + KEY, files=sent, cwd="sim")
+async def test_command_sees_its_input_files_but_no_internal_files_or_upload_key(harness, files, sim):
+    input_files = FilesSpec(send=(files.add_archive(f"{sim}/."), files.add_archive(sim)))
+    finished = await harness.run(shell="ls -A . ..; env | grep -c " + KEY, files=input_files, cwd="sim")
     assert finished.stdout.split() == [".:", "data", "run", "..:", "data", "run", "sim", "0"]
 
 
-async def test_command_receives_complete_input(harness, files):
+async def test_command_receives_large_stdin_input_completely(harness, files):
     text = b"one\n" * 500_000
     name = hashlib.sha256(text).hexdigest()
     files.archives[name] = text
@@ -158,13 +158,13 @@ async def test_results_are_uploaded_on_success_and_failure(harness, files, sim, 
     assert returned_files(finished, files) == ["sim/result-7.csv"]  # Input files are excluded.
 
 
-async def test_temporary_files_are_not_fetched_and_empty_fetch_succeeds(harness, files):
+async def test_temporary_files_are_not_uploaded_and_task_without_output_files_succeeds(harness, files):
     finished = await harness.run(shell="mktemp; echo 1 > $TASKD_RESULT_FILE", files=FilesSpec(fetch=("*", ".*")))
     assert (finished.outcome, finished.report.files, files.requests) == (Outcome.OK, None, 0)
 
 
 @pytest.mark.parametrize(("file", "fetch"), [("result", ("result",)), ("$TASKD_RESULT_FILE", ())])
-async def test_attempt_is_lost_if_machine_error_prevents_reading_result(harness, file, fetch):
+async def test_attempt_is_lost_if_worker_runs_out_of_file_descriptors_reading_result(harness, file, fetch):
     finished = await harness.run(
         shell=f"echo 1 > {file}; prlimit --pid $PPID --nofile=3:", files=FilesSpec(fetch=fetch)
     )
@@ -180,7 +180,7 @@ def noexec_directory(directory: Path) -> Iterator[Path]:
     subprocess.run(["umount", "--lazy", directory], check=True)
 
 
-async def test_noexec_mount_is_a_machine_error(noexec_directory):
+async def test_noexec_mount_is_reported_as_worker_fault_not_task_failure(noexec_directory):
     async with CommandHarness(noexec_directory) as harness:
         finished = await harness.run(shutil.copy("/bin/true", noexec_directory))
     assert (finished.error.type, "noexec" in finished.error.message) == (MACHINE_ERROR, True)
@@ -214,7 +214,7 @@ async def test_timeout_does_not_apply_to_result_upload(harness, files):
     assert (finished.outcome, returned_files(finished, files)) == (Outcome.OK, ["result"])
 
 
-async def test_only_small_results_are_inlined_in_report(harness, files):
+async def test_only_small_result_files_are_inlined_in_report_instead_of_uploaded(harness, files):
     scripts = ("echo 1 > result", "head -c 50000 /dev/zero > result", "head -c 70000 /dev/zero > result", LARGE)
     finished_attempts = [await harness.run(shell=script, files=FilesSpec(fetch=("result",))) for script in scripts]
     assert [finished.report.files.data is not None for finished in finished_attempts] == [True, True, False, False]
@@ -242,7 +242,7 @@ async def test_kill_does_not_abort_upload_of_successful_command(harness, files):
     assert (finished.outcome, returned_files(finished, files)) == (Outcome.OK, ["result"])
 
 
-async def test_aborted_delivery_warns_about_files_left_on_worker(harness, files):
+async def test_aborted_result_upload_warns_about_files_left_on_worker(harness, files):
     files.error_statuses = [503] * 100
     key = harness.start(shell=f"{LARGE}; cp result result2", files=FilesSpec(fetch=("result*",)))
     assert await harness.wait_progress(key) == "waits to send 2 files (19.5KiB): because of 503"
@@ -253,7 +253,7 @@ async def test_aborted_delivery_warns_about_files_left_on_worker(harness, files)
     assert warning == "2 files (19.5KiB), including result, are only on the worker, because somebody is in a hurry"
 
 
-async def test_huge_result_is_rejected_before_it_is_read(harness, files):
+async def test_result_file_too_large_for_store_is_rejected_without_reading_it(harness, files):
     files.error_statuses = [413]
     finished = await harness.run(shell="truncate -s 1T result", files=FilesSpec(fetch=("result",)))
     assert finished.error.message.startswith(
@@ -261,7 +261,7 @@ async def test_huge_result_is_rejected_before_it_is_read(harness, files):
     )
 
 
-async def test_unpack_failure_fails_start_with_cause(harness, files, sim):
+async def test_failure_to_unpack_input_archive_fails_task_start_with_reason(harness, files, sim):
     twice = (files.add_archive(sim / "data"), files.add_archive(f"{sim}/."))
     garbage_digest = hashlib.sha256(b"x" * 600).hexdigest()
     files.archives[garbage_digest] = b"x" * 600
@@ -271,7 +271,7 @@ async def test_unpack_failure_fails_start_with_cause(harness, files, sim):
         assert cause in finished.error.message
 
 
-async def test_rejected_results_fail_successful_command(harness, files):
+async def test_successful_command_fails_if_file_store_rejects_its_result_upload(harness, files):
     files.error_statuses = [413, 413]
     message = r"the task's results cannot be returned: because of 413\. .*: taskd fetch \S+ result --attempt 1"
     finished = await harness.run(shell=LARGE, files=FilesSpec(fetch=("result",)))
@@ -283,7 +283,7 @@ async def test_rejected_results_fail_successful_command(harness, files):
     assert re.fullmatch(message, warning)
 
 
-async def test_too_deep_directory_is_skipped_with_warning(harness, files):
+async def test_too_deeply_nested_output_directory_is_not_uploaded_and_warns(harness, files):
     code = "import os\nopen('result', 'w')\nfor _ in range(1500): os.mkdir('d'); os.chdir('d')"
     finished = await harness.run(PYTHON, "-c", code, files=FilesSpec(fetch=("*",)))
     assert (finished.outcome, returned_files(finished, files)) == (Outcome.OK, ["result"])

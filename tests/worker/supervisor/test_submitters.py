@@ -82,7 +82,7 @@ async def test_function_runs_as_submitter(lab: SubmitterHarness) -> None:
 
 
 @needs_root
-async def test_mismatched_submit_directory_falls_back_or_fails_if_required(lab: SubmitterHarness) -> None:
+async def test_unavailable_submit_directory_falls_back_to_scratch_or_fails_if_required(lab: SubmitterHarness) -> None:
     private = lab.context.directory / "closed"
     private.mkdir(0o700)
     actual = submitted_in_directory(lab.context.directory)["submit_dir"]
@@ -117,7 +117,7 @@ async def test_submit_directory_with_same_inode_but_other_owner_is_not_used(lab:
 
 
 @needs_root
-async def test_inaccessible_state_directory_is_a_machine_error(lab: SubmitterHarness) -> None:
+async def test_inaccessible_state_directory_is_reported_as_worker_fault(lab: SubmitterHarness) -> None:
     lab.context.directory.chmod(0o700)
     finished = await lab.run("true", owner=USER)
     assert (finished.outcome, finished.error.type) == (Outcome.SPAWN_FAILED, MACHINE_ERROR)
@@ -125,7 +125,7 @@ async def test_inaccessible_state_directory_is_a_machine_error(lab: SubmitterHar
 
 @needs_root
 @pytest.mark.parametrize("owner", ["root", "daemon", "no-such-user", "../root", "0", "65534"])
-async def test_owner_without_usable_account_is_rejected(lab: SubmitterHarness, owner: str) -> None:
+async def test_task_whose_owner_has_no_regular_unix_account_fails_to_start(lab: SubmitterHarness, owner: str) -> None:
     finished = await lab.run("id", owner=owner)
     assert (finished.outcome, finished.error.type, finished.stdout) == (Outcome.SPAWN_FAILED, "NoSuchUser", "")
 
@@ -140,7 +140,7 @@ async def test_supervisor_caps_requested_process_limit() -> None:
 
 
 @needs_root
-async def test_supervisor_without_submitters_group_rejects_submitter_mode() -> None:
+async def test_running_tasks_as_submitter_requires_configured_submitters_group() -> None:
     with traversable_directory() as directory:
         harness = SubmitterHarness(directory, submitters="")
         with pytest.raises(ConfigError, match="TASKD_SUBMITTERS=GROUP"):
@@ -164,13 +164,13 @@ def test_attempt_terminated_during_user_lookup_does_not_start() -> None:
 
 
 async def test_single_user_worker_uses_submit_directory_only_for_that_user(tmp_path: Path) -> None:
-    me = pwd.getpwuid(os.getuid()).pw_name
+    current_user = pwd.getpwuid(os.getuid()).pw_name
     (tmp_path / "worker").mkdir()
     async with CommandHarness(tmp_path / "worker") as harness:
-        mine = await harness.run("pwd", owner=me, **submitted_in_directory(tmp_path))
+        same_user = await harness.run("pwd", owner=current_user, **submitted_in_directory(tmp_path))
         other = await harness.run("pwd", owner="alice", **submitted_in_directory(tmp_path))
         wrote = await harness.run("touch", "answer.txt", owner="alice", **submitted_in_directory(tmp_path))
-    assert (mine.stdout.strip(), mine.report.missed_submit_dir) == (str(tmp_path), False)
+    assert (same_user.stdout.strip(), same_user.report.missed_submit_dir) == (str(tmp_path), False)
     assert (other.stdout.strip() != str(tmp_path), other.report.missed_submit_dir) == (True, True)
-    assert (mine.report.warnings, other.report.warnings) == ((), ())
+    assert (same_user.report.warnings, other.report.warnings) == ((), ())
     assert (wrote.report.leftover.count, wrote.report.leftover.is_significant) == (1, True)

@@ -35,7 +35,7 @@ WAIT_SCRIPT = "mkfifo go; echo $$; read code < go; echo end; exit $code"
 
 
 @users
-async def test_commands_outlive_their_worker(directory: Path, user: str) -> None:
+async def test_running_commands_survive_worker_daemon_restart(directory: Path, user: str) -> None:
     worker = uuid.uuid4().hex
     async with CommandHarness(directory, user=user, worker=worker) as first:
         first.keeps_tasks = True
@@ -74,7 +74,7 @@ async def test_commands_outlive_their_worker(directory: Path, user: str) -> None
     await until(lambda: not is_alive(first.supervisor.pid))
 
 
-async def test_worker_adopts_commands_whose_notes_exceed_one_frame(directory: Path) -> None:
+async def test_restarted_worker_adopts_commands_whose_recovery_data_exceeds_one_ipc_frame(directory: Path) -> None:
     worker = uuid.uuid4().hex
     resources = {"x" * (FRAME_BYTES_MAX // 4): 1000}
     async with CommandHarness(directory, worker=worker) as first:
@@ -86,7 +86,7 @@ async def test_worker_adopts_commands_whose_notes_exceed_one_frame(directory: Pa
         assert {it.key for it in second.held} == set(keys)
 
 
-async def test_unjournaled_outcome_is_reported_again(directory: Path) -> None:
+async def test_result_not_yet_journaled_is_reported_again_after_worker_restart(directory: Path) -> None:
     worker = uuid.uuid4().hex
     for _ in range(2):
         async with CommandHarness(directory, worker=worker) as harness:
@@ -129,7 +129,9 @@ async def test_supervisor_death_kills_tasks_and_marks_them_lost(directory: Path)
         await follower.close()
 
 
-async def test_in_flight_kill_is_resent_after_reconnect(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_kill_request_lost_in_transit_is_resent_after_reconnecting_to_supervisor(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with CommandHarness(directory) as harness:
         key = harness.start(shell="echo started; sleep 1000")
         follower = harness.follow(key)
@@ -175,7 +177,7 @@ async def test_next_supervisor_kills_task_orphaned_by_supervisor_and_shim(direct
         supervisor.wait()
 
 
-async def test_timeout_is_enforced_without_worker_or_supervisor(directory: Path) -> None:
+async def test_task_timeout_is_enforced_while_worker_is_down_and_supervisor_is_frozen(directory: Path) -> None:
     worker = uuid.uuid4().hex
     async with CommandHarness(directory, worker=worker) as first:
         first.keeps_tasks = True
@@ -192,7 +194,9 @@ async def test_timeout_is_enforced_without_worker_or_supervisor(directory: Path)
 
 
 @users
-async def test_killed_or_stopped_shim_loses_attempt_and_kills_its_processes(directory: Path, user: str) -> None:
+async def test_killing_or_freezing_task_shim_marks_attempt_lost_and_kills_its_processes(
+    directory: Path, user: str
+) -> None:
     async with CommandHarness(directory, user=user) as harness:
         other = harness.start(shell=WAIT_SCRIPT)
         other_pid = await harness.follow(other).line()
@@ -213,7 +217,7 @@ async def test_killed_or_stopped_shim_loses_attempt_and_kills_its_processes(dire
         assert (await harness.wait_finished(other)).report.exit_code == 7
 
 
-async def test_shim_ignores_ordinary_signals(directory: Path) -> None:
+async def test_task_cannot_stop_its_parent_shim_with_catchable_signals(directory: Path) -> None:
     async with CommandHarness(directory) as harness:
         finished = await harness.run(
             shell="for name in TERM INT HUP QUIT USR1 USR2 ALRM TSTP 35; do kill -$name $PPID; done; exit 3"
@@ -236,7 +240,7 @@ async def test_no_command_starts_twice_while_shims_are_killed(directory: Path) -
         assert len(starts) == len(set(starts))
 
 
-async def test_shims_are_reused_per_owner_and_origin_and_exit_when_idle(directory: Path) -> None:
+async def test_shim_processes_are_reused_only_for_same_submitter_and_exit_when_idle(directory: Path) -> None:
     async with CommandHarness(directory) as harness:
         open_fds = len(os.listdir(f"/proc/{harness.supervisor.pid}/fd"))
         used: dict[tuple[str, str], list[str]] = defaultdict(list)
@@ -315,7 +319,7 @@ async def test_attempt_stuck_on_hung_disk_can_be_killed_or_time_out(directory: P
         assert (await harness.wait_finished(first)).outcome is Outcome.OK
 
 
-async def test_next_worker_keeps_short_output_whose_report_may_be_dropped(directory: Path) -> None:
+async def test_restarted_worker_keeps_short_output_on_disk_for_task_with_many_retries(directory: Path) -> None:
     worker = uuid.uuid4().hex
     async with CommandHarness(directory, worker=worker) as first:
         first.keeps_tasks = True

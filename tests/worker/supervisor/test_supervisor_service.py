@@ -61,7 +61,9 @@ def _send(directory: Path, *frames: bytes) -> socket.socket:
     return connection
 
 
-async def test_service_serves_successive_workers(service: subprocess.Popen[bytes], directory: Path) -> None:
+async def test_supervisor_service_accepts_new_worker_after_previous_one_exits(
+    service: subprocess.Popen[bytes], directory: Path
+) -> None:
     assert ((directory / "tasks.sock").stat().st_mode & 0o777, (directory / "tasks.sock").owner()) == (0o600, "daemon")
     for _ in range(2):
         with traversable_directory() as state:
@@ -73,7 +75,9 @@ async def test_service_serves_successive_workers(service: subprocess.Popen[bytes
         await CommandHarness(directory, user="daemon").__aenter__()
 
 
-async def test_named_task_user_is_reported_as_shared(service: subprocess.Popen[bytes], directory: Path) -> None:
+async def test_supervisor_reports_that_all_tasks_share_its_configured_unix_user(
+    service: subprocess.Popen[bytes], directory: Path
+) -> None:
     for user in (USER, ""):
         with traversable_directory() as state:
             async with CommandHarness(state, user=user) as harness:

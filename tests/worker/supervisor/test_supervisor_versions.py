@@ -39,7 +39,7 @@ FIELDS = {
 
 
 @pytest.mark.parametrize("kind", FIELDS, ids=lambda kind: kind.__name__)
-def test_messages_only_gain_trailing_fields_with_defaults(kind: type) -> None:
+def test_supervisor_protocol_messages_only_gain_trailing_fields_with_defaults(kind: type) -> None:
     known = FIELDS[kind].split()
     fields = msgspec.structs.fields(kind)
     assert [field.name for field in fields[: len(known)]] == known
@@ -55,7 +55,7 @@ async def test_supervisor_ignores_unknown_fields_and_messages(directory: Path, m
         assert (await harness.run("echo", "hello")).stdout == "hello\n"
 
 
-def test_changing_start_messages_requires_protocol_bump() -> None:
+def test_changing_process_start_messages_requires_protocol_version_bump() -> None:
     """Otherwise an old supervisor would silently ignore a new task option."""
     checksum = zlib.crc32(" ".join(name for kind in START_TYPES for name in field_names(type_info(kind))).encode())
     assert {msg.PROTOCOL: checksum} == START_TYPES_CHECKSUM
@@ -93,7 +93,7 @@ async def test_outdated_supervisor_finishes_its_tasks_and_is_replaced(
         await harness.__aexit__()
 
 
-async def test_outdated_supervisor_is_dismissed_again_if_it_does_not_exit(
+async def test_outdated_supervisor_is_asked_to_exit_again_if_it_ignores_first_request(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with CommandHarness(directory, worker="a" * 32) as before:

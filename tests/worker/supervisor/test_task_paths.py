@@ -47,7 +47,9 @@ async def harness(directory: Path, files: RecordingFileSystem, docs: Path) -> As
         yield harness
 
 
-async def test_root_never_resolves_task_controlled_paths(harness: CommandHarness, files: RecordingFileSystem) -> None:
+async def test_supervisor_never_resolves_task_controlled_paths_as_root(
+    harness: CommandHarness, files: RecordingFileSystem
+) -> None:
     linked_path = str(files.path / "link")
     missing = str(files.path / "missing")
     runs: list[tuple[Outcome, tuple[str, ...], dict[str, Any]]] = [
@@ -68,7 +70,7 @@ async def test_root_never_resolves_task_controlled_paths(harness: CommandHarness
     assert files.requests
 
 
-async def test_cwd_cannot_reach_into_private_directory(
+async def test_task_cwd_cannot_reach_private_directory_via_symlink_race_or_proc(
     harness: CommandHarness, files: RecordingFileSystem, docs: Path
 ) -> None:
     def swap_link(user: int, process: int, name: str) -> None:

@@ -70,7 +70,7 @@ async def start_and_terminate(stage: CommandHarness, script: str, **fields: Any)
         'echo regular > ckpt; sleep 2; bash -c "$SCRIPT"',
     ],
 )
-async def test_wrapped_program_saves_on_sigterm_and_script_does_not_continue(
+async def test_program_inside_shell_script_can_checkpoint_on_sigterm_and_script_stops(
     stage: CommandHarness, script: str
 ) -> None:
     finished = await start_and_terminate(stage, script)

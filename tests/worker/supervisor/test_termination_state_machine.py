@@ -22,7 +22,7 @@ def test_timeout_sends_sigterm_then_sigkill() -> None:
     assert (termination.outcome(CLEAN_EXIT), termination.due_at) == (Outcome.TIMEOUT, math.inf)
 
 
-def test_setup_does_not_count_toward_timeout() -> None:
+def test_setup_time_before_command_starts_does_not_count_toward_timeout() -> None:
     termination = AttemptLifecycle(0, timeout_s=10, grace_s=5)
     termination.suspend_timeout()
     assert termination.advance(100) == 0
@@ -31,13 +31,13 @@ def test_setup_does_not_count_toward_timeout() -> None:
 
 
 @pytest.mark.parametrize(("quiet_at", "term_at"), [(0, 10), (12, 12), (99, 14)])
-def test_sigterm_is_delayed_for_save_up_to_limit_then_grace_period_starts(quiet_at: int, term_at: int) -> None:
+def test_sigterm_waits_limited_time_for_checkpoint_write_then_grace_period_starts(quiet_at: int, term_at: int) -> None:
     termination = AttemptLifecycle(0, timeout_s=10, grace_s=16, term_delay_s=4)
     sent = {now: number for now in range(50) if (number := termination.advance(now, is_quiet=now >= quiet_at))}
     assert sent == {term_at: SIGTERM, term_at + 16: SIGKILL}
 
 
-def test_command_exiting_while_sigterm_is_delayed_keeps_its_outcome() -> None:
+def test_command_exiting_0_before_delayed_timeout_sigterm_still_succeeds() -> None:
     termination = AttemptLifecycle(0, timeout_s=10, grace_s=16, term_delay_s=4)
     termination.advance(10, is_quiet=False)
     termination.on_exit()
@@ -45,7 +45,7 @@ def test_command_exiting_while_sigterm_is_delayed_keeps_its_outcome() -> None:
     assert termination.leftovers_deadline(11) == 11 + LEFTOVERS_S
 
 
-def test_exit_0_after_sigterm_is_preempted() -> None:
+def test_exit_code_0_after_sigterm_is_reported_as_preempted() -> None:
     termination = AttemptLifecycle(0, timeout_s=0, grace_s=30)
     termination.stop(1)
     assert (termination.advance(1), termination.due_at) == (SIGTERM, math.inf)
@@ -53,7 +53,7 @@ def test_exit_0_after_sigterm_is_preempted() -> None:
     assert (termination.outcome(CLEAN_EXIT), termination.leftovers_deadline(2)) == (Outcome.PREEMPTED, 32)
 
 
-def test_first_failure_cause_wins() -> None:
+def test_attempt_reports_first_of_several_failure_causes() -> None:
     termination = AttemptLifecycle(0, timeout_s=10, grace_s=5)
     termination.fail(ErrorInfo("first"), Outcome.OOM)
     termination.fail(ErrorInfo("second"), Outcome.LOST)
@@ -73,7 +73,7 @@ def test_first_failure_cause_wins() -> None:
         (Report(exit_code=0, error=ErrorInfo(MACHINE_ERROR)), Outcome.LOST),
     ],
 )
-def test_report_determines_outcome_without_termination_cause(report: Report, outcome: Outcome) -> None:
+def test_exit_status_determines_outcome_when_attempt_was_not_terminated(report: Report, outcome: Outcome) -> None:
     assert AttemptLifecycle(0, 0, 5).outcome(report) is outcome
 
 
