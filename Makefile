@@ -89,7 +89,7 @@ check: $(VENV)/.develops ## Lint, and check formatting, types and generated file
 	$(BIN)/mypy
 	$(BIN)/python packaging/pins.py --check
 	@cd $(WEB) && sha256sum --check --quiet libraries.sha256 || { echo "run: make web-libs"; exit 1; }
-	$(BIN)/pytest tests/test_layers.py tests/test_messages.py tests/test_names.py \
+	$(BIN)/pytest tests/test_layers.py tests/test_messages.py tests/test_names.py tests/test_vocabulary.py \
 		tests/test_docs.py::test_generated_pages_are_not_stale tests/interface tests/scenarios
 	@PATH="$$PATH:$(CURDIR)/build/tools/bin"; \
 		if command -v actionlint >/dev/null; then actionlint .github/workflows/*.yml; \

@@ -27,7 +27,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(WorkerSessions())
     Daemon.is_forked = True
     # Most tests transfer no files, and starting the file server costs more than the rest of a forked daemon.
-    os.environ["ALTERED_LATE_FILE_PROCESS"] = "1"
+    os.environ["ALTERED_LAZY_FILE_SERVER"] = "1"
     for variable in ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"):  # They would hide the fake GPUs from workers.
         os.environ.pop(variable, None)
     gc.set_threshold(20_000)

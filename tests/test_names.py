@@ -49,8 +49,8 @@ def test_class_names_are_unique():
 
 
 def test_duplicate_class_name_is_detected():
-    tree = ast.parse("class Room: ...")
-    assert duplicate_classes({"taskd.a": tree, "taskd.b": tree}) == {"Room": ["taskd.a", "taskd.b"]}
+    tree = ast.parse("class Queue: ...")
+    assert duplicate_classes({"taskd.a": tree, "taskd.b": tree}) == {"Queue": ["taskd.a", "taskd.b"]}
 
 
 # -- Unused names ------------------------------------------------------------------------------------------------------

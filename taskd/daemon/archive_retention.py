@@ -74,7 +74,7 @@ class ArchiveRetention:
         self._store = store
         self._metadata = metadata
         # Increasing `finished_age_max` makes evictable archives safe again.
-        self._reviewed_config = files.process.config
+        self._reviewed_config = files.server.config
         self._reviewed_at = -inf
         self._unreferenced_since: dict[str, float] = {}  # archives that were unreferenced when last checked
 
@@ -107,7 +107,7 @@ class ArchiveRetention:
 
         The result is less than `default_s` if `finished_age_max` is short, and more if the scan was slow.
         """
-        age_max_s = self._files.process.config.scheduler.finished_age_max or inf
+        age_max_s = self._files.server.config.scheduler.finished_age_max or inf
         return max(INTERVAL_S_MIN, min(default_s, age_max_s / 10), (monotonic() - started_at) / DUTY_CYCLE_MAX)
 
     async def _make_expiry_check(self) -> Callable[[TaskRow], bool]:
@@ -117,7 +117,7 @@ class ArchiveRetention:
         """
         archives = self._files.access.store
         loaded = await self._store.load()  # With a shared database, a standby has no commit ages in memory.
-        expired_commits = stored_commits_older_than(loaded, self._files.process.config.scheduler.finished_age_max)
+        expired_commits = stored_commits_older_than(loaded, self._files.server.config.scheduler.finished_age_max)
 
         def is_expired(row: TaskRow) -> bool:
             if not row.finished_s or not archives.is_expired(row.finished_s):
@@ -141,8 +141,8 @@ class ArchiveRetention:
         released = {name for name, used_utc in expired.items() if used_utc == RELEASED_UTC}
         await self._purge_released(released, archives)
         names = expired.keys() - released
-        if monotonic() >= self._reviewed_at + REVIEW_S or self._files.process.config != self._reviewed_config:
-            self._reviewed_config = self._files.process.config
+        if monotonic() >= self._reviewed_at + REVIEW_S or self._files.server.config != self._reviewed_config:
+            self._reviewed_config = self._files.server.config
             self._reviewed_at = monotonic()
             await asyncio.to_thread(archives.tombstones.trim)
             names.update(archive.name for archive in await asyncio.to_thread(archives.list_evictable))

@@ -17,7 +17,7 @@ class Files:
 
     def __init__(self, directory: Path, api_socket: str, config: Config, node: NodeInfo, gid: int | None) -> None:
         """`gid` is the group of files.sock. Raises ConfigError."""
-        self.process = FileServerMonitor(directory, api_socket, config, node, gid)
-        self.access = ArchiveAccess(self.process)
-        self.deletion = ArchiveDeletion(self.process, self.access)
-        self.transfers = FileTransfers(self.process.socket)
+        self.server = FileServerMonitor(directory, api_socket, config, node, gid)
+        self.access = ArchiveAccess(self.server)
+        self.deletion = ArchiveDeletion(self.server, self.access)
+        self.transfers = FileTransfers(self.server.socket)

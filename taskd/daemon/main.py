@@ -258,7 +258,7 @@ class Daemon:
         info = NodeInfo(identity.node_id, name, roles, store_id, secrets.randbits(63), VERSION)
         socket_gid = await users.group_id(config.api.socket_group)
         files = Files(state.main / "files", api_socket.path, config, info, socket_gid)
-        stack.callback(files.process.close)
+        stack.callback(files.server.close)
         runners: WorkerRunners | None = None
         if "worker" in roles:
             runners = await start_worker(
@@ -366,7 +366,7 @@ class Daemon:
             self._reload_keys(components.mesh), self._reload_certificate(), self._reload_settings(components)
         )
         self._reload_problems = [problem for problem in results if problem is not None]
-        components.resources.files.process.reload()
+        components.resources.files.server.reload()
         if (runners := components.resources.runners) is not None:
             runners.holds_scheduler_key = isinstance(components.mesh.keyring.keys.current, SchedulerKey)
             await runners.check_settings()
@@ -403,7 +403,7 @@ class Daemon:
         self._settings_check.on_reloaded(config)
         needs_restart = self._settings_check.needs_restart
         logs.set_level(config.node.log_level)
-        components.resources.files.process.config = config
+        components.resources.files.server.config = config
         components.service.api.restricted_users = config.api.restricted_users
         if components.shell.node.scheduler is not None:
             components.shell.post_event(ev.SettingsChanged(scheduler_settings(config)))

@@ -92,7 +92,7 @@ class DaemonService:
         self._node = shell.node
         self._files = files
         self._views = ClusterViews(shell, cluster, peers, state_dir, supervisor)
-        cluster_problems = ClusterProblems(shell, self._views, peers, files.process.replication_problems)
+        cluster_problems = ClusterProblems(shell, self._views, peers, files.server.replication_problems)
         self.problems = ProblemList(shell, peers, self._views.node_name, cluster_problems)
         self.problems.add_checks(self._views.problems)
         self._metrics = NodeCollector(
@@ -195,7 +195,7 @@ class DaemonService:
         This is informational rather than a problem, because two schedulers can share a machine. A port that causes harm
         is reported separately.
         """
-        listeners = (self._shell.mesh, self._files.process)
+        listeners = (self._shell.mesh, self._files.server)
         return tuple(
             MovedPort(self._node.info.name, listener.conflicting_port, listener.port)
             for listener in listeners

@@ -353,7 +353,7 @@ def _open_shell(resources: Resources, mesh: Mesh, *, is_founder: bool) -> Shell:
         offer,
         is_founder=is_founder,
         next_after=next_after,
-        files_port=resources.files.process.port,
+        files_port=resources.files.server.port,
     )
     shell = Shell(
         node,
@@ -402,7 +402,7 @@ def _open_service(resources: Resources, shell: Shell, calls: PeerCalls, audit: A
         runners=runners,
     )
     service.problems.add_checks(
-        shell.problems, shell.mesh.problems, resources.files.process.problems, resources.users.problems
+        shell.problems, shell.mesh.problems, resources.files.server.problems, resources.users.problems
     )
     if runners is not None:
         service.problems.add_checks(runners.problems)
@@ -525,18 +525,18 @@ def start_background_work(components: Components) -> None:
     store = components.resources.store
     runners = components.resources.runners
     start(
-        files.process.run(
+        files.server.run(
             shell, components.mesh, on_reachable=runners.report_offer if runners is not None else lambda: None
         )
     )
-    start(files.process.ping_periodically())
-    start(files.process.maintain_socket())
+    start(files.server.ping_periodically())
+    start(files.server.maintain_socket())
     if runners is not None:
         start(runners.gpus.run())
         start(runners.usage.run(lambda usage: shell.post_event(ev.UsageMeasured(usage))))
         assert shell.node.worker is not None
         start(runners.evictor.run(shell.node.worker.assigned_attempts))
-        start(files.process.serve_space_requests(runners.evictor.reclaim_for_store))
+        start(files.server.serve_space_requests(runners.evictor.reclaim_for_store))
         start(runners.inputs.task_archives.run_prefetcher())
         start(runners.unpacked_data.remove_unpacked_archives())
         start(runners.watch_health())
@@ -551,7 +551,7 @@ def start_background_work(components: Components) -> None:
     else:
         problems = components.service.problems
         start(resync_watches(shell, store))
-        start(files.process.serve_claim_checks(store))
+        start(files.server.serve_claim_checks(store))
         start(components.service.archive_retention.run(lambda: problems.local_problem(LOST_STATE) is not None))
         start(store.watch_for_hangs())
         start(components.service.feed.run())

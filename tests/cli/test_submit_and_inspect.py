@@ -442,7 +442,7 @@ def test_explain_shows_why_queued_task_cannot_start_on_each_node(taskd: Taskd, d
     assert "No machine could ever run it" in result.out
     assert max(map(len, result.out.splitlines())) <= 80
     assert "until 2033-05-18" in result.out
-    away = [{**never, "ever": ever, "connected": False, "reason": "is not connected"} for ever in (True, None)]
+    away = [{**never, "ever": fits, "connected": False, "reason": "is not connected"} for fits in (True, None)]
     daemon.service.explanations[0].update(nodes=[*away, never])
     result = taskd("explain", "last")
     assert "No machine" not in result.out

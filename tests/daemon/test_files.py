@@ -41,7 +41,7 @@ async def files(tmp_path: Path) -> AsyncIterator[Files]:
     node = NodeInfo(1, "head", ("scheduler",), b"s" * 16, 1, "1")
     daemon_files = Files(tmp_path / "files", f"{tmp_path}/taskd.sock", config, node, None)
     yield daemon_files
-    daemon_files.process.close()
+    daemon_files.server.close()
 
 
 @pytest.fixture
@@ -76,13 +76,13 @@ async def test_worker_probes_leader_file_port(files: Files, monkeypatch: pytest.
     monkeypatch.setattr(file_port, "PROBE_S", 0.0)
     monkeypatch.setattr(file_server_monitor, "PEER_CHECK_S", 0.01)
     leader = NodeInfo(2, "leader", ("scheduler",), b"s" * 16, 1, "1")
-    peer = PeerView(leader, "127.0.0.1:7710", "", None, None, files.process.port)  # Points at this node's own port.
+    peer = PeerView(leader, "127.0.0.1:7710", "", None, None, files.server.port)  # Points at this node's own port.
     peers = [peer]
     shell, mesh = SimpleNamespace(leader=2, subscriptions=Subscriptions()), SimpleNamespace(peers=lambda: peers)
     seen: asyncio.Queue[bool] = asyncio.Queue()
     running = asyncio.create_task(
-        files.process.run(
-            cast("Shell", shell), cast("Mesh", mesh), lambda: seen.put_nowait(files.process.leader_probe.is_reachable)
+        files.server.run(
+            cast("Shell", shell), cast("Mesh", mesh), lambda: seen.put_nowait(files.server.leader_probe.is_reachable)
         )
     )
     async with asyncio.timeout(20):
@@ -90,7 +90,7 @@ async def test_worker_probes_leader_file_port(files: Files, monkeypatch: pytest.
         peers[:] = [replace(peer, files_port=free_port())]
         assert await seen.get() is False
     running.cancel()
-    assert not files.process.is_running
+    assert not files.server.is_running
 
 
 async def test_worker_starts_file_server_eagerly(tmp_path: Path) -> None:
@@ -115,14 +115,14 @@ async def test_archive_missing_on_standby_is_detected_after_standby_restart(
     peers = [PeerView(node, "127.0.0.1:7710", KEY.fingerprint, None, None, standby.port)]
     shell = SimpleNamespace(leader=1, subscriptions=Subscriptions())
     mesh = SimpleNamespace(peers=lambda: peers, keyring=SimpleNamespace(keys=Keys(KEY)))
-    running = asyncio.create_task(files.process.run(cast("Shell", shell), cast("Mesh", mesh), lambda: None))
+    running = asyncio.create_task(files.server.run(cast("Shell", shell), cast("Mesh", mesh), lambda: None))
     try:
-        await until(lambda: files.process._comparison is not None and files.process._comparison.cluster.schedulers)
-        assert files.process.replication_problems() == {}
+        await until(lambda: files.server._comparison is not None and files.server._comparison.cluster.schedulers)
+        assert files.server.replication_problems() == {}
         replica.unlink()
         peers[0] = replace(peers[0], node=replace(node, boot=2))
-        await until(files.process.replication_problems)
-        assert files.process.replication_problems()[2].startswith("standby is missing 1 archive")
+        await until(files.server.replication_problems)
+        assert files.server.replication_problems()[2].startswith("standby is missing 1 archive")
     finally:
         running.cancel()
 

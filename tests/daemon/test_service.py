@@ -151,7 +151,7 @@ class ServiceHarness:
         self.keep_files = AsyncMock(return_value=True)  # returns whether a standby has the files
         files: Any = SimpleNamespace(
             deletion=SimpleNamespace(protect_archives=self.keep_files),
-            process=SimpleNamespace(replication_problems=dict, conflicting_port=0),
+            server=SimpleNamespace(replication_problems=dict, conflicting_port=0),
         )
         unused: Any = None
         self.service = DaemonService(

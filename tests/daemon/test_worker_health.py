@@ -45,7 +45,7 @@ async def test_worker_with_disk_failure_rejects_attempts_until_disk_is_fixed(tmp
     ended: list[AttemptEnded] = []
     async with monitored_health(tmp_path, missing, ended) as health:
         other = spawn_failed(new_key(), error_info("FileNotFoundError", "no such program"))
-        assert health.defer_start_failures([spawn_failed(new_key(), error_info(MACHINE_ERROR, "no room")), other]) == [
+        assert health.defer_start_failures([spawn_failed(new_key(), error_info(MACHINE_ERROR, "no space")), other]) == [
             other
         ]
         await until(lambda: bool(ended))

@@ -329,14 +329,14 @@ if __name__ == "__main__":
     parser.add_argument("--port", type=int, default=8123)
     parser.add_argument("--nodes", type=int, default=12)
     parser.add_argument("--tasks", type=int, default=260)
-    parser.add_argument("--unwell", action="store_true", help="one scheduler is down")
+    parser.add_argument("--unhealthy", action="store_true", help="one scheduler is down")
     parser.add_argument("--idle", action="store_true", help="there are no tasks")
     parser.add_argument("--guest", default="", help="a user who sees only their own tasks")
     arguments = parser.parse_args()
     cluster = FakeCluster(
         arguments.nodes,
         arguments.tasks,
-        is_healthy=not arguments.unwell,
+        is_healthy=not arguments.unhealthy,
         is_busy=not arguments.idle,
         guest=arguments.guest,
     )

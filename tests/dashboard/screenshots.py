@@ -166,7 +166,7 @@ def capture_all_states(lab: Cluster, visitor: Visitor, browser: Any, directory: 
     (stuck,) = lab.head.submit({"argv": ["true"], "gpus": 1})
     eventually(lambda: lab.head.ok("GET", "/v1/cluster")["problems"], 120)
     capture_pages(visitor, directory / "3-broken", stuck=f"/task/{stuck}")
-    for state, options in {"idle": ["--idle"], "busy": [], "broken": ["--unwell"]}.items():
+    for state, options in {"idle": ["--idle"], "busy": [], "broken": ["--unhealthy"]}.items():
         with fake_dashboard("--nodes", "100", *options) as address:
             sweep = f"/task/{SWEEPS['300'].id}"
             capture_pages(Visitor(browser.new_page(), address), directory / f"100-{state}", sweep=sweep)

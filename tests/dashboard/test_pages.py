@@ -217,7 +217,7 @@ def test_page_resumes_updates_after_failover(visit: Visit, lab: Replicas) -> Non
 
 @pytest.mark.parametrize("width", [2560, 390])
 def test_large_cluster_renders_without_action_buttons_for_read_only_user(browser: Any, width: int) -> None:
-    with fake_dashboard("--nodes", "200", "--tasks", "1000", "--unwell", "--guest", "ana") as address:
+    with fake_dashboard("--nodes", "200", "--tasks", "1000", "--unhealthy", "--guest", "ana") as address:
         context = browser.new_context(viewport={"width": width, "height": 900})
         visitor = Visitor(context.new_page(), address)
         page = visitor.page

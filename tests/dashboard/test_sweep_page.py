@@ -111,7 +111,7 @@ def test_result_column_with_same_value_in_all_rows_is_shown_once_outside_table(v
 
 def test_only_unfinished_tasks_are_refetched(visit: Visit, lab: Replicas, tmp_path: Path) -> None:
     script = f"""
-        test $n = 1 -a ! -e {tmp_path}/mended && exit 1
+        test $n = 1 -a ! -e {tmp_path}/fixed && exit 1
         while test $n = 3 -a ! -e {tmp_path}/go; do sleep 0.1; done
         echo '{{"loss": '$n'.125}}'"""
     [array] = lab.head.submit({"shell": script, "array": {"names": ["n"], "items": [["1"], ["2"], ["3"]]}})
@@ -125,7 +125,7 @@ def test_only_unfinished_tasks_are_refetched(visit: Visit, lab: Replicas, tmp_pa
     page.get_by_role("cell", name="3.125").wait_for()
     assert set(queries) - {""} == {"numbers=3-3"}
 
-    (tmp_path / "mended").touch()
+    (tmp_path / "fixed").touch()
     page.get_by_role("button", name="retry 1 failed").click()
     page.get_by_role("button", name="retry 1 task").click()
     page.get_by_role("cell", name="1.125").wait_for()

@@ -93,17 +93,17 @@ def test_files_left_on_worker_are_listed_until_task_is_cleaned(visit: Visit, lab
 
 
 def test_sweep_and_its_retry_share_one_row(visit: Visit, lab: Replicas, tmp_path: Path) -> None:
-    grid = {"name": "mended", "shell": f"test $TASKD_INDEX != 2 -o -e {tmp_path}/go", "array": {"numbers": "1-3"}}
+    grid = {"name": "fixed", "shell": f"test $TASKD_INDEX != 2 -o -e {tmp_path}/go", "array": {"numbers": "1-3"}}
     ids = lab.head.submit(grid, {"name": "taskd node add", "argv": ["true"]})
     lab.head.wait(ids)
     visitor = visit()
-    rows = visitor.page.get_by_role("region", name="Your tasks").get_by_role("listitem").filter(has_text="mended")
+    rows = visitor.page.get_by_role("region", name="Your tasks").get_by_role("listitem").filter(has_text="fixed")
     rows.get_by_text("2 of 3 succeeded, 1 failed").wait_for()
     (tmp_path / "go").touch()
     lab.head.ok("POST", f"/v1/tasks/{ids[0]}/retry")
     rows.get_by_text("3 of 3 succeeded").wait_for()
     assert (rows.count(), visitor.violations()) == (1, [])
     visitor.go("/tasks")
-    rows = visitor.page.get_by_role("row").filter(has_text="mended")
+    rows = visitor.page.get_by_role("row").filter(has_text="fixed")
     rows.get_by_text("3 of 3 succeeded").wait_for()
     assert (rows.count(), visitor.page.get_by_text("taskd node add").count()) == (1, 0)

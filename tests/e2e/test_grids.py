@@ -96,10 +96,10 @@ def test_dry_run_prints_commands_and_toml_supports_grids(taskd: Taskd) -> None:
 def test_retrying_one_task_keeps_rest_of_sweep_visible(taskd: Taskd, tmp_path: Path) -> None:
     rejected = taskd("submit", "--each", "n=1", "2", "--wait", "--", "echo", "{n}")
     assert (rejected.returncode, "separate the values of --each with commas" in rejected.stderr) == (2, True)
-    line = f"""echo "{{'n': $n}}"; test $n = 1 || test -e {tmp_path}/mended"""
+    line = f"""echo "{{'n': $n}}"; test $n = 1 || test -e {tmp_path}/fixed"""
     taskd("submit", "--each", "n=1-3", "--name", "partly", "--wait", "--shell", line)
     assert "is not a JSON object" in taskd("show", "partly.1").stdout
-    Path("mended").touch()
+    Path("fixed").touch()
     taskd("retry", "partly.2")
     assert "3 of 3  2 succeeded  1 failed" in taskd("wait", "last").stderr
     assert taskd("wait", "partly").returncode == 1
@@ -109,10 +109,10 @@ def test_retrying_one_task_keeps_rest_of_sweep_visible(taskd: Taskd, tmp_path: P
 
 def _submit_partly_failed_sweep(taskd: Taskd, name: str, *options: str) -> str:
     """Return the ID of a sweep whose first task has failed and whose second waits for the file `go`."""
-    line = f"test $n = 2 || test -e {Path.cwd()}/mended || exit 1; until test -e {Path.cwd()}/go; do sleep 0.05; done"
+    line = f"test $n = 2 || test -e {Path.cwd()}/fixed || exit 1; until test -e {Path.cwd()}/go; do sleep 0.05; done"
     sweep = taskd("submit", "-q", "--each", "n=1-2", "--name", name, *options, "--shell", line).stdout.strip()
     assert taskd("wait", f"{sweep}.1").returncode == 1
-    Path("mended").touch()
+    Path("fixed").touch()
     return sweep
 
 
@@ -172,20 +172,20 @@ def test_results_csv_escapes_spreadsheet_formulas(taskd: Taskd) -> None:
 
 def test_retried_sweep_is_listed_as_one_row_and_keeps_fetch_destination(taskd: Taskd) -> None:
     Path("job.sh").write_text('test "$1" = 1 && echo done > "$1.txt"')
-    grid = ["--name", "mended", "--each", "n=1-3", "--send", "job.sh", "--fetch", "*.txt", "--to", "out"]
+    grid = ["--name", "fixed", "--each", "n=1-3", "--send", "job.sh", "--fetch", "*.txt", "--to", "out"]
     taskd("submit", *grid, "--wait", "--", "sh", "job.sh", "{n}")
     Path("job.sh").write_text('echo done > "$1.txt"')
 
-    assert taskd("retry", "mended.2", "--wait").returncode == 0
-    (row,) = taskd("list", "--name", "mended").stdout.splitlines()[1:]
+    assert taskd("retry", "fixed.2", "--wait").returncode == 0
+    (row,) = taskd("list", "--name", "fixed").stdout.splitlines()[1:]
     assert (row.split()[1], row.endswith("2 succeeded, 1 failed")) == ("failed", True)
 
-    full_retry = taskd("retry", "mended", "--wait")
+    full_retry = taskd("retry", "fixed", "--wait")
     assert (full_retry.returncode, full_retry.stderr.splitlines()[-1].startswith("3 of 3  3 succeeded")) == (0, True)
     assert sorted(os.listdir("out")) == ["1.txt", "2.txt", "3.txt"]
-    (row,) = taskd("list", "--name", "mended").stdout.splitlines()[1:]
+    (row,) = taskd("list", "--name", "fixed").stdout.splitlines()[1:]
     assert (row.split()[1], row.endswith("3 succeeded")) == ("succeeded", True)
-    assert len(taskd("list", "--name", "mended", "--json").stdout.splitlines()) == 1
+    assert len(taskd("list", "--name", "fixed", "--json").stdout.splitlines()) == 1
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -141,7 +141,7 @@ def test_upload_fails_with_reason_when_leader_file_server_exits(lab: Cluster, re
 
     with pytest.raises(ApiError, match="no files can be sent to or from head"):
         remote.request(upload(LARGE_BYTES, reload_leader))
-    TaskFiles(remote).store(b"the next file process removes the partial file")
+    TaskFiles(remote).store(b"the next file server removes the partial file")
     assert not partial_uploads(lab)
 
 

@@ -54,7 +54,7 @@ def notify_task(daemon: Daemon, task_id: str) -> str:
 def test_sweep_and_its_retry_each_send_email(head: Daemon, inbox: Inbox, tmp_path: Path) -> None:
     user = User(head, tmp_path)
     user.set_address(inbox.mail)
-    line = f'echo "$seed"; [ "$lr" = 0.01 -o -e {tmp_path}/mended ] || {{ echo overflow >&2; exit 1; }}'
+    line = f'echo "$seed"; [ "$lr" = 0.01 -o -e {tmp_path}/fixed ] || {{ echo overflow >&2; exit 1; }}'
     each = ("--each", "lr=0.1,0.01", "--each", "seed=1-2")
     (array,) = user.taskd("submit", "--notify", "--name", "train", *each, "--shell", line).split()
     assert inbox.next() == (
@@ -67,7 +67,7 @@ def test_sweep_and_its_retry_each_send_email(head: Daemon, inbox: Inbox, tmp_pat
             f"Run again: taskd retry {array[-8:]}",
         ],
     )
-    (tmp_path / "mended").touch()
+    (tmp_path / "fixed").touch()
     assert len(head.ok("POST", "/v1/tasks/last/retry")["ids"]) == 1
     assert inbox.next()[0] == "taskd: train: 4 succeeded"
 

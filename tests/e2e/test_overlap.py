@@ -80,7 +80,7 @@ def test_result_upload_blocked_by_full_file_store_frees_task_slot_and_later_resu
         stored = submit()
         stored.result(timeout=60)
         waiting = submit()
-        eventually(lambda: "not have enough space" in waiting.explain().text)
+        eventually(lambda: "not enough space" in waiting.explain().text)
         with taskd(lab.head, "wait", waiting.id, stored.id, stderr=subprocess.PIPE) as process:
             assert any(b"waiting for space" in line for line in process.stderr or ())
             process.terminate()
@@ -98,11 +98,11 @@ def test_result_upload_blocked_by_full_file_store_frees_task_slot_and_later_resu
 
 
 def test_retry_wait_fetches_files_as_each_task_finishes(tmp_path: Path, work: Path) -> None:
-    script = f"test -e {work}/mended && until test $0 = 1 -o -e {work}/out-1; do sleep 0.1; done && touch out-$0"
+    script = f"test -e {work}/fixed && until test $0 = 1 -o -e {work}/out-1; do sleep 0.1; done && touch out-$0"
     options = ["--each", "n=1,2", "--fetch", "out-{n}", "--wait", "--", "sh", "-c", script, "{n}"]
     with cluster(tmp_path, env=ONE_GPU) as lab:
         assert taskd(lab.head, "submit", *options).wait() == 1
-        Path("mended").touch()
+        Path("fixed").touch()
         assert taskd(lab.head, "retry", "last", "--wait").wait() == 0
     assert Path("out-2").exists()
 

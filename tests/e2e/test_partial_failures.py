@@ -96,7 +96,7 @@ def test_socket_that_cannot_be_recreated_is_reported(made: Cluster, tmp_path: Pa
 
 def suspend_file_server(standby: Daemon, client: Client) -> int:
     """Send SIGSTOP to a standby's file server and return its PID."""
-    client.files.store(b"This starts the file processes.")
+    client.files.store(b"This starts the file servers.")
     process = eventually(
         lambda: [pid for pid in children(standby.process.pid) if FILE_SERVER_MODULE in read_command_line(pid)]
     )[0]

@@ -150,7 +150,7 @@ def test_file_store_resync_after_standby_restart_causes_no_status_warning(tmp_pa
     with replicas(tmp_path, 2, 1) as lab:
         leader, standby = lab.schedulers
         with Client(leader.socket) as client:
-            client.files.store(b"This starts the file processes.")
+            client.files.store(b"This starts the file servers.")
         assert_healthy(leader)
         standby.stop()
         standby.start(wait=False)

@@ -122,15 +122,15 @@ def test_fetch_fails_for_task_that_never_started_or_oversized_pattern(lab: Repli
 
 
 @pytest.mark.parametrize(
-    ("fetch", "count", "is_notable"),
+    ("fetch", "count", "is_significant"),
     [(["model.pt"], 2, False), (["model.pt", "*.cvs"], 2, True), (["out/"], 2, True), ([], 3, True)],
 )
 def test_unfetched_files_are_flagged_as_significant_depending_on_fetch_patterns(
-    client: Client, fetch: list[str], count: int, is_notable: bool
+    client: Client, fetch: list[str], count: int, is_significant: bool
 ) -> None:
     task = client.submit_command(MODEL, fetch=fetch)
     leftover = task.outcome().leftover
-    assert (leftover.count, leftover.significant, len(task.leftover_files())) == (count, is_notable, count)
+    assert (leftover.count, leftover.significant, len(task.leftover_files())) == (count, is_significant, count)
 
 
 def test_task_directory_is_deleted_if_no_unfetched_files_remain(client: Client) -> None:

@@ -10,10 +10,10 @@ from tests.support.cluster import Cluster, eventually
 
 def test_sweep_retry_keeps_each_tasks_latest_options(shared: Cluster, tmp_path: Path) -> None:
     with Client(shared.head.socket, timeout=300) as client:
-        sweep = client.array(["test", "-e", tmp_path / "mended"], each=range(3))
+        sweep = client.array(["test", "-e", tmp_path / "fixed"], each=range(3))
         sweep.wait()
         client.find(f"{sweep.id}.2").retry(timeout=100).wait()
-        (tmp_path / "mended").touch()
+        (tmp_path / "fixed").touch()
         sweep.retry()
         assert sweep.outcome().is_success
         assert [client.handle(task.id).info().timeout for task in sweep.results()] == [300, 100, 300]

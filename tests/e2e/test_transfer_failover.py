@@ -37,7 +37,7 @@ def network() -> Iterator[Lan]:
 def shared_lab(tmp_path_factory: pytest.TempPathFactory, network: Lan) -> Iterator[Replicas]:
     with replicas(tmp_path_factory.mktemp("lan"), 2, 1, network, {"TASKD_WORKER_TASK_USER": "self"}) as lab:
         with Client(lab.workers[0].socket) as client:
-            client.files.store(b"This starts the file processes.")
+            client.files.store(b"This starts the file servers.")
         yield lab
 
 

@@ -44,7 +44,7 @@ def running(program: str) -> Finder:
 
 
 shims = named(SHIM_NAME)
-file_process = running("files")
+file_server = running("files")
 store_process = running("store")
 handler_processes = running("handlers")
 

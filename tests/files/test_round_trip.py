@@ -217,16 +217,14 @@ def test_edited_inputs_on_resume_replace_only_files_that_task_has_not_written(
     snapshot = first.take_snapshot()
 
     second = first if start == "directory" else SnapshotSandbox(tmp_path / "second", first.store)
-    write(
-        second.sent, {"train.py": "mended", "config": "mended", "new.py": "new", "becomes-directory/file": "new"}, 500
-    )
+    write(second.sent, {"train.py": "fixed", "config": "fixed", "new.py": "new", "becomes-directory/file": "new"}, 500)
     write(second.sent, {"touched": "first", "reverted": "first", "consumed": "first", "latest/weights": "1"}, 4000)
     write(second.sent, {"model": "fetched", "epoch-1/weights": "1", "synced.out": "older", "of-other-task": "x"}, 2000)
     write(second.sent, {FETCHED_LIST: '{"model": true, "epoch-1/weights": true, "of-other-task": false}'})
     started_utc = time.time()
     overlay_result = second.prepare(snapshot.index_name if start == "copy" else "")
     assert texts(second.work) == {
-        "train.py": "mended",
+        "train.py": "fixed",
         **dict.fromkeys(("reverted", "config"), "task"),
         **dict.fromkeys(("new.py", "becomes-directory/file"), "new"),
         **dict.fromkeys(("touched", "model", "database", "epoch-2/weights", "synced.out"), "task"),
@@ -297,10 +295,10 @@ def test_updated_input_file_is_written_on_resume_even_if_task_made_directory_rea
     write(first.sent, {"src/train.py": "first"})
     first.prepare()
     (first.work / "src").chmod(0o555)
-    write(first.sent, {"src/train.py": "mended"})
+    write(first.sent, {"src/train.py": "fixed"})
     (first.sent / "src/empty").mkdir()
     first.prepare()
-    assert texts(first.work) == {"src/train.py": "mended"}
+    assert texts(first.work) == {"src/train.py": "fixed"}
     assert (first.work / "src/empty").is_dir()
     assert stat.S_IMODE((first.work / "src").stat().st_mode) == 0o555
 

@@ -68,12 +68,12 @@ def test_stdlib_tarfile_headers_are_readable_by_taskd(header: Header, form: int)
 
 @given(random_header(), st.lists(st.tuples(st.integers(0, 1535), st.integers(0, 255)), min_size=1), st.booleans())
 def test_corrupt_header_raises_only_protocol_error(
-    header: Header, changes: list[tuple[int, int]], mends_checksum: bool
+    header: Header, changes: list[tuple[int, int]], fixes_checksum: bool
 ) -> None:
     data = bytearray(tar.encode(header))
     for offset, value in changes:
         data[offset % len(data)] = value
-    if mends_checksum:
+    if fixes_checksum:
         data[148:156] = b"%06o\0 " % (sum(data[:148]) + 256 + sum(data[156:512]))
     with pytest.raises(ProtocolError):  # The end-of-archive marker is always missing.
         list(read_members(io.BytesIO(bytes(data) + b"x")))

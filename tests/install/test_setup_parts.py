@@ -47,18 +47,20 @@ def test_change_settings_is_idempotent_and_preserves_comments_and_mode(tmp_path:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="taking over a user's cluster requires root")
-@pytest.mark.parametrize("obstacle", ["", "dry run", "worker key", "other machine"])
-def test_switch_to_system_service_deletes_users_cluster_key_unless_still_needed(tmp_path: Path, obstacle: str) -> None:
+@pytest.mark.parametrize("reason_to_keep", ["", "dry run", "worker key", "other machine"])
+def test_switch_to_system_service_deletes_users_cluster_key_unless_still_needed(
+    tmp_path: Path, reason_to_keep: str
+) -> None:
     user = pwd.struct_passwd(("anna", "x", 0, 0, "", str(tmp_path), "/bin/sh"))
     keys = Keys(SchedulerKey.generate())
     user_key, service_key = tmp_path / ".config/taskd/cluster.key", tmp_path / "cluster.key"
     user_key.parent.mkdir(parents=True)
     store_key(user_key, keys)
-    store_key(service_key, keys.for_workers() if obstacle == "worker key" else keys)
-    if obstacle == "other machine":
+    store_key(service_key, keys.for_workers() if reason_to_keep == "worker key" else keys)
+    if reason_to_keep == "other machine":
         Path(takeover.default_directories(user).state).with_name("lab2").mkdir(parents=True)
-    takeover.delete_key(InstallSteps(Path("/"), obstacle == "dry run", lambda line: None), user, service_key)
-    assert user_key.exists() == bool(obstacle)
+    takeover.delete_key(InstallSteps(Path("/"), reason_to_keep == "dry run", lambda line: None), user, service_key)
+    assert user_key.exists() == bool(reason_to_keep)
 
 
 def test_stored_cluster_key_is_replaced_only_by_its_rotated_version(tmp_path: Path) -> None:
@@ -73,8 +75,8 @@ def test_stored_cluster_key_is_replaced_only_by_its_rotated_version(tmp_path: Pa
 
 def test_machine_shell_passes_stdin_and_raises_on_error() -> None:
     assert MachineShell().run("cat; echo '$a \"b'", b"in ") == 'in $a "b\n'
-    with pytest.raises(MachineFailed, match=r"^no room$"):
-        MachineShell().run("echo 'taskd: no room' >&2; exit 1")
+    with pytest.raises(MachineFailed, match=r"^no space$"):
+        MachineShell().run("echo 'taskd: no space' >&2; exit 1")
 
 
 def test_incompatible_machine_gets_bundled_python_or_is_rejected_if_unsupported() -> None:

@@ -123,5 +123,5 @@ def test_outside_dependency_error_mentions_symlink_that_prevented_repository_upl
     (root / "data/all").symlink_to("/etc")
     assert_only_subdirectory_is_sent("data/all points outside")
     write_files(root, {"code/requirements.txt": "-e ../lib", "lib/pyproject.toml": pyproject("lib")})
-    with pytest.raises(InvalidRequest, match=r"(?s)is outside of.*data/all leads out"):
+    with pytest.raises(InvalidRequest, match=r"(?s)is outside of.*data/all points outside"):
         inputs()

@@ -90,7 +90,7 @@ def test_one_task_is_preempted_after_a_minute_and_keeps_queue_position() -> None
     assert lab.wait_reason(bobs).text.endswith("ann holds 4 GPUs (for over 10 min); this task is next")
     lab.run(30.0)
     (victim,) = lab.terminating()
-    assert (lab.wait_reason(bobs).reason, lab.wait_reason(victim).reason) == ("Preemption", "GivingWay")
+    assert (lab.wait_reason(bobs).reason, lab.wait_reason(victim).reason) == ("Preemption", "Preempting")
     lab.finish_terminating()
     assert lab.workers_of(bobs) == [WORKER]
     (attempt,) = lab.record(victim).attempts

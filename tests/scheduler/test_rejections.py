@@ -54,7 +54,7 @@ class StartFailureLab(Lab):
         if node_id in self.silent:
             host.running[launch_request.key] = launch_request
         elif node_id in self.rejecting or launch_request.key.task_id in self.too_large:
-            self._reject(node_id, launch_request, Outcome.RETURNED, ErrorInfo("MachineError", "no room"))
+            self._reject(node_id, launch_request, Outcome.RETURNED, ErrorInfo("MachineError", "no space"))
         elif node_id in self.missing_prerequisite or launch_request.spec.argv[0] == "typo":
             self._reject(
                 node_id,

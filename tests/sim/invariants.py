@@ -48,7 +48,7 @@ WORKER_GONE_REASON = "its worker is gone"  # Why a leader abandons an attempt.
 NOT_RUNNING_REASONS = ("its worker stopped", "its worker no longer has it", "its worker restarted")
 _NO_FAILURES = (Outcome.OK, Outcome.LOST, Outcome.PREEMPTED, Outcome.RETURNED, Outcome.UNAVAILABLE)
 NON_DIVERGING_FAULTS = {
-    "obstacle",
+    "start_failure",
     "kill",
     "kill_leader",
     "power",

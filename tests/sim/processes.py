@@ -149,7 +149,7 @@ class Supervisor:
             self._run(launch)
             return
         self._start_failure_counts[key.task_id] += 1
-        self._sim.count_fault("obstacle")
+        self._sim.count_fault("start_failure")
         self._hanging[key] = launch, start_failures[0]
         call_later = self._sim.engine.after
         if start_failures[0] == "machine_error":

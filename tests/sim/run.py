@@ -117,7 +117,7 @@ def _wait_for_convergence(sim: Simulation, min_wait_s: float) -> None:
         problem = convergence_problem(sim)
         now = sim.engine.now
         sim.placement.check_no_stall(are_workers_healthy=now > started + min_wait_s and not sim.poison)
-        if (count := len(sim.checker.announced) + sim.faults["obstacle"]) > decided:
+        if (count := len(sim.checker.announced) + sim.faults["start_failure"]) > decided:
             decided, progressed = count, now
         awaits_handover = problem.startswith("9") and "leads instead of" in problem and "no scheduler" not in problem
         if awaits_handover:
@@ -126,7 +126,7 @@ def _wait_for_convergence(sim: Simulation, min_wait_s: float) -> None:
         # Work that a fast clock postponed is late by that much.
         timeout_s = (POISONED_S if sim.poison else HEALING_S) + min(sim.clock_error_s, POSTPONED_S_MAX)
         timeout_s += sim.longest_run_s
-        if sim.faults["obstacle"] or sim.faults["broken_service"]:
+        if sim.faults["start_failure"] or sim.faults["broken_service"]:
             timeout_s += IDLE_S_MAX + PAUSE_S_MAX
         if problem and now - since > (HAND_OVER_S if awaits_handover else timeout_s):
             raise Violation(problem.split()[0], f"{now - started:.0f} s after healing {problem.split(maxsplit=1)[1]}")

@@ -51,7 +51,7 @@ class Shortages:
         for attempt in record_of(row.record).attempts:
             if attempt.preemption_reason and key_of(row, attempt) not in self.stopped:
                 self.stopped[key_of(row, attempt)] = row.owner
-                self._sim.count_fault("gave_way")
+                self._sim.count_fault("preempted")
 
     def draw(self, length_s: float) -> None:
         """Add contending and memory-hungry tasks to the simulation."""

@@ -4,7 +4,7 @@ The `multiprocessing` fork server starts with the first daemon. A worker's super
 
 Environment variables alter the daemon. ALTERED_COPY_S replaces one minute in the snapshot intervals. ALTERED_CGROUP is
 a cgroup to treat as delegated to the supervisor. ALTERED_HISTORY_S replaces the one-year lifetime of retained tasks.
-With ALTERED_LATE_FILE_PROCESS, a worker starts its file server only on demand. ALTERED_BOOT_ID is a file that replaces
+With ALTERED_LAZY_FILE_SERVER, a worker starts its file server only on demand. ALTERED_BOOT_ID is a file that replaces
 the kernel's boot ID.
 """
 
@@ -106,7 +106,7 @@ def _run(arguments: list[str], env: dict[str, str], log: Path, directory: str, n
         )
     if cgroup := env.get("ALTERED_CGROUP"):
         supervisor_main.set_up_delegated_tree = lambda *_: CgroupTree(Path(cgroup), frozenset())  # type: ignore[attr-defined]
-    if env.get("ALTERED_LATE_FILE_PROCESS"):
+    if env.get("ALTERED_LAZY_FILE_SERVER"):
         FileServerMonitor._should_start_eagerly = lambda self: False  # type: ignore[method-assign]
     if boot_id := env.get("ALTERED_BOOT_ID"):
         holders.BOOT_ID = Path(boot_id)

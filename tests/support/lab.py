@@ -77,16 +77,16 @@ class LabScheduler:
         self._world = sim
         self.directory = home / "files"
         self.files = Files(self.directory, f"{home}/taskd.sock", config, node, None)
-        self.port = FilesPort(node_id, node.name, "127.0.0.1", self.files.process.port, KEY.fingerprint, boot=1)
+        self.port = FilesPort(node_id, node.name, "127.0.0.1", self.files.server.port, KEY.fingerprint, boot=1)
         self.rows = sim.hosts[node_id].rows
         store = cast("Store", HostStoreReader(sim.hosts[node_id]))
         self.retention = ArchiveRetention(self.files, store, self.core.metadata)
         self._control = socket.socket(socket.AF_UNIX)
-        setup = Setup(node, Keys(KEY).text, str(self.directory), config, self.files.process.secret)
+        setup = Setup(node, Keys(KEY).text, str(self.directory), config, self.files.server.secret)
         process = self.process = FileServer(setup, self._control)
         http = self._http = web.Server(process._handle)
-        local = self.files.process._listeners[0].dup()  # UnixListener closes the duplicate.
-        remote = self.files.process._listeners[1]
+        local = self.files.server._listeners[0].dup()  # UnixListener closes the duplicate.
+        remote = self.files.server._listeners[1]
         assert process.keyring.current.server is not None
         self._listeners = (
             UnixListener(local, lambda: FilesConnection(process, http), process.failures),
@@ -105,18 +105,18 @@ class LabScheduler:
         return {path.name: path.stat().st_size for path in paths}
 
     async def connect(self, cluster: Cluster) -> None:
-        self.files.process.cluster = cluster
+        self.files.server.cluster = cluster
         await self.process._other_schedulers.update_cluster(cluster)
 
     async def compare(self) -> None:
         await self.process._evictor.refresh()
         await self.process._replicas.sync_once(lambda comparison: None)
-        for port in self.files.process.cluster.schedulers:
+        for port in self.files.server.cluster.schedulers:
             await self.process._evictable_replicas.sync_with(port)
 
     async def request(self, method: str, name: str, content: bytes | None = None, **headers: str) -> ApiResponse:
         async with (
-            open_session(self.files.process.socket) as session,
+            open_session(self.files.server.socket) as session,
             session.request(method, archive_url(name), data=content, headers=headers) as response,
         ):
             return await read_response(response)
@@ -126,7 +126,7 @@ class LabScheduler:
             listener.close()
         await self._http.shutdown(1.0)
         self._control.close()
-        self.files.process.close()
+        self.files.server.close()
 
 
 class SimulatedLab:
@@ -175,7 +175,7 @@ class SimulatedLab:
 
     async def finish(self, task: bytes, content: bytes) -> str:
         """Finish a running task with `content` as its result archive, and return the digest."""
-        key = task_key(self.leader.files.process.secret, self.leader.rows[task].owner, "scheduler")
+        key = task_key(self.leader.files.server.secret, self.leader.rows[task].owner, "scheduler")
         response = await self.leader.request("PUT", sha256_hex(content), content, Authorization=f"Bearer {key}")
         assert response.status == 200, response.body
         self.world.run(0.1)

@@ -132,7 +132,7 @@ class Evictor:
         archives_disk, output_disk = await asyncio.to_thread(self._measure_disks)
         is_requested = bool(requests or archive_needs)
         if not self._files.access.is_cache:
-            scheduler_need = DiskUsage(self._files.process.config.scheduler.free_disk_min_bytes).times(SCHEDULER_MARGIN)
+            scheduler_need = DiskUsage(self._files.server.config.scheduler.free_disk_min_bytes).times(SCHEDULER_MARGIN)
             archive_needs = [*archive_needs, scheduler_need]
         is_low = archives_disk.is_low_on_space or output_disk.is_low_on_space or bool(self._full_since)
         is_needed = is_requested or any(need.exceeds(archives_disk.free) for need in archive_needs)
@@ -271,7 +271,7 @@ class Evictor:
 
     def _measure_disks(self) -> list[DiskState]:
         """Measure the archive disk and the output disk. Blocking. Raises OSError."""
-        directories = (self._files.process.directory, self._output.directory)
+        directories = (self._files.server.directory, self._output.directory)
         return [measure_disk(path if os.path.exists(path) else path.parent) for path in directories]
 
 

@@ -94,7 +94,7 @@ class WorkerRunners:
         self.supervisor = _create_supervisor_client(
             context, settings, files.access.store.bytes_max, scheduler_directory
         )
-        socket_and_secret = (files.process.socket, files.process.secret)
+        socket_and_secret = (files.server.socket, files.server.secret)
         self.directories = DirectoryQueryHandler(context, self.supervisor, socket_and_secret)
         self._devices = Devices(settings)
         self.software = Software(settings, name)
@@ -292,7 +292,7 @@ class WorkerRunners:
         result = replace(result, labels={"node": self._name} | result.labels | pythons | self.software.labels)
         result = self._with_gpus(result)
         self._offered_gpus = self._with_gpus(EMPTY_OFFER)
-        if self.files.process.leader_probe.is_reachable:
+        if self.files.server.leader_probe.is_reachable:
             result = replace(result, labels={**result.labels, FILES_LABEL: "yes"})
         if not self._current_settings.allow_exec:
             result = replace(result, labels={**result.labels, EXEC_LABEL: EXEC_OFF})

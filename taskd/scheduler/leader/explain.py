@@ -89,8 +89,8 @@ def explain(scheduler: Scheduler, task: Task) -> WaitReason:
     """Explain why this unfinished task has not advanced. Reasons: BeginTime, Dependency, Entries, Backoff, NoHandler,
     NoMatchingNode, WorkerClosed, Resources, MayHaveRun, QueuePaused, QueueFull, QueueRate, Limit, Share, Priority,
     Starting, Reservation, WorkerReserved, WorkerExcluded, FailedThere, CannotStart, NoProgram, Deadlock, Assigned,
-    Setup, Running, Blocked, Delivery, Cancelling, WorkerAway, Memory, UserMax, Preemption, GivingWay, StateElsewhere,
-    MayStillRun. An open array has the reason of its first waiting task, or else Entries."""
+    Setup, Running, Blocked, Delivery, Cancelling, WorkerAway, Memory, UserMax, Preemption, Preempting, StateElsewhere,
+    MayStillRun. An open array has the reason of its first waiting task, or else ArrayTasks."""
     if task.state is TaskState.WAITING and scheduler.leader is not None:
         return WaitReason("Dependency", scheduler.leader.dependencies.wait_text(task.id))
     if task.state is TaskState.OPEN and scheduler.leader is not None:
@@ -183,7 +183,7 @@ def _explain_active_attempt(scheduler: Scheduler, task: Task) -> WaitReason:
         return WaitReason("Cancelling", f"it is being stopped on {worker_name}")
     if task.preemption_reason:
         return WaitReason(
-            "GivingWay", f"it is being stopped on {worker_name}, and will resume: {task.preemption_reason}"
+            "Preempting", f"it is being stopped on {worker_name}, and will resume: {task.preemption_reason}"
         )
     if task.progress is not None and task.progress.phase:
         reason = "Setup" if task.progress.is_setup else "Blocked"

@@ -156,7 +156,7 @@ def serve_reads(stream: socket.socket, path: Path) -> None:
                     return wire.Counts(*queries.count_array_tasks(connection, before, array))
                 case wire.Unfinished(after):
                     return wire.Waiting(*queries.backlog(connection, after))
-                case wire.Lacking(version_vector, after):
+                case wire.ScanMissing(version_vector, after):
                     return wire.Rows(*queries.missing_rows(connection, version_vector, after))
                 case wire.Fetch(ids):
                     return wire.Rows(*queries.fetch(connection, ids))
@@ -164,11 +164,11 @@ def serve_reads(stream: socket.socket, path: Path) -> None:
                     return wire.States(queries.states(connection, ids))
                 case wire.AllIds(after):
                     return wire.Ids(*queries.ids(connection, after))
-                case wire.Ended(before_utc, old_commits, after, limit):
+                case wire.ScanFinished(before_utc, old_commits, after, limit):
                     return wire.Ids(*queries.purgeable_ids(connection, before_utc, old_commits, after, limit))
-                case wire.ScanNotable(notability, before):
-                    return wire.NotableRows(*queries.retained(connection, notability, before))
-                case wire.AddUpUsage(usage_query, after):
+                case wire.ScanRetained(notability, before):
+                    return wire.RetainedRows(*queries.retained(connection, notability, before))
+                case wire.SumUsage(usage_query, after):
                     return wire.Sums(queries.usage(connection, usage_query, after))
                 case wire.CopyInto(target):
                     connection.execute("VACUUM INTO ?", (os.fsdecode(target),))

@@ -231,7 +231,7 @@ class SQLiteStore:
         Returns at most 500 tasks or about 1 MiB, and often none, because each call examines at most 20,000. Takes about
         0.5 s per million tasks. Raises StoreError, Overloaded.
         """
-        return await self._read_page(wire.Lacking(list(version_vector), after))
+        return await self._read_page(wire.ScanMissing(list(version_vector), after))
 
     async def rows(self, ids: Sequence[bytes]) -> list[TaskRow]:
         """Return the rows for those of `ids` that exist, in the same order. Accepts any number of IDs.
@@ -306,7 +306,7 @@ class SQLiteStore:
         ids: list[bytes] = []
         for _ in range(PURGEABLE_PAGES_MAX):
             response = await self._reads.request(
-                wire.Ended(time_utc, list(old_commits), after, PURGEABLE_IDS_MAX - len(ids))
+                wire.ScanFinished(time_utc, list(old_commits), after, PURGEABLE_IDS_MAX - len(ids))
             )
             assert isinstance(response, wire.Ids), response
             ids += response.ids
@@ -320,8 +320,8 @@ class SQLiteStore:
 
         Raises StoreError, Overloaded.
         """
-        response = await self._reads.request(wire.ScanNotable(notability, before))
-        assert isinstance(response, wire.NotableRows), response
+        response = await self._reads.request(wire.ScanRetained(notability, before))
+        assert isinstance(response, wire.RetainedRows), response
         return response.rows, response.next or None
 
     async def _read_page(self, request: wire.Read) -> tuple[list[TaskRow], bytes | None]:
@@ -349,7 +349,7 @@ class SQLiteStore:
 
     async def usage(self, query: UsageQuery, after: bytes) -> UsagePage:
         """Sum the resource usage of up to 1,000 tasks with IDs above `after`. Raises StoreError, Overloaded."""
-        response = await self._searches.request(wire.AddUpUsage(query, after))
+        response = await self._searches.request(wire.SumUsage(query, after))
         assert isinstance(response, wire.Sums), response
         return response.usage
 

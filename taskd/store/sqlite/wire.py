@@ -74,7 +74,7 @@ class Unfinished(_Value, frozen=True):
     after: bytes
 
 
-class Lacking(_Value, frozen=True):
+class ScanMissing(_Value, frozen=True):
     """Read one page of the tasks not covered by `version_vector`, in ID order."""
 
     version_vector: list[CommitId]
@@ -99,7 +99,7 @@ class AllIds(_Value, frozen=True):
     after: bytes
 
 
-class Ended(_Value, frozen=True):
+class ScanFinished(_Value, frozen=True):
     """Read one page of up to `limit` purgeable task IDs, in ascending order; see core.effects.ReadExpired."""
 
     before_utc: float
@@ -108,14 +108,14 @@ class Ended(_Value, frozen=True):
     limit: int
 
 
-class ScanNotable(_Value, frozen=True):
+class ScanRetained(_Value, frozen=True):
     """Read one page of the tasks with this retention mark, newest first."""
 
     notability: int
     before: bytes
 
 
-class AddUpUsage(_Value, frozen=True):
+class SumUsage(_Value, frozen=True):
     """Sum the usage of one page of all tasks, in ID order."""
 
     query: UsageQuery
@@ -146,7 +146,7 @@ class Waiting(_Value, frozen=True):
     next: bytes
 
 
-class NotableRows(_Value, frozen=True):
+class RetainedRows(_Value, frozen=True):
     """A page of the retained tasks, and the next cursor."""
 
     rows: list[RetainedRow]
@@ -204,16 +204,16 @@ Read = (
     | ScanIds
     | Count
     | Unfinished
-    | Lacking
+    | ScanMissing
     | Fetch
     | ReadStates
     | AllIds
-    | Ended
-    | ScanNotable
-    | AddUpUsage
+    | ScanFinished
+    | ScanRetained
+    | SumUsage
     | CopyInto
 )
-StoreResponse = Written | Rows | Waiting | NotableRows | Ids | Counts | States | Sums | Alive | Failed
+StoreResponse = Written | Rows | Waiting | RetainedRows | Ids | Counts | States | Sums | Alive | Failed
 
 decode_write = msgspec.msgpack.Decoder(Write).decode
 decode_read: Callable[[bytes], Read] = msgspec.msgpack.Decoder(Read).decode

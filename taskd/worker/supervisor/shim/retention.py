@@ -58,7 +58,7 @@ class DirectoryRetention:
     ) -> shim_msg.AssignmentFinished:
         """Retain or discard the scratch directory, and return `result` with the details added.
 
-        The directory is retained if the command ran there and left files behind, did not succeed, or is an exec
+        The directory is retained if the command ran there and has leftover files, did not succeed, or is an exec
         session.
         """
         sandbox_root = self._config.directory.sandbox_root
