@@ -107,7 +107,7 @@ async def find_callers_command(request: ApiRequest, service: Service) -> TaskRow
     if reason := forbidden_reason(row, request):
         raise Forbidden(reason)
     if row.type != "command":
-        raise Conflict("only a command has a directory and can be entered, because other tasks share their processes")
+        raise Conflict("only command tasks have a directory and support exec; other task types run in shared processes")
     if is_array(row.id):
         raise Conflict(f"this is a sweep: specify one of its tasks, as in {short_id(row.id)}.NUMBER")
     return row

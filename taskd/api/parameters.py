@@ -48,7 +48,7 @@ class Flag(Parameter, frozen=True):
             return True
         if text in _FALSE_VALUES:
             return False
-        raise InvalidRequest(f"{text!r} is neither 1 nor 0", field=self.name)
+        raise InvalidRequest(f"{text!r} is not a valid boolean: use 1 or 0", field=self.name)
 
 
 class IntegerParameter(Parameter, frozen=True):
@@ -89,7 +89,7 @@ class DurationParameter(Parameter, frozen=True):
             return None
         seconds = parse_field(parse_duration_s, text, self.name)
         if seconds > self.maximum_s:
-            raise InvalidRequest(f"at most {self.maximum_s:g} seconds are allowed", field=self.name)
+            raise InvalidRequest(f"the duration must be at most {self.maximum_s:g} seconds", field=self.name)
         return seconds
 
 
@@ -135,5 +135,5 @@ class TextParameter(Parameter, frozen=True):
         """Return the string, or "" if it is missing. Raises InvalidRequest."""
         text = query.get(self.name, "")
         if len(text) > self.length_max or not text.isprintable():
-            raise InvalidRequest(f"at most {self.length_max} printable characters are allowed", field=self.name)
+            raise InvalidRequest(f"the value must be at most {self.length_max} printable characters", field=self.name)
         return text

@@ -328,7 +328,7 @@ def find_cursor(text: str) -> bytes:
     """Parse a cursor into the ID below which the next page starts; b"" for the first page. Raises InvalidRequest."""
     before = parse_id(text) if text else b""
     if before is None:
-        raise InvalidRequest("this is not a cursor from an earlier response", field="cursor")
+        raise InvalidRequest("invalid cursor: pass the value from an earlier response", field="cursor")
     return before
 
 

@@ -122,7 +122,7 @@ def open_input(path: str, directory: str = "") -> BinaryIO | None:
     except OSError as error:
         if path == "-":
             raise click.UsageError(
-                f"standard input cannot be passed on: {error.strerror}. If the task needs none, add < {os.devnull}"
+                f"cannot read standard input: {error.strerror}. If the task needs none, add < {os.devnull}"
             ) from None
         raise click.UsageError(f"--input {path}: {error.strerror}") from None
     return None if is_empty else file
@@ -360,7 +360,7 @@ def _check_executable(program: str, task: TaskDraft) -> None:
     is_local_file = "." in program and os.path.isfile(program)
     if is_local_file and not _is_program(program):
         name = shlex.quote(program.removeprefix("./"))
-        raise click.UsageError(f"{program} is a file, not a program. To run it: chmod +x {name}; write ./{name}")
+        raise click.UsageError(f"{program} is a file, not a program. To run it: chmod +x {name}; then use ./{name}")
 
 
 def _check_sbatch_lines(task: TaskDraft, argv: list[str], directory: str) -> None:

@@ -175,4 +175,6 @@ def _check_stray_arguments(ctx: click.Context, option_args: list[str], command: 
         advice = "separate the values of --each with commas"
     elif param is not None and param.multiple:
         advice += ", so repeat it for each" + (", or put a pattern in quotes" if option == "--fetch" else "")
-    raise click.UsageError(f"{argument!r} follows an option: {advice}. If it is the program, put -- before it", ctx)
+    raise click.UsageError(
+        f"unexpected argument {argument!r}: {advice}. If it is the program to run, put -- before it", ctx
+    )

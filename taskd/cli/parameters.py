@@ -54,7 +54,7 @@ def _parse_quantity(text: str) -> float:
     except ValueError:
         number = math.nan
     if not (math.isfinite(number) and number >= 0):
-        raise ValueError(f"{text!r} is not a number of 0 or more")
+        raise ValueError(f"{text!r} is not a non-negative number")
     return number
 
 

@@ -73,7 +73,9 @@ def pack_files(
 def _check_project_command(inputs: TaskInputs, argv: list[str]) -> None:
     """If the task has a project, check that its command suits the project's environment."""
     if inputs.root and argv[:2] in (["conda", "run"], ["mamba", "run"], ["micromamba", "run"]):
-        raise click.UsageError(f"with --project, activate that environment here, and omit `{argv[0]} run`")
+        raise click.UsageError(
+            f"`{argv[0]} run` cannot be used with --project: activate that environment locally before you submit"
+        )
     if inputs.environment is not None:
         _check_program(argv)
 
@@ -153,7 +155,10 @@ def _check_program(argv: Sequence[str]) -> None:
         if program.endswith(".py"):
             rest = ["python", *rest]
         elif program.startswith("-"):
-            raise click.UsageError(f"with --project, omit `{argv[0]} run`: the task gets the extras that .venv has")
+            raise click.UsageError(
+                f"with --project, omit `{argv[0]} run` and its options: the task already gets the extras installed in "
+                ".venv"
+            )
     elif argv and _is_in_environment(argv[0]):
         rest = [os.path.basename(argv[0]), *argv[1:]]
     else:

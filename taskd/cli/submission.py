@@ -327,7 +327,7 @@ def with_resolved_dependencies(session: Session, draft: TaskDraft) -> TaskDraft:
             kind = text.removesuffix(task)
             if kind not in ("", "any:", "failed:"):
                 forms = f"--after {task}, --after any:{task} or --after failed:{task}"
-                raise click.UsageError(f"--after {text}: use {forms}")
+                raise click.UsageError(f"--after {text}: unknown condition; use {forms}")
             conditions += [kind + task_id for task_id in session.resolve_ids(parse_references([task]))]
     return draft._replace(after=conditions) if conditions else draft
 

@@ -63,7 +63,9 @@ def read_pipeline(source: str, options: TaskDraft) -> Pipeline:
     defaults = document.get("defaults", {})
     tables = document.get("task")
     if not _is_table_of_tables(tables) or not isinstance(defaults, dict):
-        raise click.UsageError(f"{source}: begin each task with a line such as [task.fetch]")
+        raise click.UsageError(
+            f"{source}: missing or invalid task tables; begin each task with a line such as [task.fetch]"
+        )
     run_name = document.get("name", "run") if options.name is None else options.name
     run = f"{run_name}-{os.urandom(2).hex()}"
     # --name names the run, and --after and --fetch add to the file. All other options replace those in the file.
@@ -78,7 +80,7 @@ def read_pipeline(source: str, options: TaskDraft) -> Pipeline:
     try:
         order = list(TopologicalSorter(upstreams).static_order())
     except CycleError as error:
-        raise click.UsageError(f"{source}: these tasks wait for each other: {' → '.join(error.args[1])}") from None
+        raise click.UsageError(f"{source}: dependency cycle: {' → '.join(error.args[1])}") from None
     _check_references({name: steps[name] for name in order}, upstreams)
     return Pipeline([_link_dependencies(steps[name], steps, options.after or ()) for name in order], run)
 

@@ -79,5 +79,5 @@ def pack_items(items: Iterable[Item], encode: Callable[[list[Item]], bytes]) -> 
             )
         blocks.append(binascii.b2a_base64(data, newline=False).decode())
     if not blocks:
-        raise ValueError("there are no items")
+        raise ValueError("the sweep has no items")
     return blocks

@@ -142,7 +142,9 @@ def _is_pattern(part: ListItem, values: Sequence[str]) -> bool:
 
 def _check_name(name: str) -> None:
     if not re.fullmatch(NAME_PATTERN, name):
-        raise ValueError(f"{name!r} cannot be a name: use letters, digits, _ and dots, and begin with a letter")
+        raise ValueError(
+            f"{name!r} is not a valid parameter name: use letters, digits, _ and dots, and begin with a letter"
+        )
 
 
 def _expand_value(part: ListItem, directory: str) -> list[str]:
@@ -221,10 +223,12 @@ def _read_csv(path: str) -> Axis:
     except (UnicodeDecodeError, csv.Error) as error:
         raise ValueError(f"{path} is not a CSV file in UTF-8: {error}") from None
     if len(numbered) < 2:
-        raise ValueError(f"{path} needs a first line with names, and a line for each task")
+        raise ValueError(f"{path} must have a header row and one row per task")
     names = tuple(name.strip() for name in numbered[0][1])
     if len(names) == 1 and re.search("[;\t]", names[0]):
-        raise ValueError(f"{path}: separate the values with commas")
+        raise ValueError(
+            f"{path}: semicolons and tabs are not supported as delimiters; separate the values with commas"
+        )
     for name in names:
         _check_name(name)
     for line, row in numbered[1:]:

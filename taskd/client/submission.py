@@ -277,7 +277,7 @@ def encode_task(head: bytes, params: Mapping[str, Any] | list[Mapping[str, Any]]
     if params is None:
         return task_id, b'%b,"id":"%b"}' % (head, task_id.encode())
     if not isinstance(params, Mapping | list):
-        raise TypeError(f"the parameters of a task are a dict of names and values, not {params!r:.100}")
+        raise TypeError(f"task parameters must be a dict of names and values, not {params!r:.100}")
     return task_id, b'%b,"id":"%b","params":%b}' % (head, task_id.encode(), to_json(params, "params"))
 
 

@@ -232,7 +232,7 @@ def table_of(item: Rule, names: Rule, reserved: tuple[str, ...] = ()) -> Rule:
             raise ValueError
         for name in value:
             if name in reserved:
-                raise ValueError(f"{name} is a separate setting")
+                raise ValueError(f"{name} is not allowed in this table, because it is a separate setting")
             _read_item(names.read, name, name)
         return {name: _read_item(item.read, part, name) for name, part in value.items()}
 

@@ -421,7 +421,7 @@ class Daemon:
         try:
             keys = await self._key_disk.run(self._load_keys)
             if keys is None:
-                raise ConfigError(f"there is no key in {self._key_path} any more")
+                raise ConfigError(f"the cluster key is missing from {self._key_path}")
             is_new = mesh.rotation.update_keys(keys)
         except DiskUnresponsive:
             return None

@@ -109,7 +109,7 @@ class StateDirectory:
             directory.mkdir(mode=0o700, exist_ok=True)
             status = directory.lstat()
             if stat.S_ISLNK(status.st_mode) and status.st_uid not in (0, os.geteuid()):
-                raise ConfigError(f"{directory} is a link that another user created: put the directory in its place")
+                raise ConfigError(f"{directory} is a symlink owned by another user: replace it with a real directory")
             mode = directory.stat().st_mode
             if mode & (stat.S_IWGRP | stat.S_IWOTH):
                 raise ConfigError(

@@ -101,7 +101,9 @@ class Gateway:
             )
         except OSError as error:
             reason = "in use" if error.errno == EADDRINUSE else os.strerror(error.errno or 0).lower()
-            raise TaskdError(f"port {port} cannot be used ({reason}). For a free one: taskd dashboard") from None
+            raise TaskdError(
+                f"port {port} cannot be used ({reason}). To pick a free port, run: taskd dashboard"
+            ) from None
         self.port = self._listener.sockets[0].getsockname()[1]
 
     def new_address(self) -> str:
@@ -140,12 +142,15 @@ class Gateway:
         headers = request.headers
         host = ",".join(headers.getall("Host", ()))
         if not _LOOPBACK_HOST.fullmatch(host):
-            raise Misdirected(f"open http://{HOST}:{self.port}/ instead, or the local port of `ssh -L` on {HOST}")
+            raise Misdirected(
+                f"unexpected Host header: open http://{HOST}:{self.port}/ instead, "
+                f"or the local port of `ssh -L` on {HOST}"
+            )
         # A link to the dashboard may come from anywhere, such as a browser-based terminal.
         is_link = request.path == "/" and headers.get("Sec-Fetch-Dest") == "document"
         is_same_origin = headers.get("Sec-Fetch-Site", "none") in ("same-origin", "none") or is_link
         if not is_same_origin or headers.get("Origin", f"http://{host}") != f"http://{host}":
-            raise Forbidden("this request came from another page")
+            raise Forbidden("cross-origin requests are not allowed")
 
     def _check_secret(self, request: web.BaseRequest) -> None:
         if not self._session.accepts(",".join(request.headers.getall("Authorization", ()))):
@@ -183,13 +188,13 @@ class Gateway:
         try:
             code = json.loads(await request.read())["code"]
         except (ValueError, KeyError, TypeError, RecursionError):
-            raise InvalidRequest('send {"code": "..."}', field="code") from None
+            raise InvalidRequest('invalid request body: expected {"code": "..."}', field="code") from None
         secret = self._session.exchange(str(code), _now())
         if secret is None:
             # Only this user can connect, so no other user can trigger this.
             if not self._session.has_valid_code(_now()):
                 self._log(f"that address works only once, and for a minute. A new one:\n{self.new_address()}")
-            raise Unauthorized("this address no longer works; `taskd dashboard` printed a new one")
+            raise Unauthorized("this link has expired or was already used; `taskd dashboard` printed a new one")
         return _json_response({"secret": secret})
 
     async def _serve_task_files(
@@ -219,7 +224,7 @@ class Gateway:
             files = [{"name": file.name, "bytes": file.bytes} for file in archive.files]
             return _json_response({"archive": archive.name, "count": archive.count, "files": files})
         if request.query.get("archive") != archive.name or int(selector) >= len(archive.files):
-            raise Conflict("the task has returned different files since: reload the page")
+            raise Conflict("the task's returned files have changed: reload the page")
         return await _send_file(request, archive, archive.files[int(selector)])
 
     async def _proxy_to_daemon(self, request: web.BaseRequest) -> web.StreamResponse:

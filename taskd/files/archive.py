@@ -261,7 +261,10 @@ def _checked_headers(file: BinaryIO) -> Iterator[Header]:
         if count > MEMBERS_MAX:
             raise ProtocolError(f"the archive has more than {MEMBERS_MAX:,} files")
         if len(directories) > count + IMPLIED_DIRECTORIES_MAX:
-            raise ProtocolError("the archive has far more directories than members: add the directories to it")
+            raise ProtocolError(
+                "the archive's paths imply far more directories than it has members: "
+                "include an entry for each directory"
+            )
         yield header
 
 

@@ -260,7 +260,7 @@ class ResultSearch:
         Raises _NotReturned or OSError if the path cannot be returned.
         """
         if (basename := name.rpartition("/")[2]) == PARENT or basename.startswith(BACKUP_NAME):
-            raise _NotReturned(f"{name!r} is a name that taskd uses itself")
+            raise _NotReturned(f"{name!r} is a name reserved by taskd")
         status = self._tree.status(path)
         if stat.S_ISLNK(status.st_mode):
             if name in self._sent.data:
@@ -270,7 +270,10 @@ class ResultSearch:
                 self.links.append(link)
             if self._points_into_data(path):
                 if is_match:
-                    raise _NotReturned(f"{name!r} is a link into --data. To get it, let the command make a copy")
+                    raise _NotReturned(
+                        f"{name!r} is a link into --data. To fetch it, have the command copy the file instead of "
+                        "linking to it"
+                    )
                 return
             # Resolve the symlink textually. Otherwise a link in /proc/self/fd could expose files that the task cannot
             # reach.
@@ -330,7 +333,7 @@ class _NotReturned(Exception):
 def check_member_count(count: int) -> None:
     """Raise InvalidRequest if `count` exceeds the archive member limit."""
     if count > MEMBERS_MAX:
-        raise InvalidRequest(f"there are more than {MEMBERS_MAX:,} files: pack them into one")
+        raise InvalidRequest(f"cannot transfer more than {MEMBERS_MAX:,} files: pack them into one archive")
 
 
 def pack_results(members: Sequence[Member], file: Sink, warn: Warn, manifest: ResultManifest = NO_MANIFEST) -> int:

@@ -164,7 +164,7 @@ def _parse_block(block: bytes) -> tuple[bytes, bytes, int, int, int, bytes]:
     """Parse a header block into (type flag, name, mode, size, mtime, link target). Raises ProtocolError."""
     name, mode, _, _, size, seconds, checksum, flag, target, magic, prefix = _FIELDS.unpack(block)
     if _parse_number(checksum) != _byte_sum(block) - sum(checksum) + sum(_NO_CHECKSUM):
-        raise ProtocolError("this is not a tar archive: a checksum is wrong")
+        raise ProtocolError("not a tar archive: invalid header checksum")
     name = _until_nul(name)
     if magic == _USTAR and prefix[0]:
         name = _until_nul(prefix) + b"/" + name
@@ -189,7 +189,7 @@ def _parse_number(field: bytes) -> int:
     try:
         return int(field.strip(b"\0 ") or b"0", 8)
     except ValueError:
-        raise ProtocolError("this is not a tar archive: a number cannot be read") from None
+        raise ProtocolError("not a tar archive: invalid numeric field in a header") from None
 
 
 def _parse_decimal_nanos(text: bytes) -> int:

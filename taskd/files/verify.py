@@ -53,7 +53,7 @@ class VerifyingReader(io.FileIO):
         while self.read_unhashed():
             pass
         if self._hasher.name != self._name:
-            raise FilesCorrupt(f"a copy of the files {self._name} is corrupt")
+            raise FilesCorrupt(f"the stored archive {self._name} is corrupt")
 
 
 def read_stored(descriptor: int, name: str, start: int, size: int = READ_CHUNK_BYTES) -> bytes:
@@ -62,7 +62,7 @@ def read_stored(descriptor: int, name: str, start: int, size: int = READ_CHUNK_B
         return os.pread(descriptor, size, start)
     except OSError as error:
         if error.errno == errno.EIO:
-            raise FilesCorrupt(f"a copy of the files {name} cannot be read from its disk") from None
+            raise FilesCorrupt(f"the stored archive {name} cannot be read from disk") from None
         raise
 
 

@@ -134,7 +134,7 @@ async def _send_range(
     while start < end:
         chunk = await asyncio.to_thread(read_stored, descriptor, name, start, min(READ_CHUNK_BYTES, end - start))
         if not chunk:
-            raise FilesCorrupt(f"a copy of the files {name} is corrupt")
+            raise FilesCorrupt(f"the stored archive {name} is corrupt")
         await response.prepare(request)
         await response.write(chunk)
         start += len(chunk)

@@ -50,7 +50,7 @@ class ServiceDaemons:
                 steps.run("systemctl", *self._scope, "restart" if is_outdated else "start", self._unit(role))
             except StepFailed as error:
                 reason = self._last_log_line(role) or error.message
-                raise StepFailed(f"the {role} does not start: {reason}", advice=self.log_command(role)) from None
+                raise StepFailed(f"the {role} failed to start: {reason}", advice=self.log_command(role)) from None
 
     def is_running(self, role: str) -> bool:
         return is_active(*self._scope, self._unit(role))

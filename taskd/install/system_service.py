@@ -82,20 +82,21 @@ class SystemService:
         user_roles = self._roles_of_user_service()
         if user_roles and user_directories is None:
             raise ConfigError(
-                "your own service cannot be taken over: root does not find its key in ~/.config/taskd, or the system "
-                "service exists too. To continue without its tasks, first run without sudo: "
+                "cannot migrate your user service: root cannot find its key in ~/.config/taskd, or the system "
+                "service already exists. To continue without its tasks, first run without sudo: "
                 f"taskd uninstall --role {','.join(user_roles)}"
             )
         if missing := [role for role in user_roles if role not in request.roles]:
             raise ConfigError(
-                f"your own service has the role {missing[0]}, and would be stopped: use --role scheduler,worker"
+                f"your user service has the role {missing[0]}, which this installation would stop: "
+                "use --role scheduler,worker"
             )
         if user_directories is not None:
             check_state_format(Path(user_directories.state))
             takeover.check_idle(user_directories)
             old, new = (Path(directories.state, "scheduler") for directories in (user_directories, paths.SYSTEM))
             if os.path.isdir(old) and os.path.isdir(new):
-                raise ConfigError(f"both {old} and {new} have tasks: move away the one that you do not want")
+                raise ConfigError(f"both {old} and {new} have tasks: rename or remove the one that you do not want")
         self._check_cluster_name(request, user_directories)
 
     def install(self, request: InstallRequest) -> None:
@@ -274,7 +275,10 @@ class SystemService:
             return None
         directories = directories._replace(state=str(takeover.state_with_tasks(directories, self._sudo_user.pw_uid)))
         if os.path.exists(Path(directories.state, "scheduler")) and "scheduler" not in request.roles:
-            raise ConfigError(f"{directories.state} has the tasks of a scheduler: use --role scheduler,worker")
+            raise ConfigError(
+                f"{directories.state} contains scheduler state, but --role omits the scheduler: "
+                "use --role scheduler,worker"
+            )
         return directories
 
     def _roles_of_user_service(self) -> list[str]:

@@ -68,8 +68,7 @@ def check_idle(directories: paths.BaseDirectories) -> None:
     if _daemon_pids(directories) and (running := _count_running_tasks(directories)):
         raise Conflict(
             f"your current daemon is running tasks on this machine: {running}. Try again when they have finished, "
-            "or stop "
-            "that daemon, which starts them again later: with Ctrl-C, or `systemctl --user stop 'taskd*'`"
+            "or stop the daemon with Ctrl-C or `systemctl --user stop 'taskd*'`; the tasks will restart later"
         )
 
 

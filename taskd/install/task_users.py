@@ -57,9 +57,9 @@ def free_user(name: str) -> None:
         "+",
     ]
     if os.path.isdir(TASKS_DIRECTORY) and subprocess.run(remove_kept_directories, check=False).returncode:
-        raise Conflict(f"{name} stays out of use, because its directories in {TASKS_DIRECTORY} cannot be removed")
+        raise Conflict(f"cannot free the user {name}: its directories in {TASKS_DIRECTORY} cannot be removed")
     if subprocess.run([*remove, leases.user_directory(name)], check=False).returncode:
-        raise Conflict(f"{name} stays out of use until {leases.user_directory(name)} is removed")
+        raise Conflict(f"cannot free the user {name} until {leases.user_directory(name)} is removed")
 
 
 def _find_ipc_objects(uid: int) -> list[str]:

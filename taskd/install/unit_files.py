@@ -115,9 +115,9 @@ def check_reachable(arguments: Sequence[str]) -> None:
     for argument in arguments:
         if argument.startswith("/") and any(PurePosixPath(argument).is_relative_to(hidden) for hidden in _HIDDEN_PATHS):
             raise ConfigError(
-                f"the service cannot reach {argument}: it cannot see home directories or temporary files. "
-                "Install taskd "
-                "elsewhere, such as in a virtual environment in /opt/taskd, or specify another one with --program"
+                f"the service cannot reach {argument}: home and temporary directories are hidden from the service. "
+                "Install taskd elsewhere, such as in a virtual environment in /opt/taskd, "
+                "or specify another installation with --program"
             )
 
 

@@ -82,7 +82,10 @@ class UserService:
                 *request.roles,
                 *enabled_roles(self._xdg_config),
             ):
-                raise ConfigError(f"{manual_state} has the tasks of a scheduler: use --role scheduler,worker")
+                raise ConfigError(
+                    f"{manual_state} contains scheduler state, but --role omits the scheduler: "
+                    "use --role scheduler,worker"
+                )
             takeover.check_idle(self._default_directories)
 
     def install(self, request: InstallRequest) -> None:
@@ -127,7 +130,10 @@ class UserService:
         steps.check_systemd()
         others = [role for role in enabled_roles(self._xdg_config) if role not in roles]
         if others and is_purge:
-            raise ConfigError(f"the role {others[0]} uses the same settings and key: use --role scheduler,worker")
+            raise ConfigError(
+                f"cannot purge only one role, because the {others[0]} uses the same settings and key: "
+                "use --role scheduler,worker"
+            )
         if steps.read(self._template) is None:
             steps.report("keep", "nothing: this user has no service. For the system service, use sudo")
         else:
@@ -198,7 +204,7 @@ class UserService:
         deadline = time.monotonic() + MANAGER_TIMEOUT_S
         while (process := run_program("systemctl", "--user", "show-environment")).returncode != 0:
             if time.monotonic() > deadline:
-                raise ConfigError(f"systemd runs no services for {user}: {process.stderr.strip()}")
+                raise ConfigError(f"the systemd user manager is not running for {user}: {process.stderr.strip()}")
             time.sleep(POLL_S)
 
     def _is_running(self) -> bool:

@@ -100,7 +100,7 @@ REMEDIES = {
     "files.send": {
         "software for a project": Remedy(
             f"{PYTHON}, software='s'",
-            r"send it with `(\w+)`",
+            r"send the software with `(\w+)`",
             f"shell='a', software='s', ADVICE=['{ARCHIVE}']",
             [(ARCHIVE,)],
         ),

@@ -122,7 +122,7 @@ BOMB = b64encode(zlib.compress(b"[" + b"0," * (8 << 20) + b"0]")).decode()
         ({"array": {"items": ["a", 1]}}, "array.items", "item 2 must be text"),
         ({"array": {"items": ["a\0"]}}, "array.items", "item 1 must be text"),
         ({"array": {"items": ["a" * 70_000]}}, "array.items", "item 1 must be text of at most 65"),
-        ({"array": {"items": ["a" * 2000] * BLOCK_ITEMS}}, "array.items", "1000 items are limited to"),
+        ({"array": {"items": ["a" * 2000] * BLOCK_ITEMS}}, "array.items", "1000 items is limited to"),
         ({"array": {"items": [0] * 100_002}}, "array.items", "as `packed`"),
         ({"argv": ["{}"] * 100, "array": {"items": ["a" * 1000]}}, "array.items", "text of at most 6"),
         ({"array": {"packed": ["AAAA"]}}, "array.packed[0]", "cannot be read"),
@@ -207,7 +207,7 @@ async def test_batch_with_internal_dependencies_is_rejected_above_atomic_write_l
     tasks[-1] = {"argv": ["a"], "after": ["@first"]}
     status, error_field, message = await submit_rejected(service, {"argv": ["a"]}, *tasks)
     assert (status, error_field) == (413, f"[{ATOMIC_TASKS_MAX}].after[0]")
-    assert f"at most {ATOMIC_TASKS_MAX} tasks can refer to each other" in message
+    assert f"at most {ATOMIC_TASKS_MAX} tasks" in message
     assert (await service.call("POST", "/v1/tasks", tasks))[0] == 200
 
 

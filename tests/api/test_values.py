@@ -210,7 +210,7 @@ def test_parse_timestamp(text: str, seconds: float) -> None:
     ],
 )
 def test_invalid_timestamps_are_rejected(text: str) -> None:
-    with pytest.raises(ValueError, match=r"is not a point in time|is not a duration"):
+    with pytest.raises(ValueError, match=r"is not a valid time|is not a duration"):
         parse_time_utc(text, NOW_UTC)
 
 

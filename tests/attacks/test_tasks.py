@@ -274,7 +274,7 @@ def test_secret_is_visible_only_in_task_environment(target: Target) -> None:
 
 @pytest.mark.parametrize(
     ("secret", "why"),
-    [("closed", "no user may use"), ("missing", "no secret 'missing'"), ("token.access", "cannot be")],
+    [("closed", "no user may use"), ("missing", "'missing' not found"), ("token.access", "not a valid")],
 )
 def test_task_requesting_forbidden_or_missing_secret_fails(target: Target, secret: str, why: str) -> None:
     result, output = target.run(argv=["env"], secrets={"TOKEN": secret})

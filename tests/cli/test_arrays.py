@@ -84,7 +84,7 @@ def test_each_line_option_sends_large_input_in_compressed_blocks(
         (("--array=1-300%50", "--", "x", "{}"), b"", "use --array 1-300 --max-concurrent 50"),
         (("--array", "1-3", "--each-line", "-", "--", "x", "{}"), b"a", "cannot be combined"),
         (("--max-concurrent", "3", "--", "x"), b"", "require --each, --array or --each-line"),
-        (("--each-line", "-", "--", "x", "{}"), b"", "there are no items"),
+        (("--each-line", "-", "--", "x", "{}"), b"", "the sweep has no items"),
         (
             ("--each-line", "-", "--", "x", "{}"),
             b"a\n\nb\n",
@@ -297,7 +297,7 @@ def test_paths_in_toml_task_file_are_relative_to_that_file(taskd: Taskd, daemon:
         ("[task.a]\nmax_concurrent = 8", "did you mean array.max_concurrent?"),
         ("[task.a]\narray = { numbrs = '1-5' }", "did you mean array.numbers?"),
         ("[task.a]\nafter = ['fetsh']\n[task.fetch]", "[task.a] after: unknown name 'fetsh'; did you mean fetch?"),
-        ("[task.a]\nafter = ['b']\n[task.b]\nafter = ['any:a']", "these tasks wait for each other: "),
+        ("[task.a]\nafter = ['b']\n[task.b]\nafter = ['any:a']", "dependency cycle: "),
         ("[task.a]\nargv = ['x']\nmemory = 'lots'", "[task.a] memory: 'lots' is not a size"),
     ],
 )

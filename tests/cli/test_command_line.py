@@ -403,14 +403,14 @@ def test_extra_option_values_and_script_without_send_option_are_rejected(
         Path(name).touch()
     array = ("submit", "--array", "1-3")
     result = taskd(*array, "--fetch", "1.csv", "2.csv", "--wait", "--", "python3", "sim.py")
-    assert "'2.csv' follows an option: --fetch takes one value" in result.err
+    assert "unexpected argument '2.csv': --fetch takes one value" in result.err
     for args, hint in (
         (("--send", "1.csv", "2.csv", "--", "true"), "--send takes one value"),
         (("--port", "9000", "--", "true"), "--port takes no value"),
         (("--fetch", "a.csv", "b.csv", "--", "true"), "--fetch takes one value"),
         (("--send", "*.csv", "--", "true"), "--send takes one file or directory"),
-        (("sim.py",), "To run it: chmod +x sim.py; write ./sim.py"),
-        (("--send", "sim.py", "--", "./sim.py"), "To run it: chmod +x sim.py; write ./sim.py"),
+        (("sim.py",), "To run it: chmod +x sim.py; then use ./sim.py"),
+        (("--send", "sim.py", "--", "./sim.py"), "To run it: chmod +x sim.py; then use ./sim.py"),
     ):
         assert hint in taskd("run", *args).err
     daemon.service.runs_as_owner = False

@@ -41,7 +41,7 @@ def test_array_handle_gives_results_and_failures(daemon: FakeDaemon) -> None:
         assert [task.index for task in client.tasks(array=codes.id, states=["failed"])] == [4, 2]
         client.array(["true", "{}"], numbers="3-5,9")
         assert daemon.bodies[-1]["array"] == {"numbers": "3-5,9"}
-        with pytest.raises(ValueError, match="there are no items"):
+        with pytest.raises(ValueError, match="the sweep has no items"):
             client.array("echo", each=[])
 
 

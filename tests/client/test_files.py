@@ -337,7 +337,9 @@ def test_duplicate_names_and_special_files_are_rejected_before_upload(tmp_path: 
     os.mkfifo(tmp_path / "pipe")
     with pytest.raises(InvalidRequest, match="pipe is neither a file nor a directory"):
         files.named({"send": [tmp_path / "pipe"]})
-    with pytest.raises(InvalidRequest, match=f"{one} and {other} are both 'x': rename one, or send their directories"):
+    with pytest.raises(
+        InvalidRequest, match=f"{one} and {other} would both be sent as 'x': rename one, or send their directories"
+    ):
         files.named({"send": [one, other]})
 
 

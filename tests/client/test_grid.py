@@ -107,7 +107,7 @@ def test_csv_rows_form_cartesian_product_with_other_sweep_parameters(tmp_path: P
     ("each", "message"),
     [
         (["0.1,0.2"], "has no name: use NAME=VALUES"),
-        (["learning-rate=1"], "cannot be a name"),
+        (["learning-rate=1"], "is not a valid parameter name"),
         (["a=1", "a=2"], "the name a appears twice"),
         (["a=1-1001", "b=1-1000"], "1,001 x 1,000 = 1,001,000 tasks"),
         (["a=1-99999999999999"], "has more than the 1,000,000 tasks"),

@@ -152,7 +152,7 @@ def test_directory_symlink_owned_by_another_user_is_rejected(tmp_path):
     link.symlink_to(tmp_path / "elsewhere")
     StateDirectory(tmp_path / "state", ("scheduler",)).close()
     os.chown(link, 65534, 65534, follow_symlinks=False)
-    with pytest.raises(ConfigError, match="a link that another user created"):
+    with pytest.raises(ConfigError, match="a symlink owned by another user"):
         StateDirectory(tmp_path / "state", ("scheduler",))
 
 

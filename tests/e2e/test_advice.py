@@ -29,7 +29,7 @@ CASES = {
     ),
     "sent script that is not executable": Case(
         "printf '#!/bin/sh\\necho ran' >job.sh; taskd run --send job.sh job.sh",
-        "To run it: (.*); write ./job.sh",
+        "To run it: (.*); then use ./job.sh",
         "ADVICE; taskd run --send job.sh ./job.sh | grep ran",
     ),
     "an ignored directory": Case(
@@ -112,7 +112,7 @@ CASES = {
     ),
     "result symlink into --data": Case(
         "mkdir d; echo 7 >d/a; taskd run --data d --fetch s -- ln -s d/a s",
-        "link into --data.*(make a copy)",
+        "link into --data.*(copy the file)",
         "taskd run --data d --fetch s -- cp d/a s && grep 7 s",
     ),
     "a header with two values": Case(
@@ -232,12 +232,12 @@ CASES = {
     ),
     "parameter placeholder in --shell": Case(
         "taskd submit --each 'n=a b,c' --shell 'echo {n}'",
-        r"write (\S+)\. For",
+        r"use (\S+)\. For",
         "taskd submit --each 'n=a b,c' --wait --shell 'echo ADVICE' && taskd logs last.1 | grep -x 'a b'",
     ),
     "line placeholder in --shell": Case(
         "echo 'a b' >l; taskd submit --each-line l --shell 'echo {}'",
-        r"write (\S+)\. For",
+        r"use (\S+)\. For",
         "taskd submit --each-line l --wait --shell 'echo ADVICE' && taskd logs last.1 | grep -x 'a b'",
     ),
     "literal braces in --shell": Case(
@@ -504,7 +504,7 @@ def test_exec_port_message_says_port_belongs_to_worker_machine(bash: Bash) -> No
         ("taskd submit --array 1-2 --array 5-6 -- echo {}", "--array takes one value"),
         ("taskd run -e A=1 -e B=2 -- echo --name a --name b", "--name a --name b"),
         ("taskd submit --array 1-2 -e 'X={}' -- echo {}", "not replaced in --env"),
-        ("taskd run -e TASKD_ATTEMPT=9 true", "the worker sets this variable"),
+        ("taskd run -e TASKD_ATTEMPT=9 true", "this variable is reserved"),
         ("taskd run --backoff 5s true", "without --retries"),
         ("taskd run --at '2020-01-01 10:00' true", "has passed"),
         ("taskd run --name last true", "only by its ID"),

@@ -123,6 +123,4 @@ def test_retry_fails_if_submit_directory_now_belongs_to_another_user(taskd: Task
         os.symlink("home", "work")
     os.lchown("work", 4242, 4242)
     code, stderr = taskd(f"retry last {options}")
-    assert (code != 0, "/work has changed its owner" in stderr, os.path.exists("work/out")) == (True, True, False), (
-        stderr
-    )
+    assert (code != 0, "/work has changed since" in stderr, os.path.exists("work/out")) == (True, True, False), stderr

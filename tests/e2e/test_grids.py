@@ -69,7 +69,7 @@ def test_shell_gets_sweep_parameters_as_variables_never_as_code(shared: Cluster)
         sweep = client.array(["sh", "-c", 'printf %s "$text"'], each=[{"text": value}])
         assert sweep.outcome().is_success
         assert client.find(f"{sweep.id}.1").output() == value.encode()
-        with pytest.raises(ApiError, match=r'write "\$text"'):
+        with pytest.raises(ApiError, match=r'use "\$text"'):
             client.array(["sh", "-c", "echo {text}"], each=[{"text": value}])
 
 

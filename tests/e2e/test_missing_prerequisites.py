@@ -75,7 +75,7 @@ def test_slurm_job_waits_until_its_directory_is_mounted(fresh: Cluster, tmp_path
     assert "ran in a scratch directory" in run("taskd", "run", "-n", "--", "true").stderr
     submitted = run("sbatch", "--parsable", "job.sh")
     assert submitted.stderr == ""
-    assert_in_status(fresh.head, f"it was submitted in {project}, which is not available")
+    assert_in_status(fresh.head, f"submit directory {project} is not available")
     assert "bare could not start it" in run("taskd", "explain", submitted.stdout.strip()).stdout
     assert bare.process is not None
     run("nsenter", "--mount", f"--target={bare.process.pid}", "umount", str(tmp_path / "nas"))

@@ -135,7 +135,7 @@ def test_manual_retry_uses_previous_snapshot_only_if_requested(fresh: Cluster) -
         suggested = result.warnings[-1].partition("corrupt: taskd ")[2].split()
         assert taskd([*suggested, "--wait"]) == 0
         assert displaced_files(result_of(client.find("last")).origins[0]) == {"ckpt": "torn\n"}
-        with pytest.raises(ApiError, match="there is no previous snapshot"):
+        with pytest.raises(ApiError, match="no previous snapshot found"):
             task.retry(previous_snapshot=True)
 
 

@@ -126,7 +126,7 @@ def test_symlink_that_may_point_outside_input_directory_is_rejected(tmp_path, ta
 
 def test_two_files_with_same_base_name_are_rejected(tmp_path):
     fill(tmp_path, {"a/run": "1", "b/run": "2"})
-    with pytest.raises(InvalidRequest, match="are both 'run'"):
+    with pytest.raises(InvalidRequest, match="would both be sent as 'run'"):
         digest_of(tmp_path / "a/run", tmp_path / "b/run")
 
 

@@ -129,7 +129,7 @@ def test_total_hole_size_of_sparse_files_is_limited(first: SnapshotSandbox, monk
     os.truncate(first.work / "b", CHUNK_BYTES)
     first.take_snapshot()
     os.truncate(first.work / "c", CHUNK_BYTES)
-    with pytest.raises(TaskdError, match="its sparse files"):
+    with pytest.raises(TaskdError, match="the directory's sparse files"):
         first.take_snapshot()
 
 

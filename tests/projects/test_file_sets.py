@@ -201,7 +201,7 @@ def test_data_option_bypasses_gitignore_and_its_paths_are_left_out_of_project_up
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"data": ["."]}, "not the task's own directory"),
+        ({"data": ["."]}, "requires a named file or directory"),
         ({"data": ["a"], "send": ["a"]}, "a is in both --data and --send"),
         ({"data": ["a/./x", "b/./x"]}, "two paths in --data have the name 'x'"),
         ({"data": ["a"], "send": ["a/x"]}, "a/x is in both --data and --send"),

@@ -130,4 +130,4 @@ def test_task_fails_if_index_package_differs_from_local_one_of_same_name_and_ver
     for command in (f"venv --python {pythons[USER_PYTHON]}", f"pip install --no-index --find-links {wheels} plain"):
         subprocess.run([find_uv(), "--quiet", *command.split()], check=True)
     result = taskd("run", "--project", "--", "python", "-c", "import plain")
-    assert (result.returncode, "have different programs" in result.stderr) == (125, True), result.stderr
+    assert (result.returncode, "have unrelated packages" in result.stderr) == (125, True), result.stderr

@@ -50,7 +50,7 @@ CASES = {
     ),
     "uv pip.target setting": Case(
         LISTED + """echo 'pip.target = "d"' >uv.toml; run true""",
-        r"with `(\S+)` in .* remove it",
+        r"`(pip\.\S+)` in .* remove the setting",
         "sed -i /ADVICE/d uv.toml; imports advised",
     ),
     "dependency outside project": Case(

@@ -73,7 +73,7 @@ def test_backslash_path_crlf_script_and_missing_send_option_get_suggested_fixes(
     windows: WindowsPython, tmp_path: Path
 ) -> None:
     (tmp_path / "job").write_bytes(b"#!/usr/bin/env sh\r\ntrue\r\n")
-    assert b"write ./job" in windows.taskd("run", "--send", "job", "--", r".\job").stderr
+    assert b"use ./job" in windows.taskd("run", "--send", "job", "--", r".\job").stderr
     assert b"CR LF" in windows.taskd("run", "--send", "job", "--", "./job").stderr
     assert b"add --send job" in windows.taskd("run", "--", "sh", "job").stderr
 

@@ -265,7 +265,7 @@ async def _set_pause(request: ApiRequest, service: Service, pause_request: Pause
 async def end_executor(request: ApiRequest, service: Service) -> ApiResponse:
     """Stop an Executor's processes. It is not an error if it has none."""
     if not EXECUTOR_ID.fullmatch(request.argument):
-        raise NotFound("an Executor ID has 32 hexadecimal digits", field="id")
+        raise NotFound("invalid Executor ID: expected 32 hexadecimal digits", field="id")
     await service.tasks.end_executor(request.argument)
     return ApiResponse(body=b"{}")
 

@@ -110,7 +110,10 @@ async def _query_directory(
     location = locations[-1]
     # A user who may no longer run tasks on the worker may not read files there either.
     if service.cluster.would_reject(location.attempt.worker, location.spec):
-        raise Forbidden("the task's worker no longer serves this user and origin: contact its administrator")
+        raise Forbidden(
+            "the task's worker no longer accepts tasks from this user and origin, so its files cannot be read: "
+            "contact the worker's administrator"
+        )
     files = location.spec.files or FilesSpec()
     start = files.project.directory if files.project is not None else ""
     query = FileQuery(location.directory, start, tuple(files.data), patterns, stream, files.fetch)

@@ -81,7 +81,7 @@ async def output(request: ApiRequest, service: Service) -> ApiResponse:
     attempt_number = ATTEMPT.read(query)
     if stream == "both" and offset > 0:
         raise InvalidRequest(
-            "an offset counts the bytes of one stream: pass `stream=stdout` or `stderr`", field="offset"
+            "`offset` requires a single stream: pass `stream=stdout` or `stream=stderr`", field="offset"
         )
     row = await find_row(request, service)
     check_visible(row)

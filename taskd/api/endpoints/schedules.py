@@ -70,7 +70,9 @@ async def put_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     name = request.argument
     owner = _requested_owner(request)
     if not _NAME.fullmatch(name):
-        raise InvalidRequest(f"{name!r}: a name consists of up to 63 letters, digits, dots, hyphens and underscores")
+        raise InvalidRequest(
+            f"invalid schedule name {name!r}: use up to 63 letters, digits, dots, hyphens and underscores"
+        )
     requested = decode(_request, request.body)
     schedule = await _validated_schedule(requested, owner, request, service)
     row = service.cluster.metadata.get("schedule", owner, name)
@@ -211,7 +213,10 @@ async def _validated_schedule(
     await service.tasks.protect_files(await build_new_tasks(submission, service, lambda index: index.to_bytes(16)))
     for task in map(_decode_submission, split_list(body)):
         if task.id or task.at:
-            raise InvalidRequest("the schedule sets this field for each run", field="id" if task.id else "at")
+            raise InvalidRequest(
+                "this field is not allowed in a scheduled task: the schedule sets it for each run",
+                field="id" if task.id else "at",
+            )
     return Schedule(
         int(service.node.now_utc()),
         requested.tasks,

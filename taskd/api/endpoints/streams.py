@@ -19,7 +19,7 @@ async def open_stream(request: ApiRequest, service: Service) -> ApiResponse:
     """Have the task's shim connect to a new stream, and respond with the stream's secret name."""
     row = await find_callers_command(request, service)
     if request.caller.is_remote or request.caller.token:  # A standby relays only the token's ID.
-        raise Forbidden("a task cannot be entered over HTTPS: log in to a cluster machine, for example with ssh")
+        raise Forbidden("cannot exec into a task over HTTPS: log in to a cluster machine, for example with ssh")
     attempt = decode_record(row.record).active_attempt
     if attempt is None:
         raise Conflict(f"the task is not running: its state is {TaskState(row.state).display_name}")
@@ -38,4 +38,4 @@ async def open_stream(request: ApiRequest, service: Service) -> ApiResponse:
 def check_allows_exec(worker: NodeView) -> None:
     """Raise Forbidden if this worker's settings do not allow entering its tasks."""
     if worker.labels.get(EXEC_LABEL) == EXEC_OFF:
-        raise Forbidden(f"{worker.name} does not allow entering its tasks: see [worker] allow_exec")
+        raise Forbidden(f"exec is disabled on {worker.name}: see [worker] allow_exec")

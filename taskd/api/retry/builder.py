@@ -316,7 +316,8 @@ class RetryBuilder:
         states = (state for spec in self.new.values() for state in inherited_states(spec))
         if self._options.previous_snapshot and self.new and not any(state.fallback for state in states):
             raise Conflict(
-                "there is no previous snapshot: that needs --resume, and a snapshot from before the program exited",
+                "no previous snapshot found: the task must use --resume and have a snapshot from before the program "
+                "exited",
                 field="previous_snapshot",
             )
 
@@ -434,7 +435,7 @@ class RetryBuilder:
             if remaining == spec.after or not await self._had_passed_dependencies(spec):
                 continue
             if spec.files is not None and spec.files.after_files:
-                raise Conflict("a task whose files this task needs is no longer listed: submit both again")
+                raise Conflict("this task needs the files of a dependency that has been purged: submit both again")
             self.new[task_id] = replace(spec, after=remaining)
             self.without_upstream += 1
 

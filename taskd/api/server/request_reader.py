@@ -137,7 +137,7 @@ def _expects_continue(request: web.BaseRequest) -> bool:
 
 def _check_encoding(request: web.BaseRequest) -> None:
     if request.headers.get("Content-Encoding", "identity") != "identity":
-        raise InvalidRequest("send the body as it is, without a Content-Encoding")
+        raise InvalidRequest("Content-Encoding is not supported: send the body uncompressed")
 
 
 def _too_large(bytes_max: int) -> TooLarge:

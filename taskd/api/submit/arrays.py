@@ -121,8 +121,8 @@ def _check_no_shell_injection(spec: TaskSpec, requested: ArrayRequest) -> None:
         return
     for placeholder in item_placeholders("\n".join([spec.shell, *shell_code(spec.argv)])):
         text = f"`{placeholder}` is not substituted into shell code, where a line could run as code"
-        literal = f"For literal braces, write {{{placeholder}}}"
-        raise InvalidRequest(f'{text}: write "$TASKD_ITEM". {literal}', field="shell" if spec.shell else "argv")
+        literal = f"For literal braces, use {{{placeholder}}}"
+        raise InvalidRequest(f'{text}: use "$TASKD_ITEM". {literal}', field="shell" if spec.shell else "argv")
 
 
 def _with_parameters(spec: TaskSpec, requested: ArrayRequest) -> TaskSpec:
@@ -132,16 +132,16 @@ def _with_parameters(spec: TaskSpec, requested: ArrayRequest) -> TaskSpec:
     has_duplicates = len(set(requested.names)) < len(requested.names)
     are_well_formed = all(re.fullmatch(NAME_PATTERN, name) for name in requested.names)
     if has_duplicates or not are_well_formed:
-        raise InvalidRequest("a name appears twice, or ends with a line break", field="array.names")
+        raise InvalidRequest("a parameter name appears twice, or ends with a line break", field="array.names")
     codes = [spec.shell] if spec.shell else list(shell_code(spec.argv))
     if not codes:
         return spec
     if names_in_code := Placeholders(requested.names).names_in("\n".join(codes)):
         name = names_in_code[0]
         text = f"{{{name}}} is not substituted into shell code, where a value could run as a command"
-        literal = f"For literal braces, write {{{{{name}}}}}"
+        literal = f"For literal braces, use {{{{{name}}}}}"
         raise InvalidRequest(
-            f'{text}: write "${shell_variable_name(name)}". {literal}', field="shell" if spec.shell else "argv"
+            f'{text}: use "${shell_variable_name(name)}". {literal}', field="shell" if spec.shell else "argv"
         )
     return replace(spec, env=spec.env | _shell_variables(spec, requested))
 
@@ -206,7 +206,7 @@ async def _parse_indexes(text: str, service: Service) -> ArraySpec:
     await service.time_slicer.map(lambda part: _add_ranges(part, ranges), text.split(","))
     ranges.sort()
     if any(last >= first for (_, last), (first, _) in pairwise(ranges)):
-        raise InvalidRequest("a number appears twice", field="array.numbers")
+        raise InvalidRequest("an array index appears twice", field="array.numbers")
     if sum(last - first + 1 for first, last in ranges) > ARRAY_TASKS_MAX:
         raise TooLarge(f"a sweep has at most {ARRAY_TASKS_MAX} tasks", field="array.numbers")
     return ArraySpec(tuple(ranges))
@@ -323,13 +323,16 @@ def _iter_item_blocks(requested: ArrayRequest) -> Iterator[tuple[bytes, list[msg
     if requested.packed:
         return
     if bytes(requested.items).count(b",") >= COMMAS_MAX:
-        raise TooLarge("this many items must be sent as `packed`", field="array.items")
+        raise TooLarge("too many items for `items`: send them as `packed`", field="array.items")
     items = decode(_list_decoder, requested.items)
     if not items:
-        raise InvalidRequest("there are no items", field="array.items")
+        raise InvalidRequest("the sweep has no items", field="array.items")
     for start in range(0, len(items), BLOCK_ITEMS):
         block_items = items[start : start + BLOCK_ITEMS]
         text = msgspec.json.encode(block_items)
         if len(text) > BLOCK_BYTES_MAX:
-            raise TooLarge(f"{BLOCK_ITEMS} items are limited to {BLOCK_BYTES_MAX} bytes", field="array.items")
+            raise TooLarge(
+                f"the items are too large: each block of {BLOCK_ITEMS} items is limited to {BLOCK_BYTES_MAX} bytes",
+                field="array.items",
+            )
         yield zlib.compress(text, 1), block_items

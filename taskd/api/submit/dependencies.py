@@ -54,7 +54,9 @@ async def resolve_arrays_and_dependencies(
         earlier = find_index(name)
         if earlier is not None and earlier < index:
             if len(tasks) > ATOMIC_TASKS_MAX:
-                raise TooLarge(f"at most {ATOMIC_TASKS_MAX} tasks can refer to each other", field=field)
+                raise TooLarge(
+                    f"a list whose tasks depend on each other can have at most {ATOMIC_TASKS_MAX} tasks", field=field
+                )
             return tasks[earlier].id
         if name.startswith("@"):
             raise InvalidRequest(f"no earlier task of this list has the name {name[1:]!r}", field=field)

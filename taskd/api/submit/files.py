@@ -96,7 +96,7 @@ def software_constraints(task: Submission) -> tuple[str, ...]:
         problem = f"the input is {len(task.input)} bytes; {INPUT_BYTES_MAX} are allowed"
         raise TooLarge(f"{problem}: store it as a file, and reference it in `input_file`", field="input")
     if task.software and not is_label_key(task.software):
-        raise InvalidRequest(f"{task.software!r} cannot be the name of software on a worker", field="software")
+        raise InvalidRequest(f"{task.software!r} is not a valid software name", field="software")
     return (SOFTWARE_LABEL + task.software,) if task.software else ()
 
 
@@ -121,11 +121,11 @@ def build_files_spec(task: Submission) -> FilesSpec:
     if task.after_files:
         _check_after_files(task)
     if task.resume and task.type != "command":
-        raise InvalidRequest("only a command has a directory in which it can resume", field="resume")
+        raise InvalidRequest("only command tasks support `resume`", field="resume")
     if not _type_allows_files(task):
         file_fields = {"project": task.project, "send": task.send, "fetch": task.fetch, "data": task.data}
         field = next((name for name, value in file_fields.items() if value), "input_file")
-        raise InvalidRequest("only commands have files", field=field)
+        raise InvalidRequest("only command tasks can send or fetch files", field=field)
     if task.input and task.input_file:
         raise InvalidRequest("specify either `input` or `input_file`, not both", field="input_file")
     start = _start_directory(task)
@@ -154,7 +154,7 @@ def _check_data_links(task: Submission) -> None:
     """Raise InvalidRequest unless each data set has distinct parts and a separate path in the task's directory."""
     for link, parts in task.data.items():
         if not isinstance(parts, str) and len(set(parts)) < len(parts):
-            raise InvalidRequest(f"{link!r} has the same part twice", field="data")
+            raise InvalidRequest(f"the data path {link!r} lists the same archive twice", field="data")
         _check_inner_path(link, "data")
         if not link or any(link.startswith(f"{other}/") for other in task.data):
             raise InvalidRequest(f"{link!r} is the task's directory, or is inside other data", field="data")
@@ -180,9 +180,12 @@ def _type_allows_files(task: Submission) -> bool:
 
 def _check_after_files(task: Submission) -> None:
     if task.type != "command":
-        raise InvalidRequest("only commands have files", field="after_files")
+        raise InvalidRequest("only command tasks support `after_files`", field="after_files")
     if not task.after:
-        raise InvalidRequest("specify the tasks whose files this task needs, with --after ID", field="after_files")
+        raise InvalidRequest(
+            "no dependency to take files from: specify the tasks whose files this task needs, with --after ID",
+            field="after_files",
+        )
     if task.cwd.startswith("/"):
         problem = "the files arrive in the task's own directory, and this command would start in another one"
         raise InvalidRequest(f"{problem}: omit `cwd`", field="after_files")
@@ -201,12 +204,20 @@ def _start_directory(task: Submission) -> str:
 
 def _checked_project(task: Submission, project: ProjectRequest) -> ProjectSpec:
     if task.cwd:
-        raise InvalidRequest("a task of a project starts in the directory from which it is submitted", field="cwd")
+        raise InvalidRequest(
+            "`cwd` cannot be combined with `project`: the task starts in the project directory from which it is "
+            "submitted",
+            field="cwd",
+        )
     _check_inner_path(project.directory, "project.directory")
     if not project.environment:
         return ProjectSpec(project.directory)
     if task.software:
-        raise InvalidRequest("the project has its own Python environment: send it with `send`", field="software")
+        raise InvalidRequest(
+            "`software` cannot be combined with a project that has its own Python environment: "
+            "send the software with `send`",
+            field="software",
+        )
     if not (project.pythons or project.glibc):
         raise InvalidRequest("an environment needs at least one version of Python", field="project.pythons")
     if project.wheelhouse and project.wheelhouse not in task.data:
@@ -241,7 +252,7 @@ def build_submit_dir(task: Submission, directory: SubmitDirectory) -> SubmitDir 
     if "\0" in directory.path:
         raise InvalidRequest("a NUL character cannot be part of a path", field="submit_dir.path")
     if directory.inode >= 1 << 64:
-        raise InvalidRequest("an inode number has at most 64 bits", field="submit_dir.inode")
+        raise InvalidRequest("the inode number must fit in 64 bits", field="submit_dir.inode")
     if task.type not in ("command", "python"):
         return None
     # A task with `cwd` starts there, and a task with files starts in a scratch directory.

@@ -32,7 +32,7 @@ def with_archives(array: ArraySpec, archives: PerTaskArchives) -> ArraySpec:
         raise TooLarge(f"{problem}: split it into several sweeps", field="per_task_archives")
     if sum(map(len, archives.values())) > PER_TASK_PATHS_MAX:
         raise TooLarge(
-            f"the tasks of a sweep can have {PER_TASK_PATHS_MAX} paths: split it into several sweeps",
+            f"a sweep can have at most {PER_TASK_PATHS_MAX} per-task paths: split it into several sweeps",
             field="per_task_archives",
         )
     return replace(array, archives=archives)

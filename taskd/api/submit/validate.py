@@ -365,7 +365,9 @@ def _check_interactive(task: Submission) -> None:
         raise InvalidRequest("only a single command supports this field", field=field)
     if task.on_lost == "retry" or task.retries not in (_UNSET, 0):
         bad_field = "on_lost" if task.on_lost == "retry" else "retries"
-        raise InvalidRequest(f"a command with a {field} runs only once", field=bad_field)
+        raise InvalidRequest(
+            f"a command with a {field} runs only once and cannot be retried automatically", field=bad_field
+        )
 
 
 def _check_command(task: Submission) -> None:
@@ -409,7 +411,9 @@ def _validated_env(task: Submission) -> dict[str, str]:
         if not name or "=" in name or "\0" in name:
             raise InvalidRequest(f"{name!r} is not a valid environment variable name", field="env")
         if SET_BY_WORKER.match(name):
-            raise InvalidRequest("the worker sets this variable: choose another name", field=f"env.{name}")
+            raise InvalidRequest(
+                "this variable is reserved, because the worker sets it: choose another name", field=f"env.{name}"
+            )
         if "\0" in value:
             raise InvalidRequest("a NUL character cannot be passed to a program", field=f"env.{name}")
         if len(name.encode()) + len(value.encode()) + 1 > ARGUMENT_BYTES_MAX:
@@ -460,7 +464,7 @@ def _check_headers(headers: dict[str, str], task: Submission) -> None:
         if _HEADER_NAME.fullmatch(name) is None:
             raise InvalidRequest(f"{name!r} is not a valid header name", field="http.headers")
         if name.lower() in _CONNECTION_HEADERS | _ATTEMPT_HEADERS:
-            raise InvalidRequest("taskd sets this header itself", field=f"http.headers.{name}")
+            raise InvalidRequest("this header is reserved: taskd itself sets it", field=f"http.headers.{name}")
         if (first := spellings.setdefault(name.lower(), name)) != name:
             raise InvalidRequest(f"duplicate of header {first}: combine the values", field=f"http.headers.{name}")
         if name.lower() == "content-type" and value.strip().lower().startswith(_FORM_TYPES):
@@ -494,7 +498,7 @@ def _resources(task: Submission) -> dict[str, int]:
     if task.gpus:
         resources["gpus"] = _milli_units(task.gpus, "gpus")
         if task.gpus > 1 and resources["gpus"] % MILLI_PER_UNIT:
-            raise InvalidRequest("a task can reserve whole GPUs, or a fraction of one", field="gpus")
+            raise InvalidRequest("the GPU count must be an integer, or a fraction below 1", field="gpus")
     for name, amount in task.resources.items():
         if name in ("cpus", "memory", "gpus"):
             raise InvalidRequest(f"use the top-level `{name}` field instead", field=f"resources.{name}")

@@ -146,7 +146,9 @@ def _select_service(steps: InstallSteps, *, is_removal: bool = False) -> SystemS
     facts = collect_facts(MachineShell())
     removes_user_service = is_removal and user_template(base_directories()).exists()
     if facts.scope == "system" and facts.roles and not removes_user_service:
-        raise ConfigError("this machine has the system service: to change it, run the command with sudo")
+        raise ConfigError(
+            "taskd is installed as a system service on this machine: to change it, run the command with sudo"
+        )
     return UserService(steps, Path(facts.user_directory), is_home_shared=facts.is_home_shared)
 
 

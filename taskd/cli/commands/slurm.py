@@ -20,6 +20,6 @@ def install(directory: Path) -> None:
     """Install the commands in DIR, which should come first in your PATH."""
     for path in (directory / name for name in COMMANDS):
         if path.exists() and b"taskd" not in path.read_bytes():
-            raise click.UsageError(f"{path} is another program: choose a separate directory")
+            raise click.UsageError(f"{path} already exists and was not installed by taskd: choose a separate directory")
     write_commands(str(directory))
     click.echo(f'{", ".join(COMMANDS)} are in {directory}. To use them: export PATH="{directory}:$PATH"')

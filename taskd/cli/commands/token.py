@@ -94,7 +94,7 @@ def create(
             )
     url = (url or _default_url(settings)).rstrip("/")
     if not re.fullmatch(r"https://[^\s/\"\\]+", url):
-        raise click.UsageError(f"a URL looks like https://head.lan:7711, not {url!r}")
+        raise click.UsageError(f"invalid URL {url!r}: expected a URL such as https://head.lan:7711")
     if output is not None and Path(output).exists():
         raise ConfigError(f"{output} already exists: choose another name")
 

@@ -130,10 +130,12 @@ class FileSet:
         if other is member:
             self.sources[-1].append(member)
         elif other.path != member.path:
-            message = f"{other.path} and {member.path} are both {member.name!r}"
+            message = f"{other.path} and {member.path} would both be sent as {member.name!r}"
             raise InvalidRequest(f"{message}: rename one, or send their directories")
         if len(self.members) > MEMBERS_MAX:
-            raise InvalidRequest(f"there are more than {MEMBERS_MAX:,} files: pack them into one, or use a shared disk")
+            raise InvalidRequest(
+                f"cannot send more than {MEMBERS_MAX:,} files: pack them into one archive, or use a shared disk"
+            )
 
 
 def _make_member(name: str, path: str, status: os.stat_result) -> Member:

@@ -161,7 +161,9 @@ class PerTaskFiles:
                 if other is None:
                     continue
                 if other.path != member.path:
-                    raise InvalidRequest(f"{other.path} and {member.path} are both {member.name!r}: rename one")
+                    raise InvalidRequest(
+                        f"{other.path} and {member.path} would both be sent as {member.name!r}: rename one"
+                    )
                 del file_set.members[member.name]
 
     def add_archives(self, archives: Archives) -> dict[str, dict[str, int]]:

@@ -77,7 +77,7 @@ class SubmissionRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         """Raise Forbidden if another user has taken over a recorded directory, for example after /tmp was cleaned."""
         for path, owner in _owners(directory):
             if sys.platform != "win32" and owner not in self.owners and owner != os.geteuid():
-                raise Forbidden(f"{path} has changed its owner since the task was submitted. {advice}")
+                raise Forbidden(f"the owner of {path} has changed since the task was submitted. {advice}")
 
 
 class FetchRecord(NamedTuple):

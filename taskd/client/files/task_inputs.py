@@ -332,7 +332,7 @@ def _collect_data(sources: Iterable[Source], sent: Iterable[Source]) -> dict[str
     shared: dict[str, FileSet] = {}
     for source in dict.fromkeys(sources):
         if not source.name or os.path.basename(source.path) in (".", ".."):
-            raise InvalidRequest("--data takes a file or directory with a name, not the task's own directory")
+            raise InvalidRequest("--data requires a named file or directory, not a path such as `.` or `..`")
         if source.name in shared:
             raise InvalidRequest(f"two paths in --data have the name {source.name!r}: rename one")
         shared[source.name] = FileSet(is_filtered=False)

@@ -321,7 +321,9 @@ def _check_pool_arguments(
     if max_workers is not None and max_workers < 1:
         raise ValueError("max_workers must be greater than 0")
     if mp_context is not None and mp_context.get_start_method() == "fork":
-        raise ValueError("a process on another machine cannot be forked from this one: omit mp_context")
+        raise ValueError(
+            "the 'fork' start method is not supported, because calls run on other machines: omit mp_context"
+        )
     if initializer is not None and not callable(initializer):
         raise TypeError("initializer must be a callable")
     if initializer is None and initargs:
@@ -340,7 +342,9 @@ def _task_options(options: Mapping[str, Any], python: str) -> dict[str, Any]:
         raise ValueError("`python` and `project` both choose the interpreter: pass only one of them")
     file_option = next((name for name in task_inputs.OPTIONS if specified.get(name)), "")
     if file_option and specified.get("cwd"):
-        raise ValueError(f"sent files arrive in a scratch directory: pass either `{file_option}` or `cwd`")
+        raise ValueError(
+            f"pass either `{file_option}` or `cwd`, not both: a task with sent files runs in a scratch directory"
+        )
     validated = {"umask": current_umask(), **parent_field(), **submission.validate_options(specified)}
     if not file_option:
         validated["submit_dir"] = current_directory()

@@ -401,7 +401,7 @@ def register(handler: Handler) -> None:
     is_valid_name = 0 < len(handler.type) <= 255 and handler.type.isprintable()
     if not is_valid_name or handler.type in BUILT_IN_TYPES:
         rule = "choose a name of 1 to 255 printable characters that is not a built-in type"
-        raise HandlerError(f"{handler.type!r} cannot be the type of a handler: {rule}")
+        raise HandlerError(f"{handler.type!r} is not a valid handler type: {rule}")
     _registry[handler.type] = handler
 
 
@@ -548,7 +548,9 @@ def _add_if_usable(handler: Handler, handlers: dict[str, Handler]) -> None:
     Raises HandlerError if its name is ambiguous, or UnusableHint for an unsupported type hint.
     """
     if handler.is_ambiguous:
-        raise HandlerError('a function creates several handlers with this name: name each with @task("NAME")')
+        raise HandlerError(
+            'a factory function creates several handlers with the same name: name each with @task("NAME")'
+        )
     _ = handler.parameters  # Reads the type hints, and raises if one cannot be used.
     handlers[handler.type] = handler
 

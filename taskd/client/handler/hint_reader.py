@@ -204,7 +204,7 @@ def _schema_hook(kind: type) -> dict[str, Any]:
     for base, name in _SCALAR_NAMES.items():
         if _is_subclass(kind, base):
             return {"type": name}
-    raise TypeError(f"{class_name(kind)} cannot be made from JSON")
+    raise TypeError(f"{class_name(kind)} cannot be decoded from JSON")
 
 
 def _decode_hook(hint: Any, value: Any) -> Any:
@@ -225,7 +225,7 @@ def _decode_hook(hint: Any, value: Any) -> Any:
     for base in _SCALAR_NAMES:
         if issubclass(kind, base):
             return kind(_convert(value, base))
-    raise TypeError(f"{class_name(kind)} cannot be made from JSON")
+    raise TypeError(f"{class_name(kind)} cannot be decoded from JSON")
 
 
 def _convert(value: Any, kind: Any) -> Any:

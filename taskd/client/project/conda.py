@@ -95,8 +95,8 @@ class CondaEnvironment:
                 contents[url] = path
             elif not url.startswith(("http://", "https://")):
                 raise InvalidRequest(
-                    f"the conda package {record.name} in {self.prefix} comes from no channel that workers can reach: "
-                    "install it again, from a channel or from a file"
+                    f"the conda package {record.name} in {self.prefix} was installed from a source that workers "
+                    "cannot reach: reinstall it from a channel or from a file"
                 )
             packages.append(f"{url}#{record.sha256 or record.md5 or ''}".rstrip("#"))
         variables = {name: strip_url_credentials(text) for name, text in self._variables().items()}

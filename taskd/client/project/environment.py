@@ -83,7 +83,7 @@ def describe_environment(
         OSError: A file cannot be read, or uv cannot be started.
     """
     if environment_choice.activated and not os.path.isdir(environment_choice.activated):
-        raise InvalidRequest(f"its environment {environment_choice.activated} is gone")
+        raise InvalidRequest(f"the project's environment {environment_choice.activated} no longer exists")
     activated = activated_path() if environment_choice.activated is None else environment_choice.activated
     local = find_environment(project, activated, workers.architectures)
     # A conda environment may have no Python at all, or Python 2, for which uv installs nothing.
@@ -214,8 +214,8 @@ def _reject_pip_target_settings(project: Project) -> None:
     for file in (project.settings_directory / name for name in (PYPROJECT, UV_SETTINGS)):
         if names := sorted(_OTHER_TARGETS & set(uv_settings(file).get("pip", ()))):
             raise InvalidRequest(
-                f"with `pip.{names[0]}` in {file}, uv would not install for the task's own Python: "
-                "remove it, and pass it to `uv pip` as an option where you need it"
+                f"`pip.{names[0]}` in {file} would make uv install packages for a Python other than the task's: "
+                "remove the setting, and pass it to `uv pip` as an option where you need it"
             )
 
 

@@ -49,7 +49,7 @@ def find_micromamba() -> Path:
 
 def _download() -> bytes:
     if platform.machine() not in _BY_ARCHITECTURE:
-        raise OSError(f"no download is known for {platform.machine()}")
+        raise OSError(f"no micromamba build is available for {platform.machine()}")
     subdir, sha256 = _BY_ARCHITECTURE[platform.machine()]
     url = _URL.format(subdir)
     with urllib.request.urlopen(url, timeout=TIMEOUT_S) as response:  # noqa: S310  # a fixed URL

@@ -160,7 +160,7 @@ class PeerCalls:
             type_patterns=caller.allowlists[0] if caller.allowlists else None,  # A request is relayed only once.
         )
         if not self._mesh.send(node_id, message):
-            raise PeerLost("that machine is not connected")
+            raise PeerLost("the target node is not connected")
         while not is_last:
             await self._mesh.drained(node_id)
             part = body[sent_bytes : sent_bytes + msg.CHUNK_BYTES_MAX]

@@ -30,7 +30,7 @@ async def query_worker(calls: PeerCalls, worker: int, query: DirectoryQuery) -> 
         with suppress(PeerLost):
             return await query_node(calls, worker, PATH, query)
         await asyncio.sleep(RETRY_S)
-    raise Unavailable("that machine is off or not connected")
+    raise Unavailable("the worker is off or not connected")
 
 
 async def handle_directory_query(request: ApiRequest, directories: DirectoryQueryHandler | None) -> ApiResponse:

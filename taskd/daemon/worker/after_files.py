@@ -102,7 +102,8 @@ async def _search_snapshot(
     with await _open_archive(snapshot.index, archives, on_progress) as index:
         if os.fstat(index.fileno()).st_size > SNAPSHOT_INDEX_BYTES_MAX:
             raise TooLarge(
-                "a task did not return its files, and its snapshot has too many: use `taskd fetch` and --send"
+                "a dependency did not return its files, and its snapshot has too many files to search: "
+                "use `taskd fetch` and --send"
             )
         return await asyncio.to_thread(SnapshotResults, index, snapshot.directory, snapshot.fetch)
 
@@ -123,7 +124,10 @@ def _check_total_size(joined: BinaryIO, extra_bytes: int, bytes_max: int) -> Non
     The store's own limit is not enough, because it deduplicates identical files across array tasks.
     """
     if joined.tell() + extra_bytes > bytes_max:
-        raise TooLarge(f"their total size exceeds [node] files_max, which is {bytes_max >> 20} MiB on this worker")
+        raise TooLarge(
+            "the total size of the dependencies' files exceeds [node] files_max, "
+            f"which is {bytes_max >> 20} MiB on this worker"
+        )
 
 
 def _append_inline(lines: list[bytes], joined: BinaryIO) -> list[tuple[str, ResultFiles | SnapshotFilesView]]:

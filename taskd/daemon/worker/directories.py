@@ -41,7 +41,7 @@ class DirectoryQueryHandler:
                     return encode(await self._supervisor.directory_states(query))
                 return await self._read(query)
         except TimeoutError:
-            raise Unavailable(f"its supervisor or its disk did not respond within {timeout_s:g} s") from None
+            raise Unavailable(f"the worker's supervisor or disk did not respond within {timeout_s:g} s") from None
 
     async def _read(self, query: FileQuery) -> bytes:
         """List or pack a directory's files, once its owner's fair share of readers allows it."""

@@ -165,7 +165,10 @@ class Registrations:
             self._check_owner(name, owner)
             registration = self._registered.get(name)
             if registration is None and name in self._configured:
-                raise Conflict(f"the service {name!r} is in [worker.services]", advice="remove it there, and reload")
+                raise Conflict(
+                    f"cannot deregister {name!r}: the service is configured in [worker.services]",
+                    advice="remove it there, and reload",
+                )
             if registration is not None and _url_matches(registration.declaration.url, url):
                 await self._store(self._registrations_without(name))
                 return True
@@ -201,7 +204,7 @@ class Registrations:
         if registration.owner:
             check_registration(registration.owner, registration.declaration, self._restricted_users)
         if name in self._configured:
-            raise Conflict(f"[worker.services] has a service with the name {name!r}", field="name")
+            raise Conflict(f"a service named {name!r} is already configured in [worker.services]", field="name")
         for type in registration.declaration.types:
             if type in type_providers:
                 raise Conflict(f"on this worker, the type {type!r} belongs to {type_providers[type]}", field="types")
@@ -245,12 +248,14 @@ class Registrations:
     async def _store(self, registered: dict[str, _Registration]) -> None:
         """Persist these registrations, then apply them."""
         if self._load_error:  # Writing would destroy the registrations in that file.
-            raise Unavailable(f"{self._path} cannot be read", advice="repair it or move it away, then: taskd reload")
+            raise Unavailable(
+                f"{self._path} cannot be read", advice="repair or remove the file, then run: taskd reload"
+            )
         text = msgspec.json.encode(registered).decode()
         type_count = sum(len(it.declaration.types) for it in registered.values())
         if len(registered) > SERVICES_MAX or type_count > SERVICE_TYPES_MAX or len(text) >= FILE_CHARS_MAX:
             raise Conflict(
-                f"a worker can have {SERVICES_MAX} registrations with {SERVICE_TYPES_MAX} types in total",
+                f"a worker can have at most {SERVICES_MAX} registrations with {SERVICE_TYPES_MAX} types in total",
                 advice="deregister those that are no longer needed",
             )
         try:

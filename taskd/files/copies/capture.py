@@ -132,7 +132,7 @@ class DirectoryCapture:
         """Raise TaskdError if the directory has changed since the last `capture`."""
         if sum(hash((name, file_state(status))) for name, status in self._walk()) != self._checksum:
             raise TaskdError(
-                "a process that cannot be paused writes to the directory, such as one in a Docker container"
+                "the directory is being modified by a process that cannot be paused, such as one in a Docker container"
             )
 
     def store(self, store: SnapshotStore) -> StoredSnapshot:
@@ -164,7 +164,9 @@ class DirectoryCapture:
             hole_bytes += max(0, status.st_size - status.st_blocks * 512)
             if hole_bytes > HOLE_BYTES_MAX:
                 name_text = os.fsdecode(os.path.basename(name))
-                raise TaskdError(f"its sparse files, such as {name_text!r}, have more than 4 TiB of holes in total")
+                raise TaskdError(
+                    f"the directory's sparse files, such as {name_text!r}, have more than 4 TiB of holes in total"
+                )
             self._on_progress(0)
             if name not in self._installed or self._installed[name] != file_state(status):
                 yield name, status

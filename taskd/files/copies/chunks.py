@@ -103,7 +103,7 @@ class ChunkSet:
         self._allowed_bytes = min(size_bytes + CHUNK_BYTES, available_bytes // (FREE_PER_SPOOLED + 1))
         if size_bytes > self._allowed_bytes:
             raise SpoolFull(
-                f"the changes need more than a quarter of the {format_size(available_bytes)} free on the worker"
+                f"the changed files need more than a quarter of the {format_size(available_bytes)} free on the worker"
             )
 
     def _free_bytes(self) -> int:

@@ -62,7 +62,9 @@ class AddOperation:
             raise ConfigError(f"no daemon is responding on this machine\n{advice}") from None
         leader = next((node for node in self._nodes if node["is_leader"]), None)
         if leader is not None and leader["version"] != VERSION:
-            raise ConfigError(f"the cluster runs taskd {leader['version']}: first run `taskd node upgrade`")
+            raise ConfigError(
+                f"version mismatch: the cluster runs taskd {leader['version']}; first run `taskd node upgrade`"
+            )
         if connected_node(self._nodes, local_machine.node_name, "scheduler") is None and not join:
             raise ConfigError("no scheduler runs on this machine: run the command on one that has a scheduler")
         self._program = Program()
@@ -135,7 +137,8 @@ class AddOperation:
             )
         if "scheduler" in machine.roles and self._key_role(machine) != "scheduler":
             raise MachineFailed(
-                "the machine already has a scheduler. If it may hold the scheduler key, add --role scheduler,worker"
+                "the machine already has a scheduler. To allow it to hold the scheduler key, "
+                "add --role scheduler,worker"
             )
         for role in set(machine.roles) - set(self._roles):
             advice = f"To remove it, run there: taskd uninstall --role {role}"

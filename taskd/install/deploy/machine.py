@@ -53,12 +53,14 @@ class ManagedMachine:
             self.scope = facts.scope
         if added_scope not in (None, self.scope):
             raise MachineFailed(
-                f"the machine is listed with the {added_scope} service, but reports the {self.scope} service. "
-                "A task there may "
-                f'have forged that. If you know that it is true, give it "scope": "{self.scope}" in {inventory_path()}'
+                f"the machine is listed with the {added_scope} service, but reports the {self.scope} service. A task "
+                'on the machine may have forged this report. If the change is intended, set "scope": '
+                f'"{self.scope}" for the machine in {inventory_path()}'
             )
         if avoids_sudo and shell.destination and self.scope == "system":
-            raise MachineFailed("--no-sudo is not possible: you log in as root there, or it has the system service")
+            raise MachineFailed(
+                "--no-sudo cannot be used: the ssh user is root, or the machine already has the system service"
+            )
         try:
             self.program = shlex.split(facts.program) or ([] if shell.destination else taskd_command())
         except ValueError as error:
@@ -106,7 +108,9 @@ class ManagedMachine:
 
     def check_installed(self) -> None:
         if not self.roles:
-            raise MachineFailed(f"taskd is not installed there: run `taskd node add {self.label}`, or `node remove`")
+            raise MachineFailed(
+                f"taskd is not installed on the machine: run `taskd node add {self.label}`, or `node remove`"
+            )
 
     def check_compatible(self, program: Program) -> None:
         """Raise MachineFailed if the program cannot be installed as this machine's service."""

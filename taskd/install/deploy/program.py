@@ -110,9 +110,8 @@ class Program:
             )
         if is_self_contained():
             raise MachineFailed(
-                f"this executable needs the architecture {platform.machine()} and glibc {glibc}: "
-                "build it on the oldest "
-                "system, or install taskd here with `uv tool install .`, which serves all machines"
+                f"this executable needs the architecture {platform.machine()} and glibc {glibc}: build it on the "
+                "oldest system, or install taskd here with `uv tool install .`, which can deploy to all machines"
             )
         return machine.architecture
 

@@ -66,7 +66,7 @@ def _find_in_inventory(text: str) -> tuple[str, str]:
         if text in (destination, added.name):
             return destination, added.name
     raise ConfigError(
-        f"{text} was not added from here. Run `taskd uninstall` on that machine, then `taskd node forget {text}`"
+        f"{text} was not added from this machine. Run `taskd uninstall` on it, then `taskd node forget {text}`"
     )
 
 

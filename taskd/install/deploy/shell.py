@@ -125,7 +125,9 @@ def _run_bounded(
                     else:
                         selector.unregister(key.fileobj)
                 if bytes_max is not None and len(output) + len(errors) > bytes_max:
-                    raise MachineFailed(f"the command's output exceeds {format_size(bytes_max)}: check that machine")
+                    raise MachineFailed(
+                        f"the command's output exceeds {format_size(bytes_max)}: check the machine for problems"
+                    )
             return subprocess.CompletedProcess(argv, process.wait(remaining_s()), bytes(output), bytes(errors))
         except BaseException:
             process.kill()

@@ -30,7 +30,9 @@ def upgrade_machines(fleet: Fleet) -> None:
     """
     local_machine = fleet.local_machine
     if not local_machine.roles:
-        raise ConfigError("taskd is not a service on this machine: taskd install --role scheduler,worker --now")
+        raise ConfigError(
+            "taskd is not installed as a service on this machine. Run: taskd install --role scheduler,worker --now"
+        )
     program = Program()
     nodes = wait_for_nodes(local_machine, lambda _: True, timeout_s=0)
     inventory = {destination: added.name for destination, added in read_inventory().items()}

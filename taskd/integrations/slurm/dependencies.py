@@ -29,7 +29,7 @@ class JobDependencies(NamedTuple):
 def parse_dependencies(text: str) -> JobDependencies:
     """Parse a --dependency value such as `afterok:12:13,singleton`. Raises ValueError."""
     if "?" in text:
-        raise ValueError("a job waits for all its dependencies: separate them with commas instead of ?")
+        raise ValueError("OR dependencies (?) are not supported: separate them with commas to wait for all of them")
     after: list[str] = []
     is_singleton = False
     prefix = PREFIXES["afterany"]  # A bare job number uses the preceding dependency type, or this default.

@@ -36,7 +36,7 @@ def _parse_exclusive(text: str) -> str:
     """Parse --exclusive, rejecting the forms that share the machine with some jobs."""
     if text.lower() in ("user", "mcs"):
         raise ValueError(
-            "a job cannot exclude only some other jobs: pass --exclusive for the whole machine, or remove it"
+            "per-user and MCS exclusivity are not supported: pass --exclusive for the whole machine, or remove it"
         )
     return text
 

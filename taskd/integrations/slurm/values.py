@@ -36,7 +36,7 @@ def parse_count(text: str) -> int:
 
 def parse_positive(text: str) -> int:
     if parse_integer(text) < 1:
-        raise ValueError("specify a number of 1 or more")
+        raise ValueError("specify an integer of at least 1")
     return int(text)
 
 

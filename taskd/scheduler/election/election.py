@@ -150,7 +150,7 @@ class Election:
         """
         known = self.greatest_term.epoch if self.greatest_term is not None else None
         if is_implausible_epoch(term.epoch, known):
-            raise ValueError(f"epoch {term.epoch} is too far above {known or 0}")
+            raise ValueError(f"epoch {term.epoch} is too far above the highest known epoch, {known or 0}")
         if self.greatest_term is None or term.rank() > self.greatest_term.rank():
             self.greatest_term = term
             if self.followed_term is not None and term.rank() > self.followed_term.rank():

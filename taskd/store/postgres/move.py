@@ -86,7 +86,9 @@ async def _copy(
     Raises Conflict if it is in use and the two have diverged.
     """
     if source_state.term is None:
-        raise StoreError("this scheduler has no tasks yet: set `[store] url` and start it")
+        raise StoreError(
+            "this scheduler has no tasks yet, so there is nothing to move: set `[store] url` and start the scheduler"
+        )
     last = read_commit_id(await target.fetchrow(LOCK_LAST_COMMIT))
     has_leader = last.term.epoch != 0
     source_lsns = {commit_id.term: commit_id.lsn for commit_id in source_state.version_vector}

@@ -67,7 +67,7 @@ def check_steps(pattern: str) -> None:
     """Raise ValueError for a step such as */90 in the minute field, which cron treats as "only the first value"."""
     for field, (unit, count) in zip(pattern.split(), _VALUE_COUNTS.items(), strict=False):
         if any(int(step) > count for step in re.findall(r"/([0-9]{1,9})", field)):
-            raise ValueError(f"{field} is a step of more than {count} {unit}, which cron cannot do: use --every")
+            raise ValueError(f"{field} is a step of more than {count} {unit}, which cron does not support: use --every")
 
 
 @lru_cache

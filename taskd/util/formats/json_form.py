@@ -74,7 +74,7 @@ def _reject_duplicate_pairs(pairs: list[tuple[str, Any]]) -> None:
     seen = set()
     for key, _ in pairs:
         if key in seen:
-            raise ValueError(f"two keys of one dict are both {key!r:.100} in JSON; rename one of them")
+            raise ValueError(f"two dict keys both become {key!r:.100} in JSON; rename one of them")
         seen.add(key)
 
 

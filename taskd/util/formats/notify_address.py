@@ -73,4 +73,7 @@ def _reject_dropped_parameters(address: str, service: NotifyBase) -> None:
     """
     names = re.findall(r"[?&](\w[^=&]*)", "".join(address.partition("?")[1:]))
     if {name.lower() for name in names} - {*service.template_args, *_COMMON_URL_OPTIONS}:
-        raise ValueError("your webhook would not get its query: put a minus before each name, as in ?-token=SECRET")
+        raise ValueError(
+            "the query parameters would not be forwarded to your webhook: prefix each name with a minus, "
+            "as in ?-token=SECRET"
+        )

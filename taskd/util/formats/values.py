@@ -100,7 +100,7 @@ def parse_time_utc(text: str, now_utc: float, zone: tzinfo | None = UTC) -> floa
         )
     if lowered.startswith("@"):
         if _SECONDS.fullmatch(lowered[1:]) is None:
-            raise ValueError(f"{text!r} is not a point in time: @ must be followed by seconds since 1970")
+            raise ValueError(f"{text!r} is not a valid time: @ must be followed by seconds since 1970")
         return _check_limit(float(lowered[1:]), INSTANT_UTC_MAX, text, "a point in time", "the year 5138")
     match = _DAY_AND_TIME.fullmatch(lowered) if lowered else None
     try:
@@ -110,8 +110,7 @@ def parse_time_utc(text: str, now_utc: float, zone: tzinfo | None = UTC) -> floa
         seconds = timestamp.timestamp()
     except (ValueError, OverflowError, OSError):
         raise ValueError(
-            f"{text!r} is not a point in time: "
-            "use ISO 8601 such as 2026-03-01T09:00:00Z, or +1h30m, 03:00, tomorrow 09:00"
+            f"{text!r} is not a valid time: use ISO 8601 such as 2026-03-01T09:00:00Z, or +1h30m, 03:00, tomorrow 09:00"
         ) from None
     if seconds < 0:
         raise ValueError(f"{text!r} is before 1970")
@@ -128,7 +127,9 @@ def parse_past_time_utc(text: str, now_utc: float) -> float:
     try:
         return max(0.0, datetime.fromisoformat(text.strip()).timestamp())
     except (ValueError, OverflowError, OSError):
-        raise ValueError(f"{text!r} is not a time: use a value such as 30d, 2026-03-01 or 2026-03-01T09:00") from None
+        raise ValueError(
+            f"{text!r} is not a valid time: use a value such as 30d, 2026-03-01 or 2026-03-01T09:00"
+        ) from None
 
 
 def is_missing_zone(text: str) -> bool:

@@ -42,7 +42,7 @@ def read_private(path: Path, *, may_be_mounted: bool = False) -> str | None:
                 )
             if status.st_uid not in _trusted_uids(path.parent):
                 raise ConfigError(
-                    f"{path} belongs to another user: take it over with sudo chown $(id -u) {shlex.quote(str(path))}"
+                    f"{path} belongs to another user: take ownership with sudo chown $(id -u) {shlex.quote(str(path))}"
                 )
             return file.read(FILE_CHARS_MAX)
     except FileNotFoundError:

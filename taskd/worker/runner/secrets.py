@@ -87,10 +87,10 @@ class Secrets:
 def _read_secret(directory_fd: int, name: str, spec: TaskSpec) -> str:
     """Return a secret's value without its trailing newline. Raises SecretRefused if the task cannot use it."""
     if _NAME_PATTERN.fullmatch(name) is None or name.endswith(ACCESS_SUFFIX):
-        raise SecretRefused(f"{name!r} cannot be the name of a secret")
+        raise SecretRefused(f"{name!r} is not a valid secret name")
     raw = _read_private_file(directory_fd, name)
     if raw is None:
-        raise SecretRefused(f"there is no secret {name!r} on this worker")
+        raise SecretRefused(f"secret {name!r} not found on this worker")
     _check_access(directory_fd, name, spec)
     try:
         value = raw.decode().removesuffix("\n")

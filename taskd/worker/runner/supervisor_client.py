@@ -381,7 +381,7 @@ class SupervisorClient:
             stream = FrameStream(connection)
             try:
                 if self._service_socket and stream.peer_uid != 0:
-                    raise ValueError(f"it runs as user {stream.peer_uid}, not as root")
+                    raise ValueError(f"the supervisor runs as user {stream.peer_uid}, not as root")
                 stream.send(msg.encode(self._connect_message))
                 stream.flush()
                 greeting, *early_messages = await self._next_messages(stream)
@@ -455,7 +455,7 @@ class SupervisorClient:
                     raise
                 if self._process is not None and self._process.poll() is not None:
                     self._process = None  # The next call spawns a new supervisor.
-                    raise ValueError(f"it exited immediately; see {self._log_path}") from error
+                    raise ValueError(f"the supervisor process exited immediately; see {self._log_path}") from error
             finally:
                 os.close(directory)
             if self._process is None:
@@ -676,6 +676,6 @@ def _describe_error(error: Exception) -> str:
 def _raise_unless_temporary(greeting: msg.FromSupervisor | None) -> None:
     """Raise ValueError for a handshake response other than Welcome, unless it is a temporary rejection."""
     if not isinstance(greeting, msg.Declined):
-        raise ValueError("it sent an unexpected handshake response")
+        raise ValueError("unexpected handshake response from the supervisor")
     if not greeting.is_temporary:
         raise ValueError(greeting.reason)

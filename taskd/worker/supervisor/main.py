@@ -332,8 +332,8 @@ def _require_access(directory: str, identity: TaskIdentity) -> None:
             if status.st_gid in identity.groups and status.st_mode & 0o010:
                 continue
             raise ConfigError(
-                f"{identity.name!r} cannot reach {directory}: "
-                f"let others search {ancestor} (chmod o+x {shlex.quote(str(ancestor))})"
+                f"{identity.name!r} cannot reach {directory}: grant search permission on {ancestor} (chmod o+x "
+                f"{shlex.quote(str(ancestor))})"
             )
 
 

@@ -217,7 +217,7 @@ def test_task_decorator_rejects_invalid_retries_and_timeout(options: dict[str, A
 
 @pytest.mark.parametrize("name", ["command", "http", "x" * 256, "a\x1b"])
 def test_reserved_and_invalid_task_type_names_are_rejected(name: str) -> None:
-    with pytest.raises(HandlerError, match="cannot be the type"):
+    with pytest.raises(HandlerError, match="is not a valid handler type"):
         task(name)(lambda: None)
 
 
@@ -373,4 +373,4 @@ def test_handlers_defined_in_loop_under_same_name_are_not_loaded() -> None:
             return number * factor
 
     handlers, problems = load([])
-    assert (handlers, "several handlers with this name" in str(problems[0])) == ({}, True)
+    assert (handlers, "several handlers with the same name" in str(problems[0])) == ({}, True)

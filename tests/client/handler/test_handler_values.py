@@ -346,7 +346,7 @@ def test_results_are_converted_to_documented_json_representation(value: Any, for
         ({frozenset(): 1}, "cannot be a key"),
         ({None: 1}, "None cannot be a key"),
         ({(1, 2): 1}, r"\(1, 2\) cannot be a key"),
-        ({1: "a", "1": "b"}, "two keys of one dict are both '1' in JSON"),
+        ({1: "a", "1": "b"}, "two dict keys both become '1' in JSON"),
         ([{Path("a"): 1, "a": 2}], "both 'a' in JSON"),
         (Order(amount=Decimal(1), note={1: "a", "1": "b"}), "both '1' in JSON"),
         ({Color.RED: 1, "red": 2}, "both 'red' in JSON"),

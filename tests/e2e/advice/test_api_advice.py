@@ -215,7 +215,7 @@ REQUESTS = {
     ),
     "a compressed request": Case(
         """echo '{"shell": "true"}' >t; gzip <t | api tasks -H Content-Encoding:gzip --data-binary @-""",
-        "the body as it is",
+        "the body uncompressed",
         "api tasks --data-binary @t",
     ),
     "a notification as a task": Case(

@@ -324,7 +324,7 @@ SCHEDULES = {
     ),
     "cron step too large": Case(
         "taskd schedule add step --cron '*/90 * * * *' true",
-        "do: use (.*)",
+        "support: use (.*)",
         "taskd schedule add step ADVICE 90m true && taskd schedule remove step",
     ),
     "an unknown zone": Case(

@@ -378,7 +378,7 @@ AS_ROOT = {
     ),
     "state behind symlink of another user": Case(
         "mkdir state d; ln -s ../d state/scheduler; chown -h nobody state/scheduler; scheduler",
-        r"(\S+) is a link .* in its place",
+        r"(\S+) is a symlink .* with a real directory",
         "rm ADVICE; mv d ADVICE; scheduler",
     ),
 }

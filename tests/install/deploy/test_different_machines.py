@@ -90,7 +90,7 @@ def test_readme_commands_upgrade_user_service_to_shared_cluster(lab: Lab) -> Non
     finish_long_commands(lab, [1], [task])
 
     lab.anna("mv .config/taskd/cluster.key .")
-    assert "your own service cannot be taken over" in lab.anna_fails(shared)
+    assert "cannot migrate your user service" in lab.anna_fails(shared)
     lab.anna("mv cluster.key .config/taskd")
     lab[1].run("mkdir -p /etc/tmpfiles.d/taskd.conf")  # Interrupts the installation after the user service has stopped.
     lab.anna_fails(shared)

@@ -173,7 +173,7 @@ def test_install_applies_changed_cluster_name_and_reports_daemon_startup_failure
     assert "cluster other" in lab.anna("taskd status")
 
     lab[1].run("systemctl stop taskd@worker && echo '{' > /var/lib/taskd/worker/node.json")
-    assert re.search("the worker does not start: .*node.json is corrupt", lab.anna_fails(f"{install} --now"))
+    assert re.search("the worker failed to start: .*node.json is corrupt", lab.anna_fails(f"{install} --now"))
 
 
 @pytest.mark.parametrize("is_system", [True, False])

@@ -210,7 +210,7 @@ def test_removed_machine_cannot_connect_after_key_rotation(lab: Lab) -> None:
 def test_worker_posing_as_scheduler_does_not_get_scheduler_key(lab: Lab) -> None:
     claim = ".config/systemd/user/default.target.wants/taskd-lab5@scheduler.service"
     lab.anna(f"ln -s nowhere {claim}", number=5)
-    assert "If it may hold the scheduler key" in lab.anna_fails("taskd node add lab5")
+    assert "To allow it to hold the scheduler key" in lab.anna_fails("taskd node add lab5")
     lab.anna("taskd key rotate")
     assert lab.anna(f"rm {claim} && taskd key fingerprint", number=5).startswith("worker key")
 

@@ -158,7 +158,7 @@ def test_notification_does_not_suggest_retry_if_that_would_rerun_other_tasks() -
 
 
 def test_webhook_url_query_parameters_need_minus_prefix_to_be_forwarded() -> None:
-    with pytest.raises(ValueError, match="put a minus"):
+    with pytest.raises(ValueError, match="with a minus"):
         load_notify_service("json://example.org/hook?token=abc")
     assert load_notify_service("json://example.org/hook?-token=abc&method=put&+X-A=1").params == {"token": "abc"}
 

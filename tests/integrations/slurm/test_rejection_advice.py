@@ -68,7 +68,7 @@ REMEDIES = {
         "tasks per GPU without GPUs": Remedy("--ntasks-per-gpu=2", r"add (\S+)N", "--ntasks-per-gpu=2 ADVICE3", [6]),
         "a fraction": Remedy("-c 1.5", "specify an integer", "-c 2", [2]),
         "a negative number": Remedy("--mincpus=-2", "non-negative", "--mincpus=0", [1]),
-        "no CPU": Remedy("-c 0", r"of (\d+) or more", "-c ADVICE", [1]),
+        "no CPU": Remedy("-c 0", r"at least (\d+)", "-c ADVICE", [1]),
     },
     "memory": {
         "conflicting memory options": Remedy(

@@ -73,7 +73,7 @@ def test_secret_is_restricted_to_listed_users_and_task_types(vault: Vault) -> No
     assert "tasks of type 'resize' may not use" in vault.rejection("key", type="resize")
     assert """the secret 'closed': write users = ["NAME"] into closed.access""" in vault.rejection("closed")
     assert "may not use" in vault.rejection("nobody")
-    assert "no secret 'other' on this worker" in vault.rejection("other")
+    assert "secret 'other' not found on this worker" in vault.rejection("other")
 
 
 @pytest.mark.parametrize(
@@ -83,7 +83,7 @@ def test_secret_is_restricted_to_listed_users_and_task_types(vault: Vault) -> No
 )  # fmt: skip
 def test_unsafe_secret_names_are_rejected(vault: Vault, name: str) -> None:
     vault.add("key")
-    assert "cannot be the name of a secret" in vault.rejection(name)
+    assert "is not a valid secret name" in vault.rejection(name)
 
 
 @pytest.mark.parametrize(

@@ -56,7 +56,7 @@ def enter_submit_dir(submit_dir: SubmitDir) -> bool:
     reason = _try_to_enter(submit_dir)
     if reason and (submit_dir.is_required or _missing_mount(submit_dir.path)):
         raise _not_mounted_error(
-            f"it was submitted in {submit_dir.path}, which is not available: {reason}", submit_dir.path
+            f"the task's submit directory {submit_dir.path} is not available: {reason}", submit_dir.path
         )
     return not reason
 

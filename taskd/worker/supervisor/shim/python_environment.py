@@ -166,7 +166,7 @@ class PythonEnvironment:
         modules = msgspec.json.decode(path.read_bytes(), type=dict[str, list[str]]) if path.exists() else {}
         if names := installed_files.unrelated_packages(target, modules):
             raise environment_error(
-                f"the index and your environment have different programs under the name {', '.join(names)}: "
+                f"the package index and your environment have unrelated packages named {', '.join(names)}: "
                 "specify the correct index in the project, or install the package from its wheel file"
             )
 

@@ -235,7 +235,9 @@ class Sessions:
         """Connect to a local port for the client. Raises ValueError unless the listener is the task's user or root."""
         port = request.port or self.port
         if not (port and _is_listening(port)):
-            raise ValueError("no program of the task's user is listening, or another user has the same port")
+            raise ValueError(
+                "no process of the task's user is listening on the port, or another user is using the same port"
+            )
         connection = socket.socket()
         try:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
