@@ -41,7 +41,7 @@ from taskd.core.tasks.history import HISTORY_ROWS_MAX
 from taskd.daemon import file_transfers
 from taskd.errors import NO_DAEMON_EXIT_CODE
 from taskd.files import archive, eviction
-from taskd.files.copies import capture
+from taskd.files.snapshots import capture
 from taskd.integrations.slurm.commands import sacct, sbatch, scancel, scontrol, sinfo, squeue, srun
 from taskd.integrations.slurm.options import STEP_VARIABLES
 from taskd.protocol import messages

@@ -118,9 +118,9 @@ class Node:
         """
         for_shell: list[Effect] = []
         for _ in range(ROUNDS_MAX):
-            effects = self.worker.end_turn(now) if self.worker is not None else []
+            effects = self.worker.end_tick(now) if self.worker is not None else []
             if self.scheduler is not None:
-                effects += self.scheduler.end_turn(now)
+                effects += self.scheduler.end_tick(now)
             is_settled = True
             for effect in effects:
                 if type(effect) is Send and effect.node_id == self.info.node_id:

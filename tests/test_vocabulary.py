@@ -37,7 +37,14 @@ RETIRED = {
     "whole numbers?": "integer",
 }
 # Identifiers that cannot change because they are part of a stored format, or belong to systemd.
-FROZEN_NAMES = {"is_unwell", "tasks_keyed_unwell", "tasks_notable", "tasks_unwell", "ProtectControlGroups"}
+FROZEN_NAMES = {
+    "is_unwell",
+    "tasks_keyed_unwell",
+    "tasks_notable",
+    "tasks_unwell",
+    "NoControlGroup",
+    "ProtectControlGroups",
+}
 
 DIRECTORIES = ("bench", "clients", "config", "docs", "examples", "packaging", "taskd", "tests")
 SUFFIXES = {".css", ".js", ".md", ".mjs", ".php", ".py", ".service", ".sh", ".sql", ".toml", ".yml"}

@@ -345,7 +345,7 @@ class Handle(TaskReference["Client"]):
 
         Some files go into a new directory task-ID inside `directory`: all of them, unless you pass `patterns` or
         submitted the task on this machine; and those that conflict at their destination. So do all files of a task that
-        has not succeeded, unless it resumes. Array tasks that return the same name each get task-ID/NUMBER.
+        has not succeeded, unless it resumes. Array tasks that return the same name each get task-ID/INDEX.
 
         Args:
             directory: Where to write the files. It is created if needed. For an array, "runs/{#}" gives each task its

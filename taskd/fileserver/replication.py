@@ -161,7 +161,7 @@ class ArchiveReplicator:
             ) as response:
                 if error_class := _SPACE_ERRORS_BY_STATUS.get(response.status):
                     text = (
-                        f"the scheduler {port.name} must keep a copy, but "
+                        f"the scheduler {port.name} must store a replica, but "
                         f"{error_message_from_response(await response.json())}"
                     )
                     return error_class(text, details={"node": port.name})

@@ -417,7 +417,7 @@ NO_PROGRESS = AttemptProgress(None)  # The task's code is running and has report
 
 
 class DirectorySnapshot(MessageValue, frozen=True):
-    """A snapshot of a `resume` task's directory, kept in the file store. See files/copies/index.py."""
+    """A snapshot of a `resume` task's directory, kept in the file store. See files/snapshots/index.py."""
 
     number: Unsigned  # increases within the attempt
     index: ArchiveName

@@ -327,7 +327,7 @@ class Scheduler:
 
     # -- Event loop ----------------------------------------------------------------------------------------------------
 
-    def end_turn(self, now: float) -> list[Effect]:
+    def end_tick(self, now: float) -> list[Effect]:
         """Finish an event loop iteration, and return the effects that are ready to run.
 
         If they include a commit, a leader also streams it to the standbys.
@@ -336,7 +336,7 @@ class Scheduler:
         leadership.advance_election(now)
         leader = leadership.leader
         if leader is not None and not leadership.quiesce:
-            leader.end_turn(now)
+            leader.end_tick(now)
         lsn = self.outbox.lsn  # the number of the open commit, before `release` starts the next one
         released = self.outbox.release()
         if leader is not None:
@@ -345,8 +345,8 @@ class Scheduler:
                 if type(effect) is Commit:
                     leader.standbys.stream(effect, lsn, now)
         immediate = self.outbox.pop_immediate()
-        leadership.end_turn(immediate + released, now)
-        return immediate + self.outbox.pop_immediate() + released  # `leadership.end_turn` may have added effects.
+        leadership.end_tick(immediate + released, now)
+        return immediate + self.outbox.pop_immediate() + released  # `leadership.end_tick` may have added effects.
 
     def next_deadline(self, now: float, utc_offset_s: float) -> float | None:
         """Return the monotonic time at which `on_ticked` next needs to run."""

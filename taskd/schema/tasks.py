@@ -193,7 +193,7 @@ class Submission(RequestBody, frozen=True):
     send_each: Annotated[tuple[Path, ...], Meta(max_length=SEND_EACH_MAX)] = ()
     # The uploaded files that hold these paths: one tar archive per path, at the given offset.
     per_task_archives: dict[ArchiveName, ArchiveOffsets] = {}
-    after_files: bool = False  # Provide the files returned by the tasks in `after` under inputs/NAME or inputs/NUMBER.
+    after_files: bool = False  # Provide the files returned by the tasks in `after` under inputs/NAME or inputs/INDEX.
     # Standard input of a command: up to 1 MiB as base64 (`input`), or the name of a file that was uploaded like an
     # archive (`input_file`).
     input: bytes = b""

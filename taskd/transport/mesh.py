@@ -472,7 +472,7 @@ class Mesh:
             connection.goodbye(reason, old.peer.name)
             self._rejected_nodes.record("same_id", connection.host, f"has the same ID as {old.peer.name}", now)
             self.rejections.log_throttled(
-                f"twins of {node.node_id}",
+                f"duplicate ID {node.node_id}",
                 now,
                 "error",
                 "two nodes have the same ID",

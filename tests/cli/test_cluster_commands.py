@@ -51,7 +51,7 @@ def stdin(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
 def test_queue_commands_preserve_unspecified_settings(taskd: Taskd, daemon: FakeDaemon) -> None:
     assert (
         taskd("queue", "set", "gpu", "--max-concurrent", "8").out
-        == "gpu: at most 8 at once; no unfinished task uses this queue\n"
+        == "gpu: at most 8 running; no unfinished task uses this queue\n"
     )
     assert taskd("queue", "pause", "gup").out == "gup: paused; no unfinished task uses this queue; did you mean gpu?\n"
     assert taskd("queue", "remove", "gup").out == "gup no longer has any settings; 2 waiting tasks may start now\n"

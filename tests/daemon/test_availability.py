@@ -51,4 +51,8 @@ async def test_worker_stays_unavailable_outside_configured_hours_after_pause_exp
     assert (
         "paused by alice until " in paused(tmp_path / "pause.json", 3600).apply_to(OFFER, ("Sat",)).unavailable_reason
     )
-    assert paused(tmp_path / "pause.json", -1).apply_to(OFFER, ("Sat",)).unavailable_reason.endswith(" by its hours")
+    assert (
+        paused(tmp_path / "pause.json", -1)
+        .apply_to(OFFER, ("Sat",))
+        .unavailable_reason.startswith("outside its hours until")
+    )

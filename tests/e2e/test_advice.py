@@ -48,7 +48,7 @@ CASES = {
         "ADVICE && test -e model",
     ),
     "Slurm option": Case("taskd run --mem 100M true", r"use (--\w+)", "taskd run ADVICE 100M true"),
-    "a size without a unit": Case("taskd run --memory 100 true", r"write (100M\w*)", "taskd run --memory ADVICE true"),
+    "a size without a unit": Case("taskd run --memory 100 true", r"use (100M\w*)", "taskd run --memory ADVICE true"),
     "selecting a machine by name": Case(
         "taskd run --on worker1 true", r"(--constraint node=)NAME", "taskd run ADVICEworker1 true"
     ),
@@ -66,7 +66,7 @@ CASES = {
         "taskd submit ADVICE --wait -- echo {} 2>&1 | grep '3 succeeded'",
     ),
     "unused sweep parameter": Case(
-        "taskd submit --each n=1,2 -- true", "write (.*)", "taskd submit --each n=1,2 --wait -- test ADVICE -gt 0"
+        "taskd submit --each n=1,2 -- true", "use (.*)", "taskd submit --each n=1,2 --wait -- test ADVICE -gt 0"
     ),
     "--after condition from another scheduler": Case(
         "taskd run true; taskd submit --after ok:last true", r"use (--after last),", "taskd submit ADVICE --wait true"

@@ -121,7 +121,7 @@ def test_leader_accepts_only_archives_that_fit_on_every_standby(make: Make, file
     assert head.request("PUT", sha256_hex(earlier), earlier) == (200, b'{"copies": 3}')
     actual_status, response = head.request("PUT", NAME, CONTENT)
     assert (actual_status, head.has(CONTENT)) == (status, False)
-    assert b"the scheduler n3 must keep a copy" in response
+    assert b"the scheduler n3 must store a replica" in response
     assert f"is {files_max >> 20} MiB".encode() in response
     small.stop()
     assert head.request("PUT", NAME, CONTENT) == (200, b'{"copies": 2}')

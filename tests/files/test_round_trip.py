@@ -16,11 +16,11 @@ import pytest
 
 from taskd.errors import ProtocolError, TaskdError
 from taskd.files.archive import FETCHED_LIST
-from taskd.files.copies import capture, chunks
-from taskd.files.copies.chunks import PACKS_MERGED_ABOVE, ChunkSet, SpoolFull
-from taskd.files.copies.former_paths import FormerPaths
-from taskd.files.copies.index import CHUNK_BYTES, DirectoryHistory, InputFileRecord, SnapshotIndex, TreeNode
-from taskd.files.copies.tree import chunk_digest
+from taskd.files.snapshots import capture, chunks
+from taskd.files.snapshots.chunks import PACKS_MERGED_ABOVE, ChunkSet, SpoolFull
+from taskd.files.snapshots.former_paths import FormerPaths
+from taskd.files.snapshots.index import CHUNK_BYTES, DirectoryHistory, InputFileRecord, SnapshotIndex, TreeNode
+from taskd.files.snapshots.tree import chunk_digest
 from taskd.files.staging import FileTransfer, Staging
 from taskd.util.system import mounts
 from tests.support.gate import NOT_APPLICABLE

@@ -12,9 +12,9 @@ import pytest
 
 from taskd.errors import ProtocolError
 from taskd.files.archive import read_headers
-from taskd.files.copies.index import DIGEST_BYTES, ChunkLocation, DirectoryHistory, Pack, SnapshotIndex, TreeNode
-from taskd.files.copies.snapshot_results import SnapshotResults
 from taskd.files.results import InputTree, ResultSearch, pack_results
+from taskd.files.snapshots.index import DIGEST_BYTES, ChunkLocation, DirectoryHistory, Pack, SnapshotIndex, TreeNode
+from taskd.files.snapshots.snapshot_results import SnapshotResults
 from tests.support.snapshots import DirectoryStore, SnapshotSandbox
 
 DIRECTORY = TreeNode(stat.S_IFDIR | 0o755, 0, 0, 1, 0)

@@ -312,14 +312,14 @@ def test_new_leader_computes_next_run_times_of_schedules_in_small_batches(monkey
         try_set_schedule(simulation, "bob", f"job{number}")
     computed_in_tick: list[int] = []
     tick = 0
-    end_tick = schedules.Schedules.end_turn
+    end_tick = schedules.Schedules.end_tick
 
     def counted(self: schedules.Schedules, now: float) -> None:
         nonlocal tick
         tick += 1
         end_tick(self, now)
 
-    monkeypatch.setattr(schedules.Schedules, "end_turn", counted)
+    monkeypatch.setattr(schedules.Schedules, "end_tick", counted)
     monkeypatch.setattr("tests.support.core_simulation.next_after", lambda *arguments: computed_in_tick.append(tick))
     restart(simulation)
     assert len(computed_in_tick) == 30

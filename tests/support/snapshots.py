@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 from taskd.files.archive import HashingWriter, WriteArchive
-from taskd.files.copies.capture import DirectoryCapture, StoredSnapshot
-from taskd.files.copies.chunks import ChunkSet
-from taskd.files.copies.index import DirectoryHistory, SnapshotIndex, decode_index
-from taskd.files.copies.restore import restore
-from taskd.files.copies.sent_files import InputFileOverlay
+from taskd.files.snapshots.capture import DirectoryCapture, StoredSnapshot
+from taskd.files.snapshots.chunks import ChunkSet
+from taskd.files.snapshots.index import DirectoryHistory, SnapshotIndex, decode_index
+from taskd.files.snapshots.restore import restore
+from taskd.files.snapshots.sent_files import InputFileOverlay
 from taskd.worker.supervisor import process_tree
 from taskd.worker.supervisor.cgroups import Cgroup
 

@@ -28,7 +28,7 @@ def check_sources(owner: str, upstreams: Mapping[bytes, TaskSpec]) -> None:
         raise InvalidRequest("the earlier tasks return no files: submit them with --fetch PATTERN", field=FIELD)
     arrays = [spec.array for spec in sources.values() if spec.array is not None]
     if len(arrays) > 1:
-        problem = "the tasks of several sweeps cannot share inputs/NUMBER/"
+        problem = "the tasks of several sweeps cannot share inputs/INDEX/"
         raise InvalidRequest(f"{problem}: collect the files of each sweep with a separate task", field=FIELD)
     taken = set[str]()
     for task_id, spec in sources.items():

@@ -95,7 +95,7 @@ def _print_status(view: ClusterView) -> None:
 
 
 def _print_summary(view: ClusterView) -> None:
-    leader = "nobody" if view.leader is None else f"{sanitize(view.leader_name or '')} (id {view.leader})"
+    leader = "none" if view.leader is None else f"{sanitize(view.leader_name or '')} (id {view.leader})"
     tasks = ", ".join(f"{count:,} {state.replace('_', ' ')}" for state, count in view.tasks.items())
     nodes = [plural(view.schedulers, "scheduler")]
     is_from_leader = view.by_leader  # Only the leader knows the worker and task counts.
@@ -115,7 +115,7 @@ def _print_summary(view: ClusterView) -> None:
             ("slots", slots),
             ("unfinished", (tasks or "no tasks") if is_from_leader else ""),
             ("durability", _durability_text(view) if is_from_leader else ""),
-            ("asked", f"{sanitize(view.name)} (id {view.node_id}, {'+'.join(view.roles)}){caveat}"),
+            ("queried", f"{sanitize(view.name)} (id {view.node_id}, {'+'.join(view.roles)}){caveat}"),
             ("version", view.version),
         ]
     )

@@ -136,7 +136,7 @@ def _update_queue(session: Session, name: str, changes: Json, as_json: bool) -> 
         print_json(after)
         return
     max_concurrent = after.max_concurrent
-    limit_text = f"at most {max_concurrent} at once" if max_concurrent else "as many at once as fit"
+    limit_text = f"at most {max_concurrent} running" if max_concurrent else "no concurrency limit"
     parts = ["paused" if after.paused else limit_text]
     parts += [f"rate {format_rate(after.rate)}"] if after.rate else []
     parts += [f"priority {after.priority}"] if after.priority else []

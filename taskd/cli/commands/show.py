@@ -140,7 +140,7 @@ def _definition_fields(task: TaskDetail) -> list[tuple[str, str]]:
         ("progress", progress_text(task)),
         ("printed", ", ".join(f"{name}={metric_text(float(value))}" for name, value in task.metrics.items())),
         ("time left", f"about {duration_text(task.time_left)}" if task.time_left else ""),
-        ("number", f"{task.index} of {task.sweep or task.array}" if task.array else ""),
+        ("index", f"{task.index} of {task.sweep or task.array}" if task.array else ""),
         ("Slurm job", str(task.job_number or "")),
         ("parameters", _truncate(pairs_text(task.parameters))),
         ("item", _truncate(task.item or "")),

@@ -189,7 +189,7 @@ Write {{NAME}} to pass {NAME} unchanged. Quoted values are taken
 literally, for example --each "size='64-128','a,b'".
 
 \b
-If several tasks return the same file name, the files go into task-ID/NUMBER.
+If several tasks return the same file name, the files go into task-ID/INDEX.
 With --wait, the exit code is 125 if any other file cannot be written.""",
 )
 @submission_options

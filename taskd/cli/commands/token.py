@@ -146,7 +146,7 @@ def list_tokens(as_json: bool, settings: Config) -> None:
                 "name": token.name,
                 "user": token.user,
                 "role": token.role,
-                "made": token.created_utc,
+                "created": token.created_utc,
                 "expires": token.expires_utc or None,
                 "has_expired": token.has_expired(now_utc),
             }
@@ -158,7 +158,7 @@ def list_tokens(as_json: bool, settings: Config) -> None:
         expiry = instant_text(token.expires_utc, now_utc) if token.expires_utc else "never"
         expiry += " (has expired)" if token.has_expired(now_utc) else ""
         rows.append([token.name, token.user, token.role, instant_text(token.created_utc, now_utc), expiry])
-    print_table(["NAME", "USER", "ROLE", "MADE", "EXPIRES"], rows)
+    print_table(["NAME", "USER", "ROLE", "CREATED", "EXPIRES"], rows)
 
 
 @token.command("revoke")

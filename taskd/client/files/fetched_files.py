@@ -258,7 +258,7 @@ class FetchedFiles:
 
         A snapshot consists of an index and content packs, which are assembled into a temporary tar archive.
         """
-        from taskd.files.copies.snapshot_results import SnapshotResults  # noqa: PLC0415  # Few commands need it.
+        from taskd.files.snapshots.snapshot_results import SnapshotResults  # noqa: PLC0415  # Few commands need it.
 
         snapshot = result.snapshot
         assert snapshot is not None

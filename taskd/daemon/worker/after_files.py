@@ -18,8 +18,8 @@ from taskd.daemon.archive_access import ArchiveAccess, OnProgress
 from taskd.errors import Forbidden, NotFound, ProtocolError, TooLarge
 from taskd.files.after_files import append, input_directory_name
 from taskd.files.archive import decompress
-from taskd.files.copies.snapshot_results import SnapshotResults
 from taskd.files.manifest import read_manifest
+from taskd.files.snapshots.snapshot_results import SnapshotResults
 from taskd.schema.tasks import FILES_MAX, SnapshotFilesView
 from taskd.util.formats.limits import ARCHIVE_NAME_PATTERN
 

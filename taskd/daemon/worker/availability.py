@@ -95,7 +95,7 @@ class Availability:
             allows_exec = self.is_only_low_on_disk and not minutes
             return "disk" if allows_exec else "fault", self.unhealthy_reason
         if minutes:
-            return "hours", f"closed until {_format_time(now + timedelta(minutes=minutes), now)} by its hours"
+            return "hours", f"outside its hours until {_format_time(now + timedelta(minutes=minutes), now)}"
         return "", ""
 
     async def watch(self, shell: Shell, offer: Callable[[], Offer]) -> None:

@@ -130,7 +130,7 @@ class Leadership:
         if self._followed_term is None and not self.election.is_ready(now):
             self._outbox.emit_now(Exit(1, reason))
         else:
-            self._log("error", "two nodes have the same id", other=event.name, address=event.address, reason=reason)
+            self._log("error", "two nodes have the same ID", other=event.name, address=event.address, reason=reason)
 
     # -- Schedulers with other protocol versions -----------------------------------------------------------------------
 
@@ -396,7 +396,7 @@ class Leadership:
         self._log("info", "handing over", to=successor)
         self.quiesce.start(QuiesceReason.FINISHING, now + HAND_OVER_S, successor)
 
-    def end_turn(self, effects: list[Effect], now: float) -> None:
+    def end_tick(self, effects: list[Effect], now: float) -> None:
         """As the last step of a tick, advance any handover and report a leader change to the other nodes.
 
         `effects` are this round's effects. A `Continue` among them may still write (as the end of a merge does), in

@@ -162,7 +162,7 @@ class Arrays:
 
     # -- Each tick -----------------------------------------------------------------------------------------------------
 
-    def end_turn(self, now: float) -> None:
+    def end_tick(self, now: float) -> None:
         """At the end of a tick, materialize the next array tasks and finish completed arrays."""
         dirty = self._array_counts.dirty
         writes_left = BATCH
@@ -208,7 +208,7 @@ class Arrays:
             self._materialize(array_count, array, index, now)
             written += 1
         if array.record.cancel_requested:
-            return written  # An item could not be read. The array stays dirty, so that `end_turn` aborts it.
+            return written  # An item could not be read. The array stays dirty, so that `end_tick` aborts it.
         if array_count.peek_unmaterialized() is None and not array_count.unfinished:
             self._read_task_counts(array_count, array, self._on_final_count)
         elif array_count.peek_unmaterialized() is None or written >= capacity:

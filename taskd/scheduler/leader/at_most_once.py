@@ -55,7 +55,7 @@ class AtMostOnceGuard:
         """The monotonic time at which dispatch resumes, or None if it is not paused."""
         return self._paused_until if self._queue.held_until_utc is not None else None
 
-    def end_turn(self, now: float) -> None:
+    def end_tick(self, now: float) -> None:
         """Resume dispatching at-most-once tasks once the pause has expired or we have every scheduler's commits."""
         if self._queue.held_until_utc is not None and (
             now >= self._paused_until or self._standbys.has_all_commits(now)

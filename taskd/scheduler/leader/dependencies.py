@@ -129,7 +129,7 @@ class Dependencies:
         if self._unmet:
             read_arrays(self._context, [array], reopen, now)
 
-    def end_turn(self, now: float) -> None:
+    def end_tick(self, now: float) -> None:
         """At the end of a tick, process new and finished tasks, and release or cancel their dependents."""
         if self._missing_upstreams and self._standbys.has_all_commits(now):
             self._upstreams_to_read |= self._missing_upstreams

@@ -1,7 +1,7 @@
 """The leader, which accepts submissions, dispatches attempts and records their results for one term.
 
 lifecycle.py manages task states, placement.py chooses workers, and election.py elects the leader. This module connects
-them to worker messages. Placement runs once per event loop iteration, in `end_turn`.
+them to worker messages. Placement runs once per event loop iteration, in `end_tick`.
 
 A worker's *foreign* attempts were assigned by another leader whose rows have not been merged yet.
 """
@@ -702,7 +702,7 @@ class Leader:
 
     # -- Placement -----------------------------------------------------------------------------------------------------
 
-    def end_turn(self, now: float) -> None:
+    def end_tick(self, now: float) -> None:
         """Finish an event loop iteration: acknowledge results, run due timers and dispatch tasks."""
         for node_id, keys in self._to_acknowledge.items():
             if keys:
@@ -716,14 +716,14 @@ class Leader:
         now_utc = self.context.utc(now)
         has_overdue_timers = self.lifecycle.tick(now_utc)
         if self.task_cache.array_counts.dirty:
-            self.arrays.end_turn(now)
+            self.arrays.end_tick(now)
         if self.lifecycle.has_dependents or self.dependencies.has_pending_work:
-            self.dependencies.end_turn(now)
-        self._at_most_once.end_turn(now)
+            self.dependencies.end_tick(now)
+        self._at_most_once.end_tick(now)
         self._apply_queue_settings(now)
         if self.policy.queues:
             self.lifecycle.queue.unpark([("rate", queue) for queue in self.policy.rates.unthrottle_due(now)])
-        self.schedules.end_turn(now)
+        self.schedules.end_tick(now)
         # A reservation's holder may have been cancelled, or its worker lost.
         self.rules.reservations.release_outdated()
         queue = self.lifecycle.queue
@@ -732,7 +732,7 @@ class Leader:
         while True:
             if can_dispatch and (self.registry.with_new_capacity or queue.fresh):
                 self._dispatch.run_placement(now_utc)
-            self.task_cache.end_turn(now)
+            self.task_cache.end_tick(now)
             # Repeat if placement moved spilled tasks to the head of a queue or released a reservation.
             if not (can_dispatch and (self.registry.with_new_capacity or queue.fresh)):
                 break

@@ -77,7 +77,7 @@ class RejectionTracker:
         self._task_cache = task_cache
         self._registry = registry
         self._backoff = backoff
-        self._searches: dict[GroupKey, _PrerequisiteSearch] = {}  # by `StartBackoff.key_of`
+        self._searches: dict[GroupKey, _PrerequisiteSearch] = {}  # by `StartBackoff.backoff_key`
         self._gateway_errors: dict[tuple[int, GroupKey], int] = {}  # consecutive errors, by node ID and group
         self.streaks: dict[tuple[int, str], RejectionStreak] = {}  # by node ID and owner
         self._now = 0.0  # the time of the last tick

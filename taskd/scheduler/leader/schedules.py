@@ -86,7 +86,7 @@ class Schedules:
         for key, row in rows.items():
             if key not in self._by_key or self._by_key[key][0] is not row:
                 self._by_key[key] = row, decode_schedule(row.value)
-                self._due.set(key, now_utc)  # `end_turn` then computes the real time.
+                self._due.set(key, now_utc)  # `end_tick` then computes the real time.
 
     def _set_timer(self, key: Key) -> None:
         """Set the schedule's timer to its first run that was neither started nor skipped."""
@@ -98,7 +98,7 @@ class Schedules:
         else:
             self._due.set(key, due_utc)
 
-    def end_turn(self, now: float) -> None:
+    def end_tick(self, now: float) -> None:
         """Reload the schedules if they have changed, and start the runs that are due."""
         now_utc = self._context.utc(now)
         if self._version != self._metadata.version:

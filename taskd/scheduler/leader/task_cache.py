@@ -191,7 +191,7 @@ class TaskCache:
 
     # -- Only on disk --------------------------------------------------------------------------------------------------
 
-    def end_turn(self, now: float) -> None:
+    def end_tick(self, now: float) -> None:
         """Evict tasks that are not needed soon, and load those that are. Called after each event loop iteration."""
         is_over_window = bool(self.queue.to_evict) or self.timers.is_over_window or len(self._waiting) > self._window
         if is_over_window and not self._is_evicting:

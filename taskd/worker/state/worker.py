@@ -226,7 +226,7 @@ class Worker:
         if self.leader is None:
             self._effects.append(Exit(1, reason))
         else:
-            self._log("error", "two nodes have the same id", other=event.name, address=event.address, reason=reason)
+            self._log("error", "two nodes have the same ID", other=event.name, address=event.address, reason=reason)
 
     def on_peer_down(self, event: ev.PeerDown, now: float) -> None:
         """Handle a closed connection. Without a leader, attempts keep running and their outcomes are retained."""
@@ -677,7 +677,7 @@ class Worker:
         for first in range(0, len(attempts), msg.ATTEMPTS_MAX):
             self._effects.append(Send(self.leader, msg.Started(attempts[first : first + msg.ATTEMPTS_MAX])))
 
-    def end_turn(self, now: float) -> list[Effect]:
+    def end_tick(self, now: float) -> list[Effect]:
         """Finish a tick: launch attempts that fit, journal and report changes, and return the pending effects."""
         if self._newly_started:
             self._effects.append(WriteJournal(term=None, launched=list(self._newly_started), ended=[], acknowledged=[]))

@@ -15,9 +15,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from taskd.core.tasks.spec import NO_SUCH_USER, error_info
-from taskd.files.copies.chunks import SPOOL
 from taskd.files.directory_query import DirectoryState, LastUse, StateQuery, UseQuery
 from taskd.files.leftover_files import DiskUsage
+from taskd.files.snapshots.chunks import SPOOL
 from taskd.util.formats.problem import Problem
 from taskd.util.ipc.frames import close_all
 from taskd.util.ipc.loop import Loop

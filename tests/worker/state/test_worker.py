@@ -40,7 +40,7 @@ class WorkerDriver:
         return self.settle()
 
     def settle(self, now: float = NOW) -> list[fx.Effect]:
-        return self.worker.end_turn(now)
+        return self.worker.end_tick(now)
 
     def keys(self, count: int = 1) -> list[msg.AttemptKey]:
         new_keys = []

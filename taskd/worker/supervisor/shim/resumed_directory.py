@@ -20,15 +20,15 @@ from taskd.core.tasks.checkpoints import parse_fence_task_id
 from taskd.core.tasks.spec import ResumePlan, escape_surrogates
 from taskd.errors import ProtocolError, short_list
 from taskd.files.archive import OPEN_REGULAR
-from taskd.files.copies.data_versions import build_data_version
-from taskd.files.copies.former_paths import FormerPaths
-from taskd.files.copies.index import INDEX_BYTES_MAX, DataVersion, DirectoryHistory, SnapshotIndex, decode_index
-from taskd.files.copies.restore import restore, restored_bytes
-from taskd.files.copies.sent_files import InputFileOverlay
-from taskd.files.copies.tree import walk
 from taskd.files.leftover_files import CLEAN, HISTORY, WORK, KnownFiles
 from taskd.files.patterns import expand_hidden_parents, matches, rebase_on_root
 from taskd.files.results import State, file_state
+from taskd.files.snapshots.data_versions import build_data_version
+from taskd.files.snapshots.former_paths import FormerPaths
+from taskd.files.snapshots.index import INDEX_BYTES_MAX, DataVersion, DirectoryHistory, SnapshotIndex, decode_index
+from taskd.files.snapshots.restore import restore, restored_bytes
+from taskd.files.snapshots.sent_files import InputFileOverlay
+from taskd.files.snapshots.tree import walk
 from taskd.files.staging import FileTransfer, Staging, StoredFiles
 from taskd.files.tar import Header
 from taskd.files.writing import INDIVIDUAL_FSYNCS_MAX, OnBytes, make_durable, replace_file

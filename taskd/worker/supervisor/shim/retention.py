@@ -9,8 +9,8 @@ from functools import partial
 from msgspec.structs import replace
 
 from taskd.core.tasks.spec import LeftoverFiles, Outcome
-from taskd.files.copies.tree import tree_checksum
 from taskd.files.leftover_files import DirectorySurvey, KnownFiles, survey
+from taskd.files.snapshots.tree import tree_checksum
 from taskd.files.staging import Staging
 from taskd.worker.supervisor import shim_messages as shim_msg
 from taskd.worker.supervisor.shim.attempt_config import AttemptConfig

@@ -1,4 +1,4 @@
-"""Decides when to snapshot the directory of a `resume` command. files/copies/capture.py takes the snapshots.
+"""Decides when to snapshot the directory of a `resume` command. files/snapshots/capture.py takes the snapshots.
 
 This is the shim's only background thread. The main thread must keep reading the command's output, or the command would
 block during each upload. All times are monotonic.
@@ -21,11 +21,11 @@ from typing import NoReturn
 
 from taskd.core.tasks.checkpoints import SnapshotId
 from taskd.errors import DiskFull, TaskdError, describe
-from taskd.files.copies.activity import ActivityHistory, measure_activity
-from taskd.files.copies.capture import DirectoryCapture
-from taskd.files.copies.chunks import ChunkSet, SnapshotStore, SpoolFull
-from taskd.files.copies.index import SnapshotIndex
 from taskd.files.results import State
+from taskd.files.snapshots.activity import ActivityHistory, measure_activity
+from taskd.files.snapshots.capture import DirectoryCapture
+from taskd.files.snapshots.chunks import ChunkSet, SnapshotStore, SpoolFull
+from taskd.files.snapshots.index import SnapshotIndex
 from taskd.files.staging import FileTransfer
 from taskd.files.upload import DeliveryProgress, SnapshotUpload, StoreConnection, Wait
 from taskd.protocol.messages import DirectorySnapshot

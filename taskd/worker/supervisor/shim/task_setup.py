@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from taskd.core.tasks.spec import ProjectSpec
 from taskd.errors import FilesCorrupt, InvalidRequest
 from taskd.files import environment_archive
-from taskd.files.copies.index import DataVersion
+from taskd.files.snapshots.index import DataVersion
 from taskd.files.staging import FileTransfer, Staging, StoredFiles
 from taskd.util.system.programs import find_pythons
 from taskd.worker.supervisor.messages import CacheKey

@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterator, Sequence
 
 from blake3 import blake3
 
-from taskd.files.copies.index import DataVersion
-from taskd.files.copies.tree import walk
+from taskd.files.snapshots.index import DataVersion
+from taskd.files.snapshots.tree import walk
 from taskd.files.writing import OnBytes
 
 SIGNATURE_BYTES = 8

@@ -22,11 +22,11 @@ import msgspec
 from msgspec.structs import replace
 
 from taskd.errors import TaskdError
-from taskd.files.copies.chunks import ChunkSet, SnapshotStore, SpoolFull
-from taskd.files.copies.index import CHUNK_BYTES, HOLE, INDEX_BYTES_MAX, InputFileRecord, SnapshotIndex, TreeNode
-from taskd.files.copies.tree import content_signature, read_chunks, walk
 from taskd.files.leftover_files import WORK
 from taskd.files.results import State, file_state
+from taskd.files.snapshots.chunks import ChunkSet, SnapshotStore, SpoolFull
+from taskd.files.snapshots.index import CHUNK_BYTES, HOLE, INDEX_BYTES_MAX, InputFileRecord, SnapshotIndex, TreeNode
+from taskd.files.snapshots.tree import content_signature, read_chunks, walk
 from taskd.files.tar import NS_PER_S
 from taskd.files.writing import OnBytes
 from taskd.protocol.messages import PACKS_MAX

@@ -14,7 +14,7 @@ from typing import Protocol
 
 from taskd.errors import TaskdError
 from taskd.files.archive import Sink, WriteArchive
-from taskd.files.copies.index import CHUNK_BYTES, ChunkLocation, Pack
+from taskd.files.snapshots.index import CHUNK_BYTES, ChunkLocation, Pack
 from taskd.files.writing import write_content
 from taskd.util.formats.sizes import format_size
 

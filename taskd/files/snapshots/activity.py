@@ -12,7 +12,7 @@ import time
 from collections import deque
 from collections.abc import Collection
 
-from taskd.files.copies.tree import walk
+from taskd.files.snapshots.tree import walk
 
 # A file scores one point for each of these windows in which it changed. The longest bridges the gap between two files
 # of one save; the shortest finds the gaps in a program that saves every second.

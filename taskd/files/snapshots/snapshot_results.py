@@ -17,7 +17,10 @@ from typing import BinaryIO
 from taskd.errors import ProtocolError
 from taskd.files import tar
 from taskd.files.archive import Member
-from taskd.files.copies.index import (
+from taskd.files.leftover_files import WORK
+from taskd.files.patterns import matches
+from taskd.files.results import InputTree, ResultSearch, file_state, result_name
+from taskd.files.snapshots.index import (
     CHUNK_MISSING_MESSAGE,
     INDEX_BYTES_MAX,
     ChunkLocation,
@@ -25,9 +28,6 @@ from taskd.files.copies.index import (
     TreeNode,
     decode_index,
 )
-from taskd.files.leftover_files import WORK
-from taskd.files.patterns import matches
-from taskd.files.results import InputTree, ResultSearch, file_state, result_name
 from taskd.util.formats.limits import ARCHIVE_NAME_PATTERN
 
 LINKS_MAX = 40  # per path resolution, as in Linux

@@ -10,8 +10,8 @@ import time
 from collections.abc import Mapping, Sequence
 
 from taskd.errors import ProtocolError
-from taskd.files.copies.index import CHUNK_BYTES, CHUNK_MISSING_MESSAGE, SnapshotIndex, TreeNode
-from taskd.files.copies.sent_files import InputFileOverlay
+from taskd.files.snapshots.index import CHUNK_BYTES, CHUNK_MISSING_MESSAGE, SnapshotIndex, TreeNode
+from taskd.files.snapshots.sent_files import InputFileOverlay
 from taskd.files.tar import PERMISSIONS
 from taskd.files.writing import OnBytes, write_content
 

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from blake3 import blake3
 
 from taskd.files.archive import OPEN_REGULAR, RESERVED_PREFIX
-from taskd.files.copies.index import CHUNK_BYTES, DIGEST_BYTES, HOLE
 from taskd.files.results import file_state
+from taskd.files.snapshots.index import CHUNK_BYTES, DIGEST_BYTES, HOLE
 from taskd.files.writing import OnBytes
 
 PYTHON_CACHE = b"__pycache__"

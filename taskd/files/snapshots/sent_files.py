@@ -19,9 +19,9 @@ from functools import cache
 from msgspec.structs import replace
 
 from taskd.files.archive import FETCHED_LIST, OPEN_REGULAR
-from taskd.files.copies.index import DirectoryHistory, InputFileRecord, is_normalized_name
-from taskd.files.copies.tree import PYTHON_CACHE, content_signature, walk
 from taskd.files.leftover_files import NON_RESULT_NAMES, WORK
+from taskd.files.snapshots.index import DirectoryHistory, InputFileRecord, is_normalized_name
+from taskd.files.snapshots.tree import PYTHON_CACHE, content_signature, walk
 from taskd.files.writing import OnBytes
 
 IsResult = Callable[[bytes], bool]  # Whether a name matches the patterns of `fetch`.
