@@ -115,7 +115,7 @@ def handler_notice(random: Random, descriptor: int) -> None:
     number = random.choice((_call_number(), *NUMBERS))
     text = "\x1b\n" * random.choice((1, 40_000, 4 << 20))
     notices = (
-        ["taken", 0, random.choice(NUMBERS)],
+        ["callsreturned", 0, random.choice(NUMBERS)],
         ["tired", True],
         ["advanced", os.environ.get("FENCE", ""), [random.choice((*TIMES, 0.5)), text[:50], True, True]],
         ["logged", random.choice(NUMBERS), text[:10], text, text, text[:10]],

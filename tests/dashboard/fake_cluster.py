@@ -179,7 +179,7 @@ class FakeCluster:
                 "http",
                 "",
                 "POST http://thumbs.lan:8080/execute",
-                "HTTPError: the service answered 503",
+                "HTTPError: the service responded 503",
                 "failed",
                 list(NAMES[:4]),
                 "ben",

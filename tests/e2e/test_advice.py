@@ -72,7 +72,7 @@ CASES = {
         "taskd run true; taskd submit --after ok:last true", r"use (--after last),", "taskd submit ADVICE --wait true"
     ),
     "TOML task file passed as a command": Case(
-        "printf '[task.a]\\nargv = [\"true\"]' >t.toml; taskd submit t.toml", "Write: (.*)", "ADVICE --wait"
+        "printf '[task.a]\\nargv = [\"true\"]' >t.toml; taskd submit t.toml", "Use: (.*)", "ADVICE --wait"
     ),
     "--to without --wait": Case(
         "taskd submit --fetch m --to out --shell 'echo 1 >m'",
@@ -220,11 +220,11 @@ CASES = {
     "a script with a space in its name": Case(
         "echo 'echo ran' >'a b.sh'; taskd run --send . 'a b.sh'",
         "To run it: (.*)",
-        'write() { taskd run --send . "$@"; }; ADVICE | grep ran',
+        'line="ADVICE"; eval "${line/then use/taskd run --send .}" | grep ran',
     ),
     "local program without ./": Case(
         "echo 'echo ran' >job; chmod +x job; taskd run --send job job",
-        r"write (\./\S+)",
+        r"use (\./\S+)",
         "taskd run --send job ADVICE | grep ran",
     ),
     "a program that is not executable": Case(
@@ -338,12 +338,12 @@ CASES = {
     ),
     "TOML task file passed as a schedule's command": Case(
         "printf '[task.a]\\nargv = [\"true\"]' >t.toml; taskd schedule add steps --every 7h t.toml",
-        "Write: (.*)",
+        "Use: (.*)",
         "ADVICE | grep 'every 7h'",
     ),
     "unsupported cron macro": Case(
         "taskd schedule add word --cron @yearly true",
-        "write (.*) instead",
+        "use (.*) instead",
         "taskd schedule add word --cron ADVICE true",
     ),
     "a city as a zone": Case(

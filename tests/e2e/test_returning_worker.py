@@ -55,7 +55,7 @@ def test_logs_follow_switches_back_to_original_attempt_when_its_worker_reconnect
                 logs.kill()
         warnings = capfd.readouterr().err
         assert "attempt 2 replaced attempt 1" in warnings
-        assert "attempt 1 has survived" in warnings
+        assert "attempt 1 survived" in warnings
         assert output.read_text() == "start 1\nstart 2\nend 1\n"
         assert taskd(f"logs --attempt 1 {task}") == "start 1\nend 1\n"
 

@@ -165,7 +165,7 @@ def test_submission_reports_local_durability_if_standby_is_missing_its_input_fil
     files.rename(files.with_name("away"))
     files.touch()  # Prevents the standby from storing files.
     assert leader.ok("POST", "/v1/tasks", task)["durability"] == "local"
-    assert_shown(leader, "file_replication", "scheduler2 lacks")
+    assert_shown(leader, "file_replication", "scheduler2 is missing")
     files.unlink()
     wait_until_healthy(lab)
     assert (files / name).exists()

@@ -79,7 +79,7 @@ def test_sudo_password_is_requested_only_for_machines_added_with_sudo(
 @pytest.mark.parametrize("redirection", ["", ">&2"])
 def test_output_of_ssh_command_is_limited_to_1_mib(fake_ssh: FakeSsh, redirection: str) -> None:
     fake_ssh(f"exec head -c 30000000 /dev/zero {redirection}")
-    with pytest.raises(MachineFailed, match="more than 1MiB"):
+    with pytest.raises(MachineFailed, match="output exceeds 1MiB"):
         MachineShell("ws9").run("true")
 
 

@@ -129,7 +129,7 @@ def test_node_add_rollback_keeps_service_if_any_role_joined_the_cluster(
     monkeypatch.setattr("taskd.install.deploy.add.update_inventory", lambda _, removed: removed_names.update(removed))
     machine = Mock(label="lab2", node_name="lab2", roles=[])
     addition = AddOperation.__new__(AddOperation)  # The constructor needs a cluster.
-    addition._fleet = SimpleNamespace(each=lambda step, machines: list(map(step, machines)))
+    addition._fleet = SimpleNamespace(run_on_each=lambda step, machines: list(map(step, machines)))
     addition._nodes = [{"name": "lab2", "roles": joined_roles, "state": "up"}]
     addition._installed = {machine}
     addition._roll_back([machine])

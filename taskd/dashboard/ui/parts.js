@@ -126,8 +126,8 @@ export const warning = (text, more = "") =>
   html`<p class="warn" role="alert">${icon("degraded")} ${text} ${more}</p>`;
 
 /** A poller's error with a retry button, shown inline so that the rest of the page stays usable. */
-export const loadError = (dialog) => !dialog?.error ? ""
-  : warning(dialog.error.message, html`<button class="quiet" @click=${() => dialog.refresh(true)}>try again</button>`);
+export const loadError = (poller) => !poller?.error ? ""
+  : warning(poller.error.message, html`<button class="quiet" @click=${() => poller.refresh(true)}>try again</button>`);
 
 export const facts = (pairs) => html`<dl>${pairs.map(([name, value]) => html`<dt>${name}</dt><dd>${value}</dd>`)}</dl>`;
 

@@ -205,7 +205,7 @@ REQUESTS = {
     ),
     "a label without a value": Case(
         "taskd submit --label key=value --name found true; api tasks?label=key",
-        r"write ([\w=]+)",
+        r"use ([\w=]+)",
         "api tasks?label=ADVICE | grep found",
     ),
     "an empty selection": Case(

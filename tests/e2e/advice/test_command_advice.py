@@ -168,7 +168,7 @@ USAGE = {
     "tasks on a drained machine": Case(
         'mkfifo up; taskd submit --shell "mkdir $PWD/once || exit 0; echo >$PWD/up; sleep 60"; cat up; '
         "taskd node drain worker1",
-        "type `(.*)` on worker1",
+        "run `(.*)` on worker1",
         "ADVICE --socket $WORKER && taskd resume --socket $WORKER && taskd node resume worker1 && taskd wait last",
     ),
     "result printed as Python repr": Case(
@@ -270,7 +270,7 @@ SWEEPS = {
     ),
     "an array in run": Case(
         SIM + "taskd run --array 1-3 ./sim",
-        "their output: +(.*)",
+        "the output: +(.*)",
         """line='ADVICE'; eval "${line/300/3}" | grep 'ran 3'""",
     ),
     "GNU parallel --jobs": Case(
@@ -398,7 +398,7 @@ FILES = {
     ),
     "the whole directory for one task": Case(
         "touch m; taskd submit --each d=. --send {d} ls {d}/m",
-        "write (.*)",
+        "pass (.*)",
         "taskd submit --each d=. ADVICE --wait ls {d}/m",
     ),
     "a file of a task that is also data": Case(

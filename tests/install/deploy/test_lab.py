@@ -190,7 +190,7 @@ print(len(tasks), {{tuple(it.outcome for it in task.attempts if it.started) for 
 def test_removed_machine_cannot_connect_after_key_rotation(lab: Lab) -> None:
     stolen = lab[3].run("cat /var/lib/taskd/cluster.key")
     ids = start_long_commands(lab, ["lab1", "lab2", "lab5"])
-    assert "only the last lines of its tasks' output will be kept" in lab.anna("taskd node remove lab3")
+    assert "along with all but the tail of their output" in lab.anna("taskd node remove lab3")
     assert "lab3" not in lab.anna("taskd node list")
     lab.power_off(4)
     assert "the old key is still accepted" in lab.anna_fails("taskd key rotate")

@@ -71,7 +71,7 @@ def test_secret_is_restricted_to_listed_users_and_task_types(vault: Vault) -> No
     assert vault.value("open", "anyone", "resize") == "a\nb\n", "only one trailing newline is stripped"
     assert "tasks of 'eve' may not use" in vault.rejection("key", "eve")
     assert "tasks of type 'resize' may not use" in vault.rejection("key", type="resize")
-    assert """the secret 'closed': write users = ["NAME"] into closed.access""" in vault.rejection("closed")
+    assert """the secret 'closed': add users = ["NAME"] to closed.access""" in vault.rejection("closed")
     assert "may not use" in vault.rejection("nobody")
     assert "secret 'other' not found on this worker" in vault.rejection("other")
 

@@ -42,7 +42,7 @@ def test_largest_home_directory_is_reported_while_disk_space_is_low(
     assert check.problems() == []
     helpers.finish()
     (problem,) = check.problems()
-    assert "that of bob: 17" in problem.text
+    assert "belongs to bob: 17" in problem.text
     subprocess.run(shlex.split(problem.advice.partition("sudo ")[2]), check=True)
     assert [os.listdir(leases.home_directory(user)) for user in NAMES[:2]] == [[".cache"], []]
     usage = usage._replace(free=1 << 30)

@@ -20,7 +20,7 @@ from tests.support.runner_harness import CommandHarness, until
 
 # The types that a supervisor needs to start a process. After changing them, bump PROTOCOL and update the checksum.
 START_TYPES = msg.Configure | msg.StartProcess, msg.CommandLine, msg.ReadRequest
-START_TYPES_CHECKSUM = {20: 1494303803}
+START_TYPES_CHECKSUM = {20: 1684910737}
 
 # Messages about running tasks, with their fields in order. Fields may only be appended.
 FIELDS = {
@@ -32,9 +32,9 @@ FIELDS = {
     msg.Forget: "names",
     msg.Welcome: "version pid user no_cgroups_reason held killed submitters protocol code_directory",
     msg.HeldProcess: "name note started_utc",
-    msg.ProcessStarted: "name started_utc progress copies memory_bytes",
+    msg.ProcessStarted: "name started_utc progress snapshots memory_bytes",
     msg.ProcessExited: "name outcome started_utc ended_utc report",
-    msg.News: "began ended",
+    msg.News: "started exited",
 }
 
 
