@@ -289,7 +289,10 @@ class Discovery:
         )
 
     def _on_change(self, zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange) -> None:
-        """Handle an mDNS event: drop the hint of a withdrawn announcement, or start resolving a new or changed one."""
+        """Handle an mDNS event: forget a withdrawn announcement's addresses, or resolve a new or changed one.
+
+        Announcements are untrusted, so the numbers of names and concurrent lookups are limited.
+        """
         if state_change is ServiceStateChange.Removed:
             node_id = self._ids_by_name.pop(name, None)
             if node_id is not None:

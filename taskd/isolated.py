@@ -15,7 +15,10 @@ from pathlib import Path
 
 
 def _add_packages() -> None:
-    """Add the environment's site-packages and the directory that contains taskd to `sys.path`."""
+    """Add the environment's site-packages and the directory that contains taskd to `sys.path`.
+
+    This replaces `site`, which -S disables so that `.pth` files cannot add other directories.
+    """
     prefixes = [sys.base_prefix, sys.base_exec_prefix]
     venv_config = Path(sys.executable).parents[1] / "pyvenv.cfg"
     if venv_config.exists():

@@ -118,7 +118,7 @@ class TaskdBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         return future
 
     def retrieve_result_callback(self, future: Future[Any]) -> Any:
-        """Get the results of a batch that has finished.
+        """Get the results of a finished batch. joblib calls this from its completion callback.
 
         Args:
             future: The future that `submit` returned.

@@ -24,7 +24,10 @@ def parse_condition(text: str) -> tuple[str, Condition]:
 
 
 def format_condition(condition: Condition) -> list[str]:
-    """Format a condition in user syntax. One that requires both success and failure needs two strings."""
+    """Format a dependency as it is written in `after`: `ID`, `failed:ID` or `any:ID`.
+
+    One that requires both success and failure needs two strings.
+    """
     upstream = id_text(condition.id)
     texts = []
     if not condition.allows_failure:

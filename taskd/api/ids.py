@@ -68,7 +68,10 @@ class RequestIds:
     """
 
     def __init__(self, first_id: bytes, now_utc: float) -> None:
-        """Raise InvalidRequest if the ID is invalid, or the clock that generated it is far ahead of `now_utc`."""
+        """Start the sequence of task IDs at `first_id`, which the node that received the request generated.
+
+        Raises InvalidRequest if it is not a UUIDv7, or if that node's clock is far ahead of `now_utc`.
+        """
         if len(first_id) != 16 or not _is_version_7(first_id):
             raise InvalidRequest("another node relayed this request with an invalid ID")
         if _is_far_in_future(first_id, now_utc):
@@ -111,9 +114,10 @@ def candidate_keyed_ids(digest: bytes, now_utc: float) -> list[bytes]:
 
 
 def _windows(window_ms: int, now_utc: float) -> range:
-    """Return the numbers of the time windows in which a still-valid Idempotency-Key may first have been used.
+    """Return the time windows in which an unexpired Idempotency-Key may first have been used, latest first.
 
-    They cover the last day, plus the future windows that a leader with a fast clock may have used. Latest first.
+    A task ID derives from the key and its window's number, so a repeated request must be looked up in each. They cover
+    the last day, plus the future windows that a leader with a fast clock may have used.
     """
     now_ms = int(now_utc * 1000)
     first = max(0, now_ms - KEY_AGE_MS) // window_ms

@@ -94,7 +94,10 @@ def _route_types(route: Route) -> list[Any]:
 
 
 def _schema(kinds: tuple[object, ...], schemas_by_type_id: dict[int, dict[str, Any]]) -> dict[str, Any]:
-    """Return the schema of a response with any of these types. A response without types is raw bytes."""
+    """Return the OpenAPI schema of a response body that has any of the Python types in `kinds`.
+
+    A response without types is raw bytes.
+    """
     if not kinds:
         return {"type": "string"}
     schemas = [schemas_by_type_id[id(kind)] for kind in kinds]
@@ -142,6 +145,10 @@ def _operation(route: Route, schemas_by_type_id: dict[int, dict[str, Any]]) -> d
 
 
 def _parameters(route: Route, group: str) -> list[dict[str, Any]]:
+    """Return the OpenAPI descriptions of a route's path, query and header parameters.
+
+    `group` selects the description of the `{id}` in its path.
+    """
     parameters: list[dict[str, Any]] = []
     if "{id}" in route.path:
         described = {"name": "id", "in": "path", "required": True, "description": _ID_DESCRIPTIONS[group]}

@@ -133,7 +133,10 @@ def allowed_type_patterns(caller: Caller, restricted_users: RestrictedUsers) -> 
 
 
 def with_restrictions(caller: Caller, service: Service) -> Caller:
-    """Apply this node's table to a caller. A listed user is never an administrator, whatever their groups or token."""
+    """Return the caller limited to the task types that this node's `[api.restricted_users]` allows them.
+
+    A listed user is never an administrator, whatever their groups or token. Other callers are returned unchanged.
+    """
     patterns = allowed_type_patterns(caller, service.restricted_users)
     if patterns is None:
         return caller
@@ -214,6 +217,7 @@ class _RestrictedTasks:
     """
 
     def __init__(self, caller: Caller, tasks: TaskService) -> None:
+        """Wrap `tasks` for a caller who may use only certain task types, delegating methods that need no check."""
         self._caller = caller
         self._tasks = tasks
         self._checked_ids: set[bytes] = set()
@@ -238,7 +242,10 @@ class _RestrictedTasks:
     async def submit(
         self, tasks: list[NewTask], run: ScheduledRun | None = None, *, may_use_reserve: bool = False
     ) -> Receipt:
-        """Check and submit new tasks. A retry may repeat a task that was submitted before its owner was restricted."""
+        """Submit tasks for a restricted user. Raises Forbidden for a type or field that the user may not use.
+
+        The specs are checked here because a retry may repeat a task that was submitted before its owner was restricted.
+        """
         for task in tasks:
             if not may_use_type(self._caller, task.spec.type):
                 raise restriction_error(self._caller, f"submit a task of type {task.spec.type!r}")
@@ -249,6 +256,7 @@ class _RestrictedTasks:
         return receipt
 
     async def rows(self, ids: list[bytes]) -> list[TaskRow]:
+        """Return the rows of these tasks, or raise if the caller is not allowed to use the type of any of them."""
         rows = await self._tasks.rows(ids)
         for row in rows:
             if not may_use_type(self._caller, row.type):
@@ -256,6 +264,7 @@ class _RestrictedTasks:
         return rows
 
     async def watch(self, ids: list[bytes]) -> Watch:
+        """Subscribe to these tasks' completion. Raises Forbidden if one has a type that the caller may not use."""
         # Subscribe first, so that a task that is created in between cannot escape the check.
         watch = await self._tasks.watch(ids)
         try:
@@ -270,7 +279,7 @@ class _RestrictedTasks:
     async def output(
         self, id: bytes, attempt: int, worker: int, stream: str, offset: int, follow: bool
     ) -> AsyncIterator[tuple[int, bytes]]:
-        """Stream a task's output, after checking that the caller may use its type."""
+        """Stream a task's output, if the caller is allowed to use tasks of its type. `rows` raises otherwise."""
         await self.rows([id])
         async with aclosing(cast(Any, self._tasks.output(id, attempt, worker, stream, offset, follow))) as chunks:
             async for chunk in chunks:

@@ -131,7 +131,11 @@ async def find_array_tasks(
 
 
 async def _name_before_selector(text: str, request: ApiRequest, service: Service) -> str:
-    """Return the prefix of `text` that refers to a task or sweep, or all of it if no array task selector follows."""
+    """Return the task or sweep name in a reference such as "train.3" or "train lr=0.1", without the selector.
+
+    The selector picks tasks of a sweep. Returns all of `text` if there is none, or if `text` itself is the name of one
+    of the caller's tasks.
+    """
     # Positions where the name may end and the selector may start.
     name_ends = [found.start() for found in islice(NEXT_SELECTOR.finditer(text), NAMES_MAX)]
     name_ends += [found.start() for found in INDEX_SELECTOR.finditer(text)]
@@ -391,6 +395,7 @@ async def select_tasks(
 
 
 def _finished_after_utc(selection: Selection, service: Service) -> float:
+    """Convert the `ended_within` filter to the earliest finish time that matches, or 0 if it is not set."""
     within = selection.ended_within
     if within is None:
         return 0.0
@@ -400,6 +405,7 @@ def _finished_after_utc(selection: Selection, service: Service) -> float:
 
 
 def _has_filter(selection: Selection) -> bool:
+    """Whether the request selects tasks by at least one filter. An empty selection must not match every task."""
     filters = (
         selection.states,
         selection.queues,
@@ -450,6 +456,7 @@ def _check_found_and_owned(ids: list[bytes], rows: list[TaskRow], request: ApiRe
 
 
 def _matches_filters(row: TaskRow, selection: Selection) -> bool:
+    """Whether a task passes the selection's queue, type, owner, name and label filters. State is not checked."""
     pairs = (
         (selection.queues, row.queue),
         (selection.types, row.type),

@@ -23,7 +23,10 @@ _READER = Caller("", is_admin=False, may_change=False)
 async def read_snapshot_stream(
     task_id: bytes, attempt: Attempt, stream: str, service: Service
 ) -> SnapshotStream | None:
-    """Return the snapshotted part of an attempt's "stdout" or "stderr", or None if there is no readable snapshot."""
+    """Return the tail and curves of "stdout" or "stderr" that were saved with an attempt's latest snapshot.
+
+    This part of the output outlives the worker. Returns None if there is no readable snapshot.
+    """
     if not (name := snapshot_output_archive(attempt)):
         return None
     with suppress(Unavailable, ValueError, RecursionError):

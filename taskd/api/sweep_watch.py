@@ -54,9 +54,9 @@ class _SweepWatch:
     async def _finished_sweeps(
         self, arrays: list[bytes], sweeps: Sweeps, postponed: dict[bytes, bytes]
     ) -> list[Change]:
-        """Return a final Change for each of `arrays` whose whole sweep has finished.
+        """Return a final Change for each of `arrays` whose whole sweep, including retries, has finished.
 
-        The other arrays are added to `postponed`, each mapped to an unfinished array in its sweep.
+        The other arrays are added to `postponed`, each mapped to the unfinished array of its sweep to wait for next.
         """
         finished = []
         for array_id in arrays:

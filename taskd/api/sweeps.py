@@ -40,7 +40,10 @@ class Sweeps:
         self._counts: dict[SweepArray, Counter[str]] = {}
 
     async def of_array(self, array_id: bytes) -> Sweep:
-        """Return the sweep that an array belongs to, loading all its arrays by following retry links."""
+        """Return the sweep that an array belongs to: its first run and all retries, each of which is an array.
+
+        They are loaded by following the retry links, and cached. Raises NotFound if the sweep is being purged.
+        """
         if array_id not in self._cache:
             rows = await self._read_linked_arrays(array_id)
             sweep = Sweep(array_id, rows)
@@ -94,7 +97,7 @@ class Sweeps:
                 yield index, states[task_id] if task_id in states else state_without_row(sweep.array_with(index))
 
     async def count(self, sweep: Sweep) -> dict[str, int]:
-        """Count the sweep's current tasks by state, for `TaskView.count`."""
+        """Count the sweep's tasks by state, for `TaskView.count`. Only the latest retry of each index counts."""
         count = Counter[str]()
         for sweep_array in sweep.current:
             if sweep_array not in self._counts:
@@ -150,7 +153,11 @@ class Sweeps:
         return rows, before or next_array_before
 
     async def _scan_by_display_state(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
-        """Return one page of rows and the next cursor. Open arrays are filtered by their display state."""
+        """Return one page of rows and the next cursor, filtering by the state that users see.
+
+        That differs from the stored state for an array, which is stored as OPEN but shown as queued until its sweep
+        starts a task.
+        """
         requested_states = query.states
         if QUEUED in requested_states and not query.array:  # An open array may be shown as queued.
             query = replace(query, states=tuple(sorted({*requested_states, int(OPEN)})))
@@ -162,7 +169,11 @@ class Sweeps:
         return rows, before
 
     async def _display_state(self, array: TaskRow) -> int:
-        """Return an array's user-visible state. An open array is "queued" until its sweep has started a task."""
+        """Return the state to show users for an array.
+
+        An array is internally OPEN from when it stops waiting until all its tasks finish, but is shown as "queued"
+        until its sweep has started a task.
+        """
         if array.state != OPEN or decode_record(array.record).cancel_requested:
             return array.state
         sweep = await self.of_array(array.id)
@@ -172,7 +183,11 @@ class Sweeps:
         return array.state if has_started else int(QUEUED)
 
     async def _is_listed(self, row: TaskRow) -> bool:
-        """Whether listings include this row. They omit retried array tasks and all but one array of each sweep."""
+        """Whether task listings show this row, so that a retried sweep or array task appears only once.
+
+        A sweep consists of one array per run, and is represented by the array that determines its state. An array task
+        is hidden once it has been retried.
+        """
         if is_array_task(row.id):
             return await self.current_id(row) == row.id
         if not is_array(row.id):
@@ -197,7 +212,7 @@ class Sweeps:
         )
 
     async def _count_current(self, sweep: Sweep, sweep_array: SweepArray) -> Counter[str]:
-        """Count one array's current (not retried) tasks by state.
+        """Count by state those of an array's tasks that no later retry of the sweep has superseded.
 
         The store counts a whole array quickly, but looking up individual tasks is slow. So if few tasks are current,
         look those up. Otherwise look up the retried tasks and subtract them from the array's count.
@@ -267,7 +282,10 @@ def state_without_row(sweep_array: SweepArray) -> TaskState:
 
 
 def _had_task_rows(sweep_array: SweepArray) -> bool:
-    """Whether an array definitely materialized tasks. A cancelled array may have been cancelled while waiting."""
+    """Whether a finished array certainly created rows for its tasks, so that missing rows indicate a purge.
+
+    An array that was cancelled while it was still waiting never created any.
+    """
     if not sweep_array.was_cancelled:
         return True
     if not sweep_array.has_opened:

@@ -428,7 +428,10 @@ def result_with_metrics(row: TaskRow, service: Service, caller: Caller) -> TaskR
 
 
 async def build_results(changes: list[Change], service: Service, caller: Caller) -> list[TaskResult]:
-    """Build the results of up to 1,000 tasks that just finished. Raises NotFound."""
+    """Convert the completion events of up to 1,000 tasks into API results, reading rows only where needed.
+
+    Raises NotFound if a report was too large for its event and the task no longer exists.
+    """
     row_ids = _ids_that_need_rows(changes)
     rows = {row.id: row for row in await service.tasks.rows(row_ids)} if row_ids else {}
     is_provisional = cache(service.tasks.is_provisional)  # Hundreds of tasks can finish in one commit.
@@ -447,7 +450,10 @@ async def build_results(changes: list[Change], service: Service, caller: Caller)
 
 
 def _ids_that_need_rows(changes: list[Change]) -> list[bytes]:
-    """Return the IDs of tasks whose results cannot be built from their changes alone."""
+    """Return the just-finished tasks whose change events lack part of the result, so their rows must be read.
+
+    These are array tasks, tasks whose report was omitted from the event, and tasks that may have files or snapshots.
+    """
     ids = []
     for change in changes:
         if is_array_task(change.id) or change.omitted_bytes:

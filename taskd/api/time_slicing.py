@@ -107,7 +107,7 @@ class FairShare:
 
     @asynccontextmanager
     async def hold(self, user: str, amount: int) -> AsyncIterator[None]:
-        """Acquire `amount` for the duration of the block."""
+        """Hold `amount` units of this weighted semaphore within the block, counted against the user's quota."""
         await self.acquire(user, amount)
         try:
             yield

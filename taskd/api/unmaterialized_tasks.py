@@ -97,7 +97,10 @@ async def _group_by_array(ids: list[bytes], service: Service) -> list[tuple[Task
 
 
 async def check_cancellable(rows: list[TaskRow], service: Service) -> None:
-    """Raise Conflict for tasks of an array that is still waiting: only an open array can materialize a task."""
+    """Raise Conflict on an attempt to cancel individual tasks of a sweep that has not started yet.
+
+    Cancelling a task requires writing its row, and an array creates its tasks' rows only once it has started.
+    """
     waiting = [
         row.id for row in rows if is_array_task(row.id) and row.state in (TaskState.SCHEDULED, TaskState.WAITING)
     ]
@@ -156,7 +159,10 @@ class _UnmaterializedWatch:
         self.close = watch.close
 
     async def next(self, timeout_s: float) -> list[Change]:
-        """Return the awaited tasks that finished. When an array finishes, its unmaterialized tasks are cancelled."""
+        """Wait up to `timeout_s`, and return the awaited tasks that finished since the last call.
+
+        An array task that has no row yet produces no event, so it is reported as cancelled when its array finishes.
+        """
         finished = {change.id: change for change in await self._watch.next(timeout_s)}
         for array in self._arrays.keys() & finished.keys():
             cancelled = replace(finished[array], state=CANCELLED, reason=NEVER_STARTED_REASON, name="")

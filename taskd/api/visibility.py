@@ -60,6 +60,7 @@ def redact_row(row: TaskRow, user: str) -> TaskRow:
 
 
 def _public_spec(spec: TaskSpec) -> TaskSpec:
+    """Return a spec with only the fields that other users may see. Any field not listed here stays hidden."""
     return TaskSpec(
         type="",
         queue=spec.queue,
@@ -81,6 +82,7 @@ def _public_array_task(array_task: ArrayTask) -> ArrayTask:
 
 
 def _public_record(record: Record) -> Record:
+    """Return the part of a task's record that other users may see: mainly its last attempt's times and outcome."""
     return Record(
         attempts=[_public_attempt(attempt) for attempt in record.attempts[-1:]],
         cancel_requested=record.cancel_requested,
@@ -89,6 +91,10 @@ def _public_record(record: Record) -> Record:
 
 
 def _public_attempt(attempt: Attempt) -> Attempt:
+    """Return a copy of an attempt with only the fields that users other than its owner may see.
+
+    The fields are listed explicitly, so that a new one is hidden by default.
+    """
     return Attempt(
         number=attempt.number,
         term=attempt.term,
@@ -102,6 +108,10 @@ def _public_attempt(attempt: Attempt) -> Attempt:
 
 
 def _redact_change(change: Change, user: str) -> Change:
+    """Return a task's state change as `user` may see it: without its name, result or reason unless they own it.
+
+    Fields are copied from an allowlist, so that a new one is hidden by default.
+    """
     if change.owner == user:
         return change
     return Change(
@@ -154,6 +164,10 @@ class _RedactingTaskService:
     """
 
     def __init__(self, service: TaskService, user: str) -> None:
+        """Wrap `service` to hide the details of other users' tasks from `user`.
+
+        The methods assigned here need no redaction, so they are delegated unchanged.
+        """
         self._service = service
         self._user = user
         # Mutating methods. The endpoints check the owner first.

@@ -154,7 +154,7 @@ def _spool(file: Any, pipe: BinaryIO, path: str) -> BinaryIO:
 
 
 def report_leftover_files(session: Session, results: Sequence[Result]) -> None:
-    """Warn about any significant leftover files that these tasks have on their workers."""
+    """Warn if these tasks left significant files on their workers that were not returned as results."""
     from taskd.client.leftover_files import leftover_files_line
 
     if line := leftover_files_line(session.transport, results):
@@ -259,7 +259,10 @@ def _is_mentioned_in(reason: str, path: str) -> bool:
 
 
 def _hint_text(files: Sequence[MissingFile]) -> str:
-    """Format the first file's problem, followed by the options that would send all of these files."""
+    """Return a warning that the command mentions local files that the task will not get.
+
+    It describes the first file's problem, followed by the options that would send all of these files.
+    """
     first = files[0]
     options = " ".join(dict.fromkeys(file.option for file in files if file.option))
     lead_in = ": add" if first.is_script else ". If the command reads it, add"
@@ -301,7 +304,11 @@ def _missing_arguments(
 
 
 def _needs_no_upload(task: TaskDraft, path: str, *, is_program: bool) -> bool:
-    """Whether a path is only dots and slashes, a program in the worker's PATH, or a prerequisite's output."""
+    """Whether a path in the command works on the worker without being sent, so that no warning is needed.
+
+    That is so for a path of only dots and slashes, a program looked up in PATH, and a dependency's output under
+    `inputs`.
+    """
     if not path.strip("./\\"):
         return True
     if is_program and not os.path.dirname(path):
@@ -345,7 +352,11 @@ def _diagnose_missing_file(path: str, template: str, local_path: str, inputs: Ta
 
 
 def _unsent_file(path: str, template: str, *, is_ignored: bool) -> MissingFile:
-    """Describe an unsent file, with the --send option that fixes it. `template` is its path as the user wrote it."""
+    """Build the warning about a local file that the task will not receive, with the --send option that fixes it.
+
+    `template` is the path as the user wrote it. `is_ignored` means that an ignore rule excludes it, in which case it
+    may be an output instead.
+    """
     problem = "is not sent, because it is ignored" if is_ignored else "is not sent"
     value = shlex.quote(template.removeprefix("./"))
     fetch_hint = f"; or --fetch {value} if it writes there" if is_ignored and os.path.isdir(path) else ""
@@ -376,6 +387,7 @@ def _check_sbatch_lines(task: TaskDraft, argv: list[str], directory: str) -> Non
 
 
 def _has_sbatch_lines(path: str) -> bool:
+    """Whether a file is a script with #SBATCH directives near its start. False if it cannot be read."""
     if not os.path.isfile(path):
         return False
     with contextlib.suppress(OSError), open(path, "rb") as file:
@@ -386,6 +398,7 @@ def _has_sbatch_lines(path: str) -> bool:
 
 
 def _check_line_endings(program: str, arguments: list[str]) -> None:
+    """Warn if the command runs a local script with Windows line endings, which would break it on a worker."""
     is_shell = os.path.basename(program) in ("sh", "bash")
     script = program
     if is_shell and arguments:
@@ -398,6 +411,7 @@ def _check_line_endings(program: str, arguments: list[str]) -> None:
 
 
 def _has_crlf(path: str) -> bool:
+    """Whether this is a readable text file whose first line has a Windows line ending, which breaks scripts."""
     if not os.path.isfile(path) or not os.access(path, os.R_OK):
         return False
     with open(path, "rb") as file:

@@ -62,6 +62,10 @@ def follow_task(
 
 
 def _report_attempt_change(task_id: str, stream: str, previous: int, current: int) -> None:
+    """Warn that the output being followed switches to another attempt of the task.
+
+    `current` is lower than `previous` if an earlier attempt that was presumed lost turned out to be alive.
+    """
     if current > previous:
         change = f"attempt {current} replaced attempt {previous}, and its {stream} begins here"
     else:
@@ -112,6 +116,7 @@ def print_output(
     streams: Collection[str] = BOTH_STREAMS,
     attempt: int | None = None,
 ) -> None:
+    """Print the output that a task has produced so far, with a notice wherever part of it was not kept."""
     for chunk in read_output(session.transport, task_id, streams, attempt):
         printer.report_missing(chunk.stream, chunk.missing)
         printer.write(chunk.stream, chunk.data)

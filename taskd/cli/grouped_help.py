@@ -104,7 +104,7 @@ class GroupedCommand(click.Command):
         return rest
 
     def _supports_advice(self, text: str) -> bool:
-        """Whether this command has all the options that an advice text recommends.
+        """Whether the hint for an unknown option applies here, because this command has all options that it suggests.
 
         Options in a complete example, which starts with `taskd`, do not count, because it may be a different command.
         """
@@ -112,6 +112,7 @@ class GroupedCommand(click.Command):
         return all(any(name in param.opts for param in self.params) for name in recommended)
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
+        """Return the command's parameters, with --help-all inserted before --help."""
         show_all = click.Option(
             ["--help-all"],
             is_flag=True,

@@ -167,6 +167,7 @@ class LazyCommandGroup(click.Group):
         return list(COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        """Import a command's module on demand and return the command, or None if the name is unknown."""
         lazy = COMMANDS.get(cmd_name) or HIDDEN_COMMANDS.get(cmd_name)
         if lazy is None:
             return None
@@ -195,6 +196,7 @@ class LazyCommandGroup(click.Group):
         return name, command, rest
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the commands in `taskd --help` by section without importing them; only common ones by default."""
         shows_all = ctx.meta.get(SHOW_ALL, False)
         for heading, section in SECTIONS.items():
             rows = [(name, lazy.help) for name, lazy in section.items() if shows_all or name in COMMON_COMMANDS]
@@ -292,6 +294,7 @@ def run(args: list[str]) -> int:
 
 
 def _print_error(error: Exception) -> int:
+    """Print an exception to stderr as a message for the user, and return the exit code for it."""
     if isinstance(error, TaskdError):
         # These messages already mention the setting or the missing file.
         is_field_named = not error.field or error.status in (404, 409, 500)

@@ -50,7 +50,7 @@ class PreparedSubmission(NamedTuple):
         return session.call(request) if self.files is None else json.loads(self.files.submit(request))
 
     def explain_failure(self, reason: str) -> None:
-        """Print what the tasks are missing on their workers, if that could have caused this failure."""
+        """Warn about local files and project parts that were not sent, if they could explain a failure `reason`."""
         warn_about_missing_files(self.missing, reason)
         for project_notes in self.notes:
             for note in project_notes.relevant_to_failure(reason):

@@ -178,7 +178,10 @@ def id_argument(function: Function) -> Function:
 
 
 def _one_reference(ctx: click.Context, _: click.Parameter, arguments: tuple[str, ...]) -> str:
-    """Callback for `id_argument`: join the arguments into exactly one reference, or fail."""
+    """Click callback that combines the arguments into one task or sweep reference, or fails with a usage error.
+
+    A reference can span several arguments, such as a sweep's ID followed by `lr=0.1`.
+    """
     parsed = parse_references(arguments)
     if len(parsed) > 1:
         ctx.fail(f"specify one task or sweep: unexpected argument {parsed[1]}")

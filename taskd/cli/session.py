@@ -40,6 +40,7 @@ class Session:
     """One command's connection to one daemon."""
 
     def __init__(self, socket: str | None, access: str | None = None) -> None:
+        """Prepare a CLI command's connection to a local daemon (`socket`) or a remote one (`access`)."""
         if socket and access:
             raise click.UsageError("--socket specifies a local daemon and --access a remote one: pass only one")
         self._access = access

@@ -451,7 +451,10 @@ def to_usage_error(error: ApiError, accepted_count: int = 0, names: Sequence[str
 
 
 def _option_for_field(field: str) -> str:
-    """Return the option for an API field, or the field itself if it has no option."""
+    """Return the command-line option that sets an API field, so that an error can name what the user typed.
+
+    Returns the field itself if it has no option.
+    """
     names = re.split(r"[.\[]", field)
     options = {param.name: max(param.opts, key=len) for param in click.get_current_context().command.params}
     known = {**options, **_OPTION_BY_FIELD}

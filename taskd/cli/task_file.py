@@ -147,7 +147,11 @@ def _check_references(ordered: dict[str, PipelineStep], upstreams: dict[str, lis
 def _link_dependencies(
     step: PipelineStep, steps: dict[str, PipelineStep], more_conditions: Sequence[str]
 ) -> PipelineStep:
-    """Return the step with `after` in API form, where @NAME is an earlier task in the same request."""
+    """Return a TOML pipeline step with the table names in its `after` converted to the API's `@NAME` form.
+
+    That form refers to an earlier task in the same request. `more_conditions`, from the command line's --after, are
+    appended.
+    """
     conditions = []
     for condition in step.task.after or ():
         kind, colon, table_name = condition.rpartition(":")
@@ -177,7 +181,7 @@ def _merge_tables(*tables: Json) -> Json:
 
 
 def _override(earlier: Any, later: Any) -> Any:
-    """Return `later` unless it is None. Objects, such as `env`, are merged."""
+    """Combine two values of a task field: `later` wins unless it is None, and tables such as `env` are merged."""
     if later is None:
         return earlier
     if earlier is not None and isinstance(later, dict):

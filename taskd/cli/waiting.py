@@ -268,9 +268,9 @@ class TaskWaiter:
             warn(f"{len(restarted):,} tasks were restarted in total. `taskd show` shows where each resumed from")
 
     def _read_outcomes(self, sweep: TaskDetail) -> list[Result]:
-        """Return a sweep's array tasks without their potentially large results and files.
+        """Read a sweep's array tasks for the final summary, dropping their potentially large results and files.
 
-        Also records whether any of them returned files.
+        Also records whether any of them returned files, so that the summary can suggest `taskd fetch`.
         """
         array_tasks = []
         has_files = False
@@ -351,6 +351,7 @@ class TaskWaiter:
         self._print_advice_and_failures()
 
     def _print_advice_and_failures(self) -> None:
+        """Print the closing summary of a wait: advice, a retry command, skipped dependents, and the failures."""
         for advice in self._advice[:FAILURES_SHOWN_MAX]:
             note(advice)
         causes, effects = self._causes_and_effects()
@@ -394,7 +395,7 @@ class TaskWaiter:
 
 
 def _retry_options(failed: Sequence[Result]) -> str:
-    """Return the retry options without which these tasks would fail the same way again."""
+    """Return the options to add to a suggested `taskd retry`, so that it does not hit the same limits again."""
     ran_out_of_memory = any(
         array_task.error is not None and array_task.error.type == MEMORY_ERROR for array_task in failed
     )

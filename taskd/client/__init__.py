@@ -68,6 +68,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> object:
+    """Import a public name from its submodule on first use, so that importing the package stays fast."""
     module_name = next((module_name for module_name, names in _NAMES_BY_MODULE.items() if name in names), None)
     if module_name is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

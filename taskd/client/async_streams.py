@@ -53,7 +53,10 @@ class AsyncResultMultiplexer:
             await asyncio.gather(*self._readers, return_exceptions=True)
 
     async def _read(self, reader: ResultReader[Result]) -> None:
-        """Put all results of one chunk into `_arrived`, reconnecting whenever the response breaks or closes early."""
+        """Stream the results of one batch of tasks into the `_arrived` queue, until all of them have finished.
+
+        Reconnects whenever the response breaks or closes early.
+        """
         retry_budget = RetryBudget(self._transport.retry_timeout_s)
         while reader.pending_ids:
             stream = await self._open(reader)
@@ -84,10 +87,10 @@ class AsyncResultMultiplexer:
                 await self._back_off_after_early_close(reader)
 
     async def _open(self, reader: ResultReader[Result]) -> AsyncStream:
-        """Send a reader's next request, retrying while the daemon rejects it as overloaded.
+        """Open the result stream for one chunk of tasks, retrying while the daemon rejects it as overloaded.
 
-        The retry budget is spent only while all readers are rejected. Otherwise some of this window's tasks were
-        accepted, and will free capacity when they finish.
+        The retry budget is spent only while the requests of all chunks are being rejected. Otherwise some of our tasks
+        were accepted, and will free capacity when they finish.
         """
         while True:
             try:

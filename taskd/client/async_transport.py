@@ -190,7 +190,10 @@ class AsyncTransport(BaseTransport):
         return await self._exchange(request, may_reuse=False)
 
     async def _exchange(self, request: HttpRequest, *, may_reuse: bool) -> AsyncStream:
-        """Send a request and read the response headers."""
+        """Send a request once, and return the response body as a stream. An error status raises the API's error.
+
+        `may_reuse` allows an existing keep-alive connection.
+        """
         body = request.body if len(request.body) <= WHOLE_BODY_BYTES_MAX else io.BytesIO(request.body)
         async with asyncio.timeout(request.timeout_s):
             response = await self._send(request.method, request.target, body or None, may_reuse=may_reuse)
@@ -270,6 +273,7 @@ class AsyncTransport(BaseTransport):
         return session
 
     def _translate_error(self, error: Exception) -> Exception:
+        """Convert an aiohttp error to the taskd client error to raise. The default is ConnectionLost."""
         cause = error.__cause__
         if isinstance(error, aiohttp.ClientConnectorError) and isinstance(cause, OSError):
             return self._connect_error(cause) if self._remote is None else self._remote.connect_error(cause)

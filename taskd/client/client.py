@@ -415,6 +415,11 @@ class BaseClient(Generic[_Transport]):
         retry_timeout: float = RETRY_TIMEOUT_S,
         **options: Unpack[Options],
     ) -> None:
+        """Create a client for the local daemon at `socket`, or for the remote cluster in the `access` file.
+
+        `options` apply to every task that it submits. File transfers always use a blocking transport, even in an async
+        client.
+        """
         self._options = submission.validate_options(options)
         self._batch = submission.Batch()
         path = None if socket is None else os.fspath(socket)

@@ -248,9 +248,9 @@ def output(
 
 
 def cancel_once(*ids: str) -> HttpRequest:
-    """Cancel tasks, skipping those that are already being cancelled.
+    """Cancel tasks idempotently, skipping those that are already being cancelled.
 
-    A second regular `cancel` would stop waiting for their files.
+    A second regular `cancel` would escalate, and stop waiting for their result files.
     """
     return cancel({"ids": list(ids), "states": ["unfinished"]})
 

@@ -43,6 +43,10 @@ class Grid:
     """
 
     def __init__(self, specs: Iterable[str], directory: str = "") -> None:
+        """Parse a sweep's `--each` arguments, each `NAME=VALUES` or a CSV file, into the axes of a parameter grid.
+
+        Raises ValueError for duplicate names, too many names, or too many combinations.
+        """
         self._axes = [_read_axis(text, directory) for text in specs]
         self.names = tuple(name for axis in self._axes for name in axis.names)
         self.count = math.prod(len(axis.rows) for axis in self._axes)
@@ -132,7 +136,10 @@ def _read_axis(text: str, directory: str) -> Axis:
 
 
 def _is_pattern(part: ListItem, values: Sequence[str]) -> bool:
-    """Whether an item of a list has matched files, or looks like a pattern for files that do not exist yet."""
+    """Whether an item of an `--each` value list is a file glob rather than literal text.
+
+    It is if it matched files (`values` is its expansion), or looks like a pattern for files that do not exist yet.
+    """
     if part.is_quoted or not re.search(r"[*?[]", part.text):
         return False
     has_matched = list(values) != [_with_slashes(part.text)]
@@ -179,7 +186,7 @@ def _value_for_file(path: str) -> str:
 
 
 def _axis_note(name: str, parts: Sequence[ListItem], values: Sequence[str], directory: str) -> str:
-    """Return a note if the list for `name` probably does not mean what the user intended, else "".
+    """Return a warning if the value list of the sweep parameter `name` is probably a mistake, else "".
 
     This flags empty values, stray spaces, patterns without a match, and malformed or overlapping ranges.
     """
@@ -187,7 +194,11 @@ def _axis_note(name: str, parts: Sequence[ListItem], values: Sequence[str], dire
 
 
 def _value_note(name: str, parts: Sequence[ListItem], values: set[str], directory: str) -> str:
-    """Return a note on the first unquoted part that is taken literally but looks like a mistake, else ""."""
+    """Return a warning about the first likely mistake in the values of the sweep parameter `name`, or "".
+
+    It flags unquoted list items that were taken literally: empty or space-padded values, globs that match no file, and
+    malformed ranges.
+    """
     for part in parts:
         text = part.text
         if part.is_quoted or text not in values:
@@ -202,7 +213,10 @@ def _value_note(name: str, parts: Sequence[ListItem], values: set[str], director
 
 
 def _overlap_note(name: str, parts: Sequence[ListItem], values: Sequence[str]) -> str:
-    """Return a note if the list has ranges and yields a value twice, else ""."""
+    """Return a warning if the ranges in an `--each` list yield a value twice, or else "".
+
+    That suggests that text such as "1-5" was not meant as a range, so the warning shows how to quote it.
+    """
     ranges = [part.text for part in parts if part.numbers]
     if ranges and len(set(values)) < len(values):
         as_text = f"{name}={','.join(quote_list_value(part.text) for part in parts)}"
@@ -216,6 +230,10 @@ def _with_slashes(path: str) -> str:
 
 
 def _read_csv(path: str) -> Axis:
+    """Read a CSV file as one axis of a parameter sweep: a header of names, then one row of values per task.
+
+    Raises ValueError if the file is malformed.
+    """
     try:
         with open(path, encoding="utf-8-sig", newline="") as file:
             reader = csv.reader(file, strict=True, skipinitialspace=True)

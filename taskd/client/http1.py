@@ -22,7 +22,7 @@ _UNRESERVED = frozenset(b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz01
 
 
 def encode_request(method: str, target: str, body: bytes = b"", header: str = "", size: int = 0) -> bytes:
-    """Serialize a request.
+    """Serialize an HTTP/1.1 request.
 
     `target` is a quoted path with its query, `body` is JSON, and `header` is an extra header line. `size` is the length
     of a body that is sent separately, after these bytes.

@@ -47,8 +47,9 @@ def has_leftover_files(result: Result) -> bool:
 
 
 def locate(api: Transport, task_ids: Sequence[str], deadline: Deadline = NO_DEADLINE) -> dict[str, DirectoryView]:
-    """Locate the directories of up to DIRECTORY_LOOKUPS_MAX tasks, by ID. Raises ApiError, NoDaemon and
-    TimeoutError.
+    """Ask the daemon which worker has each task's working directory, and return the results by task ID.
+
+    Takes at most DIRECTORY_LOOKUPS_MAX IDs. Raises ApiError, NoDaemon and TimeoutError.
     """
     response = _decode_directories(api.request(endpoints.directories(task_ids), deadline))
     return {location.id: location for location in response.directories}
@@ -96,7 +97,10 @@ def _locate_with_timeout(api: Transport, ids: list[str]) -> dict[str, DirectoryV
 
 
 def _phrase_key(location: DirectoryView | None) -> str:
-    """Return the _PHRASES key for a task's directory. `location` is None if the daemon did not report on it."""
+    """Classify where a task's leftover files are now, such as "kept" or "gone", to pick the message in _PHRASES.
+
+    `location` is None if the daemon did not report on the task's directory.
+    """
     if location is None:
         return "unknown"
     if location.state == "in_use":

@@ -60,7 +60,7 @@ class Deadline:
     """The expiry time of a caller's timeout. It never expires if `timeout_s` is None or infinite."""
 
     def __init__(self, timeout_s: float | None) -> None:
-        """Raises ValueError for NaN."""
+        """Start a deadline `timeout_s` from now. None or infinity means no deadline. Raises ValueError for NaN."""
         if timeout_s is not None and math.isnan(timeout_s):
             raise ValueError("the timeout is not a number of seconds: NaN")
         self._deadline: float | None = None
@@ -122,7 +122,9 @@ class RetryBudget:
     ) -> float:
         """Return the seconds to wait after this error before resending the request.
 
-        Raises the error if a retry cannot help or the budget is used up, and TimeoutError after the deadline.
+        `is_repeatable` means that the request is safe to process twice. `has_responded` means that the daemon answered
+        earlier requests, so it is probably restarting rather than absent. Raises the error if a retry cannot help or
+        the budget is used up, and TimeoutError after the deadline.
         """
         # Denied access is retried only once: waiting does not help, except that a new socket is briefly private.
         is_denied = bool(error.details.get("is_denied"))

@@ -210,8 +210,8 @@ class ResultReader(Generic[Decoded]):
     def read_timeout_s(self, deadline: Deadline) -> float | None:
         """Return the timeout for the next read: the time remaining, but never zero. None without a deadline.
 
-        After the deadline, data that has already arrived is still read. A wait gets RESPONSE_S_MIN, because the daemon
-        ends that response at the deadline, and the end needs time to arrive.
+        After the deadline, data that has already arrived is still read. The minimum is longer for a wait request than
+        for a submission, because the daemon ends that response at the deadline, and the end needs time to arrive.
         """
         return deadline.read_timeout_s(RESPONSE_S_MIN if self._ends_at_deadline else BUFFERED_READ_S)
 

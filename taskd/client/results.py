@@ -109,7 +109,11 @@ class MapWindow:
         return chunk
 
     def on_results(self, results: list[Result]) -> list[Result]:
-        """Add task results, and return those that are ready for the caller, one per call."""
+        """Take newly arrived task results, and return those that `map` can yield now.
+
+        An ordered map holds back results until the earlier ones arrive. If each task runs a chunk of calls, its result
+        is split into one result per call.
+        """
         ready = self._release_in_order(results)
         if self._call_counts is None:
             return ready

@@ -32,7 +32,10 @@ class ResultMultiplexer:
         self._overload_retry_budget = RetryBudget(transport.retry_timeout_s)
 
     def fill(self) -> None:
-        """Submit tasks until the window is full."""
+        """Submit further chunks of tasks, each with a stream for its results, up to the limit of tasks in flight.
+
+        Stops early while the stream of an earlier chunk is not open.
+        """
         while all(stream.is_open for stream in self._streams) and self._window.has_capacity:
             chunk = self._window.next_chunk()
             if chunk is None:
@@ -41,7 +44,10 @@ class ResultMultiplexer:
             self._open_streams()
 
     def results(self) -> Generator[Result, None, None]:
-        """Yield the results in the window's order."""
+        """Yield task results from all streams, in submission or completion order as the window specifies.
+
+        Opens more streams as results arrive, and closes them all at the end.
+        """
         try:
             self.fill()
             while not self._window.is_done:

@@ -200,7 +200,7 @@ def encode_head(type: str, options: Mapping[str, Any], **payload: Any) -> bytes:
 
 
 def command_head(command: Sequence[str] | str, options: Mapping[str, Any]) -> bytes:
-    """Encode a command task as JSON, without its ID and closing brace.
+    """Encode a command task as JSON without its ID and closing brace, which `encode_task` adds later.
 
     A list is an argv; a string is a shell command.
     """
@@ -259,7 +259,10 @@ def _block_json(items: list[Any]) -> bytes:
 
 
 def http_head(url: str, params: Any, client_options: Mapping[str, Any], options: HttpOptions) -> bytes:
-    """Encode an HTTP task as JSON, without its ID and closing brace. `client_options` must be in API format."""
+    """Encode a task that calls `url` as JSON, leaving off the ID and closing brace that `encode_task` adds.
+
+    `client_options` are the client's defaults, already in API format; `options` override them.
+    """
     remaining_options: dict[str, Any] = {**options}
     target = {
         "url": url,
@@ -282,9 +285,9 @@ def encode_task(head: bytes, params: Mapping[str, Any] | list[Mapping[str, Any]]
 
 
 def map_head(task: object, options: Mapping[str, Any], calls: int) -> bytes:
-    """Encode the JSON prefix shared by the tasks of a `map`, each of which makes `calls` handler calls.
+    """Encode the fields that all tasks of a `map` share, as a JSON prefix for `encode_task` to complete.
 
-    Raises ValueError.
+    `calls` is the number of handler calls per task (the chunk size). Raises ValueError.
     """
     if calls < 1:
         raise ValueError(f"a chunk needs at least one call, not {calls}")

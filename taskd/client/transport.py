@@ -46,6 +46,10 @@ class Stream:
     """A response whose body is read as it arrives. Close it, or read it to its end."""
 
     def __init__(self, connection: socket.socket, reader: ResponseReader, parts: list[bytes], release: Release) -> None:
+        """Wrap a response whose body is still arriving. `parts` are the body chunks received so far.
+
+        `release` hands the connection back once the response is complete or closed.
+        """
         self._connection: socket.socket | None = connection
         self._reader = reader
         self._body_parts = deque(parts)
@@ -62,7 +66,10 @@ class Stream:
         return pending is not None and pending() > 0
 
     def fileno(self) -> int:
-        """Return the file descriptor for select and poll, while `has_data` is false."""
+        """Return the socket's file descriptor, for waiting on the response with select or poll.
+
+        Check `has_data` first: data that is already buffered does not make the descriptor readable.
+        """
         connection = self._connection
         if connection is None:
             raise ValueError(CLOSED_MESSAGE)

@@ -50,6 +50,7 @@ def configured_address(check_address: Callable[[str], str]) -> str:
 
 
 def _read(path: Path) -> dict[str, object]:
+    """Parse the user's client settings, or return {} if there is no file. Raises ConfigError for an unknown key."""
     try:
         settings = tomllib.loads((read_private(path) or "").removeprefix("\ufeff"))
     except tomllib.TOMLDecodeError as error:
@@ -61,6 +62,7 @@ def _read(path: Path) -> dict[str, object]:
 
 @lru_cache(maxsize=16)
 def _address_error(address: str) -> str:
+    """Return why a `notify` address is unusable, or "" if it is valid."""
     try:
         load_notify_service(address)
     except ValueError as error:

@@ -155,6 +155,8 @@ def file_path() -> Rule:
 
 
 def http_url() -> Rule:
+    """Return the validation rule for a setting that must be an HTTP URL."""
+
     def read(value: object) -> str:
         if not isinstance(value, str) or not is_http_url(value):
             raise ValueError

@@ -41,6 +41,11 @@ class Sources:
         self._problems: list[tuple[str, str]] = []  # key, text
 
     def read_file(self, path: Path, must_exist: bool) -> None:
+        """Load settings from a TOML file. Errors are collected as problems, not raised.
+
+        A missing file is a problem only if `must_exist`. The dots per line are limited, because the TOML parser's
+        memory use is quadratic in the parts of a dotted key.
+        """
         try:
             with path.open("rb") as file:
                 raw = file.read(FILE_BYTES_MAX + 1)
@@ -159,8 +164,9 @@ class Sources:
         return hint or "valid keys are " + ", ".join(section_keys)
 
     def _variable_hint(self, section: str, name: str) -> str:
-        """Suggest a setting for a variable with a wrong or missing section. Returns an empty string if none is
-        similar.
+        """Suggest a correction for a TASKD_SECTION_NAME environment variable whose section is unknown or missing.
+
+        For example, the user may have left the section out of the name. Returns "" if nothing is similar.
         """
         bare = f"{section}_{name}".rstrip("_")
         if sections := self._sections_with(bare):
@@ -200,6 +206,7 @@ def _format_value(value: object) -> str:
 
 
 def _without_passwords(value: object) -> object:
+    """Return a setting's value with the passwords in all its strings redacted, so that it is safe to show."""
     if isinstance(value, dict):
         return {name: _without_passwords(part) for name, part in value.items()}
     if isinstance(value, list | tuple):

@@ -43,6 +43,7 @@ class Deadlines(Generic[Key]):
         return len(self._items)
 
     def set(self, key: Key, due: float) -> None:
+        """Set the deadline for `key`, replacing any that it already has."""
         item = self._items.get(key)
         if item is not None and item.due == due:
             return

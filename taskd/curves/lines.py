@@ -187,7 +187,10 @@ class _Label(NamedTuple):
 
 
 def parse_line(line: str) -> LineNumbers:
-    """Parse the named numbers in a line that has no control characters."""
+    """Extract the metrics and training position (epoch, step) from a line of output without control characters.
+
+    A name that repeats within the line gets a suffix. Names with ambiguous values are returned as skipped.
+    """
     metrics: dict[str, float] = {}
     position: dict[Axis, float] = {}
     skipped = []
@@ -220,9 +223,10 @@ def _parse_counter(line: str) -> float | None:
 
 
 def _numbers_in_text(line: str) -> Iterator[tuple[str, Axis | None, str]]:
-    """Yield the name, axis and text of each named number. Command lines and source code yield none.
+    """Yield (name, axis, number text) for each labeled number in a line of output, such as "val loss: 0.31".
 
-    The text is empty if the value is ambiguous.
+    `axis` is "epoch" or "step" for a training counter, and None for a metric. The text is empty if the value is
+    ambiguous. Command lines and source code yield nothing.
     """
     if _OPTION.search(line) or _SOURCE_CODE.match(line):
         return
@@ -257,7 +261,11 @@ def _numbers_in_text(line: str) -> Iterator[tuple[str, Axis | None, str]]:
 
 
 def _is_value(label: _Label, number: str, after: str) -> bool:
-    """Whether a number can be the value of its label. `after` is the text up to the next number."""
+    """Whether a number in a line of output is a real value of the name before it, as in "rmse:0.31".
+
+    Times, versions, port and line numbers ("localhost:80") and step durations are not. `after` is the text up to the
+    next number.
+    """
     if after == ":" or _CONTINUED.match(after):  # as in "12:30" and "1.2.3"
         return False
     if label.needs_fraction and number.isdigit():
@@ -267,9 +275,10 @@ def _is_value(label: _Label, number: str, after: str) -> bool:
 
 
 def _to_base_unit(name: str, number: str, rest: str) -> str:
-    """Convert a number to seconds or bytes if the `rest` of its line starts with a unit.
+    """Convert a metric's value to seconds or bytes if `rest`, the text after it, starts with a unit like "ms".
 
-    The number is unchanged if the name already states that unit, as in "time_ms".
+    This keeps a series comparable when a log switches units. The number is unchanged if the metric's name already
+    states that unit, as in "time_ms".
     """
     match = _UNIT.match(rest)
     if match is None or _NEXT_NAME.match(rest):
@@ -281,7 +290,11 @@ def _to_base_unit(name: str, number: str, rest: str) -> str:
 
 
 def _parse_percentage(count: str, rest: str) -> str:
-    """Return "98.12" for "9812/10000 (98%)", or "" unless the printed percentage confirms this reading."""
+    """Convert a logged ratio such as "9812/10000 (98%)" to its exact percentage, "98.12".
+
+    `count` is the numerator and `rest` the text after it. Returns "" unless the printed percentage confirms this
+    reading.
+    """
     match = _TOTAL_AND_PERCENTAGE.match(rest)
     if match is None or not count.isdigit():
         return ""
@@ -327,9 +340,10 @@ def _parse_label(before: str) -> _Label:
 
 
 def _last_split(text: str) -> str:
-    """Return the last data split name in the text, such as "train" or "val", or "" if there is none.
+    """Return the last dataset split, such as "train" or "val", named in this output text, or "" if none is.
 
-    "Finished training" and paths such as "data/test" do not count.
+    It qualifies the metrics that follow, as in "val loss". "Finished training" and paths such as "data/test" do not
+    count.
     """
     words: list[str] = _WORD_OR_PATH.findall(_END_OF_TRAINING.sub("", text))
     for word in reversed(words):
@@ -376,7 +390,10 @@ def _is_score(word: str) -> bool:
 
 @lru_cache(_CACHED_MAX)
 def _parse_axis(name: str) -> Axis | None:
-    """Return the axis for names such as "Epoch" and "global_step", but not "best_epoch" or "loss_step"."""
+    """Return the training counter (epoch or step) that a name in a log line denotes, or None.
+
+    "Epoch" and "global_step" are counters, but "best_epoch" and "loss_step" are not.
+    """
     *others, last = _NAME_DELIMITER.split(name.lower())
     if any(word in _NOT_AN_AXIS or word in _COMMON_METRICS for word in others):
         return None

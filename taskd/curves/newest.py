@@ -36,7 +36,11 @@ class StreamTail:
             self._unread_bytes -= len(unread.popleft())
 
     def read(self, *, is_at_eof: bool) -> None:
-        """Parse the last TAIL_BYTES of the buffered output. With `is_at_eof`, parse an unfinished last line too."""
+        """Extract metrics from the output buffered since the last call.
+
+        Only the last TAIL_BYTES are parsed, which bounds the cost of a flood of output. With `is_at_eof`, an unfinished
+        last line is parsed too.
+        """
         if self._unread_bytes > TAIL_BYTES:
             self.reader.skip()
             self.reader.last_lines.clear()  # The skipped part may have newer values.
@@ -61,7 +65,11 @@ class OutputTails:
         self.metrics: dict[str, float] = {}  # the epoch and the step if they are known, and each metric's last value
 
     def read(self, *, is_at_eof: bool = False) -> bool:
-        """Update `metrics` from the new output, and return whether they changed."""
+        """Parse new output for metrics such as loss, update `metrics`, and return whether they changed.
+
+        Once the output is complete (`is_at_eof`), numbers that appear only near its end, such as a test accuracy, are
+        included too.
+        """
         stdout, stderr = self.streams
         stdout.read(is_at_eof=is_at_eof)
         stderr.read(is_at_eof=is_at_eof)

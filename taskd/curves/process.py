@@ -61,7 +61,11 @@ class ReadStateCache:
         return bool(self._unfinished)
 
     def handle_request(self, source: Source, points_max: int) -> StreamSeries:
-        """Read a stream for one time slice, and return its series so far, downsampled to about `points_max` points."""
+        """Parse more of a task's output for training metrics, and return the series found so far.
+
+        Each call reads for at most READ_AHEAD_S, continuing where the last one stopped. Series are downsampled to about
+        `points_max` points.
+        """
         try:
             state = self._read_and_cache(source, time.monotonic() + READ_AHEAD_S)
         except FileNotFoundError:
@@ -112,10 +116,10 @@ def _read_recorded(source: RecordedStream) -> ReadState:
 
 
 def _read_stored(source: StoredStream, state: ReadState | None) -> ReadState:
-    """Read an output file for up to TIME_SLICE_S of CPU time, and return the new state. Raises OSError.
+    """Parse metrics from a task's output file for up to TIME_SLICE_S of CPU time, and return the parser state.
 
     Continues from `state`, or else from the cache file. Starts over if the file was replaced or truncated, or was read
-    by another version of taskd.
+    by another version of taskd. Raises OSError.
     """
     with open(source.path, "rb", buffering=0) as file:
         status = os.fstat(file.fileno())
@@ -146,9 +150,10 @@ def _load(path: str) -> ReadState | None:
 
 
 def _save(state: ReadState, path: str) -> None:
-    """Write a read state to its cache file, ignoring errors.
+    """Save how far an output stream has been parsed for metrics, so that a later read continues there.
 
-    The write need not be atomic: a partial file cannot be decoded, so its stream is simply read again.
+    Errors are ignored. The write need not be atomic: a partial file cannot be decoded, so its stream is simply read
+    again.
     """
     state.saved_offset = state.offset
     with contextlib.suppress(OSError):

@@ -60,7 +60,7 @@ class AddressPersister:
             self._mesh.address_book.on_reached(node_id, "", address, now)
 
     async def save_periodically(self) -> None:
-        """Save the addresses periodically, and one last time on cancellation."""
+        """Save the other nodes' addresses for use after a restart: periodically, and once more on cancellation."""
         try:
             while True:
                 await asyncio.sleep(SAVE_INTERVAL_S)
@@ -70,7 +70,10 @@ class AddressPersister:
             self._save(self._refresh_and_encode())
 
     def _refresh_and_encode(self) -> bytes:
-        """Mark the connected peers as just seen, and return all known addresses as JSON."""
+        """Return the known node addresses as JSON, to be saved so that they survive a restart.
+
+        Connected peers are first marked as just seen, so that their addresses do not expire during a long connection.
+        """
         now = monotonic()
         now_utc = time.time()
         mesh = self._mesh

@@ -98,7 +98,7 @@ class ArchiveAccess:
             return await request_file_server(session, method, name, **headers)
 
     async def usage(self) -> FileStore:
-        """Return the store's usage per owner. Raises Unavailable."""
+        """Query the file server for the file store's disk usage per owner. Raises Unavailable."""
         response = await self.request("GET", "")
         if response.status != HTTPStatus.OK:
             raise error_from_response(response)

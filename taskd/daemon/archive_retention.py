@@ -103,7 +103,7 @@ class ArchiveRetention:
                 log("error", "cannot delete expired task files", reason=str(error))
 
     def _next_interval_s(self, default_s: float, started_at: float) -> float:
-        """Return how long to wait before repeating a scan that started at `started_at` and just finished.
+        """Return how long to wait before repeating the retention scan that began at `started_at` and just finished.
 
         The result is less than `default_s` if `finished_age_max` is short, and more if the scan was slow.
         """
@@ -154,8 +154,9 @@ class ArchiveRetention:
     async def _purge_by_references(self, names: set[str], expired: dict[str, float], archives: ArchiveStore) -> None:
         """Keep, mark as evictable, or delete each archive, depending on the tasks that reference it.
 
-        `expired` maps names to last-use times. An unreferenced archive is deleted only after an hour of process uptime,
-        because the clock may be wrong and a new archive's task may not have arrived yet.
+        `expired` maps the archives that are past their retention time to their last-use times. Archives that are pinned
+        meanwhile are kept. An unreferenced archive is deleted only after an hour of process uptime, because the clock
+        may be wrong and a new archive's task may not have arrived yet.
         """
         with self._files.deletion.pins.watch() as pinned:
             classification = await self._classify(names)
@@ -178,7 +179,10 @@ class ArchiveRetention:
                 await asyncio.sleep(0)
 
     async def _classify(self, names: set[str]) -> _ArchiveClassification:
-        """Scan all tasks for references to these archives, and classify the archives by whether they are needed."""
+        """Scan all tasks to classify these archives as safe (still needed), evictable or deletable.
+
+        An archive that no task references is in none of the groups.
+        """
         is_expired = await self._make_expiry_check()
         held = HeldTasks(self._store)
         await held.add_file_sources()
@@ -244,7 +248,10 @@ class ArchiveRetention:
         )
 
     async def _referenced_only_by(self, tasks: set[bytes], names: set[str]) -> set[str]:
-        """Remove from `names` the archives that a schedule or a task outside `tasks` needs, and return the rest."""
+        """Return the archives in `names` that no schedule and no task outside `tasks` needs. Modifies `names`.
+
+        These are the ones that `taskd clean` may delete when it cleans `tasks`.
+        """
         names -= await archives_of_schedules(self._metadata)
         if not names:
             return names
@@ -280,7 +287,8 @@ def _archives_kept_after_expiry(row: TaskRow) -> set[str]:
 def _clean_candidates(request: CleanRequest, archives: ArchiveStore) -> dict[str, float]:
     """Map each archive that `taskd clean` may delete to a UTC cutoff. An archive used after its cutoff is kept.
 
-    The cutoff is when its last task finished, but no earlier than IDLE_S ago. Blocking.
+    A later use may be by a new task whose row is not written yet. The cutoff is when the archive's last task finished,
+    but no earlier than IDLE_S ago. Blocking.
     """
     # All uploads of idle owners are candidates, even those that have no task and thus no finish time.
     finish_times = dict.fromkeys(archives.uploaded_by(request.idle_owners), 0.0) if request.idle_owners else {}

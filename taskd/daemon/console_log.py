@@ -61,6 +61,7 @@ class ConsoleFormatter(logging.Formatter):
         return record.levelno > logging.INFO or record.getMessage() in self._templates
 
     def format(self, record: logging.LogRecord) -> str:
+        """Format a log record for a terminal, with its event's template if any, or else as "level: event (fields)"."""
         fields: Fields = getattr(record, "fields", {})
         escaped = {name: escape(str(value)) for name, value in fields.items()}
         event = record.getMessage()

@@ -38,7 +38,10 @@ class CurveProcess:
         self._response_deadline: float | None = None  # set while a response is outstanding
 
     async def handle_request(self, request: ApiRequest) -> ApiResponse:
-        """Handle a SeriesQuery from the leader. Raises Forbidden."""
+        """Respond to the leader's SeriesQuery with the metric series parsed from an attempt's output on this node.
+
+        Raises Forbidden unless the request comes from a scheduler.
+        """
         if request.origin != "scheduler":  # The leader already authorized the caller.
             raise Forbidden("only a scheduler may request task curves")
         body = await self.read_attempt(_decode_query(request.body))
@@ -59,6 +62,7 @@ class CurveProcess:
             return await self._request(request_frame)
 
     async def close(self) -> None:
+        """Kill the subprocess that extracts training curves, if it is running, and discard any partial response."""
         process = self._process
         self._process = None
         self._response_deadline = None
@@ -98,6 +102,7 @@ class CurveProcess:
 
 
 async def _start_process() -> Process:
+    """Start the subprocess that extracts training curves from task output, with pipes for queries."""
     return await asyncio.create_subprocess_exec(
         *subprograms.command("curves"),
         stdin=PIPE,

@@ -30,7 +30,7 @@ class DefaultSocketLinks:
         self._error = ""
 
     def problems(self) -> list[Problem]:
-        """Report a problem while the links cannot be set."""
+        """Report a problem while the default socket path, which clients use, cannot be symlinked to a daemon."""
         if not self._error:
             return []
         text = f"the socket {self._default_path} is lost: {self._error}"
@@ -50,7 +50,10 @@ class DefaultSocketLinks:
         self.update()
 
     def update(self) -> None:
-        """Point the links at the first live daemon. After an error, the next check retries."""
+        """Point the default socket symlinks at the scheduler daemon if it responds, and otherwise at the worker.
+
+        This keeps `taskd.sock` working when the roles run as separate daemons. After an error, the next check retries.
+        """
         try:
             target = self._first_live_socket()
             files_target = paths.files_socket(target) if target is not None else None
@@ -62,7 +65,10 @@ class DefaultSocketLinks:
             self._error = ""
 
     def _first_live_socket(self) -> str | None:
-        """Return the scheduler's socket path if it responds, else the worker's, else None."""
+        """Return what `taskd.sock` should link to: the scheduler's socket if it is live, else the worker's, or None.
+
+        This daemon's own socket counts as live unless the daemon is shutting down.
+        """
         for role in ("scheduler", "worker"):
             path = self._role_path.with_name(paths.ROLE_SOCKET_NAMES[role])
             if path == self._role_path:
@@ -74,9 +80,9 @@ class DefaultSocketLinks:
 
 
 def _set_link(link: Path, target: str | None) -> None:
-    """Point `link` at `target` atomically, or remove it if `target` is None. Raises OSError.
+    """Atomically point a default socket path at a daemon's socket, or remove the link if `target` is None.
 
-    Only a link or a dead socket is replaced, never another file.
+    Only a symlink or a dead socket is replaced, never another file. Raises OSError.
     """
     if link.exists() and not link.is_symlink():
         if not link.is_socket():

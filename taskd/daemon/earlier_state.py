@@ -31,10 +31,10 @@ _ROLES: tuple[Role, ...] = get_args(Role)
 
 
 def check_for_earlier_state(path: Path, roles: Sequence[Role]) -> None:
-    """Refuse to start with an empty `path` if a sibling directory may hold this machine's state.
+    """Refuse to start with empty state if this machine's state may be stored under its former host name.
 
-    `path` is the state directory for the current host name. Raises ConfigError to refuse, and OSError if the
-    directories cannot be read.
+    `path` is the state directory for the current host name, so renaming the machine leaves the state behind in a
+    sibling directory. Raises ConfigError to refuse, and OSError if the directories cannot be read.
     """
     missing_roles = [role for role in roles if not (path / role).exists()]
     for other in sorted(path.parent.iterdir()):
@@ -50,7 +50,11 @@ def check_for_earlier_state(path: Path, roles: Sequence[Role]) -> None:
 
 
 def record_machine_id(path: Path) -> None:
-    """Record in a state directory that it belongs to this machine."""
+    """Record in a state directory that it belongs to this machine. Best effort.
+
+    Other machines that share the home directory then do not mistake it for their own state from before a host name
+    change.
+    """
     machine = _machine_digest()
     if machine != read_or_empty(path / _MACHINE_NAME):
         with contextlib.suppress(OSError):  # Best effort: without the file, other machines prompt their user.

@@ -36,7 +36,10 @@ class LeaderProbe:
         self._next_probe_at = 0.0
 
     async def probe_if_due(self, cluster: Cluster) -> None:
-        """Update `is_reachable` periodically, and whenever the set of schedulers changes."""
+        """Check whether the leader's file server port accepts connections, and update `is_reachable`.
+
+        Does nothing unless the next periodic probe is due or the set of schedulers has changed.
+        """
         if cluster.leader is None:
             return
         if cluster == self._probed_cluster and monotonic() < self._next_probe_at:

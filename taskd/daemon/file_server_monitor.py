@@ -133,7 +133,10 @@ class FileServerMonitor:
         return [*found, *self._reported_problems]
 
     def replication_problems(self) -> dict[int | None, str]:
-        """Return the reasons why archives may not be fully replicated, keyed by the other scheduler's ID if known."""
+        """Return why archives may not be fully replicated, keyed by the other scheduler's ID, or None if unknown.
+
+        Nothing is reported while the schedulers are still comparing their archive lists, unless that is overdue.
+        """
         if self._is_comparing:
             is_overdue = monotonic() > self._compared_at + COMPARISON_S_MAX
             return {None: "the schedulers have not finished comparing their files"} if is_overdue else {}
@@ -167,7 +170,7 @@ class FileServerMonitor:
             await shell.subscriptions.wait_for_leader(PEER_CHECK_S)
 
     async def ping_periodically(self) -> None:
-        """Ping the file server until canceled."""
+        """Ping the file server to detect when it hangs. Runs until canceled."""
         while True:
             await asyncio.sleep(PING_S)
             if self._process is not None and not self._is_ping_pending:
@@ -225,7 +228,11 @@ class FileServerMonitor:
         return "worker" in self.node.roles
 
     def _set_cluster(self, cluster: Cluster) -> None:
-        """Store the current leader and schedulers, and send them to the file server if they changed."""
+        """Store the current leader and schedulers, and send them to the file server if they changed.
+
+        A change makes the file server compare its archives with those of the other schedulers. `_compared_at` records
+        when it was last up to date, so that an overdue comparison can be reported.
+        """
         if not self._is_comparing:
             self._compared_at = monotonic()  # The next comparison is timed from here.
         if cluster != self.cluster and self._process is not None:
@@ -233,7 +240,11 @@ class FileServerMonitor:
         self.cluster = cluster
 
     def _start_when_needed(self, mesh: Mesh) -> None:
-        """Start the file server now if it has background work, and otherwise on the next connection."""
+        """Start the file server on the next connection to its sockets, as in socket activation.
+
+        Start it immediately instead if the previous one hung, or if there are archives to replicate to other
+        schedulers.
+        """
         has_replicas = "scheduler" in self.node.roles and bool(self.cluster.schedulers)
         if self._has_hung:
             self._start(mesh)  # The problem clears once a new process responds.
@@ -299,7 +310,8 @@ class FileServerMonitor:
     def _on_hung(self) -> None:
         """Kill the hung file server, which closes its connections.
 
-        The next one starts only after it exits, so that processes do not pile up on a hung disk.
+        The next one starts only after it exits, so that processes do not pile up on a hung disk. A second hang within
+        STEADY_S is recorded, so that the problem stays listed after the restart.
         """
         log("error", "the file server is not responding; restarting it")
         self._has_hung = True
@@ -344,6 +356,7 @@ class FileServerMonitor:
             self._comparison = report
 
     def _on_pong(self, pong: Pong) -> None:
+        """Record that the file server process answered a liveness ping, and store the problems that it reported."""
         self._is_ping_pending = False
         self._has_hung = False
         self._reported_problems = pong.problems

@@ -39,6 +39,7 @@ class StateLossCheck:
     """
 
     def __init__(self, directory: Path, outbox: Outbox) -> None:
+        """Read the marker file, which records a commit that the database must have unless it lost its contents."""
         self._path = (directory / MARKER_NAME).absolute()
         self._outbox = outbox
         self._expected_commit = _read_marker(self._path)
@@ -53,9 +54,10 @@ class StateLossCheck:
         return [Problem(LOST_STATE, LOST_MESSAGE, self._advice)] if self._is_lost() else []
 
     async def run(self) -> None:
-        """Write the marker file once there is a commit, and log a loss or a recovery. Runs until cancelled.
+        """Watch for loss of the scheduler's database contents, and log a loss or a recovery. Runs until cancelled.
 
-        An administrator accepts a loss by removing the file.
+        Once there is a commit, its ID is written to a marker file, and the state counts as lost while the database does
+        not have that commit. An administrator accepts a loss by removing the file.
         """
         while True:
             await asyncio.sleep(FIRST_COMMIT_POLL_S if self._expected_commit is None else POLL_S)
@@ -81,6 +83,7 @@ class StateLossCheck:
                 log("warning", "the next start would not notice a loss of the database", reason=error.message)
 
     def _log_change(self) -> None:
+        """Log when the database is first found to have lost its tasks, and again when it has them back."""
         is_lost = self._is_lost()
         if is_lost and not self._was_lost:
             log("error", LOST_MESSAGE, advice=self._advice)
@@ -101,6 +104,10 @@ def clear_state_marker(directory: Path) -> None:
 
 
 def _read_marker(path: Path) -> CommitId | None:
+    """Return the commit that the database is known to have contained, or None if none was recorded.
+
+    If the database no longer has that commit, it lost its contents. Raises ConfigError.
+    """
     try:
         return msgspec.json.decode(path.read_bytes(), type=CommitId)
     except FileNotFoundError:

@@ -387,6 +387,7 @@ class Daemon:
         return None
 
     async def _reload_settings(self, components: Components) -> None:
+        """Reread and apply the settings. If they are invalid or their disk hangs, keep the current ones."""
         try:
             config = await self._settings_disk.run(self._reload_config)
         except DiskUnresponsive:

@@ -36,6 +36,10 @@ class DatabaseRemovalCheck:
         self._message = f"the database {store.path} was removed or replaced"
 
     def problems(self) -> list[Problem]:
+        """Return a problem if this scheduler's database file was deleted while it was running.
+
+        If another scheduler has the tasks, this one exits and only needs a restart. Otherwise it rejects all changes.
+        """
         if not self._shell.is_store_removed:
             return []
         if self._has_replica(LEADER_CHECKS):
@@ -43,7 +47,11 @@ class DatabaseRemovalCheck:
         return [Problem("database", f"{self._message}, so nothing can be changed", ADVICE, subject="removed")]
 
     async def run(self) -> None:
-        """Check every second that the database exists. If not, stop the daemon once another replica exists."""
+        """Check every second whether the database was deleted, and if so stop once another scheduler has all tasks.
+
+        The next start then replicates them. Until then the daemon keeps running, because its open files can still be
+        backed up.
+        """
         shell = self._shell
         failed_checks = 0  # consecutive checks that found no database
         while True:
@@ -59,9 +67,10 @@ class DatabaseRemovalCheck:
                 shell.store_lost(f"{self._message}. Start this scheduler again: it copies the tasks from the leader")
 
     def _has_replica(self, failed_checks: int) -> bool:
-        """Whether another scheduler has all tasks, after `failed_checks` consecutive checks found no database.
+        """Whether another scheduler has all tasks, so that this one, whose database was deleted, can safely exit.
 
-        A leader waits for LEADER_CHECKS, because its standby may have lost its database at the same time.
+        `failed_checks` counts the consecutive checks that found no database. A leader waits for LEADER_CHECKS of them,
+        because its standby may have lost its database at the same time.
         """
         shell = self._shell
         assert shell.node.scheduler is not None

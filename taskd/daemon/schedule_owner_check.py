@@ -69,7 +69,10 @@ class AccessCheck:
         return ApiResponse(200 if await asyncio.shield(lookup) else GONE)
 
     def _is_accepted(self, caller: Caller) -> bool:
-        """Whether this node still accepts the caller's token or, without a token, the local user. May block."""
+        """Whether a schedule's owner still has access: by a valid token or, without one, as a local user.
+
+        The leader asks this before each scheduled run. May block.
+        """
         try:
             if not caller.token:
                 return self._can_connect(caller.user)

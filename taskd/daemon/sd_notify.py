@@ -73,7 +73,10 @@ class SystemdReporter:
         self._unhealthy_reason = ""
 
     async def run(self) -> None:
-        """Report until canceled. Returns immediately if there is no service manager."""
+        """Tell systemd that the daemon is ready, then send status updates and watchdog pings until canceled.
+
+        Returns immediately if there is no service manager.
+        """
         if not self._notifier.is_enabled:
             return
         self._notifier.ready(self._refresh_status())
@@ -126,7 +129,7 @@ class SystemdReporter:
 
 
 def status_text(view: ClusterView, worker: Worker | None) -> str:
-    """Return a one-line summary of the roles, leader, tasks and problems."""
+    """Return the one-line summary of roles, leader, tasks and problems that `systemctl status` shows."""
     parts = [f"{','.join(view.roles)}: {_leadership_text(view)}"]
     if view.by_leader:
         waiting = sum(view.tasks.values()) - view.running
@@ -139,6 +142,7 @@ def status_text(view: ClusterView, worker: Worker | None) -> str:
 
 
 def _leadership_text(view: ClusterView) -> str:
+    """Describe whether this node leads or follows, for the status line of `systemctl status`."""
     if view.leader is None:
         return "no leader"
     if view.by_leader:

@@ -183,6 +183,7 @@ class DaemonService:
         return await self._access.is_access_revoked(access)
 
     def status(self) -> ClusterView:
+        """Return the cluster's status as this node sees it, including the current problems."""
         visibility = "own" if self.api.reads_only_own_tasks else "all"
         # Whose tasks users may read. Only a scheduler's setting counts.
         visibilities = () if self._node.scheduler is None else (visibility,)
@@ -228,6 +229,7 @@ class DaemonService:
         return self._backups.stream()
 
     async def set_pause(self, user: str, pause_request: PauseRequest | None, /) -> OwnWorker:
+        """Pause this node's worker on behalf of `user`, or resume it if `pause_request` is None. Raises Conflict."""
         if self._runners is None:
             raise Conflict(
                 "this daemon runs no tasks, so there is nothing to pause. Run `taskd pause` on the machine of a "

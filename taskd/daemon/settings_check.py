@@ -75,7 +75,10 @@ class SettingsCheck:
         self._listed_problems = self._last_found = [invalid_file_problem(INVALID_MESSAGE, error)]
 
     async def run(self) -> None:
-        """Poll the settings until canceled."""
+        """Periodically compare the configuration file with the active settings, and list differences as problems.
+
+        Runs until canceled.
+        """
         while True:
             await asyncio.sleep(CHECK_S)
             try:

@@ -121,7 +121,9 @@ class Shell:
         self._clock_jumps = ClockJumpDetector(self._utc_offset_s)
 
     def connect(self, handlers: EffectHandlers) -> None:
-        """Add the effect handlers of the components built on this shell, and start executing effects.
+        """Register the remaining handlers for the I/O actions (effects) that the node requests, and start them.
+
+        Called at startup, once the components that depend on this shell exist. Until then, effects accumulate.
 
         Raises:
             AssertionError: An effect that this node can request has no handler, or has two.
@@ -275,6 +277,7 @@ class Shell:
         self._exit(1, f"a bug: {error!r}")
 
     def _set_timer(self, now: float) -> None:
+        """Arm the event loop timer for the node state machine's next deadline, or cancel it if there is none."""
         due_at = self.node.next_deadline(now)
         if due_at is None:
             due_at = float("inf")
@@ -312,6 +315,7 @@ class Shell:
         self._commits.put_nowait(effect)
 
     def _reply(self, effect: fx.Reply) -> None:
+        """Deliver the node's reply, a value or an error, to the coroutine that is waiting in `call`."""
         future = self._calls.get(effect.call)
         if future is None or future.done():
             return  # The client is gone.

@@ -338,7 +338,11 @@ async def assemble(resources: Resources, keys: Keys, *, is_founder: bool) -> Com
 
 
 def _open_shell(resources: Resources, mesh: Mesh, *, is_founder: bool) -> Shell:
-    """Create the node's state machine and the I/O shell that drives it."""
+    """Create the node's state machine and the I/O shell that drives it.
+
+    `is_founder` means that this process has just created the cluster key, so no other node can have the cluster's
+    tasks.
+    """
     config = resources.config
     runners = resources.runners
     subscriptions = Subscriptions()
@@ -434,7 +438,10 @@ def _open_service(resources: Resources, shell: Shell, calls: PeerCalls, audit: A
 async def _handle_peer_request(
     request: ApiRequest, internal_routes: _InternalRoutes, service: DaemonService
 ) -> ApiResponse:
-    """Handle a peer's request: an internal one from the leader, or a relayed one if this node is the leader."""
+    """Handle a peer's request: an internal one from the leader, or a relayed one if this node is the leader.
+
+    An internal route that ends in "/" matches as a prefix. All other requests go to the public API.
+    """
     for path, handler in internal_routes.items():
         matches = request.path.startswith(path) if path.endswith("/") else request.path == path
         if matches:
@@ -446,7 +453,10 @@ async def _handle_peer_request(
 
 
 def _connect_scheduler(resources: Resources, shell: Shell, *, is_founder: bool) -> None:
-    """Pass the content of the database and the signing keys to the scheduler, if there is one."""
+    """Initialize this node's scheduler, if it has one, with the loaded database and the signing keys.
+
+    `is_founder` means that this process created the cluster key, so there are no other schedulers to look for.
+    """
     scheduler = shell.node.scheduler
     store = resources.store
     loaded = resources.loaded

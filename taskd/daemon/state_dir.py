@@ -41,6 +41,7 @@ class StateDirectory:
     """
 
     def __init__(self, path: Path, roles: Sequence[Role]) -> None:
+        """Create the state directory, and lock each role's subdirectory against other daemons. Raises ConfigError."""
         check_state_format(path)
         self.path = path
         self.roles = tuple(roles)
@@ -178,7 +179,10 @@ def read_identity(state: StateDirectory, now_utc: float) -> Identity | None:
 
 
 def write_identity(state: StateDirectory, identity: Identity | None) -> None:
-    """Set the identity for the next start. With None, the node gets a new one. Raises ConfigError."""
+    """Store the node identity to use at the next start. With None, delete it so that a new one is generated.
+
+    Raises ConfigError.
+    """
     path = state.main / paths.IDENTITY_NAME
     if identity is not None:
         save_private(path, msgspec.json.format(msgspec.json.encode(identity)).decode(), force=True)
@@ -188,6 +192,10 @@ def write_identity(state: StateDirectory, identity: Identity | None) -> None:
 
 
 def _new_identity(state: StateDirectory, requested_id: int, now_utc: float) -> Identity:
+    """Generate a node's identity on its first start. If `requested_id` is 0, derive the node ID from the clock.
+
+    A scheduler gets no store ID here, because its database holds one. Raises ConfigError if the clock is before 2025.
+    """
     # Use microseconds, because machines that are powered on together must get different IDs.
     node_id = requested_id or int((now_utc - YEAR_2025_S) * 1_000_000)
     if node_id <= 0:

@@ -66,7 +66,10 @@ async def wait_until_stopped(
 
 
 async def _is_shutdown_confirmed(systemctl: PathExecutor) -> bool:
-    """Run `is_machine_shutting_down` in a thread with a timeout. Return False on failure."""
+    """Whether systemd confirms that the whole machine is shutting down, so tasks cannot be waited for.
+
+    False if the query fails or times out.
+    """
     try:
         return await asyncio.wait_for(systemctl.run(is_machine_shutting_down), SYSTEMCTL_S_MAX)
     except OSError:  # This includes the timeout.

@@ -38,7 +38,11 @@ class StoreReader:
                 group.create_task(self._serve_reads())
 
     async def _serve_reads(self) -> None:
-        """Run queued reads one by one, and post their results. A read is retried while the store is unavailable."""
+        """Run the node's queued database reads one by one, and post each result to it as an event.
+
+        A read is retried while the store is unavailable. If a shared database shows another leader's term, LeaderSeen
+        is posted first, so that the node does not mistake that leader's rows for its own.
+        """
         while True:
             read = await self._queue.get()
             try:

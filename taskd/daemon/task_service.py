@@ -115,7 +115,8 @@ class DaemonTasks:
         """Durably accept all new tasks, atomically for up to ATOMIC_TASKS_MAX.
 
         A longer list is written in batches, interleaved with other users' tasks. All validation happens before the
-        first batch.
+        first batch. `run` is the scheduled run that the tasks belong to, if any. With `may_use_reserve`, they may use
+        the queue capacity that is reserved for administrators.
         """
         is_replicated = await self.protect_files(tasks)
         if not is_replicated and self._scheduler.settings.min_replicas and not self._scheduler.is_below_min_replicas:
@@ -126,7 +127,12 @@ class DaemonTasks:
         return receipt if is_replicated else Receipt(receipt.known, "local")
 
     async def _submit(self, tasks: list[ev.NewTask], run: ScheduledRun | None, may_use_reserve: bool) -> Receipt:
-        """Accept a short list immediately, a longer one under its owner's write quota, and a huge one in batches."""
+        """Accept submitted tasks, choosing by their number how to write them.
+
+        Small submissions and scheduled runs (`run`) are accepted immediately. Larger ones wait for their owner's write
+        quota, and those too large to accept atomically are split into batches. `may_use_reserve` allows using the
+        capacity reserved for administrators.
+        """
         if len(tasks) <= SMALL_BATCH_ITEMS or run is not None:
             return await self._accept(tasks, may_use_reserve, run=run)
         if len(tasks) <= ATOMIC_TASKS_MAX:
@@ -135,10 +141,11 @@ class DaemonTasks:
         return await self._submit_in_batches(tasks, may_use_reserve)
 
     async def _submit_in_batches(self, tasks: list[ev.NewTask], may_use_reserve: bool) -> Receipt:
-        """Accept a long list in batches of BATCH_TASKS, so that other users' tasks can be written in between.
+        """Submit a long list in batches of BATCH_TASKS, so that other users' tasks can be written in between.
 
-        Each batch carries the demand of the remaining ones, for which the leader reserves capacity. If a later batch
-        still fails, the error states how many tasks were accepted.
+        Each batch tells the leader how much quota the remaining ones need, which it reserves. If a later batch still
+        fails, the error states how many tasks were accepted. `may_use_reserve` allows the quota set aside for
+        administrators.
         """
         owner = tasks[0].spec.owner
         batches = [tasks[start : start + BATCH_TASKS] for start in range(0, len(tasks), BATCH_TASKS)]
@@ -206,7 +213,14 @@ class DaemonTasks:
     ) -> Receipt:
         """Atomically submit the tasks that are not yet stored, and wait until they are durable.
 
-        `remaining`, `list_id` and `is_first` are for the batches of a long list: see ev.Submitted.
+        Raises NoLeader, Unavailable, DiskFull.
+
+        Args:
+            may_use_reserve: Whether the tasks may use the share of each limit that is reserved for administrators.
+            run: Set if a schedule submits the tasks.
+            remaining: For a long list sent in batches, the capacity that the later batches need. See ev.Submitted.
+            list_id: The ID that all batches of such a list share.
+            is_first: Only the first batch is rejected for a full disk or an unreachable database.
         """
         shell = self._shell
         term = self._shell.term
@@ -317,14 +331,20 @@ class DaemonTasks:
         return task.progress.archive
 
     def delayed_tasks(self) -> dict[bytes, bytes]:
-        """Return the tasks that cannot store their files or have a slow setup, with their arrays. Cached briefly."""
+        """Return the tasks that cannot store their files or have a slow setup, so waiting clients can be told.
+
+        Maps each task's ID to its array's ID, or to b"" if it has none. The result is cached briefly.
+        """
         if monotonic() >= self._delayed_tasks_at + DELAYED_CACHE_S:
             self._delayed_tasks_at = monotonic()
             self._delayed_tasks = self._find_delayed_tasks()
         return self._delayed_tasks
 
     def _find_delayed_tasks(self) -> dict[bytes, bytes]:
-        """Map the ID of each task that cannot store its files or has a slow setup to its array's ID, or to b""."""
+        """Find the running tasks that cannot store a snapshot or result, or have been in setup for too long.
+
+        Maps each task's ID to the ID of its array, or to b"" if it is not in one.
+        """
         leader = self._scheduler.leader
         tasks = leader.lifecycle.tasks_with_snapshot_problems() if leader is not None else []
         deliveries = (task for worker in self._scheduler.registry for task in worker.deliveries.values())
@@ -367,7 +387,10 @@ class DaemonTasks:
         return watch
 
     def _subscribe(self, watch: TaskWatch, ids: list[bytes]) -> list[bytes]:
-        """Watch these tasks, and return the IDs of those that may have already finished or may not exist."""
+        """Watch these tasks, and return the IDs of those that may have already finished or may not exist.
+
+        No event will arrive for such a task, so the caller must look it up in the database.
+        """
         watch.add_unfinished(ids)
         task_cache = self._scheduler.task_cache
         outbox = self._scheduler.outbox
@@ -484,6 +507,7 @@ class DaemonTasks:
 
 
 def _explanation(task_id: str, state: TaskState, reason: WaitReason) -> Explanation:
+    """Convert the scheduler's reason why a task is waiting into the API response."""
     nodes = [
         NodeFit(fit.node_id, fit.name, fit.fits, fit.ever, fit.reason, fit.is_connected, fit.runs_as_owner)
         for fit in reason.fits

@@ -159,6 +159,7 @@ class Gateway:
     # -- Request handlers ----------------------------------------------------------------------------------------------
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Route a browser request to the daemon's API, a task's files, the login endpoint or a static file."""
         try:
             self._check_origin(request)
             if request.raw_path.startswith("/v1/"):
@@ -278,6 +279,7 @@ class _RestrictedConnection(HttpConnection):
 
 
 async def _send_file(request: web.BaseRequest, archive: DownloadedArchive, file: ResultFile) -> web.StreamResponse:
+    """Stream one file from a task's result archive to the browser, as a download."""
     response = web.StreamResponse(headers={**_HEADERS, "Content-Disposition": "attachment"})
     response.content_type = "application/octet-stream"
     response.content_length = file.bytes

@@ -44,6 +44,7 @@ class DownloadedArchive:
     """A downloaded archive in an anonymous temporary file, which is closed when the archive is garbage-collected."""
 
     def __init__(self, name: str) -> None:
+        """Create an empty temporary file to download the archive `name` into. `count` will count all its files."""
         self.name = name
         self.files: list[ResultFile] = []  # the first LISTED_MAX
         self.count = 0
@@ -118,6 +119,7 @@ class ArchiveDownloader:
             return self._cached_archive
 
     def _download(self, result_files: FilesView) -> DownloadedArchive:
+        """Download a task's archive, unless it came inline, and index it so that single files can be served."""
         archive = DownloadedArchive(result_files.name)
         if result_files.data:
             archive.file.write(decompress(result_files.data))
@@ -128,6 +130,7 @@ class ArchiveDownloader:
 
 
 async def _in_thread(download: Callable[[], DownloadedArchive]) -> DownloadedArchive:
+    """Run a blocking archive download in a new thread, converting local disk errors to TaskdError."""
     try:
         return await asyncio.wrap_future(run_in_new_thread(download))
     except OSError as error:

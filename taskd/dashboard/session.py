@@ -30,7 +30,7 @@ class BrowserSession:
         return bool(self._code) and now < self._code_expires_at
 
     def exchange(self, code: str, now: float) -> str | None:
-        """Consume a valid code and return the secret. Return None for an invalid code."""
+        """Trade the single-use login code in the dashboard's URL for the session secret; None if it is invalid."""
         if not self.has_valid_code(now) or not _constant_time_equal(code, self._code):
             return None
         self._code = ""

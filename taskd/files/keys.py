@@ -34,7 +34,11 @@ def task_id_from_ticket(ticket: str) -> bytes | None:
 
 
 def task_key(secret: str, owner: str, origin: str, attempt: AttemptKey | None = None) -> str:
-    """Create a task key, signed with the daemon's secret."""
+    """Create the signed token that lets a task use the file server's socket on behalf of `owner`.
+
+    `origin` is the kind of machine that submitted the task. With `attempt`, the token also proves that uploads belong
+    to that attempt.
+    """
     permissions = f"{owner.encode().hex()}.{origin}"
     if attempt is not None:
         permissions += f".{attempt_ticket(attempt)}"

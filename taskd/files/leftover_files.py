@@ -74,7 +74,10 @@ class KnownFiles(Struct):
 
     @classmethod
     def load(cls, sandbox_root: str) -> KnownFiles:
-        """Load the record from a sandbox root. A missing or corrupt record counts as empty."""
+        """Load the record of an attempt's files that the user already has, because they were sent or returned.
+
+        The task can tamper with it, so a missing, oversized or corrupt record counts as empty.
+        """
         with contextlib.suppress(OSError, ValueError, RecursionError):
             descriptor = os.open(f"{sandbox_root}/{KNOWN_FILES_RECORD}", os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
             with open(descriptor, "rb") as file:
@@ -83,7 +86,10 @@ class KnownFiles(Struct):
         return cls()
 
     def save(self, sandbox_root: str) -> None:
-        """Atomically replace the record in a sandbox root. Raises OSError."""
+        """Atomically write this list into the attempt's sandbox root, for later searches for leftover files.
+
+        Those skip the listed files, because the user already has them. Raises OSError.
+        """
         temporary = f"{sandbox_root}/{KNOWN_FILES_RECORD}-{os.getpid()}"
         try:
             with open(temporary, "xb") as file:

@@ -76,7 +76,10 @@ class ResultManifest(Struct, frozen=True, omit_defaults=True):
         return ResultManifest(unchanged={NO_ARCHIVE: examples}, unchanged_count=self.unchanged_count)
 
     def encode(self) -> bytes:
-        """Return the bytes to append to an archive (none for an empty manifest), truncating lists to fit BYTES_MAX."""
+        """Serialize the manifest as a trailer to append to a result archive, truncating lists to fit BYTES_MAX.
+
+        An empty manifest adds no bytes.
+        """
         if not self:
             return b""
         for candidate in (self, replace(self.summary(), deleted=self.deleted), self.summary()):
@@ -112,6 +115,7 @@ def read_manifest(file: BinaryIO, end: int | None = None) -> ResultManifest:
 
 
 def _decode(data: bytes) -> ResultManifest:
+    """Decode a result archive's manifest. Raises ProtocolError if it is corrupt or a path escapes its directory."""
     try:
         manifest = msgspec.msgpack.decode(data, type=ResultManifest)
     except (ValueError, RecursionError) as error:

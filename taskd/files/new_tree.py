@@ -59,7 +59,10 @@ class NewTree:
             raise _error_for_member(error, header.name) from None
 
     def add_hard_link(self, name: str, other_tree: int) -> None:
-        """Hard-link the regular file `name` from the directory descriptor `other_tree`."""
+        """Hard-link the regular file `name` from an already unpacked tree, so that it is stored only once.
+
+        `other_tree` is that tree's directory descriptor.
+        """
         try:
             self._make_directory(name.rpartition("/")[0])
             os.link(name, name, src_dir_fd=other_tree, dst_dir_fd=self._root_fd, follow_symlinks=False)
@@ -68,7 +71,10 @@ class NewTree:
         self._on_progress(0)
 
     def finish(self) -> None:
-        """Create the symlinks and apply the directory permissions."""
+        """Create the symlinks and apply the directory permissions, once all archives have been unpacked.
+
+        Symlinks come last so that no archive member can use one to escape the tree.
+        """
         for name, link in self.links.items():
             try:
                 os.symlink(link.target, name, dir_fd=self._root_fd)
@@ -86,7 +92,10 @@ class NewTree:
             self.directories[name] = None
 
     def _record_link(self, header: Header) -> None:
-        """Validate a symlink and defer it until `finish`. Raises if it escapes the tree or its name is taken."""
+        """Validate an archive's symlink, and defer creating it until `finish` so that nothing is written through it.
+
+        Raises if it points outside the tree or its name is taken.
+        """
         if link_may_escape(header.name, header.target):
             raise InvalidRequest(f"{header.name!r} is a link that points outside the directory")
         if self.links.setdefault(header.name, header) is not header:

@@ -72,10 +72,10 @@ def expand_braces(patterns: Iterable[str]) -> list[str]:
 
 
 def expand_hidden_parents(patterns: Iterable[str]) -> list[str]:
-    """Return equivalent patterns in which braces hide neither a leading `..` nor an empty word.
+    """Expand the braces of patterns in which they hide a leading `..` or an empty alternative.
 
-    Patterns such as `{../a,b}` or `{a,}` are expanded, and all others are unchanged. `split_parents` and
-    `rebase_on_root` need this, because they do not look inside braces.
+    Examples are `{../a,b}` and `{a,}`; all other patterns are returned unchanged. `split_parents` and `rebase_on_root`
+    need to see how far up a pattern reaches, but do not look inside braces.
     """
     result: list[str] = []
     for pattern in patterns:

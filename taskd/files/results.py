@@ -41,9 +41,10 @@ def file_state(status: os.stat_result) -> State:
 
 
 def link_target_state(path: str) -> State:
-    """Return the state of a file, or of a symlink's target. Raises OSError.
+    """Return a fingerprint of a file's metadata for detecting changes, following symlinks. Raises OSError.
 
-    Results follow symlinks, so an input symlink counts as changed only if its target changed.
+    Results follow symlinks, so an input symlink counts as changed only if its target changed. A broken symlink gets its
+    own fingerprint.
     """
     try:
         return file_state(os.stat(path))
@@ -52,9 +53,10 @@ def link_target_state(path: str) -> State:
 
 
 def result_name(stored_name: str) -> str:
-    """Convert a name in the archive to the name that the user sees, by replacing each leading PARENT with `..`.
+    """Convert a member name in a result archive to the relative path that the user sees.
 
-    Returns an empty string if the name consists only of PARENT components.
+    A tar file should not contain `..`, so files above the working directory are stored under the placeholder PARENT,
+    which is converted back here. Returns an empty string if the name consists only of PARENT components.
     """
     if not stored_name.startswith(RESERVED_PREFIX):
         return stored_name
@@ -160,10 +162,11 @@ class ResultSearch:
         return [self._original_patterns[pattern] for pattern in self._unmatched]
 
     def members(self) -> list[Member]:
-        """Return the archive members for `changed`, with their stored names. Names without `..` come first.
+        """List the contents of the result archive: the files that were found, under their names in the archive.
 
-        A non-empty directory is included in two cases. Before its contents, it replaces a symlink on the user's machine
-        that now points to the wrong place. After its contents, it only carries the permissions that protect them.
+        Names without `..` come first. A non-empty directory is included in two cases. Before its contents, it replaces
+        a symlink on the user's machine that now points to the wrong place. After its contents, it only carries the
+        permissions that protect them.
         """
         candidates = (*self._directories_replacing_links(), *self.changed.values(), *self._private_directories)
         renamed = (replace(member, name=self._stored_name(member.name)) for member in candidates)
@@ -171,9 +174,10 @@ class ResultSearch:
         return sorted(members, key=lambda member: member.name.count(f"{PARENT}/"))
 
     def manifest(self, archives: Mapping[str, str]) -> ResultManifest:
-        """Build the manifest of matching input files that the command deleted or left unchanged. Call after `run`.
+        """List the input files that match the `fetch` patterns, but that the command deleted or left unchanged.
 
-        `archives` maps each file that can be taken from an input archive to that archive's name.
+        The result archive holds only new and changed files, so a fetch needs this list to account for the rest.
+        `archives` maps each file that can be taken from an input archive to that archive's name. Call after `run`.
         """
         unchanged: dict[str, list[ManifestFile]] = {}
         for name in self._unchanged:
@@ -190,7 +194,7 @@ class ResultSearch:
         return ManifestFile.from_names(result_name(self._stored_name(name)), name, mode, size, modified_ns)
 
     def _is_gone(self, name: str) -> bool:
-        """Whether an input entry no longer exists, or was a directory and is now a file."""
+        """Whether the task deleted this input file or directory, or replaced the directory with a file."""
         try:
             status = self._tree.status(f"{self._root}/{name}")
         except OSError as error:
@@ -215,10 +219,11 @@ class ResultSearch:
                 yield directory
 
     def _stored_name(self, name: str) -> str:
-        """Convert a name relative to `root` into its name in the archive, which is relative to `start`.
+        """Return a result file's name in the archive: relative to the command's working directory, not to `root`.
 
-        The name goes up as many levels as the matching pattern with the fewest `..`, each written as PARENT. The result
-        is empty for directories at or above that level.
+        A pattern such as `../out/*` can match outside that directory. The name then goes up as many levels as the
+        matching pattern with the fewest `..`, each written as PARENT because a tar file should not contain `..`.
+        Returns "" for directories at or above that level.
         """
         if not self._start:
             return name
@@ -255,9 +260,11 @@ class ResultSearch:
     def _visit(
         self, name: str, path: str, parents: tuple[os.stat_result, ...], link: FoundLink | None, *, is_match: bool
     ) -> None:
-        """Process one path: follow it if it is a symlink, then record a matching file or search a directory.
+        """Search one path for result files: follow it if it is a symlink, then record a match or descend into it.
 
-        Raises _NotReturned or OSError if the path cannot be returned.
+        `is_match` says whether `name` matches a `fetch` pattern. `parents` are the enclosing directories, for cycle
+        detection, and `link` is the outermost symlink that led here, if any. Raises _NotReturned or OSError if the path
+        cannot be returned.
         """
         if (basename := name.rpartition("/")[2]) == PARENT or basename.startswith(BACKUP_NAME):
             raise _NotReturned(f"{name!r} is a name reserved by taskd")

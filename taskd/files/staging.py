@@ -134,7 +134,10 @@ class Staging:
             self.unpack_after_files(stored.after_files)
 
     def unpack(self, archives: Sequence[int]) -> None:
-        """Unpack these open archives into the directory."""
+        """Unpack input archives, given as file descriptors, into the attempt's scratch directory.
+
+        The state of each input is recorded, so that it can later be told apart from the task's results.
+        """
         self.require_space(archives)
         with self.new_tree(self._directory) as tree:
             for descriptor in archives:
@@ -150,9 +153,10 @@ class Staging:
         self._input_archives[name] = archive
 
     def unpack_after_files(self, descriptor: int) -> None:
-        """Unpack the results of upstream tasks. Call this after `unpack`.
+        """Unpack the result files of upstream tasks (`after_files`) into `inputs/`. Call this after `unpack`.
 
-        Like input files, they are returned only if they change.
+        `descriptor` is the file that combines their archives. Like input files, they are returned only if they change.
+        Sets `missing_inputs_warning` if files that an upstream task received and left unchanged are not available.
         """
         self.require_space([descriptor])
         inputs = os.path.join(self._transfer.directory, after_files.DIRECTORY)
@@ -181,8 +185,9 @@ class Staging:
     ) -> set[ManifestFile]:
         """Unpack one upstream task's results into the new directory `target`, and record them as input files.
 
-        Returns the unchanged matches that were found in the task's input archives. A result `../a` is unpacked as `a`,
-        or under its name in the archive if `a` is taken.
+        `combined` is the concatenated archives of all upstream tasks. Files that the task was asked to return but did
+        not modify are only listed in its `manifest`, so they are extracted from its input archives; returns those that
+        were found. A result `../a` is unpacked as `a`, or under its name in the archive if `a` is taken.
         """
         if os.path.lexists(f"{self._directory}/{target}"):
             raise InvalidRequest(f"{target} was sent, but an earlier task's files need that name: rename one")
@@ -215,7 +220,10 @@ class Staging:
 
     @contextlib.contextmanager
     def redirected_to(self, directory: str) -> Iterator[None]:
-        """Temporarily unpack into another directory. Call `set_inputs` once the files have been moved into place."""
+        """Temporarily unpack input files into `directory`, so that they can be merged into a resumed directory.
+
+        Call `set_inputs` once the files have been moved into place.
+        """
         original = self._directory
         self._directory = directory
         try:
@@ -224,10 +232,11 @@ class Staging:
             self._directory = original
 
     def set_inputs(self, names: Sequence[str], applied: Collection[str]) -> None:
-        """Replace the record of input files for a resumed directory, in which only `names` are unmodified.
+        """Record which files of a resumed directory are unmodified inputs, as opposed to results.
 
-        `applied` lists every input file that the directory has received, including any that the task has since deleted.
-        A symlink to a regular file counts as unchanged only if that file is also in `names`.
+        Only `names` are unmodified. `applied` lists every input file that the directory has received, including any
+        that the task has since deleted. A symlink to a regular file counts as unchanged only if that file is also in
+        `names`.
         """
         self._input_links = {name: self._input_links[name] for name in names if name in self._input_links}
         states = {name: link_target_state(f"{self._directory}/{name}") for name in names}
@@ -241,7 +250,7 @@ class Staging:
 
     @contextlib.contextmanager
     def new_tree(self, directory: str, *, is_read_only: bool = False) -> Iterator[NewTree]:
-        """Yield a NewTree for an empty directory, and finish it on exit."""
+        """Yield a NewTree that unpacks archives into an empty directory, and finish it if the block succeeds."""
         descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
         try:
             tree = NewTree(descriptor, self._on_progress, is_read_only=is_read_only)
@@ -262,17 +271,20 @@ class Staging:
         self._built.update(built)
 
     def _file_states(self) -> Iterator[tuple[str, State]]:
-        """Yield the relative name and the state of everything in the directory."""
+        """Yield the relative name and stat fingerprint of everything in the directory, for detecting changes.
+
+        A symlink has the fingerprint of its target.
+        """
         for parent, directories, files in os.walk(self._directory):
             prefix = f"{parent}/".removeprefix(f"{self._directory}/")
             for name in (*directories, *files):
                 yield prefix + name, link_target_state(f"{parent}/{name}")
 
     def link_data(self, name: str, target: str, modified_ns: int | None, *, is_resumed: bool = False) -> None:
-        """Create a symlink to data shared with other tasks, and set its mtime if `modified_ns` is given.
+        """Make shared `--data` available in a task's directory, as a symlink `name` that points to `target`.
 
-        `is_resumed` is for an earlier attempt's directory. An existing symlink is replaced, but anything else that the
-        command put there is left alone.
+        Sets the link's mtime if `modified_ns` is given. `is_resumed` means that the directory is from an earlier
+        attempt: an existing symlink is then replaced, but anything else that the command put there is left alone.
         """
         path = f"{self._directory}/{name}"
         if is_resumed and os.path.lexists(path):

@@ -87,6 +87,7 @@ class StoreConnection:
             raise _ERRORS.get(status, TaskdError)(message)
 
     def _build_request_head(self, method: str, name: str, size_bytes: int) -> bytes:
+        """Build the HTTP request line and headers for a request to the file server about the archive `name`."""
         lines = [f"{method} /v1/files/{name} HTTP/1.0", "Host: taskd", f"Authorization: Bearer {self._transfer.key}"]
         lines.append(f"Content-Length: {size_bytes}")
         if size_bytes:
@@ -227,9 +228,10 @@ class SnapshotUpload:
         self._connection.interrupt()
 
     def on_bytes_read(self, size_bytes: int) -> None:
-        """Count bytes read from the directory, and report progress periodically. Raises after `abort`.
+        """Count bytes read from the task's directory for the snapshot, and report progress periodically.
 
-        The total is not known in advance, so each report presents the bytes so far as a new, completed part.
+        The total is not known in advance, so each report shows the bytes so far as 100% of the packing step. Raises
+        after `abort`.
         """
         self._raise_if_aborted()
         self._read_bytes += size_bytes

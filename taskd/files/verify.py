@@ -57,7 +57,10 @@ class VerifyingReader(io.FileIO):
 
 
 def read_stored(descriptor: int, name: str, start: int, size: int = READ_CHUNK_BYTES) -> bytes:
-    """Read a range of a stored file. Raises FilesCorrupt on a disk read error (EIO), otherwise OSError."""
+    """Read a byte range of the archive `name` from its open descriptor.
+
+    A disk read error (EIO) raises FilesCorrupt, like any other damaged archive. Other errors raise OSError.
+    """
     try:
         return os.pread(descriptor, size, start)
     except OSError as error:

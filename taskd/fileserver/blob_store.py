@@ -201,7 +201,10 @@ class ArchiveStore:
         return sorted(archives, key=lambda archive: archive[1])
 
     def renew(self, name: str, used_utc: float = inf) -> bool:
-        """Set an archive's last-use time (default: now). Returns False if the archive is not in this store."""
+        """Set an archive's last-use time (default: now), from which its expiry is counted.
+
+        An evictable archive becomes protected again. Returns False if the archive is not in this store.
+        """
         assert NAME.fullmatch(name), name
         used_utc = min(used_utc, time.time())
         if _set_mtime(self._directory / name, used_utc):
@@ -396,8 +399,8 @@ class ArchiveStore:
     def apply_remote_clean(self, name: str, cleaned_utc: float) -> None:
         """Apply a `taskd clean` from another scheduler, unless the archive has been used since.
 
-        An evictable archive is deleted immediately. Others are only released, because a task in our database may need
-        them.
+        An evictable archive is deleted immediately. Others are only marked as expired, because a task in our database
+        may still need them. A tombstone records the deletion in both cases.
         """
         cleaned_utc = min(cleaned_utc, time.time())
         with contextlib.suppress(FileNotFoundError):
@@ -416,10 +419,10 @@ class ArchiveStore:
         return cleaned_utc is not None and not self._was_used_after_clean(used_utc, cleaned_utc)
 
     def _was_used_after_clean(self, used_utc: float, cleaned_utc: float) -> bool:
-        """Whether a last-use time shows that an archive was uploaded or used again after `taskd clean` deleted it.
+        """Whether an archive was uploaded or used again after `taskd clean` deleted it, and so must be kept.
 
-        `extend_expiry` sets backdated times without any real use, so times in the range that it could have set do not
-        count.
+        This compares the deletion time with a replica's last-use time. `extend_expiry` sets backdated times without any
+        real use, so times in the range that it could have set do not count.
         """
         may_be_extension = not self.is_expired(used_utc) and used_utc <= min(
             self._backdated_utc(), time.time() - UNREFERENCED_TTL_S
@@ -454,9 +457,10 @@ class ArchiveStore:
     # -- Uploads -------------------------------------------------------------------------------------------------------
 
     def receive(self, name: str, size: int, *, uploader: Uploader = NO_UPLOADER, is_result: bool = False) -> Upload:
-        """Start the upload of a new archive. `is_result` is true if the archive is a task's result.
+        """Reserve space for a new archive of `size` bytes, and return the Upload to write it to.
 
-        Raises DiskFull, OSError, or TooLarge if the archive would not fit even in an empty store.
+        `is_result` is true for a task's result. On a scheduler, any other archive expires in an hour unless a task
+        references it. Raises DiskFull, OSError, or TooLarge if the archive would not fit even in an empty store.
         """
         self._reclaim_space(size + FILE_OVERHEAD_BYTES, uploader, is_result)
         used_utc = time.time() if is_result or self._is_cache else self._backdated_utc()
@@ -467,7 +471,11 @@ class ArchiveStore:
         self._require_space(size + FILE_OVERHEAD_BYTES, uploader, is_result)
 
     def receive_replica(self, name: str, size: int, uploader: Uploader, used_utc: float | None) -> Upload:
-        """Like `receive`, but for a replica from another scheduler, which already checked the uploader's quota."""
+        """Reclaim space for an archive replicated from another scheduler, and return the Upload to write it to.
+
+        Unlike `receive`, this ignores the uploader's quota, which that scheduler already checked. `used_utc` is the
+        archive's last-use time, or None for now.
+        """
         self._reclaim_space(size + FILE_OVERHEAD_BYTES, uploader._replace(is_admin=True, machine=""), is_result=True)
         return self._start_upload(
             name, size + FILE_OVERHEAD_BYTES, uploader, time.time() if used_utc is None else used_utc
@@ -498,16 +506,20 @@ class ArchiveStore:
                 self._drop_snapshot(name)
 
     def _drop_snapshot(self, name: str) -> None:
-        """Delete and uncharge an obsolete snapshot's archive, unless it was just renewed."""
+        """Free space by deleting an obsolete snapshot's archive, and release its share of the uploader's quota.
+
+        The archive survives if it was just used again, or if the daemon just made it evictable.
+        """
         if not self.is_evictable(name):  # Otherwise the daemon just retired it.
             self.purge(name)
         if not (self._directory / name).exists():
             self._uncharge(name)
 
     def _require_space(self, size: int, uploader: Uploader, is_result: bool) -> list[str]:
-        """Raise TooLarge or DiskFull unless `size` bytes would fit after all possible deletions.
+        """Raise TooLarge or DiskFull unless an upload of `size` bytes would fit after all possible deletions.
 
-        Returns the archives of obsolete snapshots in deletion order, or an empty list if the bytes already fit.
+        Deletes nothing. Returns the obsolete snapshot archives that the caller may delete to free the space, in
+        deletion order, or [] if the upload already fits.
         """
         self._check_size(size, uploader, is_result)
         if self._space_error(size, uploader, is_result) is None:
@@ -531,10 +543,11 @@ class ArchiveStore:
         return disk.f_bavail * disk.f_frsize - self.free_min_bytes
 
     def _replaceable_snapshots(self, uploader: Uploader) -> tuple[list[str], list[str]]:
-        """Return the (obsolete, superseded) snapshot archives whose space an upload from `uploader` may use.
+        """Return the (obsolete, superseded) snapshot archives that may be deleted to fit `uploader`'s upload.
 
         Obsolete archives were marked by the daemon (daemon/snapshot_pruning.py). They are in deletion order: expired
-        before spare, and within each kind, those of the same user and task first.
+        ones before spare ones (which only an older snapshot references), and within each kind, those of the same user
+        and task first.
 
         If the upload is a result, it supersedes its task's other snapshots. They are deleted only after the result is
         stored, so the store briefly holds both.
@@ -610,7 +623,9 @@ class ArchiveStore:
     def _free_bytes(self, uploader: Uploader, is_result: bool) -> dict[str, float]:
         """Return this uploader's remaining bytes under each quota, keyed by the quota's name for error messages.
 
-        The shares apply to the whole store, and again to the portion that one machine may use.
+        There are two quotas: how full the store may get (inputs must leave space for results), and one user's share of
+        the space that others do not use. For a machine with only a worker key, both apply again within that machine's
+        portion of the store.
         """
         share = _max_fill_ratio(uploader, is_result)
         user_share = USER_SHARE if uploader.is_limited else 1.0
@@ -704,7 +719,10 @@ class ArchiveStore:
         return size, uploader
 
     def _add_to_totals(self, size: int, uploader: Uploader) -> None:
-        """Add `size`, which may be negative, to the store, machine, user and per-machine user totals."""
+        """Add `size`, which may be negative, to the quota usage of the store and of an uploader.
+
+        Usage is keyed by (machine, user), where None stands for all.
+        """
         for key in product((uploader.machine, None), (uploader.user, None)):
             self._charged_bytes[key] += size
             if not self._charged_bytes[key]:
@@ -715,6 +733,7 @@ class Upload:
     """An archive being received. Renamed to its final name once complete and durable. Thread-safe."""
 
     def __init__(self, path: Path, size_bytes: int, used_utc: float, uploader: Uploader, node_name: str) -> None:
+        """Open a temporary file for an archive that will be stored at `path`, with `used_utc` as its last use."""
         self.path = path
         self.size_bytes = size_bytes
         self._node_name = node_name

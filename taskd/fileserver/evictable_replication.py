@@ -62,7 +62,11 @@ class EvictableReplicator:
         return EvictableListing(self._store.list_evictable(), self._store.tombstones.times("cleaned"))
 
     async def look_up(self, lookup: ArchiveLookup, *, should_query_others: bool) -> AbsentArchives:
-        """Return the archives absent here and, with `should_query_others`, from all reachable schedulers too."""
+        """Return the requested archives that are missing, each with its deletion record, or None if it has none.
+
+        With `should_query_others`, an archive counts as missing only if no reachable scheduler has it either. With
+        `lookup.should_retain`, those that exist are protected from eviction, because a new task needs them.
+        """
         if lookup.should_retain:
             await asyncio.to_thread(self._store.retain_for_task, lookup.names)
         absent = await asyncio.to_thread(self._store.find_absent, lookup.names)
@@ -81,10 +85,11 @@ class EvictableReplicator:
         return absent
 
     async def _query_scheduler(self, port: FilesPort, absent: AbsentArchives, *, should_retain: bool) -> None:
-        """Query another scheduler about the archives in `absent`, and remove those that it has from the dict.
+        """Ask another scheduler for the archives that we are missing, and remove those that it has from `absent`.
 
-        If it is also missing one, its tombstone (if any) replaces ours. Cleaned archives are skipped, because
-        `taskd clean` applies to all schedulers.
+        `absent` maps each name to its tombstone (deletion record), if any. If the other scheduler is also missing an
+        archive, its tombstone replaces ours. Archives deleted by `taskd clean` are skipped, because that applies to all
+        schedulers. `should_retain` protects the archives that are found from eviction, because a new task needs them.
         """
         names = [name for name, deletion in absent.items() if deletion is None or deletion.reason != "cleaned"]
         if not names:
@@ -98,7 +103,10 @@ class EvictableReplicator:
                 del absent[name]
 
     async def sync_forever(self) -> None:
-        """Periodically sync with the other schedulers until canceled."""
+        """Keep deletions, and archives past their retention time, in sync with the other schedulers.
+
+        Runs until canceled. The next round starts early after a failure, or when `compare_now` is set.
+        """
         while True:
             self.compare_now.clear()
             delay_s = EVICTABLE_SYNC_INTERVAL_S
@@ -111,9 +119,10 @@ class EvictableReplicator:
                 await asyncio.wait_for(self.compare_now.wait(), delay_s)
 
     async def sync_with(self, port: FilesPort) -> None:
-        """Apply another scheduler's `taskd clean` deletions, and fetch as many of its evictable archives as fit.
+        """Apply another scheduler's `taskd clean` deletions, and replicate as many of its evictable archives as fit.
 
-        Raises Unavailable, OSError.
+        Evictable archives are past their retention time, so they are fetched only into free space and stay evictable
+        here. Raises Unavailable, OSError.
         """
         remote = await self._request(port, "GET", LISTING_NAME, None, EvictableListing, STALL_TIMEOUT_S)
         missing = await asyncio.to_thread(self._apply_listing, remote)

@@ -27,6 +27,7 @@ class EvictionQueue:
     """Evictable archives in eviction order. Performs no I/O."""
 
     def __init__(self, archives: Iterable[EvictableArchive]) -> None:
+        """Group the archives by owner, each owner's in eviction order, and sum their sizes per owner."""
         self.bytes_by_owner = Counter[str]()
         self._by_owner = defaultdict[str, list[EvictableArchive]](list)  # Each list is evicted from the end.
         for archive in sorted(archives, key=lambda archive: (archive.eviction_order, archive.name), reverse=True):

@@ -182,7 +182,10 @@ class FilesConnection(HttpConnection):
             await self.admit()
 
     async def admit(self) -> None:
-        """Set `caller` if the peer is a local user who may use the API. Raises UserDirectoryUnresponsive, OSError."""
+        """Authenticate the local user on this connection, once, and set `caller` if they may use the file store.
+
+        Users who are restricted to certain task types may not. Raises UserDirectoryUnresponsive, OSError.
+        """
         if self._unknown_peer is not None:
             with contextlib.suppress(Forbidden):  # The peer may still present a task key.
                 caller = await self._file_server.authenticator.admit(self._unknown_peer)
@@ -201,6 +204,7 @@ class FilesConnection(HttpConnection):
         return True
 
     def connection_lost(self, exc: BaseException | None) -> None:
+        """Stop counting this connection against the file server's connection limits."""
         super().connection_lost(exc)
         if self._early_admission is not None:
             self._early_admission.cancel()
@@ -208,7 +212,10 @@ class FilesConnection(HttpConnection):
         self._file_server.worker_connections.discard(self)
 
     def move_to_counter(self, counter: Counter[str] | None) -> None:
-        """Count this connection in `counter` instead of its current one, or stop counting it if None."""
+        """Charge this connection to its source in `counter`, instead of in the previous counter.
+
+        The counters enforce per-source connection limits. None stops counting the connection.
+        """
         if self._connection_counter is not None:
             self._connection_counter -= Counter((self.source,))
         if counter is not None:
@@ -247,7 +254,11 @@ class FileServer:
         self._claims = ClaimChecker(self._send_to_daemon)
 
     async def serve(self, local: socket.socket, remote: socket.socket | None) -> None:
-        """Serve until the daemon closes the control socket."""
+        """Serve archive requests and the daemon's messages until the daemon closes the control socket.
+
+        `local` is files.sock. `remote` is the file port, which only schedulers have; they also run replication and
+        eviction.
+        """
         loop = asyncio.get_running_loop()
         self._store.open()
         http = web.Server(self._handle, handler_cancellation=True)
@@ -387,9 +398,10 @@ class FileServer:
             self._store.check_space(size, uploader, is_result=is_result)
 
     async def _serve_stream(self, request: web.BaseRequest, client: FilesConnection) -> web.Response:
-        """Relay one end of a stream until it closes. Raises Unavailable if its source has too many open.
+        """Relay one end of an interactive stream (`taskd exec`, `-t` or `--port`) until it closes.
 
-        Streams can last for hours, so they are counted separately from file transfers.
+        Streams can last for hours, so they are counted separately from file transfers. Raises Unavailable if the
+        connecting user or machine has too many open.
         """
         is_local = not client.node_id
         if client.caller is not None:
@@ -452,7 +464,7 @@ class FileServer:
         return await self._get(request, client, name, used_utc=None)
 
     def _replica_headers(self, name: str) -> dict[str, str]:
-        """Return `replica_headers` for a stored archive. Raises NotFound."""
+        """Return the headers that give another scheduler an archive's last-use time and uploader. Raises NotFound."""
         # Check that the archive exists before reading its uploader. Otherwise an archive that arrives in between would
         # be sent without its uploader.
         try:
@@ -464,7 +476,11 @@ class FileServer:
     async def _put(
         self, request: web.BaseRequest, client: FilesConnection, name: str, task_permissions: TaskPermissions | None
     ) -> web.Response:
-        """Store an upload if this node is the leader, otherwise forward it to the leader."""
+        """Store an uploaded archive if this node is the leader, otherwise forward it to the leader.
+
+        `task_permissions` is set if a task authenticated with its own key, which makes the upload a result or snapshot.
+        A result from a machine with only the worker key is verified against the attempt that it claims to belong to.
+        """
         is_result = task_permissions is not None or (client.node_id != 0 and _RESULT_HEADER in request.headers)
         snapshot_id = SnapshotId.parse(request.headers.get(SNAPSHOT_HEADER, "")) if is_result else None
         uploader = _resolve_uploader(request, client, task_permissions)._replace(
@@ -562,9 +578,10 @@ class FileServer:
             return web.Response(status=response.status, body=body, content_type="application/json")
 
     async def _delete(self, request: web.BaseRequest, client: FilesConnection, name: str) -> web.Response:
-        """Release an archive, so that it is retained only while unfinished tasks need it.
+        """Handle DELETE: release an archive, so that it is retained only while unfinished tasks need it.
 
-        Releasing another user's archive is a no-op rather than an error, because two users can upload the same bytes.
+        The leader applies this to all replicas, and other nodes forward a local client's request to it. Releasing
+        another user's archive is a no-op rather than an error, because two users can upload the same bytes.
         """
         requester = _resolve_uploader(request, client, None)
         is_for_user = not requester.is_admin and (not client.node_id or USER_HEADER in request.headers)
@@ -586,10 +603,10 @@ class FileServer:
     async def _renew_or_release_pack(
         self, request: web.BaseRequest, name: str, uploader: Uploader, client: FilesConnection
     ) -> web.Response:
-        """Renew (POST) or release (DELETE) a pack, which is one archive of a snapshot.
+        """Extend the life of (POST) or give up (DELETE) a pack: one archive of a `resume` task's snapshot.
 
-        A task renews the packs that its next snapshot reuses, and may release only those that it uploaded for the same
-        snapshot. Non-leaders forward the request.
+        A task renews the packs that its next snapshot reuses, so that they are not deleted. It may release only those
+        that it uploaded for the same snapshot. Non-leaders forward the request.
         """
         snapshot_id = SnapshotId.parse(request.headers[SNAPSHOT_HEADER])
         assert snapshot_id is not None
@@ -615,7 +632,10 @@ class FileServer:
             ) from None
 
     async def _replicate_and_count(self, name: str) -> web.Response:
-        """Renew and replicate an archive that a new task needs, and respond with its replica count."""
+        """Ensure that an archive that a new task needs is stored here, renew its expiry, and replicate it.
+
+        Responds with the number of schedulers that have it, or 1 if replication takes longer than REPLICATION_WAIT_S.
+        """
         await self._fetch_with_timeout(name)
         self._store.renew(name)
         count = 1
@@ -632,7 +652,11 @@ def _is_pack_request(request: web.BaseRequest) -> bool:
 
 
 def _request_kind(request: web.BaseRequest) -> str:
-    """Classify a request for FailedRequests. Requests that can fail independently get different kinds."""
+    """Return the category under which a request's failures are counted for problem reports, such as "uploads".
+
+    Requests that can fail independently get different kinds, so that a success of one does not hide failures of
+    another.
+    """
     if request.path.startswith(STREAMS_PATH):
         return "streams"
     if request.path.endswith(SIZE_CHECK_NAME):
@@ -715,6 +739,10 @@ def _resolve_uploader(
 
 
 async def _serve(control: socket.socket, local: socket.socket, remote: socket.socket | None = None) -> None:
+    """Receive the setup from the daemon over `control`, serve until the daemon closes it, and exit the process.
+
+    `local` is files.sock. `remote` is the file port, which only schedulers have.
+    """
     setup = msgspec.msgpack.decode(control.recv(MESSAGE_BYTES_MAX), type=Setup)
     control.setblocking(False)
     await FileServer(setup, control).serve(local, remote)

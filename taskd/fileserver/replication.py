@@ -131,7 +131,7 @@ class ArchiveReplicator:
             await asyncio.wait([self._prefetches[name]])
 
     def active_upload(self, name: str) -> ActiveUpload | None:
-        """Return the latest in-progress upload of this archive, if any."""
+        """Return the latest in-progress upload of this archive, if any, so that it can be streamed as it arrives."""
         for upload, settled in reversed(self._active_uploads.items()):
             if upload.path.name == name:
                 return ActiveUpload(upload, settled)
@@ -168,10 +168,11 @@ class ArchiveReplicator:
         return None
 
     async def release(self, name: str, *, is_cleaned: bool = False) -> None:
-        """Release an archive here and, best effort, on all connected schedulers.
+        """Let an archive be purged once no unfinished task references it, here and on all connected schedulers.
 
-        Otherwise this scheduler could delete it before the others have synced, and would fetch it again. `is_cleaned`
-        means that the daemon deleted it for `taskd clean`, so the others delete it immediately.
+        The others are notified (best effort) because this scheduler could otherwise delete it before they have synced,
+        and would fetch it again. `is_cleaned` means that the daemon deleted it for `taskd clean`, so the others delete
+        it immediately.
         """
         self._store.release(name)
         headers = {USED_HEADER: str(RELEASED_UTC)} | ({CLEANED_HEADER: "1"} if is_cleaned else {})
@@ -180,7 +181,10 @@ class ArchiveReplicator:
         )
 
     async def _release_at(self, port: FilesPort, name: str, headers: dict[str, str]) -> None:
-        """Notify one scheduler of a release through the headers of a HEAD request. Failures are ignored."""
+        """Tell another scheduler that an archive is no longer needed, so that it can purge its replica.
+
+        The notice is carried in the `headers` of a HEAD request. Failures are ignored.
+        """
         with contextlib.suppress(Unavailable):
             async with self._other_schedulers.request(
                 port, "HEAD", name, headers=headers, timeout=aiohttp.ClientTimeout(RELEASE_TIMEOUT_S)
@@ -188,7 +192,11 @@ class ArchiveReplicator:
                 pass
 
     async def _download(self, name: str, used_utc: float | None) -> None:
-        """Try each scheduler, the leader first. If none sends the archive, raise the most informative error."""
+        """Download an archive into the local store from the first scheduler that has it, trying the leader first.
+
+        `used_utc` is the last-use time to record for it; None means now. If all fail, the most informative error is
+        raised.
+        """
         cluster = self._other_schedulers.cluster
         best_error: TaskdError = self._store.not_found_error(name)
         is_leader_listed = any(port.node_id == cluster.leader for port in cluster.schedulers)
@@ -247,7 +255,10 @@ class ArchiveReplicator:
             await self.receive_upload(upload, response.content)
 
     async def _cancel_prefetches(self) -> None:
-        """Release the space reserved by prefetches. One may be following an upload from a dead worker."""
+        """Cancel all speculative downloads, to free their reserved disk space for an archive that is needed now.
+
+        A prefetch might otherwise hold its space indefinitely, waiting on an upload from a dead worker.
+        """
         prefetches = list(self._prefetches.values())
         for prefetch in prefetches:
             prefetch.cancel()

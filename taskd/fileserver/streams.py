@@ -28,6 +28,7 @@ class SplicedEnd(asyncio.Protocol):
     """Forwards incoming data to another connection, pausing reads when that connection applies backpressure."""
 
     def __init__(self, transport: asyncio.Transport) -> None:
+        """Take over a connection from its current protocol, to relay raw bytes between it and `peer`."""
         self.transport = transport
         self.peer: SplicedEnd | None = None
         self.closed = asyncio.Event()
@@ -63,6 +64,7 @@ class SplicedEnd(asyncio.Protocol):
             self.peer.transport.resume_reading()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Close the other end of the splice too, abruptly after an error, and notify the protocol we replaced."""
         self.closed.set()
         if self.peer is not None and exc is not None:
             self.peer.abort()
@@ -89,9 +91,11 @@ class StreamRelay:
     async def serve(
         self, path: str, transport: asyncio.Transport, *, is_local: bool, is_allowed: Callable[[], bool]
     ) -> None:
-        """Serve one end until its connection closes or is no longer allowed. `path` is NAME/SIDE.
+        """Connect one side (client or shim) of a byte stream to the other, and relay data until it closes.
 
-        TaskdError is raised only before anything has been written.
+        `path` is NAME/SIDE. The leader splices the two sides; any other node forwards its local connections to the
+        leader. The stream is aborted once `is_allowed` returns False. TaskdError is raised only before anything has
+        been written.
         """
         match = _PATH.fullmatch(path)
         if match is None:
@@ -114,9 +118,10 @@ class StreamRelay:
                 await asyncio.wait_for(end.closed.wait(), CHECK_INTERVAL_S)
 
     async def _splice_to_leader(self, leader: FilesPort, request: bytes, transport: asyncio.Transport) -> SplicedEnd:
-        """Splice a local end to a new connection to the leader, and send `request` on it.
+        """Proxy a local client's or shim's stream connection to the leader, which joins the stream's two ends.
 
-        The leader's response is not parsed here; it is relayed like all later bytes.
+        `request` is sent first on the new connection. The leader's response is not parsed here; it is relayed like all
+        later bytes.
         """
         outgoing = await self._other_schedulers.connect(leader)
         if transport.is_closing():

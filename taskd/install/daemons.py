@@ -63,7 +63,7 @@ class ServiceDaemons:
         return f"{'sudo journalctl' if self.is_system else 'journalctl --user'} -e -u {self._unit(role)}"
 
     def _is_older_than(self, role: str, files: Sequence[Path]) -> bool:
-        """Whether one of these files has changed since the daemon of this role started."""
+        """Whether one of these files has changed since the daemon of this role started, so it needs a restart."""
         started_us = self._property(role, "ActiveEnterTimestampMonotonic")
         if not started_us.isdecimal():
             return False

@@ -38,9 +38,10 @@ def installation_containing(path: str, programs: Path) -> Path | None:
 
 
 def link_command(steps: InstallSteps, programs: Path, command: Path, executable: str | None) -> None:
-    """Point the `command` symlink at this executable via `current`. None removes both symlinks.
+    """Make the `taskd` command run `executable`, through the symlinks `command` -> `programs`/current.
 
-    A command installed by another tool is left alone.
+    If `executable` is None, both symlinks are removed. A command installed by another tool is left alone. Does nothing
+    when installing into a root other than /.
     """
     if steps.is_image:
         return

@@ -49,7 +49,11 @@ def _package_directories(program: Path) -> list[Path]:
 
 
 def _linked_directories(packages: Path) -> Iterator[tuple[Path, Path]]:
-    """Yield (file, directory) for each file that references another code directory. The files are never executed."""
+    """Yield (metadata path, directory) for each directory that this site-packages adds to the import path.
+
+    These come from .pth files and editable installs, which are only read, never executed. The caller checks that
+    untrusted users cannot write there.
+    """
     for file in sorted(packages.glob("*.pth")):
         with contextlib.suppress(OSError):
             for line in file.read_text(errors="replace").splitlines():

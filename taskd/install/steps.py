@@ -95,6 +95,7 @@ class InstallSteps:
         return True
 
     def run(self, *command: str) -> None:
+        """Report a command as an installation step, and run it unless this is a dry run. Raises StepFailed."""
         self.report("run", " ".join(command))
         if not self.is_dry_run:
             process = run_program(*command)
@@ -106,6 +107,7 @@ class InstallSteps:
 
 
 def _remove_directory(path: Path) -> None:
+    """Delete a directory tree, even if it contains read-only directories. Raises StepFailed."""
     try:
         if os.geteuid() != 0:
             _make_writable(path)

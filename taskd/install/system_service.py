@@ -184,7 +184,10 @@ class SystemService:
         self.daemons.start(steps, request.roles, startup_files, has_changed=has_changed)
 
     def clean_up(self, request: InstallRequest) -> None:
-        """Remove what the install replaced. Call this last, because this process may run from an old installation."""
+        """Remove what the system service replaces: unused installations, and the sudo user's per-user service.
+
+        Call this last, because this process may run from an old installation.
+        """
         remove_unused_installations(self._steps, self.programs, request.program[0])
         if self._sudo_user is not None and os.path.isfile(
             takeover.user_template(takeover.default_directories(self._sudo_user))
@@ -282,7 +285,10 @@ class SystemService:
         return directories
 
     def _roles_of_user_service(self) -> list[str]:
-        """Return the enabled roles of the sudo user's service. Empty if root cannot read them."""
+        """Return the roles enabled in the taskd user service of whoever ran sudo, which the system service replaces.
+
+        Empty if there is no such user, or root cannot read the user's units.
+        """
         if self._sudo_user is None:
             return []
         xdg_config = Path(takeover.default_directories(self._sudo_user).config).parent
@@ -296,9 +302,10 @@ class SystemService:
         self._steps.run("runuser", "--user", user.pw_name, "--", "env", "--ignore-environment", *variables, *command)
 
     def _select_keys(self, request: InstallRequest, user_directories: paths.BaseDirectories | None) -> Keys | None:
-        """Choose the key to store: from the request, else from the user, else one that root imported, else None.
+        """Choose the cluster key for the system service, or return None if there is none yet.
 
-        Raises ConfigError if this machine belongs to another cluster.
+        The key in the request comes first, then that of the user who ran sudo, then one that root imported. Raises
+        ConfigError if this machine belongs to another cluster.
         """
         keys = request.keys
         if user_directories is not None:
@@ -395,7 +402,7 @@ class SystemService:
         return any(written)
 
     def _use_package_units(self, local_files: list[ServiceFile]) -> bool:
-        """Remove the files in /etc that another taskd installation left, which override the Debian package's.
+        """Switch to the Debian package's systemd units, by removing the overrides that another taskd left in /etc.
 
         Returns whether there was such an installation.
         """

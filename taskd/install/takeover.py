@@ -86,9 +86,10 @@ def stop_daemons(steps: InstallSteps, directories: paths.BaseDirectories) -> Non
 
 
 def move_scheduler(steps: InstallSteps, source: Path, target: Path, owner: pwd.struct_passwd | None = None) -> None:
-    """Move the tasks to a state directory that has none. The old directory is kept under another name.
+    """Move a scheduler's state (its tasks and node ID) from one state directory to another, for an install.
 
-    Raises StepFailed.
+    Skipped if `target` already has a scheduler's state. The old directory is kept under another name. `owner`, if
+    given, becomes the owner of the files. Raises StepFailed.
     """
     old = source / "scheduler"
     new = target / "scheduler"
@@ -169,7 +170,7 @@ def _key_text(path: Path) -> str:
 
 @contextmanager
 def _acting_as(user: pwd.struct_passwd | None) -> Iterator[None]:
-    """Drop root's privileges to those of this user for the duration of the block."""
+    """Drop root's privileges to those of `user` for the duration of the block. With None, change nothing."""
     if user is None:
         yield
         return

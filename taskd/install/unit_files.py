@@ -136,7 +136,10 @@ def check_trusted(paths: Iterable[Path]) -> None:
 
 
 def untrusted_ancestor(path: Path) -> Path | None:
-    """Return `path` or its nearest ancestor that non-root users can modify, or None if there is none."""
+    """Return `path` or its nearest ancestor that non-root users can modify, or None if there is none.
+
+    Part of the service runs as root, so it must not load code from such a path.
+    """
     for candidate in (path, *path.parents):
         try:
             status = candidate.stat()
@@ -150,10 +153,11 @@ def untrusted_ancestor(path: Path) -> Path | None:
 
 
 def _isolated_command(program: Sequence[str]) -> Sequence[str]:
-    """Return the command for the units: `program`, or its isolated form if it runs from this Python environment.
+    """Return the command for the systemd units: `program`, but ignoring `.pth` files if it uses this Python.
 
-    An administrator may later add an editable package to such an environment. Isolation prevents that code from running
-    as root or reading the cluster key. The standalone executable and managed installations do not need it.
+    An administrator may later add an editable package to this Python environment. Ignoring `.pth` files prevents that
+    code from running as root or reading the cluster key. The standalone executable and managed installations do not
+    need this.
     """
     path = Path(program[0])
     directories = (path.parent, path.resolve().parent)  # The script may be a link in /usr/local/bin.

@@ -69,7 +69,7 @@ class PeerRateLimiter:
         self._counts: dict[type[msg.Message], int] = {}
 
     def count_bytes(self, size_bytes: int, now: float) -> float:
-        """Count received bytes. Returns how many seconds to pause reading."""
+        """Count bytes received from a peer, and return how many seconds to pause reading if it exceeds its rate."""
         if now - self._window_started_at >= WINDOW_S:
             self._window_started_at = now
             self._bytes = 0
@@ -264,6 +264,7 @@ class PeerSession:
         self._ping(now)
 
     def _on_session_message(self, message: msg.Message, now: float) -> None:
+        """Handle a connection-level message: a heartbeat or the peer's Goodbye. A second Hello is a ProtocolError."""
         if isinstance(message, msg.Ping):
             self._outgoing.append(encode(msg.Pong(message.number, self._utc())))
             self._postpone_ping(now)
@@ -303,7 +304,11 @@ class PeerSession:
         self.round_trip_s, self.clock_offset_s = min(self._round_trips)
 
     def _ping(self, now: float) -> None:
-        """Queue a ping and schedule the next. It is timed, unless an earlier timed ping is still outstanding."""
+        """Queue a heartbeat ping and schedule the next.
+
+        Its reply is used to measure the round-trip time and clock offset, unless an earlier measurement is still
+        outstanding.
+        """
         self._ping_number += 1
         self._pinged_at = now
         sent_utc = self._utc()

@@ -156,7 +156,10 @@ class Scheduler:
         )
 
     def is_being_replicated(self, commit_id: msg.CommitId) -> bool:
-        """Whether an in-sync standby has yet to acknowledge this commit. ReplicationAwaited waits for that."""
+        """Whether we made this commit as the current leader, and an in-sync standby has yet to acknowledge it.
+
+        If so, the caller can post a ReplicationAwaited event to wait until the commit would survive a failover.
+        """
         leader = self.leader
         return (
             leader is not None

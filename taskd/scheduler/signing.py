@@ -37,7 +37,11 @@ class Signer:
         self.set_secrets(secrets)
 
     def set_secrets(self, secrets: tuple[bytes, ...], replaced: tuple[bytes, ...] = ()) -> None:
-        """Replace the secrets (up to 64 bytes each) after a cluster key rotation or the previous key's expiry."""
+        """Replace the signing secrets (up to 64 bytes each) after a key rotation or the previous key's expiry.
+
+        `secrets` belong to the accepted cluster keys, and the first one signs. `replaced` belong to retired keys, which
+        still verify attempts because tasks can run for weeks.
+        """
         self._secrets = secrets
         self._accepted_secrets = (*secrets, *replaced)
         self._term: Term | None = None  # the term of the attempt that was signed last
@@ -58,6 +62,7 @@ class Signer:
         return blake2s(_pack(self._term_key, task_id, attempt_number, lsn)).digest()[:SIGNATURE_BYTES]
 
     def verify_attempt(self, key: AttemptKey) -> bool:
+        """Whether an attempt key that a worker sent back was signed by a scheduler, and so is not forged."""
         for secret in self._accepted_secrets:
             block = _pack(_term_key(key.term, secret), key.task_id, key.number, key.lsn)
             expected = blake2s(block).digest()[:SIGNATURE_BYTES]
@@ -66,7 +71,10 @@ class Signer:
         return False
 
     def verified_keys(self, keys: Iterable[AttemptKey]) -> Iterator[AttemptKey]:
-        """Yield the keys that have a valid signature. After FORGED_MAX invalid keys, all remaining keys are skipped."""
+        """Yield the attempt keys that a leader really signed, so that a worker cannot report forged attempts.
+
+        After FORGED_MAX invalid keys, all remaining keys are skipped.
+        """
         forged = 0
         for key in keys:
             if self.verify_attempt(key):
@@ -77,7 +85,9 @@ class Signer:
                     return
 
     def digests(self, text: str) -> list[bytes]:
-        """Return keyed hashes of `text`, under the current and previous cluster keys, that only schedulers can
+        """Return keyed hashes of `text` under the current and the previous cluster key, in that order.
+
+        They seed deterministic task IDs, as for an Idempotency-Key or a scheduled run, that only schedulers can
         compute.
         """
         return [

@@ -45,6 +45,7 @@ def check_state_format(state_dir: Path) -> None:
 
 
 def _is_obsolete(directory: Path) -> bool:
+    """Whether a role's state directory has an identity, database or journal in a format too old to read."""
     return (
         _is_obsolete_identity(_read_head(directory / paths.IDENTITY_NAME))
         or _is_obsolete_database(_read_head(directory / "taskd.db"))

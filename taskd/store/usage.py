@@ -86,9 +86,10 @@ _decode_reservation = msgspec.msgpack.Decoder(_ResourceRequest).decode
 
 
 def sum_usage(rows: Iterable[UsageColumns], query: UsageQuery) -> UsagePage:
-    """Sum the usage of rows sorted by ID, stopping after SLICE_BYTES.
+    """Sum one page of the usage report: the resources reserved and used in the period, by `query.by` group.
 
-    Raises msgspec.DecodeError if a row is corrupt.
+    `rows` must be sorted by ID. The page ends after USAGE_PAGE_BYTES of them. Raises msgspec.DecodeError if a row is
+    corrupt.
     """
     groups: defaultdict[str | int, UsageSums] = defaultdict(UsageSums)
     first_finished_utc: float | None = None
@@ -149,7 +150,10 @@ def _add_reserved(
 
 
 def _add_used(sums: UsageSums, attempt: Attempt, seconds: float) -> None:
-    """Add the usage that the worker measured. `seconds` is the part of the attempt within the query's period."""
+    """Add an attempt's measured CPU and memory usage to `sums`, or count it as unknown if it has none.
+
+    `seconds` is the part of the attempt within the query's period.
+    """
     measured = decode_report(attempt.report)
     if measured.cpu_s > 0:
         duration_s = attempt.ended_utc - attempt.started_utc

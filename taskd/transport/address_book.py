@@ -48,7 +48,11 @@ class AddressBook:
         self._unverified: OrderedDict[int, _Hint] = OrderedDict()
 
     def add(self, node_id: int, name: str, addresses: Sequence[str], until: float = inf) -> int | None:
-        """Add an announcement. Return the ID of the oldest unverified node if it had to be evicted."""
+        """Record that a node was announced, for example over mDNS, under `name` at these addresses until `until`.
+
+        Anyone on the LAN can announce, so the number of nodes that were never reached (unverified) is limited. Returns
+        the ID of the oldest one if it had to be evicted, else None.
+        """
         dropped: int | None = None
         hint = self._verified.get(node_id)
         if hint is None:
@@ -72,7 +76,10 @@ class AddressBook:
                 self._unverified.pop(node_id, None)
 
     def on_reached(self, node_id: int, name: str, address: str, now: float) -> None:
-        """Record that we reached the node at this address. `name` is the name under which it announces itself."""
+        """Record the address at which we connected to a node, so that unverified announcements cannot displace it.
+
+        `name` is the node's mDNS name. Beyond VERIFIED_MAX nodes, the least recently reached one is dropped.
+        """
         hint = self._verified.pop(node_id, None) or self._unverified.pop(node_id, None) or _Hint()
         self._verified[node_id] = hint
         hint.last_connected_at = now

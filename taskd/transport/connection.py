@@ -123,6 +123,7 @@ class Connection(asyncio.Protocol):
     # -- Opening -------------------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Record the transport and peer address of a new TCP connection. Ignored once the TLS upgrade has begun."""
         if self._is_encrypted:
             return
         self._transport = cast(asyncio.Transport, transport)
@@ -218,10 +219,10 @@ class Connection(asyncio.Protocol):
             self.close("sent too much data before its hello", is_rejection=True)
 
     def _receive_plaintext(self) -> None:
-        """Before TLS, accept only the banner.
+        """Parse the data received before TLS, which may only be the banner: a line of cluster key fingerprints.
 
-        Any extra bytes could have been injected by a man in the middle, and must never be treated as coming from the
-        peer.
+        Any extra bytes close the connection. They could have been injected by a man in the middle, and must never be
+        treated as coming from the peer.
         """
         if not self.is_outbound or self._banner.done():
             self.close("sent unexpected data before the TLS handshake", is_rejection=True)
@@ -390,7 +391,11 @@ class Connection(asyncio.Protocol):
         self.close(reason)
 
     def close(self, reason: str, is_rejection: bool = False, *, is_key_error: bool = False) -> None:
-        """Close immediately. The mesh is notified only once, with the first reason."""
+        """Close the peer connection immediately. The mesh is notified only once, with the first reason.
+
+        `is_rejection` marks a failed handshake or a violation of the protocol or a limit, which is logged and recorded
+        for the problem list. `is_key_error` adds that the cluster key was the cause.
+        """
         if self._is_closed:
             return
         # Report the key mismatch regardless of how the scheduler ended the handshake.

@@ -55,8 +55,9 @@ class HandshakeLimiter:
         return ""
 
     def on_hello(self, host: str, now: float) -> None:
-        """Refund a handshake that ended in a valid hello, and mark its address as known.
+        """Credit an authenticated peer's handshake back to the rate limit, and mark its address as known.
 
+        In effect only failed handshakes count, and known addresses are not locked out by a flood from elsewhere.
         Refunds are rate-limited too, so even a node with a key cannot cause unlimited handshakes.
         """
         was_known = self.is_known(host, now)

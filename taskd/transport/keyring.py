@@ -92,7 +92,10 @@ class Keys(Struct, frozen=True):
 
     @property
     def _all_as_replaced(self) -> tuple[ReplacedKey, ...]:
-        """All keys as ReplacedKey records, the current one first."""
+        """All current and earlier keys, newest first, reduced to what the key file keeps of them after a rotation.
+
+        That is each key's fingerprint and, on a scheduler, its signing secret.
+        """
         return (
             *(ReplacedKey.from_key(key) for key in (self.current, self.previous) if key is not None),
             *self.replaced,
@@ -125,7 +128,7 @@ class Keys(Struct, frozen=True):
         return secrets[:count], secrets[count:]
 
     def for_workers(self) -> Keys:
-        """Return the corresponding keys for worker-only machines."""
+        """Derive the less privileged keys to give to worker-only machines, without the schedulers' secrets."""
         previous = self.previous
         old = _to_worker_key(previous) if previous is not None else None
         replaced = tuple(ReplacedKey(key.fingerprint) for key in self.replaced)
@@ -166,7 +169,10 @@ def parse_keys(text: str) -> Keys:
 
 
 def _parse_replaced(line: str) -> tuple[ReplacedKey, ...]:
-    """Parse the line `replaces FINGERPRINT[:SECRET] …` of a key file. Raises ConfigError."""
+    """Parse a key file's list of rotated-out keys: the line `replaces FINGERPRINT[:SECRET] …`.
+
+    Raises ConfigError.
+    """
     tokens = line.removeprefix(_REPLACES).split()
     replaced = []
     for token in tokens:

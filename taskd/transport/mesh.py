@@ -256,6 +256,7 @@ class Mesh:
             await connection.drained()
 
     def peers(self) -> list[PeerView]:
+        """Return a status snapshot of each node that has an open connection to this one."""
         views = []
         for connection in self._open_connections.values():
             session = connection.session
@@ -304,7 +305,11 @@ class Mesh:
     # -- Connecting ----------------------------------------------------------------------------------------------------
 
     def add_hint(self, node_id: int, addresses: Sequence[str], name: str = "", until: float = inf) -> None:
-        """Record that announcement `name` lists these addresses for a scheduler, and dial it unless it dials us."""
+        """Record a scheduler's unverified addresses from discovery, and dial it unless it dials us.
+
+        `name` identifies the announcement, and `until` is when it expires. Between two schedulers, the one with the
+        higher node ID dials.
+        """
         if node_id == self.node.node_id or self._is_stopping:
             return
         if "scheduler" in self.node.roles and node_id > self.node.node_id:
@@ -329,7 +334,7 @@ class Mesh:
         self.dial_errors.record(address, cause, problem, monotonic() + DIAL_ERROR_TTL_S)
 
     def add_duplicate_node(self, addresses: Sequence[str]) -> None:
-        """Dial another store or process that announces our node ID, so that both sides detect the conflict."""
+        """Connect to another daemon that announces our own node ID, so that both sides detect the conflict."""
         duplicate_addresses = tuple(addresses)
         if (
             not self._is_stopping
@@ -389,7 +394,7 @@ class Mesh:
             self._spawn(self._secure(accepted))
 
     async def _secure(self, accepted: socket.socket) -> None:
-        """Wrap an accepted socket in a Connection, and run its TLS handshake."""
+        """Wrap an accepted socket in a Connection and run its TLS handshake, within the half-open connection limit."""
         connection = Connection(self, is_outbound=False)
         try:
             await asyncio.get_running_loop().connect_accepted_socket(lambda: connection, accepted)
@@ -514,7 +519,11 @@ class Mesh:
         connection.goodbye("an earlier process of this node is connected: checking whether it is still alive")
 
     def connection_received(self, connection: Connection, messages: list[msg.Message]) -> None:
-        """Dispatch messages: relayed calls go to `on_call`, and messages for the core to `on_event`."""
+        """Dispatch a peer's messages: relayed API calls to `on_call`, the state machine's to `on_event`.
+
+        Scheduler addresses and problem reports are handled here. Messages from a connection that is no longer the
+        peer's current one are dropped.
+        """
         assert connection.peer is not None
         node_id = connection.peer.node_id
         if self._open_connections.get(node_id) is not connection:

@@ -46,7 +46,10 @@ class PeerExchange:
         self._update_unreached()
 
     def on_peer_down(self, node_id: int) -> None:
-        """Stop tracking a disconnected peer. Other peers keep their hints, because they may still reach it."""
+        """Stop tracking a disconnected peer and, if it was a scheduler, send the others the updated address list.
+
+        Peers that already have its address keep it, because they may still reach it.
+        """
         del self._connections[node_id]
         self._reported_by.pop(node_id, None)
         self._update_unreached()
@@ -80,7 +83,7 @@ class PeerExchange:
         return problems
 
     def _update_unreached(self) -> None:
-        """Track how long each scheduler reported by a peer has had no connection to us."""
+        """Record since when we have been unable to reach each scheduler that our peers are connected to."""
         now = monotonic()
         unreached = {}
         for schedulers in self._reported_by.values():
@@ -102,7 +105,7 @@ class PeerExchange:
 
 
 def _may_dial(address: str, sender_host: str) -> bool:
-    """Whether to dial an address reported by a peer.
+    """Whether it is safe to connect to a scheduler address that the peer at `sender_host` reported.
 
     Private addresses are always allowed; public and loopback addresses only if the peer's own address is of the same
     kind.

@@ -81,6 +81,7 @@ class RejectedNodes:
         return any(rejection.at >= since for rejection in self._by_cause["same_id"].values())
 
     def problems(self, now: float) -> list[Problem]:
+        """Return a status problem for each node that recently could not connect to this one, with the cause."""
         by_address = [
             Problem(cause, rejection.message, _ADVICE[cause], subject=host)
             for cause, by_host in self._by_cause.items()

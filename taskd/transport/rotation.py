@@ -38,7 +38,7 @@ class KeyRotation:
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
-        """Start a timer for the expiry of the previous key."""
+        """Schedule the next check for the end of the previous cluster key's grace period, if one is running."""
         self.stop()
         remaining_s = self.keyring.previous_expires_in_s
         if remaining_s is not None:
@@ -71,7 +71,10 @@ class KeyRotation:
         return True
 
     def _check_expiry(self) -> None:
-        """Retire the previous key if it has expired, and otherwise set the timer again."""
+        """Once a rotation's grace period is over, reject the previous cluster key and close its connections.
+
+        Until then, this only sets the timer again.
+        """
         if self.keyring.previous_expires_in_s is not None:
             self.start()
         else:
@@ -79,7 +82,7 @@ class KeyRotation:
             self._close_outdated_connections()
 
     def _close_outdated_connections(self, within_s: float | None = None) -> None:
-        """Close the connections whose key is no longer accepted.
+        """Close the connections that use a cluster key that is no longer accepted, within `within_s` if given.
 
         They are closed one by one and without a Goodbye, so that nodes with the new key reconnect immediately and
         nothing is lost.

@@ -54,6 +54,10 @@ class Authority:
     """One of a cluster's two certificate authorities, including its private key."""
 
     def __init__(self, seed: bytes, role: Role) -> None:
+        """Derive the key and self-signed certificate of the CA for `role` from `seed`.
+
+        The serial number and dates are fixed, so all nodes with the same seed derive an identical certificate.
+        """
         self.key = Ed25519PrivateKey.from_private_bytes(seed)
         subject = _authority_name(role)
         self.certificate = (

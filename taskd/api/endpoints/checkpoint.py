@@ -107,9 +107,10 @@ async def without_deleted_snapshots(
 
 
 async def _last_attempts(states: dict[bytes, ResumeState], service: Service) -> dict[bytes, AttemptDirectory]:
-    """Map each state's task ID to the last attempt that ran in its directory, if that attempt is still on record.
+    """Map each `resume` task's ID to the last attempt that ran in its directory, if that is still on record.
 
-    The attempt can belong to an earlier task, because a retry that never started just passes on what it inherited.
+    The attempt tells the caller which worker to ask whether the directory still exists. It can belong to an earlier
+    task, because a retry that never started just passes on what it inherited.
     """
     fences = [directory.fence for state in states.values() for directory in state.directories]
     task_ids = list(set(map(parse_fence_task_id, fences)))
@@ -130,7 +131,7 @@ async def _last_attempts(states: dict[bytes, ResumeState], service: Service) -> 
 
 
 async def protect_resume_directories(retries: Iterable[TaskSpec], service: Service) -> None:
-    """Prevent workers from evicting directories that hold state of these retries which exists nowhere else.
+    """Tell workers not to evict the directories that hold the only copy of these retries' saved state.
 
     This includes state that a retry abandons. A worker cannot protect them by itself: it does not know about retries
     queued at the leader, or that a directory's snapshot was deleted.

@@ -119,7 +119,10 @@ def _find_nodes(text: str, service: Service, *preferences: Callable[[NodeView], 
 
 
 def _find_node(text: str, service: Service, *preferences: Callable[[NodeView], bool]) -> NodeView:
-    """Like `_find_nodes`, but for exactly one node. Raises NotFound, Ambiguous."""
+    """Return the one node whose ID or name is `text`. Raises NotFound, Ambiguous.
+
+    `preferences` break ties between nodes of the same name, as in `_find_nodes`. By default, a connected node wins.
+    """
     found = _find_nodes(text, service, *preferences)
     if len(found) > 1:
         raise Ambiguous(
@@ -252,6 +255,7 @@ def _check_may_pause(request: ApiRequest) -> None:
 
 
 async def _set_pause(request: ApiRequest, service: Service, pause_request: PauseRequest | None) -> ApiResponse:
+    """Pause this node's worker, or resume it if `pause_request` is None, and respond with the node's state."""
     view = await service.node.set_pause(request.caller.user, pause_request)
     if pause_request is None:
         action = "resumed"

@@ -70,7 +70,7 @@ class _CurveReader:
         self._merge_lock = asyncio.Lock()  # More threads would compete with the event loop for the GIL.
 
     async def lines(self, pages: AsyncIterator[list[bytes]]) -> AsyncIterator[bytes]:
-        """Yield a JSON line of curves for each task in these pages of IDs, in order. Reads several concurrently."""
+        """Yield one JSON line of training curves per task in these pages of IDs, in order, reading concurrently."""
         async for page in pages:
             for start in range(0, len(page), CONCURRENT_READS_MAX):
                 rows = await self._service.tasks.rows(page[start : start + CONCURRENT_READS_MAX])
@@ -114,7 +114,11 @@ class _CurveReader:
         return TaskCurves(id_text(row.id), state, index, task_parameters(spec), merged, gaps, unread_bytes)
 
     async def _contributing_attempts(self, row: TaskRow, *, resumes: bool) -> list[tuple[bytes, Attempt]]:
-        """Return the attempts that led to a task's current state, oldest first, each with its task ID."""
+        """Return the attempts whose output makes up a task's curves, oldest first, each with its task ID.
+
+        A task that `resumes` continues earlier work, so all started attempts count, including those of the tasks that
+        it retries. Otherwise only the last one does.
+        """
         if not resumes:
             return _started_attempts(row)[-1:]
         attempts: list[tuple[bytes, Attempt]] = []
@@ -151,10 +155,10 @@ class _CurveReader:
         return _StreamReadResult(_decode_series(encoded), gap_reason)
 
     async def _query_worker(self, worker: int, query: SeriesQuery) -> StreamSeries | None:
-        """Fetch the metrics that a worker parses from its stored output. Return None if it cannot or sends too many
-        points.
+        """Fetch the metric series that a worker parses from a task's stored output.
 
-        A worker that does not respond is not queried again during this request.
+        Returns None if the worker is unreachable, cannot read the output, or sends more points than requested. A worker
+        that does not respond is not queried again during this request.
         """
         if worker not in self._unreachable:
             with suppress(Unavailable, NotFound, TimeoutError, ValueError):
@@ -181,7 +185,11 @@ def _gap_reason(attempt: Attempt, stdout: _StreamReadResult, stderr: _StreamRead
 
 
 async def _retry_chain(row: TaskRow, service: Service) -> AsyncGenerator[TaskRow, None]:
-    """Yield a task and the tasks whose state it inherited, latest first."""
+    """Yield a task, then the earlier tasks that it retries and resumed from, latest first.
+
+    Their output together forms one training curve. The chain stops at a task that started from scratch, and never
+    includes another owner's task.
+    """
     chain_ids = [row.id]
     if is_array_task(row.id):
         with suppress(NotFound):  # An array task can exist without its array.

@@ -73,7 +73,10 @@ async def exec_after_end(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def _build_base_task(request: ApiRequest, service: Service) -> NewTask:
-    """Validate the requested command like an ordinary submission, and return its task. The default is a shell."""
+    """Build the task for a `taskd exec` request, validated like an ordinary submission.
+
+    The default command is a shell. The caller ties the task to the original task's worker and directory.
+    """
     exec_request = bodies.decode(_exec_request, request.body)
     fields = {"argv": DEFAULT_SHELL_ARGV, "on_lost": "fail"} | {
         name: value for name, value in asdict(exec_request).items() if value
@@ -84,10 +87,10 @@ async def _build_base_task(request: ApiRequest, service: Service) -> NewTask:
 
 
 async def _kept_directory_fence(location: AttemptDirectory, service: Service) -> str:
-    """Return the fencing token of the attempt's directory, if its worker still has it.
+    """Return the fencing token that identifies a finished attempt's directory, for `taskd exec` to enter it.
 
-    Returns "" if the directory is gone but held no files, so a new one will do. Raises DirectoryGone if files were
-    lost.
+    Returns "" if the worker no longer has the directory but it held no files, so a new one will do. Raises
+    DirectoryGone if files were lost, or if the attempt was itself an exec task in another task's directory.
     """
     states = await query_worker(
         location.attempt.worker, StateQuery([location.directory]), list[DirectoryState], service
@@ -101,9 +104,10 @@ async def _kept_directory_fence(location: AttemptDirectory, service: Service) ->
 
 
 def _needs_stored_inputs(original: TaskSpec, fence: str) -> bool:
-    """Whether an exec task needs the worker to restore the original task's data, packages or input files.
+    """Whether `taskd exec` on a finished task must restore that task's data, packages or input files.
 
-    `fence` identifies the kept directory, which still has the input files. It is empty if a new directory is used.
+    That is impossible on a worker whose disk is full. `fence` identifies the attempt whose kept directory, which still
+    has the input files, is reused. It is empty if a new directory is used.
     """
     files = original.files
     if files is None:
@@ -113,7 +117,11 @@ def _needs_stored_inputs(original: TaskSpec, fence: str) -> bool:
 
 
 def _exec_spec(location: AttemptDirectory, base: TaskSpec, target: ExecTarget, node: str) -> TaskSpec:
-    """Build a spec that runs `base`'s command with the original attempt's variables, resources, packages and data."""
+    """Build the spec of a `taskd exec` task, which runs a new command in a finished attempt's directory.
+
+    `base` supplies the command. The variables, resources, packages and data come from the original task
+    (`location.spec`), and the task is pinned to `node`, the worker that has the directory.
+    """
     original = location.spec
     files = base.files
     if original.files is not None:
@@ -154,7 +162,10 @@ def _exec_task_name(target: TaskSpec, target_id: bytes) -> str:
 
 
 async def _conditions_for_inputs(original: TaskSpec, service: Service) -> tuple[Condition, ...]:
-    """Return already-satisfied conditions that give the new task the same TASKD_INPUTS. Purged tasks are omitted."""
+    """Return the original task's dependencies for its `taskd exec` task, so both get the same TASKD_INPUTS.
+
+    Each one accepts any outcome, so it is already satisfied. Purged tasks are omitted.
+    """
     states = await service.tasks.states([condition.id for condition in original.after]) if original.after else {}
     return tuple(
         replace(condition, allows_failure=True, allows_success=True)

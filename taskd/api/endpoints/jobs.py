@@ -144,7 +144,11 @@ async def requeue_jobs(request: ApiRequest, service: Service) -> ApiResponse:
 async def _running_attempts(
     requested: JobAttempts, request: ApiRequest, service: Service
 ) -> list[tuple[bool, AttemptKey]]:
-    """Return (may requeue, key) for each requested attempt that is still active. Raises Forbidden, InvalidRequest."""
+    """Return (may requeue, attempt key) for each requested Slurm job attempt that is still active.
+
+    The request names attempt numbers, so that a repeated signal or requeue cannot hit a later attempt. `may requeue` is
+    False for a job submitted with --no-requeue. Raises Forbidden, InvalidRequest.
+    """
     attempt_numbers = {_parse_full_id(text): number for text, number in requested.attempts.items()}
 
     def find_running_attempt(row: TaskRow) -> tuple[bool, AttemptKey] | None:

@@ -57,7 +57,10 @@ async def results(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def find_selection(request: ApiRequest, service: Service) -> SelectedArrayTasks | TaskRow:
-    """Resolve the path and `numbers` to tasks of a sweep, or to a single task. Raises InvalidRequest, NotFound."""
+    """Return the single task, or the tasks of a sweep, that the request's path refers to.
+
+    The `numbers` query parameter narrows a sweep to certain indexes. Raises InvalidRequest, NotFound.
+    """
     ranges = _selected_ranges(request)
     if chosen := await find_array_tasks(request.argument, request, service, "id"):
         sweep, selected_indexes = chosen
@@ -104,7 +107,10 @@ async def array_task_pages(
 async def _preferred_runs(
     sweep: Sweep, indexes: Collection[int], preferred: Collection[int], service: Service
 ) -> dict[int, bytes]:
-    """Map each retried index to the ID of its latest run in a `preferred` state, if there is one."""
+    """Map each retried index of a sweep to the ID of its latest task in a `preferred` state, if any.
+
+    This lets a caller get, for example, an earlier successful result while a retry is still running.
+    """
     runs: list[bytes] = []  # oldest first
     for index in indexes:
         was_retried = sweep.array_with(index) is not sweep.first

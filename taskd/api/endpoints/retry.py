@@ -75,7 +75,7 @@ async def plan_retry(request: ApiRequest, service: Service) -> ApiResponse:
 def _user_lock(request: ApiRequest, service: Service) -> AbstractAsyncContextManager[None]:
     """Return a lock that serializes a user's retries, so that each sees which tasks were already retried.
 
-    It must be held from the first read on.
+    It must be held from the first read on. It works by reserving the user's entire memory quota for submitted lists.
     """
     return service.time_slicer.list_memory.hold(request.caller.user, USER_LISTS_BYTES_MAX)
 
@@ -83,7 +83,10 @@ def _user_lock(request: ApiRequest, service: Service) -> AbstractAsyncContextMan
 async def _find_retryable(
     selection: Selection, request: ApiRequest, service: Service
 ) -> tuple[list[TaskRow], bytes | None]:
-    """Return the selected tasks that one call retries, latest first, and the cursor for the next call."""
+    """Return the selected tasks that one retry request handles, latest first, and a cursor for the rest.
+
+    The cursor is None if there are no more. Raises TooLarge if tasks with dependencies would be split across requests.
+    """
     found: list[TaskRow] = []
     size = 0
     cursor = None
@@ -104,7 +107,11 @@ async def _find_retryable(
 async def _submit_retries(
     rows: list[TaskRow], request: ApiRequest, service: Service, retry_request: RetryRequest, cursor: bytes | None = None
 ) -> ApiResponse:
-    """Resubmit these tasks. Raises Conflict if they were selected by ID and nothing is left to run."""
+    """Create and submit a retry of each of these tasks, and return the API response that lists them.
+
+    `cursor` is passed on to the client if more tasks match. Raises Conflict if the tasks were selected by ID and
+    nothing is left to run.
+    """
     is_by_id = bool(retry_request.ids)
     map_sliced = service.time_slicer.map
     earlier = await _already_created(request, service)
@@ -140,9 +147,10 @@ async def _submit_retries(
 async def _collect_retries(
     rows: list[TaskRow], builder: RetryBuilder, service: Service, *, is_by_id: bool
 ) -> tuple[str, list[SkippedDependent]]:
-    """Add retries of these tasks, their failed prerequisites, and their cancelled dependents.
+    """Add to `builder` retries of these tasks, their failed prerequisites, and their cancelled dependents.
 
-    Returns the reason why a selected task was skipped (or ""), and the dependents that are not retried.
+    `is_by_id` means that the user listed the tasks explicitly instead of selecting them with a filter. Returns the
+    reason why a selected task was skipped (or ""), and the dependents that are not retried.
     """
     rows = sorted(rows, key=list_position)  # The retries are queued in the order of the original submissions.
     skip_reason = await builder.add_selected([row for row in rows if row.type != NOTIFY], is_by_id=is_by_id)

@@ -65,7 +65,11 @@ async def deregister(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 def _acting_owner(request: ApiRequest) -> str:
-    """Return the restricted user that a request acts for, or "" for an administrator. Raises Forbidden."""
+    """Return the user on whose behalf a service is registered or deregistered, or "" for an administrator.
+
+    Other users need an allowlist and can act only for themselves; administrators may specify one with `owner`. Raises
+    Forbidden.
+    """
     caller = request.caller
     if caller.is_remote or caller.is_task:
         raise Forbidden("services register only through the local socket, and not from a task")
@@ -110,7 +114,10 @@ def _visible_instance(instance: InstanceView, caller: Caller) -> InstanceView:
 
 
 def _without_activity(found: ServiceList) -> ServiceList:
-    """For `[api] read = "own"`: omit the statistics, and the types that only other users' tasks may reference."""
+    """Redact a service list for a caller who may see only their own tasks (`[api] read = "own"`).
+
+    Statistics are omitted, as are types without instances, which may be listed only because of other users' tasks.
+    """
     return replace(
         found,
         types=[replace(view, statistics=None) for view in found.types if view.instances],

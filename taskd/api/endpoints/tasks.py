@@ -213,7 +213,7 @@ def _first_commands(task: NewTask) -> list[str]:
 
 
 def _planned_example(task: NewTask) -> PlannedExample:
-    """For a dry run, return how many tasks this task or array represents, and what the first one runs."""
+    """For a dry run, return how many tasks this task or array represents, and the first one's command."""
     spec = task.spec
     if spec.array is not None:
         spec = ArrayTaskBuilder(task.id, spec).spec(spec.array.index_ranges[0][0])
@@ -315,9 +315,10 @@ async def show(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 def _with_retention(detail: TaskDetail, rows: list[TaskRow], service: Service) -> TaskDetail:
-    """Add the task's retention: it is kept at least until `safe_until`, and much longer if it is `retained`.
+    """Return `detail` with the fields that tell the user how long the task is kept before it is purged.
 
-    `rows` determine the retention: the task's own row, or the arrays of its sweep.
+    It is kept at least until `safe_until` (None if it is unfinished or there is no age limit), and much longer if it is
+    `retained`, that is, marked for long-term history. `rows` are the task's own row, or the arrays of its sweep.
     """
     age_max_s = service.cluster.finished_age_max_s()
     finish_times = [row.finished_s for row in rows]
@@ -470,7 +471,10 @@ async def _with_unmaterialized(selection: Selection, request: ApiRequest, servic
 
 
 async def _cancel_rows(rows: list[TaskRow], request: ApiRequest, service: Service, *, is_by_id: bool) -> list[bytes]:
-    """Cancel tasks and whole sweeps. Return the IDs of those that had not finished."""
+    """Cancel these tasks, or the whole sweep for an array row. Return the IDs of those that had not finished.
+
+    `is_by_id` says that the user selected them by ID rather than with a filter.
+    """
     sweeps = Sweeps(service)
     reported_ids: dict[bytes, bytes] = {}  # ID to cancel -> ID to report
     for row in rows:
@@ -484,6 +488,7 @@ async def _cancel_rows(rows: list[TaskRow], request: ApiRequest, service: Servic
 
 
 async def _cancelled_response(service: Service, cancelled_ids: list[bytes], cursor: bytes | None = None) -> ApiResponse:
+    """Build the response to a cancel request. `cursor` is where a bulk cancel continues, or None if it is done."""
     ids = await service.time_slicer.map(id_text, cancelled_ids)
     return json_response(
         AffectedTasks(ids, id_text(cursor) if cursor is not None else None),

@@ -59,7 +59,10 @@ async def result(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def _await_result(task_id: bytes, wait_s: float, service: Service, caller: Caller) -> AsyncIterator[bytes]:
-    """Yield an empty chunk to start the response, then the task's result, or its current state after `wait_s`."""
+    """Stream a task's result as JSON once it finishes, or its current state if it has not after `wait_s`.
+
+    An empty chunk comes first, which starts the HTTP response before the wait.
+    """
     with closing(await watch_all([task_id], service)) as watch:
         yield b""
         async for changes in _finished_batches(watch, wait_s):
@@ -87,7 +90,10 @@ async def wait(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 def awaited_ids(request: ApiRequest) -> list[bytes] | None:
-    """Return the task IDs in a wait request, or None if it has partial IDs, too many IDs, or is invalid."""
+    """Return the task IDs in a wait request, so that a standby can decide whether it may serve the request.
+
+    Returns None if the request has partial IDs, too many IDs, or is invalid.
+    """
     try:
         wait_request = decode(_wait_request, request.body)
     except InvalidRequest:
@@ -132,9 +138,10 @@ async def buffer_or_stream(chunks: AsyncIterator[bytes], wait_s: float) -> ApiRe
 async def collect_results(
     ids: list[bytes], wait_s: float, service: Service, caller: Caller, accepted: Accepted | None
 ) -> AsyncIterator[bytes]:
-    """Yield an empty chunk once the tasks are known to exist, then one JSON document with their results.
+    """Wait up to `wait_s` for these tasks, and yield one JSON document with the results of those that finished.
 
-    If `accepted` (the response to their submission) is given, the results are added to it.
+    An empty chunk comes first, once the tasks are known to exist, so that the HTTP response can start. If `accepted`
+    (the response to their submission) is given, the results are added to it.
     """
     changes: dict[bytes, Change] = {}
     size = 0
@@ -233,7 +240,11 @@ class _ProgressLines:
         return replace(progress, archive=self._service.tasks.uploading_archive(task_id, self._caller))
 
     async def delayed_updates(self) -> list[bytes]:
-        """Return a line for each task whose delay started, changed or cleared."""
+        """Return a JSON progress line for each awaited task whose delay started, changed or cleared.
+
+        A task is delayed while file transfers or setup hold it up. The lines tell a waiting client why nothing seems to
+        happen.
+        """
         ids = await _delayed_tasks(self._awaited_ids, self.watched, self._service)
         current = {task_id: self._service.tasks.reported_progress(task_id) for task_id in ids}
         changes = []
@@ -254,7 +265,11 @@ def _tasks_with_progress(ids: list[bytes]) -> list[bytes]:
 
 
 async def _delayed_tasks(ids: list[bytes], watched: list[bytes], service: Service) -> list[bytes]:
-    """Return up to PROGRESS_TASKS_MAX awaited tasks or watched sweeps' tasks that are delayed by files or setup."""
+    """Return the awaited tasks that have a slow setup or cannot store their files, to report their progress.
+
+    A task counts as awaited if it is in `ids`, or belongs to the sweep of an array in `watched`. At most
+    PROGRESS_TASKS_MAX are returned.
+    """
     if not (found := service.tasks.delayed_tasks()):
         return []
     sweeps = Sweeps(service)
@@ -269,7 +284,11 @@ async def _delayed_tasks(ids: list[bytes], watched: list[bytes], service: Servic
 
 
 async def _already_finished(watch: Watch, ids: list[bytes], service: Service) -> list[Change]:
-    """Return the results of the tasks that already finished. Raises NotFound if any of `ids` is unknown."""
+    """Return the results of the tasks that finished before the wait began, without blocking.
+
+    Raises NotFound if any of `ids` is unknown. That is checked only if the watch's finished and unfinished (`open`)
+    tasks do not account for all of them.
+    """
     finished = await watch.next(0)
     if watch.open + len(finished) < len(ids):
         known = {change.id for change in finished}
@@ -285,9 +304,10 @@ async def _already_finished(watch: Watch, ids: list[bytes], service: Service) ->
 async def _finished_batches(
     watch: Watch, wait_s: float | None, first: list[Change] | None = None, pause_s: float = WAIT_S_MAX
 ) -> AsyncIterator[list[Change]]:
-    """Yield `first`, then batches of tasks as they finish, with an empty batch after each idle `pause_s`.
+    """Yield the watched tasks in batches as they finish, starting with `first`, those that already have.
 
-    Stops when all tasks have finished, `wait_s` expires (None: no limit), or the daemon stops.
+    An empty batch follows each idle `pause_s`. Stops when all tasks have finished, `wait_s` expires (None: no limit),
+    or the daemon stops.
     """
     if first is not None:
         yield first

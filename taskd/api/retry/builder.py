@@ -81,6 +81,11 @@ class RetryBuilder:
         already_created: list[tuple[bytes, TaskSpec]],
         options: RetryRequest,
     ) -> None:
+        """Start collecting the new tasks for one retry request.
+
+        `already_created` holds the retries that an earlier delivery of the same request created before a failover. They
+        keep their IDs.
+        """
         self.new: dict[bytes, TaskSpec] = {}
         self.selected: set[bytes] = set()  # retries of the selected tasks, including those in `already_created`
         self.ongoing: set[bytes] = set()  # see RetriedTasks
@@ -132,10 +137,11 @@ class RetryBuilder:
         return skip_reason
 
     async def _add_selected_task(self, row: TaskRow, spec: TaskSpec) -> str:
-        """Retry a task that is not part of a sweep. Return the reason if that is not currently possible, else "".
+        """Add a retry of a task that is not part of a sweep. Return why that is not possible now, or "".
 
-        If its latest retry has finished, that run is retried instead: it has the latest state, and dependents wait for
-        it.
+        If the task was retried before and its latest retry has finished, that one is retried instead: it has the latest
+        state, and dependents wait for it. If it is unfinished, nothing is added, and a request to change its options is
+        refused.
         """
         latest = await self._latest_run(row) if row.retried_as else row
         if latest.id in self.already_created:
@@ -156,7 +162,10 @@ class RetryBuilder:
         return ""
 
     async def select_array_tasks(self, row: TaskRow, indexes_by_sweep: IndexesBySweep) -> None:
-        """Add an array task, or all tasks of an array's sweep, to `indexes_by_sweep`."""
+        """Mark an array task, or the whole sweep if `row` is an array, for retry in `indexes_by_sweep`.
+
+        That maps each sweep ID to the selected indexes. None selects all of its tasks.
+        """
         sweep = await self.sweeps.of_row(row)
         if is_array(row.id):
             indexes_by_sweep[sweep.id] = None
@@ -168,7 +177,12 @@ class RetryBuilder:
         return rows[0] if rows else row
 
     def add_task(self, row: TaskRow, *, is_selected: bool) -> None:
-        """Add a retry of a task that is not part of a sweep. Raises TooLarge."""
+        """Add a retry of a task that is not part of a sweep.
+
+        `is_selected` is false for a prerequisite or dependent that is retried along with the user's selection. If such
+        a task was cancelled because of a dependency, it keeps its original options. Raises TooLarge if there are too
+        many of them.
+        """
         if not is_selected:
             self._added_bytes += len(row.spec)
             if self._added_bytes > ADDED_BYTES_MAX:
@@ -189,9 +203,11 @@ class RetryBuilder:
     async def add_array(
         self, sweep: Sweep, selected_indexes: set[int] | None, *, is_by_id: bool = False, is_selected: bool = False
     ) -> str:
-        """Add arrays that retry `selected_indexes` (None: all), except those that this request already retries.
+        """Add new arrays to a sweep that rerun its unsuccessful tasks among `selected_indexes` (None: all).
 
-        Returns the reason if nothing can be retried.
+        Indexes that this request already retries are skipped. With `is_by_id`, explicitly selected tasks are rerun even
+        if they succeeded. `is_selected` means that the user selected the sweep, rather than it being added as a
+        prerequisite or dependent. Returns "", or the reason if nothing can be retried.
         """
         if any(run.id in self.already_created for run in sweep.arrays):
             return ""
@@ -238,7 +254,7 @@ class RetryBuilder:
             old = new
 
     def new_arrays(self, sweep: Sweep) -> list[bytes]:
-        """Return the arrays in `new` that extend this sweep, oldest first."""
+        """Return the IDs of the retry arrays that this request has added to the sweep so far, oldest first."""
         arrays = []
         array = sweep.latest.id
         while array := self.retry_ids.get(array, b""):
@@ -246,10 +262,11 @@ class RetryBuilder:
         return arrays
 
     def _with_requested_changes(self, old: bytes, spec: TaskSpec, keeps_options: bool) -> TaskSpec:
-        """Return task `old`'s spec with the requested files and options applied, and its delay removed.
+        """Build the spec for a retry of task `old`: apply the requested files and options, and remove its delay.
 
-        With `keeps_options`, only the files are replaced. Also records in `replaceable` whether the caller could
-        replace the files. Raises Forbidden, InvalidRequest.
+        With `keeps_options`, only the files are replaced. That is for a dependent that was not selected itself, but was
+        cancelled by its dependency. Also records in `replaceable` whether the caller could replace the files. Raises
+        Forbidden, InvalidRequest.
         """
         changes_constraints = self._options.constraints and not keeps_options
         if self._is_less_trusted_than(spec.origin) and (old in self.replacements or changes_constraints):
@@ -343,9 +360,10 @@ class RetryBuilder:
                 )
 
     async def _array_task_states(self, sweep: Sweep, indexes: list[int]) -> dict[int, ResumeState]:
-        """Return the saved state that each of these array tasks resumes from, by index.
+        """Return the checkpoint state that the retries of these array tasks inherit, by index.
 
-        An unmaterialized task has never run, so it passes on what its array inherited for it.
+        Indexes without usable state are omitted. A task that has no row yet has never run, so it passes on the state
+        that its array inherited for that index from an earlier run.
         """
         runs = await self._service.time_slicer.map(sweep.array_with, indexes)
         ids = [array_task_id(run.id, index) for run, index in zip(runs, indexes, strict=True)]
@@ -376,11 +394,11 @@ class RetryBuilder:
     async def _usable_states(
         self, recorded: dict[bytes, ResumeState], origins: Mapping[bytes, str]
     ) -> dict[bytes, ResumeState]:
-        """Return the states that retries can resume from, given later `taskd exec` changes and deleted snapshots.
+        """Return the saved states that retries of `resume` tasks can still continue from.
 
-        `recorded` and `origins` (the role of the submitting node) are keyed by the original task's ID. States with
-        nothing left are dropped and counted in `without_state`. Raises Forbidden if a state is only in a directory that
-        this request may not access.
+        The `recorded` states are adjusted for later `taskd exec` changes and deleted snapshots. Those with nothing left
+        are dropped and counted in `without_state`. `recorded` and `origins` (the role of the submitting node) are keyed
+        by the original task's ID. Raises Forbidden if a state is only in a directory that this request may not access.
         """
         repaired = {task_id: after_repairs(state, self._repairs) for task_id, state in recorded.items()}
         usable = await without_deleted_snapshots(repaired, origins, self._service)
@@ -421,7 +439,7 @@ class RetryBuilder:
         return [(task_id, self.new[task_id]) for task_id in order if task_id in self.new]
 
     async def _drop_fulfilled_conditions(self) -> None:
-        """Remove conditions on purged upstream tasks, if the original task had already passed them.
+        """Remove the retries' dependencies on purged tasks, if the original task had already satisfied them.
 
         Some tasks are retained longer than their upstream tasks, and a retry cannot wait for a task that no longer
         exists. Raises Conflict if the retry needs such a task's files.
@@ -440,7 +458,10 @@ class RetryBuilder:
             self.without_upstream += 1
 
     async def _had_passed_dependencies(self, retry: TaskSpec) -> bool:
-        """Whether the task that `retry` repeats had stopped waiting for its upstream tasks."""
+        """Whether the original task of `retry` got past its dependencies: it had an attempt, or its array started.
+
+        If so, the retry need not depend on upstream tasks that have since been purged.
+        """
         old_id = retry.retry_of if retry.array is None else retry.array.sweep
         rows = await self._service.tasks.rows([old_id])
         if not rows:

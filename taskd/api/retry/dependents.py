@@ -79,7 +79,11 @@ async def _roots(retries: Iterable[TaskSpec], sweeps: Sweeps) -> list[_Node]:
 
 
 async def _index_by_key(nodes: list[_Node], sweeps: Sweeps, service: Service) -> dict[bytes, _Node]:
-    """Index the nodes by the `_upstream_key` of every ID that a dependent could reference."""
+    """Map every ID that a dependent could reference to its node in the retry's dependency graph.
+
+    A node is a task or sweep. A dependent may name any earlier run of the task, or any array or array task of the
+    sweep, so all of those are included. Keys are in the form that `_upstream_key` returns.
+    """
     index: dict[bytes, _Node] = {}
     runs: list[bytes] = []
     for node in nodes:
@@ -121,7 +125,11 @@ class _Edges:
         self._edges = defaultdict[bytes, list[tuple[bytes, bytes]]](list)  # by `_upstream_key`: upstream and dependent
 
     async def direct_dependents(self, upstreams: dict[bytes, _Node]) -> AsyncIterator[tuple[bytes, _Node]]:
-        """Yield each direct dependent of `upstreams`, paired with its prerequisite's node."""
+        """Yield (dependent ID, prerequisite node) for each task that directly depends on one being retried.
+
+        `upstreams` maps the IDs that a dependent could reference to their nodes in the dependency graph. A dependent
+        array is reported by its sweep's ID.
+        """
         if prefixes := {key[:TIME_PREFIX_BYTES] for key in upstreams} - self._scanned:
             await self._scan(prefixes)
         for key, node in upstreams.items():
@@ -132,7 +140,11 @@ class _Edges:
                         yield (await self._sweeps.of_array(dependent)).id if is_array(dependent) else dependent, node
 
     async def _scan(self, prefixes: set[bytes]) -> None:
-        """Read and cache the dependency edges whose upstream task's ID starts with one of these time prefixes."""
+        """Scan the store for tasks that depend on any task with one of these ID prefixes, and cache the edges.
+
+        IDs start with a timestamp, so a prefix covers the tasks from about one minute, and a long chain needs few
+        scans.
+        """
         self._scanned |= prefixes
         async for row in scan_rows(Query(after_prefixes=covering_prefixes(prefixes)), self._service.tasks):
             if row.type == NOTIFY or (row.retried_as and not is_array(row.id)):

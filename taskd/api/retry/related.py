@@ -96,7 +96,10 @@ class RelatedTasks:
         return self._not_retried
 
     async def _add_dependent_sweep(self, sweep_id: bytes) -> None:
-        """Retry the tasks of a sweep whose arrays were cancelled by a retried failure."""
+        """Also retry a dependent sweep, as far as it was cancelled by a failure that is now being retried.
+
+        If the sweep is not retried, the reason is recorded for the response.
+        """
         sweep = await self._sweeps.of_array(sweep_id)
         rows = [array.row for array in sweep.current]
         if await self._wait_until_settled(rows) != rows:
@@ -112,7 +115,11 @@ class RelatedTasks:
             await self._record_skipped(await self._sweeps.with_sweep_state(sweep.root.row), *skipped, task_id=sweep.id)
 
     async def _wait_until_settled(self, rows: list[TaskRow]) -> list[TaskRow]:
-        """Return these dependents' rows, first waiting briefly for imminent or unreplicated cancellations to settle."""
+        """Return current rows for these dependents, after waiting briefly for pending cancellations.
+
+        A retry that closely follows a failure would otherwise miss dependents whose cancellation is imminent or not yet
+        replicated.
+        """
         unsettled = [row.id for row in rows if await self._is_unsettled(row)]
         if not unsettled:
             return rows
@@ -122,8 +129,9 @@ class RelatedTasks:
         return await self._service.tasks.rows([row.id for row in rows])
 
     async def _is_unsettled(self, row: TaskRow) -> bool:
-        """Whether a dependent's cancellation is imminent or not yet replicated, so it is too early to decide on its
-        retry.
+        """Whether it is too early to decide if this dependent task must be retried along with its prerequisite.
+
+        That is so if a failed dependency is about to cancel it, or if that cancellation is not replicated yet.
         """
         if row.state != WAITING:
             return was_cancelled_by_dependency(row) and self._service.tasks.is_provisional(row.commit_id)
@@ -151,7 +159,12 @@ class RelatedTasks:
         return None if owners else _CANCELLED_OTHERWISE
 
     async def _owner_of_retried_failure(self, condition: Condition) -> str:
-        """Return the owner of the failed task that violated this condition if this request retries it, else ""."""
+        """Return the owner of a dependency if it did not succeed and this request retries it, else "".
+
+        `condition` is one `after` entry of a cancelled task. The caller uses the owner to avoid retrying one user's
+        cancelled task along with another user's failure. A condition that allows failure cannot have caused the
+        cancellation.
+        """
         row = None if condition.allows_failure else await self._builder.row(condition.id)
         if row is None:
             return ""
@@ -169,7 +182,10 @@ class RelatedTasks:
         return row.owner if is_retried else ""
 
     async def _is_unsatisfiable(self, condition: Condition) -> bool:
-        """Whether a new task with this condition would be cancelled, despite the retries of this request."""
+        """Whether an `after` condition would still fail after this request's retries.
+
+        Retrying a dependent with such a condition is pointless, because it would be cancelled again.
+        """
         if await self._builder.row(condition.id) is None:
             return not condition.is_satisfied(None)
         if await self._failed_run(condition.id) is not None:
@@ -180,9 +196,10 @@ class RelatedTasks:
         return latest is not None and (await self._sweeps.with_sweep_state(latest)).state == SUCCEEDED
 
     async def _failed_run(self, task_id: bytes) -> TaskRow | None:
-        """Return a task's latest run if it finished unsuccessfully and this request does not retry it yet.
+        """Return a prerequisite's latest run if it finished unsuccessfully and this request does not retry it yet.
 
-        For a sweep, return its latest array if that is true of any of its tasks.
+        The latest run is the task itself or its newest retry. For a sweep, return its latest array if any of its tasks
+        is such a failure. Otherwise return None.
         """
         if is_array(task_id):
             if not await self._service.tasks.states([task_id]):
@@ -198,7 +215,10 @@ class RelatedTasks:
         return row if row is not None and row.state in FINAL and row.state != SUCCEEDED else None
 
     async def check_prerequisites(self) -> None:
-        """Raise Conflict if a new task needs a failed task that was not added, because it would be cancelled again."""
+        """Raise Conflict if a retry depends on a failed task that this request does not also retry.
+
+        The retry would only be cancelled again.
+        """
         needed = {after.id for spec in self._builder.new.values() for after in spec.after if not after.allows_failure}
         for task_id in needed:
             await asyncio.sleep(0)
@@ -211,9 +231,10 @@ class RelatedTasks:
                 )
 
     async def _record_skipped(self, row: TaskRow, reason: SkipReason, text: str, task_id: bytes = b"") -> None:
-        """List a dependent in the response as not retried, unless it is still waiting and the retry does not affect it.
+        """Report in the retry response that a dependent task was not retried, and why.
 
-        `task_id` overrides the reported ID, for a sweep.
+        A dependent that is still waiting is left out, unless one of its prerequisites has been replaced by a retry that
+        it does not wait for. For a sweep, `task_id` is the ID to report instead of the row's.
         """
         if row.state == WAITING:
             # It also waits for the retries of a sweep, so it is only stale if another prerequisite was replaced.

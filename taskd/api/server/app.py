@@ -229,6 +229,7 @@ def _authorization(request: web.BaseRequest) -> str | None:
 
 
 def _buffered_response(response: ApiResponse, request: web.BaseRequest) -> web.Response:
+    """Convert a non-streaming API response to an HTTP one. Closes the connection if the request is not fully read."""
     headers = {**_COMMON_HEADERS, "Content-Type": response.content_type, **_STATUS_HEADERS.get(response.status, {})}
     if response.status == HTTPStatus.METHOD_NOT_ALLOWED:
         headers["Allow"] = ", ".join(allowed_methods(request.raw_path.partition("?")[0]))
@@ -379,7 +380,7 @@ class _Connection(HttpConnection):
         return self.transport is not None
 
     def _charge_to(self, user: str) -> None:
-        """Count this connection against this user only, or against no user if the name is empty."""
+        """Count this connection toward `user`'s connection limit instead of the previous user's. "" means no user."""
         if self._user:
             self._http.by_user -= Counter((self._user,))
         if user:
@@ -399,6 +400,7 @@ class _Connection(HttpConnection):
             self.transport.abort()
 
     def connection_lost(self, exc: BaseException | None) -> None:
+        """Stop identifying the caller, and stop counting this connection against any connection limit."""
         super().connection_lost(exc)
         if self._identifying is not None:
             self._identifying.cancel()

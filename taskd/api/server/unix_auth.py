@@ -45,7 +45,11 @@ class UnixAuthenticator:
         return True
 
     async def admit(self, peer: socket.socket) -> Caller:
-        """Authenticate the peer and return it as a Caller. Raises Forbidden, UserDirectoryUnresponsive, OSError."""
+        """Identify the user at the other end of a Unix socket, and return a Caller with their groups' permissions.
+
+        Root and the daemon's user are administrators. The pool users that tasks run as are handled separately. Raises
+        Forbidden, UserDirectoryUnresponsive, OSError.
+        """
         _, uid, gid = peer_credentials(peer)
         user = await self._users.user_name(uid)
         if uid in (0, self._daemon_uid):
@@ -64,7 +68,11 @@ class UnixAuthenticator:
         raise Forbidden(f"the user {user} may not use this socket{advice}")
 
     def may_connect(self, user: str) -> bool:
-        """Whether a new login by this user would be admitted. Blocks if the user directory hangs. Raises OSError."""
+        """Whether this user could still connect to the API socket, according to the system's user database.
+
+        This checks for revoked access when there is no connection to authenticate. Blocks if the user database hangs.
+        Raises OSError.
+        """
         try:
             account = pwd.getpwnam(user)
         except (KeyError, ValueError):  # ValueError: the name has a NUL.

@@ -168,6 +168,7 @@ class _UnixTransport(asyncio.Transport):
             self._force_close(None)
 
     def _send(self, data: bytes | bytearray | memoryview) -> int:
+        """Send without blocking, and return the number of bytes sent. An error closes the transport and returns 0."""
         try:
             return self._socket.send(data)
         except BlockingIOError:
@@ -258,7 +259,10 @@ def _drain_and_close(connection: socket.socket) -> None:
 
 
 def _report_sender(connection: socket.socket) -> None:
-    """Log the sender of file descriptors, once per user."""
+    """Log, once per user, that a client was disconnected for sending file descriptors over the API socket.
+
+    They are rejected because closing one could block the event loop for as long as the client likes.
+    """
     pid, uid, _ = peer_credentials(connection)
     if uid not in _reported_uids:
         _reported_uids.add(uid)
@@ -268,9 +272,10 @@ def _report_sender(connection: socket.socket) -> None:
 
 
 def _close_in_child(connection: socket.socket) -> None:
-    """Let a child process do the last close of the connection, which may block.
+    """Close a connection with attached file descriptors in a child process, so the event loop cannot block.
 
-    The child inherits the socket, and exits at EOF on its stdin, after this process has closed its own descriptor.
+    Closing the socket also closes those descriptors, which a malicious client can make block indefinitely. The child
+    inherits the socket, and exits at EOF on its stdin, after this process has closed its own descriptor.
     """
     try:
         child = subprocess.Popen(

@@ -51,9 +51,10 @@ _strings_decoder = msgspec.json.Decoder(list[str])
 
 
 def array_ids(submitted_id: bytes, service: Service) -> list[bytes]:
-    """Return the IDs that an array submitted as `submitted_id` can have: the first for a new array, any for a lookup.
+    """Return the possible IDs of an array submitted as `submitted_id`. A new array takes the first.
 
-    An array's ID derives from the cluster key, so after a key rotation there is a second ID for the previous key.
+    An array's ID derives from the cluster key, so after a key rotation there is a second ID for the previous key. A
+    lookup must try them all.
     """
     return [arrays.array_id(submitted_id, digest) for digest in service.node.digests(submitted_id.hex())]
 
@@ -147,7 +148,11 @@ def _with_parameters(spec: TaskSpec, requested: ArrayRequest) -> TaskSpec:
 
 
 def _shell_variables(spec: TaskSpec, requested: ArrayRequest) -> dict[str, str]:
-    """Map each parameter's shell variable to its placeholder. Raises InvalidRequest if a variable name is taken."""
+    """Return the environment variables that pass a sweep's parameters to its shell command.
+
+    Each value is a placeholder such as `{lr}`, which is filled in for each array task. Raises InvalidRequest if a
+    variable name is taken.
+    """
     variables = {shell_variable_name(name): f"{{{name}}}" for name in requested.names}
     if len(variables) < len(requested.names):
         raise InvalidRequest(
@@ -165,7 +170,11 @@ def _shell_variables(spec: TaskSpec, requested: ArrayRequest) -> dict[str, str]:
 
 
 def shell_code(argv: Sequence[str]) -> Iterator[str]:
-    """Yield the arguments that a shell anywhere in `argv` runs as code: the first operand after its -c option."""
+    """Yield the arguments that a shell anywhere in `argv` runs as code, such as CODE in `env bash -c CODE`.
+
+    That is the first operand after the shell's -c option. Substituting a sweep's values there could inject commands, so
+    callers treat these arguments specially.
+    """
     is_in_options = False
     has_option_c = False
     previous = ""
@@ -182,7 +191,10 @@ def shell_code(argv: Sequence[str]) -> Iterator[str]:
 
 
 def check_many_params(task: Submission, check: ParamsCheck | None) -> int:
-    """Validate the params of a `many` task, and return the number of calls. Raises InvalidRequest."""
+    """Validate a `many` task, which calls one handler once per item of its params, and return the call count.
+
+    `check` validates one call's params against the handler's schema, if that is known. Raises InvalidRequest.
+    """
     if task.array is not None:
         raise InvalidRequest("specify either `many` or `array`", field="many")
     field = "params"
@@ -317,7 +329,10 @@ def _count_placeholders(spec: TaskSpec, submission: Submission) -> int:
 
 
 def _iter_item_blocks(requested: ArrayRequest) -> Iterator[tuple[bytes, list[msgspec.Raw]]]:
-    """Yield each packed block together with its unpacked items."""
+    """Yield a submitted array's items in blocks, as (compressed block, its JSON items).
+
+    A client sends either compressed blocks (`packed`) or a plain list (`items`), which is split and compressed here.
+    """
     for position, block in enumerate(requested.packed):
         yield block, parse_field(arrays.unpack_items, block, f"array.packed[{position}]")
     if requested.packed:

@@ -90,7 +90,7 @@ async def resolve_arrays_and_dependencies(
 
 
 async def _upstream_specs(spec: TaskSpec, submitted: list[NewTask], service: Service) -> dict[bytes, TaskSpec]:
-    """Return the specs of a task's upstream tasks, by ID."""
+    """Return the specs of the tasks that `spec` depends on, by ID, whether stored or `submitted` along with it."""
     ids = {condition.id for condition in spec.after}
     found = {task.id: task.spec for task in submitted[:ATOMIC_TASKS_MAX] if task.id in ids}
     rows = await rows_with_unmaterialized(list(ids - found.keys()), service)

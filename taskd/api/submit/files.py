@@ -151,7 +151,11 @@ def build_files_spec(task: Submission) -> FilesSpec:
 
 
 def _check_data_links(task: Submission) -> None:
-    """Raise InvalidRequest unless each data set has distinct parts and a separate path in the task's directory."""
+    """Validate a task's `data`, which maps symlink paths in its directory to the archives of data sets.
+
+    Raises InvalidRequest if a data set lists an archive (part) twice, or if its path is not strictly inside the task's
+    directory or is inside another data set.
+    """
     for link, parts in task.data.items():
         if not isinstance(parts, str) and len(set(parts)) < len(parts):
             raise InvalidRequest(f"the data path {link!r} lists the same archive twice", field="data")
@@ -179,6 +183,7 @@ def _type_allows_files(task: Submission) -> bool:
 
 
 def _check_after_files(task: Submission) -> None:
+    """Raise InvalidRequest unless the task can receive the result files of its dependencies (`after_files`)."""
     if task.type != "command":
         raise InvalidRequest("only command tasks support `after_files`", field="after_files")
     if not task.after:
@@ -203,6 +208,7 @@ def _start_directory(task: Submission) -> str:
 
 
 def _checked_project(task: Submission, project: ProjectRequest) -> ProjectSpec:
+    """Validate a submission's `project` against its other fields, and return the spec. Raises InvalidRequest."""
     if task.cwd:
         raise InvalidRequest(
             "`cwd` cannot be combined with `project`: the task starts in the project directory from which it is "
@@ -235,7 +241,10 @@ def _check_inner_path(path: str, field: str) -> None:
 
 
 def file_constraints(files: FilesSpec) -> tuple[str, ...]:
-    """Return the constraints that a worker must satisfy to handle these files."""
+    """Return the worker constraints implied by a task's files and project environment.
+
+    The worker must support file transfer and, for a project, have a suitable Python, CPU architecture and glibc.
+    """
     project = files.project
     constraints = [FILES_LABEL]
     if project is not None and project.pythons and not project.may_download_python:

@@ -61,9 +61,10 @@ async def ids_for_idempotency_key(
 
 
 async def count_existing(tasks: list[NewTask], service: Service) -> int:
-    """Count the tasks that already exist. Tasks that have since been deleted count as new.
+    """Count the submitted tasks that already exist, and verify that each is a true resubmission.
 
-    Raises Conflict if an existing task has a different owner or content.
+    Tasks that have since been deleted count as new. Raises Conflict if an existing task with the same ID has a
+    different owner or content.
     """
     count = 0
     for start in range(0, len(tasks), ROWS_PER_BATCH):

@@ -24,7 +24,10 @@ def check_per_task_files(task: Submission) -> None:
 
 
 def with_archives(array: ArraySpec, archives: PerTaskArchives) -> ArraySpec:
-    """Return the array with these archives. Raises TooLarge."""
+    """Return the array spec with the archives that hold its tasks' individual input files (`send_each`).
+
+    Raises TooLarge if there are too many archives or paths.
+    """
     if len(archives) > PER_TASK_ARCHIVES_MAX or len(encode(archives)) > BYTES_MAX:
         problem = (
             f"the files of a sweep's tasks can have {PER_TASK_ARCHIVES_MAX} archives, and {BYTES_MAX} bytes of paths"
@@ -39,9 +42,10 @@ def with_archives(array: ArraySpec, archives: PerTaskArchives) -> ArraySpec:
 
 
 def with_newer_archives(array: ArraySpec, newer: PerTaskArchives) -> ArraySpec:
-    """For a retry, return the array with the paths in `newer` moved to their new archives and all others unchanged.
+    """Return the array with the per-task input files that a retry re-uploaded in place of the old versions.
 
-    Raises InvalidRequest, TooLarge.
+    `newer` maps each new archive's name to its paths and their offsets. All other paths keep their archives. Raises
+    InvalidRequest, TooLarge.
     """
     replaced = {path for offsets in newer.values() for path in offsets}
     if unknown := replaced.difference(*array.archives.values()):
@@ -54,7 +58,7 @@ def with_newer_archives(array: ArraySpec, newer: PerTaskArchives) -> ArraySpec:
 
 
 async def check_complete(array: ArraySpec, array_tasks: ArrayTaskBuilder, time_slicer: TimeSlicer) -> None:
-    """Raise InvalidRequest unless every path of every array task has an archive."""
+    """Raise InvalidRequest unless `per_task_archives` covers every per-task input file of the array."""
     indexes = indexes_from(array, 0)
     while batch := list(islice(indexes, BLOCK_ITEMS)):
         try:

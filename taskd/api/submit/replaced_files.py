@@ -25,7 +25,10 @@ def has_input_archives(spec: TaskSpec) -> bool:
 
 
 def replacements_by_task_id(replacements: Sequence[FileReplacement]) -> dict[bytes, FileReplacement]:
-    """Index the replacements by the IDs of the tasks being retried. Raises InvalidRequest."""
+    """Validate the new input files in a retry request, and index them by the ID of the task being retried.
+
+    Raises InvalidRequest.
+    """
     by_id: dict[bytes, FileReplacement] = {}
     for index, replacement in enumerate(replacements):
         if not (replacement.send or replacement.data or replacement.project or replacement.per_task_archives):
@@ -39,8 +42,9 @@ def replacements_by_task_id(replacements: Sequence[FileReplacement]) -> dict[byt
 
 
 def with_replaced_files(spec: TaskSpec, replacement: FileReplacement, user: str) -> TaskSpec:
-    """Return `spec` with its archives replaced and its implied constraints updated. Raises InvalidRequest,
-    Forbidden.
+    """Return `spec` with new input archives, for a retry that should use the user's current files.
+
+    The placement constraints that the files imply are updated too. Raises InvalidRequest, Forbidden.
     """
     if spec.owner != user:  # The files are code that would run with the owner's permissions.
         raise Forbidden(f"the task belongs to {spec.owner}, and only its owner can replace its files")

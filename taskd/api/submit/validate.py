@@ -117,7 +117,10 @@ def with_retry_options(spec: TaskSpec, retry: RetryRequest) -> TaskSpec:
 
 
 def _with_constraints(spec: TaskSpec, added: tuple[str, ...]) -> TaskSpec:
-    """Return `spec` with constraints added. Implied constraints are always kept. Raises InvalidRequest."""
+    """Return `spec` with constraints added, replacing any on the same labels. Raises InvalidRequest.
+
+    Constraints that taskd derived from the task's files, software, terminal or port are always kept.
+    """
     # A new constraint replaces existing ones on the same label: no machine satisfies both node=a and node=b.
     replaced_keys = {parse(text).key for text in added}
     implied = {*_INTERACTIVE_CONSTRAINTS, SOFTWARE_LABEL + spec.software}
@@ -340,6 +343,10 @@ def _validated_spec(task: Submission, owner: str, origin: Role, now_utc: float, 
 
 
 def _notification(task: Submission) -> Notification:
+    """Validate a submission's `notify` and `notify_on`, and return where and when to send the message.
+
+    Raises InvalidRequest.
+    """
     if not task.notify:
         raise InvalidRequest("this field requires an address in `notify`", field="notify_on")
     try:
@@ -360,6 +367,7 @@ def _parse_parent_id(text: str) -> bytes:
 
 
 def _check_interactive(task: Submission) -> None:
+    """Raise InvalidRequest unless a task with `terminal` or `port` is a single command without retries."""
     field = "terminal" if task.terminal else "port"
     if task.type != "command" or task.array is not None:
         raise InvalidRequest("only a single command supports this field", field=field)
@@ -371,6 +379,7 @@ def _check_interactive(task: Submission) -> None:
 
 
 def _check_command(task: Submission) -> None:
+    """Require exactly one of `argv` and `shell`, valid for exec(), and no fields of other task types."""
     argv = task.argv
     shell = task.shell
     if not argv and not shell:
@@ -424,6 +433,7 @@ def _validated_env(task: Submission) -> dict[str, str]:
 
 
 def _validated_secrets(task: Submission) -> dict[str, str]:
+    """Validate and return a task's mapping of environment variables to secret names. Raises InvalidRequest."""
     for variable, name in task.secrets.items():
         if _VARIABLE.fullmatch(variable) is None or variable in task.env or variable.startswith("TASKD_"):
             problem = "is set in `env` too" if variable in task.env else "is not a valid variable name for a secret"
@@ -435,6 +445,7 @@ def _validated_secrets(task: Submission) -> dict[str, str]:
 
 
 def _validated_http_call(task: Submission) -> HttpCall:
+    """Validate a submission of type `http`, and return the request that it should send. Raises InvalidRequest."""
     target = task.http
     if target is None:
         raise InvalidRequest("a task of type `http` requires this field, with at least a `url`", field="http")
@@ -583,6 +594,7 @@ def _backoff(backoff: BackoffRequest) -> Backoff:
 
 
 def _validated_labels(task: Submission) -> dict[str, str]:
+    """Return the task's labels. Raises InvalidRequest for an invalid name or an unprintable value."""
     for name, value in task.labels.items():
         if not is_label_key(name):
             raise InvalidRequest(f"{name!r} is not a valid label name: use letters, digits and ._/-", field="labels")

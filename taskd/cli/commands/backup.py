@@ -62,6 +62,7 @@ def backup(session: Session, file: str, *, force: bool, as_json: bool) -> None:
 
 
 def _is_regular_or_new(file: str) -> bool:
+    """Whether `file` is a regular file or does not exist yet, rather than stdout, a symlink or a device."""
     if file == "-" or not os.path.basename(file):
         return False
     path = Path(file)
@@ -141,6 +142,7 @@ def _download_from_scheduler(session: Session, partial: Path) -> None:
 
 
 def _download(session: Session, partial: Path) -> None:
+    """Stream a backup from the daemon into the private temporary file `partial`, and fsync it."""
     try:
         with (
             session.transport.open(endpoints.backup()) as stream,

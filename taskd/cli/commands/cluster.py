@@ -122,6 +122,7 @@ def _print_summary(view: ClusterView) -> None:
 
 
 def _print_schedulers(view: ClusterView) -> None:
+    """Print a table of the schedulers with their replication state and lag. An empty NOTE column is omitted."""
     now_utc = time.time()
     rows = [
         [
@@ -163,6 +164,7 @@ def _replication_state_text(replica: SchedulerView) -> str:
 
 
 def _lag_text(replica: SchedulerView) -> str:
+    """Format how far a standby is behind the leader: "nothing" if in sync, "-" if unknown or it is the leader."""
     if replica.lag_commits is None or replica.replication == "leading":
         return "-"
     if not replica.lag_commits:

@@ -95,7 +95,11 @@ async def _open_browser(address: str, cleanup: ExitStack) -> bool:
 
 @contextmanager
 def _redirect_page(address: str) -> Iterator[Path]:
-    """Create a temporary HTML file, readable only by this user, that redirects to the address. Raises OSError."""
+    """Yield a temporary HTML file, readable only by this user, that redirects to the dashboard's `address`.
+
+    The browser is started on this file, so that the login code in the address does not appear in a command line. Raises
+    OSError.
+    """
     # Browsers from Snap packages can read neither /tmp nor hidden directories.
     home = os.path.expanduser("~")
     directory = home if os.access(home, os.W_OK) else None

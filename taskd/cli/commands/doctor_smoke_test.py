@@ -153,6 +153,7 @@ class _SmokeTestRun:
                 self._resolve_blocked_tasks()
 
     def _submit(self, workers: list[NodeView]) -> None:
+        """Submit one test task per worker, and record which worker each task ID is testing."""
         for worker in workers:
             self._pending[ID_PREFIX + new_id()[len(ID_PREFIX) :]] = worker
         assignments = zip(self._pending.items(), self._check.build_tasks(workers), strict=True)
@@ -175,7 +176,10 @@ class _SmokeTestRun:
         self._record_verdict(result.id, *self._check.evaluate(result, worker))
 
     def _resolve_blocked_tasks(self) -> None:
-        """Record a verdict for each worker whose task cannot start now."""
+        """Query why each pending test task is still waiting, and record a verdict if it cannot start now.
+
+        This keeps `taskd doctor` from waiting for a worker that is not going to run its test task.
+        """
         nodes = {node.node_id: node for node in self._session.read(endpoints.nodes(), Nodes).nodes}
         for task_id, worker in list(self._pending.items()):
             node = nodes.get(worker.node_id, worker)

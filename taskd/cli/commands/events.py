@@ -130,6 +130,7 @@ def _node_text(session: Session, event: EventView, names: dict[int, str]) -> str
 
 
 def _print_event(event: EventView, node: str) -> None:
+    """Print one aligned line of `taskd events`. `node` is the display name of the event's node, or ""."""
     kind = event.kind
     detail = sanitize(event.detail)
     clock_time = time.strftime("%H:%M:%S", time.localtime(event.at))

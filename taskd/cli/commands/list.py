@@ -161,6 +161,7 @@ def _print_tasks(tasks: list[TaskView], stuck_reasons: dict[str, str], user: str
 
 
 def _task_row(task: TaskView, now_utc: float, stuck_reason: str) -> dict[str, str]:
+    """Return a task's cells for `taskd list`, by column. A `stuck_reason` replaces the default note."""
     return {
         "ID": short_reference(task),
         "STATE": state_text(task.state),
@@ -191,6 +192,7 @@ def reason_text(task: TaskView) -> str:
 
 
 def _note_text(task: TaskView, now_utc: float) -> str:
+    """Return the note for a task's row in `taskd list`: attempts, retry, progress, checkpoint and reason."""
     if is_array(task.id):
         return reason_text(task) or _progress_note(task)
     retried = task.retried_as

@@ -274,6 +274,7 @@ def _gpus(view: NodeView) -> list[GpuView]:
 
 
 def _gpu_text(gpu: GpuView) -> str:
+    """Describe a GPU on one line: who is using it, its model, its load and its memory."""
     parts = [click.style(USED_OUTSIDE_TEXT, fg="yellow")] if gpu.is_used_outside else []
     if gpu.owners:
         parts.append(f"held by {sanitize(' and '.join(gpu.owners))}")
@@ -286,6 +287,7 @@ def _gpu_text(gpu: GpuView) -> str:
 
 
 def _tasks_text(view: NodeView) -> str:
+    """List a node's running tasks, one per line, followed by a count of those that the API left out."""
     tasks = view.tasks
     lines = [
         f"{short_id(task.id)}  {sanitize(task.owner)}  {sanitize(task.name or task.command)}".rstrip() for task in tasks

@@ -52,6 +52,7 @@ def _send_to_local_worker(session: Session, request: HttpRequest) -> OwnWorker:
 
 
 def _availability_text(worker_view: OwnWorker) -> str:
+    """Return a sentence that says whether this machine's worker accepts new tasks, and if not, why."""
     availability = (
         f"is {sanitize(worker_view.unavailable_reason)}: no new task starts here."
         if worker_view.unavailable_reason

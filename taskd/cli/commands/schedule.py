@@ -194,8 +194,8 @@ def _print_added(name: str, owner: str, view: ScheduleView, previous: ScheduleVi
 def _guess_expanded_glob(arguments: Sequence[str]) -> str:
     """Return a glob such as in/*.csv that the user's shell appears to have expanded into these arguments, or "".
 
-    The heuristic is that the arguments list every file with one directory and suffix. The schedule would never see new
-    files.
+    The user should be warned, because a schedule with an expanded glob would never see new files. The heuristic is that
+    the arguments list every file with one directory and suffix.
     """
     file_counts = Counter(
         (os.path.dirname(argument), os.path.splitext(argument)[1])

@@ -138,6 +138,7 @@ def list_services(session: Session, as_json: bool) -> None:
 
 
 def _type_row(view: TypeView) -> list[str]:
+    """Return the table row that shows the health, load and call statistics of one service type."""
     return [
         sanitize(view.type),
         _health_text(view.health),
@@ -164,6 +165,7 @@ def _health_text(health: str) -> str:
 
 
 def _statistics_cells(statistics: CallStatistics | None) -> list[str]:
+    """Format a service's table cells: calls, calls per second, failures, and median and p95 latency."""
     if statistics is None:
         return ["-"] * len(_STATISTICS_COLUMNS)
     return [

@@ -277,7 +277,11 @@ def with_command(
 
 
 def _check_one_source(submission: SubmissionOptions, verb: str, alternatives: str) -> None:
-    """Raise UsageError unless exactly one option, or a command, specifies what to run."""
+    """Raise UsageError unless exactly one option, or a command, specifies what to run.
+
+    `verb` is the subcommand's name and `alternatives` lists its options that replace a command. Both are for the error
+    message.
+    """
     values = {
         "a command": submission.command,
         "--shell": submission.shell,
@@ -389,7 +393,10 @@ def _show_plan(session: Session, prepared: PreparedSubmission, *, as_json: bool)
 
 
 def _print_ids(ids: list[str], quiet: bool, run: str) -> None:
-    """Print the new task IDs and a hint for the next command. In a terminal, several tasks are only counted."""
+    """Print the new task IDs and a hint for the next command. In a terminal, several tasks are only counted.
+
+    `run` is the value of the `run` label that the tasks share, by which the suggested commands select them, or "".
+    """
     if len(ids) > 1 and not quiet and sys.stdout.isatty():
         click.echo(f"submitted {plural(len(ids), 'task')}")
         tasks = "them" if run else "all your tasks"

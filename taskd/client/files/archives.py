@@ -83,7 +83,10 @@ class Archives:
         return name
 
     def rehash(self, name: str) -> str:
-        """Hash a known archive's files again and return its current name. Invalidates a stale cached name."""
+        """Return the new name (digest) of an archive whose files may have changed since they were hashed.
+
+        Called when an upload detects a change. A stale entry in the name cache is invalidated.
+        """
         archive = self.known[name]
         new_name = self.add(archive.description, archive.pack)
         if new_name != name and archive.fingerprint:

@@ -42,7 +42,10 @@ class FetchBackups:
         return list(self._directories.values())
 
     def move(self, path: str) -> None:
-        """Move a file or symlink into the backup. On failure, raise OSError and leave the file in place."""
+        """Move a local file or symlink that a fetch is about to replace or remove into the backup directory.
+
+        On failure, raise OSError and leave the file in place.
+        """
         base = self._base_for(path)
         if base not in self._directories:
             self._directories[base] = _create_fetch_directory(_backup_root_in(base), self._name)
@@ -90,7 +93,10 @@ class FetchBackups:
                 os.removedirs(path.parent)  # Stops at `backup_root`, which contains a .gitignore.
 
     def will_be_trimmed(self) -> bool:
-        """Whether the next fetch will delete some of these backups."""
+        """Whether the backups exceed their size limit, so that the next fetch will delete some made by this one.
+
+        These are backups of the local files that the fetch replaced or removed, so the user is warned.
+        """
         for fetch_directory in map(Path, self.directories):
             with suppress(OSError):  # A concurrent fetch is trimming them.
                 sizes: dict[Path, int] = {}
@@ -114,7 +120,10 @@ def _backup_root_in(base: str) -> str:
 
 
 def _is_owned_by_user(path: str) -> bool:
-    """Whether this user owns the path. Raises OSError, including when it is a symlink owned by this user."""
+    """Whether this user owns a backup directory, so that no other user can redirect moves and deletions in it.
+
+    Raises OSError, including when the path is a symlink owned by this user.
+    """
     status = os.lstat(path)
     if not IS_WINDOWS and status.st_uid != os.geteuid() and status.st_uid != _mapped_uid(os.path.dirname(path)):
         return False

@@ -21,7 +21,11 @@ REQUEST_S_MAX = 1.0  # By then the next progress report is due, which repeats th
 
 
 def prefetch_results(api: Transport, progress: Json) -> None:
-    """Start downloading the archive that a progress report references, if any, without waiting for it."""
+    """Make the local node start caching a task's result archive while the worker is still uploading it.
+
+    `progress` is the task's progress report. Best effort, and does not wait for the download. An HTTPS client has no
+    local node, so it prefetches nothing.
+    """
     if not progress.get("archive") or api.is_remote:
         return
     request = HttpRequest("POST", f"/v1/files/{quote(progress['archive'])}?{PREFETCH_QUERY}", timeout_s=REQUEST_S_MAX)
@@ -30,7 +34,11 @@ def prefetch_results(api: Transport, progress: Json) -> None:
 
 
 def prefetch_in_background(api: Transport, task_id: str) -> None:
-    """Call `prefetch_results` from a thread until the task finishes, for callers that do not read progress."""
+    """Start a thread that makes the local node download a task's results while the worker is still uploading.
+
+    This speeds up the later fetch, and is for callers that do not read progress reports themselves. It is best effort,
+    and a no-op over HTTPS, where there is no local node.
+    """
 
     def watch() -> None:
         # Use a separate transport, so that `api.on_retry` does not report each outage twice.

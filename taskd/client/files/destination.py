@@ -115,16 +115,21 @@ class IncomingArchive:
         return os.path.join(base, *rest.split("/"))
 
     def make_directories(self, name: str, conflict_dir: str) -> None:
-        """Create the archive's directories leading up to `name`. Existing directories keep their permissions."""
+        """Create the local directories leading up to the member `name`, with the permissions in the archive.
+
+        Existing directories keep theirs. If `conflict_dir` is set, the member is being diverted there because of a name
+        conflict.
+        """
         for ancestor in itertools.accumulate(name.split("/"), posixpath.join):
             if ancestor in self.directory_modes:
                 permissions = self.directory_modes[ancestor] & PERMISSIONS | stat.S_IRWXU
                 os.makedirs(self.local_path(ancestor, conflict_dir), permissions, exist_ok=True)
 
     def _split_name(self, name: str, conflict_dir: str) -> tuple[str, str]:
-        """Split a name into the part after any leading `..` and the local directory that this part is relative to.
+        """Return a fetched file's name without leading `..` components, and the local directory to put it under.
 
-        Leading `..` components are followed only from the directory in which the user specified the patterns.
+        That is `conflict_dir` if one is given. Otherwise the `..` components are followed only when fetching into the
+        directory in which the user specified the patterns (`is_at_start`).
         """
         parents, rest = split_parents(name)
         if conflict_dir:
@@ -174,7 +179,11 @@ class DestinationWriter:
         self._paths_by_folded_path: dict[str, str] = {}  # each written path, by its `fold_path` form
 
     def write(self, archive: IncomingArchive, file: BinaryIO, conflicts: Mapping[str, ConflictReason]) -> None:
-        """Write an archive's requested members. `conflicts` maps paths that other tasks may also write to a reason."""
+        """Extract the requested files of a task's result archive into the user's directory.
+
+        `conflicts` maps the paths that other tasks may also write to the reason for diverting them to a conflict
+        directory.
+        """
         try:
             self._write_members(archive, file, conflicts)
         finally:
@@ -190,7 +199,11 @@ class DestinationWriter:
         return not self._is_resumable(result.array or result.id)
 
     def stale_files(self) -> Iterator[str]:
-        """Yield the paths of files that remain next to replaced files but were not returned by these tasks."""
+        """Yield the older local files that are now mixed in with fetched results, so the user can be warned.
+
+        These lie in directories where the fetch overwrote files, but were not returned by these tasks or by others of
+        the same sweep.
+        """
         for archive, directory in self._overlaid.values():
             submitted_ns, _ = self._submission_times_ns(archive.result)
             for path in map(archive.local_path, matching_files(directory, archive.allowed, archive.local_path)):
@@ -206,7 +219,11 @@ class DestinationWriter:
                         yield path
 
     def _submission_times_ns(self, result: Result) -> tuple[int, int]:
-        """Return when a task was first submitted (which also identifies it) and last submitted or retried."""
+        """Return when a task was first submitted and when it was last submitted or retried, from its local record.
+
+        The first time also identifies the task in the records of fetched files. Without a record, both default to the
+        destination's `submitted_ns`.
+        """
         record = self._load_record(result.array or result.id)
         if record is None:
             return self._destination.submitted_ns, self._destination.submitted_ns
@@ -341,10 +358,11 @@ class DestinationWriter:
         return ConflictReason.OCCUPIED if is_irreplaceable or self._has_other_file(path, member, archive) else None
 
     def _pattern_conflict_reason(self, member: Header, archive: IncomingArchive) -> ConflictReason | None:
-        """Return why the user's patterns do not permit writing a member in place, or None if they do.
+        """Return why the fetch patterns divert an archive member to the conflict directory, or None if they do not.
 
-        Patterns that came from the daemon (`start` is None) are untrusted without `force`. A member that matches no
-        pattern is a hidden file produced by a placeholder.
+        Patterns that came from the daemon (`start` is None) may have been chosen by another user, so they allow
+        overwriting local files only with `force`. A member that matches no pattern is a hidden file whose name came
+        from a placeholder.
         """
         if self._destination.start is None and not self._destination.force:
             return ConflictReason.NOT_REQUESTED
@@ -379,7 +397,7 @@ class DestinationWriter:
         )
 
     def _clear_path(self, path: str) -> None:
-        """Move the file at `path` into the backup, or delete it if this writer created it."""
+        """Vacate `path` for a fetched file: back up the user's file, or delete one that this writer created."""
         if not os.path.lexists(path):
             return
         if file_state(os.lstat(path)) in self._written_states:
@@ -393,7 +411,7 @@ class DestinationWriter:
         self.backups.move(path)
 
     def _has_other_file(self, path: str, member: Header, archive: IncomingArchive) -> bool:
-        """Whether this writer already wrote a different result file to this path.
+        """Whether this fetch already wrote a different result file to `path`, which `member` would overwrite.
 
         Paths are also compared in `fold_path` form, because a file system may treat A.txt and a.txt as one file.
         """
@@ -446,10 +464,10 @@ class DestinationWriter:
         return short_id(self._task_id or result.array or result.id)
 
     def _conflict_directory(self, archive: IncomingArchive) -> str:
-        """Return the directory for conflicting files: task-ID, or task-ID/INDEX for an array task.
+        """Return where to put a task's fetched files that cannot be written to their normal paths.
 
-        The first call creates task-ID, or task-ID-2 and so on if that exists. An existing directory is never reused,
-        because it could contain anything, including symlinks.
+        That is task-ID, or task-ID/INDEX for an array task. The first call creates task-ID, or task-ID-2 and so on if
+        that exists. An existing directory is never reused, because it could contain anything, including symlinks.
         """
         task = re.sub(r"[^0-9a-z]", "", self._display_id(archive.result))  # The ID comes from the daemon.
         key = archive.directory, task
@@ -503,9 +521,10 @@ def _find_blocker(member: Header, archive: IncomingArchive, directories: Collect
 
 
 def _generalize_pattern(pattern: str, result: Result) -> str:
-    """Replace placeholders such as `{lr}` and `{.stem}` in a pattern by `{}`, which stands for any value.
+    """Replace sweep placeholders such as `{lr}` and `{.stem}` in a --fetch pattern by the wildcard `{}`.
 
-    The real values are not filled in: they come from the daemon, which must not choose which files are overwritten.
+    The result limits which local paths a task's files may be written to. The real values are not filled in: they come
+    from the daemon, which must not choose which files are overwritten.
     """
     names = valid_names(result.parameters)
     whole_directories = {f"{{{name}.dir}}" for name in ("", *names)}  # These may also stand for ".".

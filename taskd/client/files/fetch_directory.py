@@ -28,7 +28,10 @@ def directory_for(template: str, result: Result) -> str:
 
 
 def check_values(template: str, names: Sequence[str], tasks: Iterable[tuple[int, Sequence[str]]]) -> None:
-    """Raise the InvalidRequest that `directory_for` would, before a sweep runs. `tasks` yields (index, values)."""
+    """Check, before a sweep runs, that the `--to` template gives a valid directory for each of its tasks.
+
+    `tasks` yields (index, values of the parameters `names`). Raises the InvalidRequest that `directory_for` would.
+    """
     placeholders = Placeholders(names)
     if placeholders.names_in(template):
         for index, values in tasks:
@@ -45,7 +48,7 @@ def _fill_template(template: str, placeholders: Placeholders, values: Mapping[st
 
 
 def _count_hidden(path: str) -> int:
-    """Count the path components that begin with a dot.
+    """Count the path components that begin with a dot, to stop sweep values from steering `--to` into one.
 
     The filled path has to be checked as a whole: the values "." and "ssh" are each harmless, but join into ".ssh".
     """
@@ -85,7 +88,10 @@ def valid_names(names: Iterable[str]) -> list[str]:
 
 
 def _validate_value(value: str) -> str:
-    """Return a value that came from the daemon. Raises InvalidRequest if it could escape the --to directory."""
+    """Return a task's value for a placeholder in the --to path, after checking that it is safe to use there.
+
+    The value comes from the daemon. Raises InvalidRequest if it could escape the directory.
+    """
     components = [component for component in value.split("/") if component != "."]
     has_hidden_or_parent = any(component.startswith(".") for component in components)
     has_special_character = re.search(r"[\\:\0]", value) is not None

@@ -36,6 +36,11 @@ class FileSet:
     """
 
     def __init__(self, excluded_names: Collection[str] = (), *, is_filtered: bool = True, root: str = "") -> None:
+        """Start an empty selection of local files to send with a task.
+
+        `excluded_names` are skipped because they are sent another way. With `is_filtered`, so are ignored files, as in
+        `.gitignore`. A source inside `root` keeps its path relative to it.
+        """
         self.members: dict[str, Member] = {}  # by name in the task's directory
         self.sources: list[list[Member]] = []  # the same members, grouped by source
         self.has_directory = False  # whether one of the sources is a directory
@@ -114,6 +119,10 @@ class FileSet:
                 self._add_contents(member, source_prefix, inner_rules, skipped)
 
     def _advice_for_link(self, link: Member) -> str:
+        """Return advice for the error about a symlink that points outside the directory being sent.
+
+        .taskdignore is suggested only if ignore rules apply to this file set.
+        """
         if not self._is_filtered:
             return "pass --data a directory that also contains the target, or replace the link with a copy"
         # Specifying the link helps only if it then arrives at the same path. A path inside the root does. Any other
@@ -123,7 +132,11 @@ class FileSet:
         return "replace it with a copy, or exclude it in .taskdignore"
 
     def _add_member(self, member: Member) -> None:
-        """Add a member to the current source, unless it is already there. Two files must not share a name."""
+        """Add a file, directory or symlink to the set to upload, under the latest source. Duplicates are ignored.
+
+        Raises InvalidRequest if two different files would get the same name in the task's directory, or there are too
+        many.
+        """
         if not member.name:
             return  # The task's directory itself needs no member.
         other = self.members.setdefault(member.name, member)
@@ -146,7 +159,11 @@ def _make_member(name: str, path: str, status: os.stat_result) -> Member:
 
 
 def collect(sources: Collection[Source], excluded_names: Collection[str] = (), root: str = "") -> FileSet:
-    """Collect the files of these sources. A source inside another one is sent even if the outer one excludes it."""
+    """Gather the files to upload from the paths that the user specified, applying the ignore rules.
+
+    A source inside another one is sent even if the outer one excludes it. `excluded_names` are skipped because they are
+    sent another way. Sources under `root` keep their relative paths.
+    """
     file_set = FileSet(excluded_names, root=root)
     for source in sources:
         inner = {other.name for other in sources if _is_nested_in(other, source)}

@@ -43,7 +43,11 @@ class Packer:
         self._pending: dict[tuple[str, ...], SubmissionRecord] = {}  # by `archives_key` and command arguments
 
     def input_fields(self, data: bytes | BinaryIO | None, *, is_array: bool) -> dict[str, str]:
-        """Return the API field for standard input: `input` if it is small, `input_file` if large, none if empty."""
+        """Return the submission field that carries a task's standard input, or {} if there is none.
+
+        Small input is sent inline as `input`. Larger input is added to the files to upload, and referenced by
+        `input_file`. Arrays have a different size threshold.
+        """
         if not data:
             return {}
         bytes_max = ARRAY_INPUT_BYTES_MAX if is_array else INPUT_BYTES_MAX
@@ -69,7 +73,10 @@ class Packer:
         environment_choice: EnvironmentChoice = NO_CHOICE,
         retry: RetryInputs | None = None,
     ) -> TaskInputs:
-        """Find a task's files and hash their archives. See `task_inputs.gather` for arguments and errors."""
+        """Find the local files to send with a task, and hash their archives without uploading them.
+
+        See `task_inputs.collect_inputs` for arguments and errors.
+        """
         return task_inputs.collect_inputs(
             task,
             directory,
@@ -91,7 +98,10 @@ class Packer:
     def add_pending(
         self, task: TaskDraft, inputs: TaskInputs, command_args: Sequence[str], directory: str, to: str
     ) -> None:
-        """Hold the record of a task's paths until `on_accepted` receives the task's ID."""
+        """Remember a new task's local paths, to be recorded under its ID once `on_accepted` receives that.
+
+        Only the latest PENDING_MAX records are kept.
+        """
         if task.fetch or references_files(inputs.fields):
             self.has_files = True
         record = SubmissionRecord.create(directory, to).with_inputs(task, command_args, inputs)
@@ -102,9 +112,10 @@ class Packer:
             del self._pending[next(iter(self._pending))]
 
     def on_accepted(self, body: bytes, response: bytes) -> None:
-        """Save the pending records of newly accepted tasks in the user's cache, for later fetches and retries.
+        """Save the local paths and `fetch` patterns of newly accepted tasks, for later fetches and retries.
 
-        `body` is the request JSON, and `response` is the daemon's response with the task IDs.
+        They go into the user's cache, by task ID. `body` is the request JSON, and `response` is the daemon's response
+        with the task IDs.
         """
         submitted = json.loads(body)
         ids = json.loads(response)["ids"]

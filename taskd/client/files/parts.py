@@ -37,10 +37,10 @@ def estimate_weight(members: Collection[Member]) -> int:
 
 
 def split_into_parts(sent: Sequence[Members], data: Sequence[Members]) -> tuple[list[Members], list[list[Members]]]:
-    """Split the members of each source into parts, so that the task has at most ARCHIVES_MAX archives.
+    """Split a task's files into at most ARCHIVES_MAX archives, so that a change re-uploads only one part.
 
-    Returns one list of parts for all of `sent`, and one list for each source of `data`. The small sources of `sent`
-    share its first part.
+    `sent` and `data` have one list of files per `--send` and `--data` path. Returns one list of parts for all of
+    `sent`, and one list for each path of `data`. The small paths of `sent` share its first part.
     """
     by_weight = sorted(sent, key=estimate_weight, reverse=True)
     large = [
@@ -63,6 +63,7 @@ class _SortedSource:
     """The members of one file or directory in part order: small files first, then by name."""
 
     def __init__(self, members: Members) -> None:
+        """Sort the files, and rank the positions at which a large source could be split into separate archives."""
         by_name = sorted(members, key=attrgetter("name"))
         self._members = by_name
         self._cuts: list[int] = []  # positions in `_members`, the best first

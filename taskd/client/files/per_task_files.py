@@ -62,7 +62,10 @@ def find_paths(send: Sequence[str], array: ArrayField) -> PerTaskPaths:
 
 
 def expand_for_first_task(args: Sequence[str], array: ArrayField) -> list[str]:
-    """Fill the placeholders in `args` with the first array task's values. Raises InvalidRequest."""
+    """Fill placeholders such as `{lr}` in `args` with the values of the sweep's first task.
+
+    This gives a concrete example that can be checked before submitting. Raises InvalidRequest.
+    """
     fill = _make_filler(array.get("names", ()))
     first = next(indexed_items(array), None)
     if first is None:
@@ -72,7 +75,10 @@ def expand_for_first_task(args: Sequence[str], array: ArrayField) -> list[str]:
 
 
 def _make_filler(names: Sequence[str]) -> Callable[[str, int, Any], str]:
-    """Return a function that fills a template with an array task's index and item."""
+    """Return `fill(template, index, item)`, which expands the placeholders in a string for one array task.
+
+    `names` are the array's named parameters, and `item` has one value for each. Without names, `item` replaces `{}`.
+    """
     placeholders = Placeholders(names)
 
     def fill(template: str, index: int, item: Any) -> str:
@@ -152,7 +158,11 @@ class PerTaskFiles:
         return [member for file_set in self._sets.values() for member in file_set.files]
 
     def exclude_shared(self, shared_files: FileSet, data_links: Collection[str]) -> None:
-        """Drop files that every array task gets anyway, because they were also specified without a placeholder."""
+        """Drop the per-task files that are also in `shared_files`, which every task of the array gets anyway.
+
+        Raises InvalidRequest if two different files have the same name, or a file is under one of the --data paths in
+        `data_links`.
+        """
         for file_set in self._sets.values():
             for member in file_set.files:
                 if any(f"{member.name}/".startswith(f"{link}/") for link in data_links):
@@ -167,9 +177,10 @@ class PerTaskFiles:
                 del file_set.members[member.name]
 
     def add_archives(self, archives: Archives) -> dict[str, dict[str, int]]:
-        """Add the per-task files to `archives`, and return the `per_task_archives` API field.
+        """Pack the input files that differ per array task, and return the `per_task_archives` API field.
 
-        For each stored file's name, that field maps the paths in the file to the offsets of their archives.
+        Each path becomes a tar archive, and small ones are concatenated into one file in `archives`. The field maps
+        each file's name to the offsets of its archives, by path, so that a task unpacks only its own.
         """
         members_by_path = {path: list(file_set.members.values()) for path, file_set in self._sets.items()}
         sizes = {path: total_size(members) + HEADERS_BYTES for path, members in members_by_path.items()}

@@ -95,8 +95,9 @@ def save(records: Mapping[str, SubmissionRecord]) -> None:
 
 
 def load(tasks: Mapping[str, str | None]) -> dict[str, SubmissionRecord]:
-    """Load the records of those tasks that this user submitted or retried on this machine.
+    """Load the local records of where these tasks were submitted and with which file paths, by task ID.
 
+    `taskd retry` and `taskd fetch` need them. Only tasks that this user submitted or retried on this machine have one.
     `tasks` maps each ID to the ID of its original (`sweep` or `retry_of`), or to None. A retry without a record, such
     as one made in the dashboard, uses the original's.
     """
@@ -123,7 +124,10 @@ def _decode(record: dict[str, Any]) -> SubmissionRecord:
 
 
 def add_fetched(submitted_ns: int, files: Mapping[str, os.stat_result]) -> None:
-    """Record that a fetch of this submission just wrote the files at these paths."""
+    """Record the files that a fetch just wrote, so that later fetches and retries do not take them for edits.
+
+    `submitted_ns` identifies the submission that produced them. `files` is keyed by local path.
+    """
     now_ns = time.time_ns()
     records = {
         _fetched_key(path): FetchRecord(status.st_size, status.st_mtime_ns, submitted_ns, now_ns)
@@ -164,7 +168,10 @@ def archives_key(fields: Mapping[str, Any]) -> str:
 
 
 def _owners(*directories: str) -> Iterator[tuple[Path, int]]:
-    """Yield (path, owner UID) for these directories and all their parents. A symlink also yields its target's UID."""
+    """Yield (path, owner UID) for these directories and all their parents. A symlink also yields its target's UID.
+
+    The owners are recorded at submission, to detect later that another user has taken over a directory.
+    """
     for directory in map(Path, directories):
         for path in (*reversed(directory.parents), directory):
             with suppress(OSError):

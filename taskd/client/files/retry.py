@@ -114,7 +114,11 @@ class Retry:
         return lines
 
     def changes_text(self) -> str:
-        """Return a line about the resent files, and their directory if it is not the current one. May be empty."""
+        """Return a notice for the user on whether the retry's input files have changed since they were first sent.
+
+        It also names the directory that they come from, unless that is the current one. Empty if there is nothing to
+        report.
+        """
         parts = []
         if others := sorted(self._directories and self._directories - {os.getcwd()}):
             parts.append(f"submitted in {short_list(others, LISTED_MAX)}")
@@ -132,6 +136,7 @@ class Retry:
         return ". ".join(filter(None, parts))
 
     def _ongoing_text(self) -> str:
+        """Return a warning about selected tasks that already have an unfinished retry, or "" if there are none."""
         if not self._ongoing_ids:
             return ""
         tasks = short_list([short_id(task_id) for task_id in self._ongoing_ids], LISTED_MAX)
@@ -152,6 +157,7 @@ class Retry:
         return f"these files no longer exist, so their tasks receive the copies that were sent before: {paths}"
 
     def _unknown_paths_text(self) -> str:
+        """Return a warning about retries that reuse old input files because their local paths are unknown, or ""."""
         if not self._ids_with_old_files:
             return ""
         tasks = short_list([short_id(task_id) for task_id in self._ids_with_old_files], LISTED_MAX)
@@ -163,9 +169,10 @@ class Retry:
         )
 
     def _retry_page(self, selection: dict[str, Any], *, same_files: bool) -> Any:
-        """Retry one page of the selection, with current files unless `same_files`. Return the daemon's response.
+        """Retry one page of the selected tasks, and return the daemon's response.
 
-        Each new task inherits the record of the task that it retries.
+        Unless `same_files`, their input files are sent again with their current contents. The paths come from this
+        machine's record of each submission, which the new task inherits.
         """
         now_ns = time.time_ns()
         plan = {} if same_files else json.loads(self._files.api.request(endpoints.retry_plan(selection)))["with_files"]

@@ -16,7 +16,10 @@ from taskd.files.patterns import expand_braces, is_literal, matches, may_contain
 
 
 def literal_prefixes(patterns: Iterable[str]) -> set[str]:
-    """Return each pattern's path before its first wildcard, unless that is only `.` or `..`. It may be a file."""
+    """Return the output directories that fetch patterns cover: each one's path before its first wildcard.
+
+    For example, `out/*.csv` gives `out`. A prefix may also be a file. One that is only `.` or `..` is omitted.
+    """
     prefixes = set()
     for pattern in expand_braces(patterns):
         parents, rest = split_parents(pattern)

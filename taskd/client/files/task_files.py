@@ -131,11 +131,13 @@ class TaskFiles:
     def gather(
         self, options: Mapping[str, Any], directory: str, words: Sequence[str], choice: EnvironmentChoice | None = None
     ) -> task_inputs.TaskInputs:
-        """Find the files of `send`, `data` and `project`, and hash their archives.
+        """Find the local files that the options `send`, `data` and `project` specify, and hash their archives.
+
+        Nothing is uploaded yet.
 
         Args:
-            options: See `named`.
-            directory: See `named`.
+            options: A task's options.
+            directory: The base for relative paths. If empty, the current directory.
             words: The task's command, split into arguments.
             choice: Overrides the `choice` attribute.
 
@@ -244,9 +246,10 @@ class TaskFiles:
             self._upload(name, progress)
 
     def _upload(self, name: str, progress: TransferProgress) -> None:
-        """Pack a known archive straight into an upload. Raises FilesChanged if its size or hash has changed.
+        """Upload a previously hashed archive by packing its files again, directly into the request body.
 
-        The daemon checks the hash, so the bytes are not hashed again here.
+        Raises FilesChanged if its size or hash has changed. The daemon checks the hash, so the bytes are not hashed
+        again here.
         """
         description, pack, size, _ = self._archives.known[name]
         changed_error = FilesChanged(f"{description} changed while it was being sent: try again")
@@ -519,7 +522,11 @@ class TaskFiles:
 
 
 def _load_records(details: Iterable[TaskDetail]) -> dict[str, SubmissionRecord]:
-    """Load these tasks' submission records by ID. An array task's record is under its array's ID."""
+    """Load the local records of where these tasks were submitted, which determine where their files go.
+
+    The result is keyed by task ID, or by the array's ID for an array task. A retry without a record uses its
+    original's.
+    """
     originals = {}
     for detail in details:
         submitted_id = detail.array or detail.id
@@ -528,9 +535,10 @@ def _load_records(details: Iterable[TaskDetail]) -> dict[str, SubmissionRecord]:
 
 
 def _make_destination(detail: TaskDetail, record: SubmissionRecord | None) -> Destination:
-    """Return the destination for a task's files, with the patterns that the user specified according to `record`.
+    """Return where to write a task's result files, and which patterns they must match.
 
-    Without a record, the daemon's patterns are used, and `start=None` marks them as untrusted.
+    `record` is what this machine saved at submission. Without it, the daemon's patterns are used, and `start=None`
+    marks them as untrusted.
     """
     if record is None or not record.fetch:
         return Destination(detail.fetch, start=None, submitted_ns=round(detail.submitted * 1e9))
@@ -538,7 +546,10 @@ def _make_destination(detail: TaskDetail, record: SubmissionRecord | None) -> De
 
 
 def _replace_archive_name(document: Any, old_name: str, new_name: str) -> Any:
-    """Return a request's JSON document with one archive name replaced."""
+    """Return a request's JSON document with an archive's name (its hash) replaced in all keys and values.
+
+    Needed when input files changed between hashing and upload, which gives their archive a new name.
+    """
     if isinstance(document, dict):
         return {
             _replace_archive_name(key, old_name, new_name): _replace_archive_name(value, old_name, new_name)

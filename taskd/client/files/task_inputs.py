@@ -87,7 +87,10 @@ class TaskInputs(NamedTuple):
 
     @property
     def ignored(self) -> list[str]:
-        """The ignored paths in the sent directories, relative to the command's working directory."""
+        """The paths that were not sent because of ignore rules, relative to the command's working directory.
+
+        This includes the project's .git directory, unless it was sent.
+        """
         names = list(self.sent.ignored_names)
         is_repository = bool(self.root) and os.path.isdir(os.path.join(self.root, ".git"))
         if is_repository and ".git" not in self.sent.members:
@@ -205,7 +208,7 @@ def is_within(name: str, roots: Collection[str]) -> bool:
 
 
 def warn_about_notes(inputs: TaskInputs) -> None:
-    """Issue the notes about a task's files as Python warnings.
+    """Emit the notices that came up while packing a task's files and project, as Python warnings.
 
     Ignored files inside Python packages get a warning too, because the Python API shows no list of excluded files.
     """

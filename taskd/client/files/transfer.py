@@ -36,6 +36,7 @@ class UploadBody:
         self._on_sent = on_sent
 
     def write(self, data: bytes, /) -> None:
+        """Send a chunk and report progress. Raises the given error if the body would exceed its declared size."""
         if self.sent_bytes + len(data) > self._size:
             raise self._too_long_error
         self._connection.write(data)

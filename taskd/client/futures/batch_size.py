@@ -50,7 +50,7 @@ class BatchSizer:
         return max(1, int(bounded))
 
     def next_pause_s(self) -> float:
-        """Count one more task for `submit`, and return how long it should first wait for the previous task.
+        """Count a new batch from `Executor.submit`, and return how long to first wait for the previous one.
 
         This is 0, except for PAUSES short pauses early on. Without them, a loop of `submit` would create thousands of
         tasks before the first result shows that the calls are short enough to be batched.
@@ -62,7 +62,10 @@ class BatchSizer:
         return PAUSE_S if remainder == 0 and period <= PAUSES else 0.0
 
     def on_finished(self, size: int, duration_s: float, stderr_bytes: int = 0) -> None:
-        """Record that a task with `size` calls took `duration_s` seconds."""
+        """Record that a task with `size` calls took `duration_s` seconds, to size the next batches.
+
+        Heavy stderr output counts as extra time, so that batches stay too small for the worker to truncate it.
+        """
         # Calls with a lot of stderr output count as slow.
         duration_s = max(duration_s, TARGET_TASK_S * stderr_bytes / TARGET_STDERR_BYTES)
         self._size = size

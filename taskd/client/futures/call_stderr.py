@@ -26,7 +26,10 @@ def print_stderr(result: Result, client: Client) -> None:
 
 
 def _print_recorded(result: Result, client: Client) -> None:
-    """Print the stderr of the attempts that the result does not cover."""
+    """Print the stderr that the daemon recorded for a task's earlier attempts, or for all if it has no result.
+
+    A result already contains the stderr of the attempt that produced it.
+    """
     try:
         attempts = client.handle(result.id).info().attempts
     except TaskdError as error:
@@ -40,6 +43,7 @@ def _print_recorded(result: Result, client: Client) -> None:
 
 
 def _print_tail(task_id: str, text: str, missing_bytes: int) -> None:
+    """Print the end of a remote call's stderr locally, with a note if `missing_bytes` before it were dropped."""
     if missing_bytes > 0:
         _write(
             f"[taskd: the first {missing_bytes} bytes that task {short_id(task_id)} wrote to stderr were not kept]\n"

@@ -96,6 +96,11 @@ class Executor(futures.Executor):
         access: str | os.PathLike[str] | None = None,
         **options: Unpack[Options],
     ) -> None:
+        """Connect to the cluster, upload the files that all calls share, and prepare to run calls on workers.
+
+        The first four parameters are those of ProcessPoolExecutor. Unless `python` or `software` is given, calls run
+        only on workers with this Python version. The class documents all parameters.
+        """
         _check_pool_arguments(max_workers, mp_context, initializer, initargs)
         task_options = _task_options(options, python)
         executor_id = secrets.token_hex(16)
@@ -318,6 +323,7 @@ class Executor(futures.Executor):
 def _check_pool_arguments(
     max_workers: int | None, mp_context: BaseContext | None, initializer: object, initargs: tuple[Any, ...]
 ) -> None:
+    """Validate the arguments that Executor shares with ProcessPoolExecutor. Raises ValueError, TypeError."""
     if max_workers is not None and max_workers < 1:
         raise ValueError("max_workers must be greater than 0")
     if mp_context is not None and mp_context.get_start_method() == "fork":

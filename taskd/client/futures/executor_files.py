@@ -25,9 +25,9 @@ class ExecutorFiles(NamedTuple):
 
 
 def upload_files(files: TaskFiles, options: Mapping[str, Any], python: str) -> ExecutorFiles:
-    """Upload the files in these options. `python` is the minor version that has to run the calls.
+    """Upload an Executor's `send`, `data` and `project` files, and return how its tasks reference them.
 
-    Raises TaskdError, OSError.
+    `python` is the minor version that has to run the calls. Raises TaskdError, OSError.
     """
     files.choice = EnvironmentChoice(python)
     collected_inputs: list[TaskInputs] = []

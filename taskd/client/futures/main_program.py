@@ -70,17 +70,21 @@ class MainProgram:
         self._redefined_names: set[str] = set()  # functions and classes of the initializer that were redefined
 
     def snapshot_for_initializer(self, names: Set[str]) -> VariableSnapshot:
-        """Take the snapshot that each process loads first, and freeze its variables. Raises pickle.PicklingError."""
+        """Pickle the globals `names` that the executor's initializer uses, for each process to load first.
+
+        Later snapshots omit these variables, because sending them again would undo the initializer's work. Raises
+        pickle.PicklingError.
+        """
         with self._lock:
             snapshot = self._take_snapshot(names)
             self._initializer_variables = {name: variable.value for name, variable in snapshot.variables.items()}
             return snapshot
 
     def check_for_changes(self, *, in_large_variables: bool) -> None:
-        """Drop the current snapshot if the main program changed one of its variables, or a task that used it failed.
+        """Discard the cached pickle of the main program's globals if stale, so that later calls get a new one.
 
-        Reassignment is always detected. In-place changes are detected by hashing, which is done for large variables
-        only if `in_large_variables` is set.
+        It is stale if one of its variables changed, or a task that used it failed. Reassignment is always detected.
+        In-place changes are detected by hashing, which is done for large variables only if `in_large_variables` is set.
         """
         with self._lock:
             if self._current_snapshot.has_failed:
@@ -99,7 +103,10 @@ class MainProgram:
                     break
 
     def snapshot_with(self, names: Set[str]) -> VariableSnapshot:
-        """Return a snapshot that includes these variables. Raises pickle.PicklingError."""
+        """Return a pickled snapshot of the `__main__` globals that includes `names`, to send along with calls.
+
+        The current snapshot is reused if it has them all. Raises pickle.PicklingError.
+        """
         with self._lock:
             if not names <= self._current_snapshot.names:
                 self._current_snapshot = self._take_snapshot(
@@ -108,9 +115,10 @@ class MainProgram:
             return self._current_snapshot
 
     def _take_snapshot(self, names: Set[str]) -> VariableSnapshot:
-        """Pickle these globals and all that they use, except the initializer's. Raises pickle.PicklingError.
+        """Pickle these globals of `__main__` and all that they use, for the processes on the workers to load.
 
-        One pickler writes all variables, so objects that they share stay shared.
+        The initializer's variables are omitted, because they are sent once and never replaced. One pickler writes all
+        variables, so objects that they share stay shared. Raises pickle.PicklingError.
         """
         current_globals = main_globals()
         output = PickleOutput(self._blobs)
@@ -157,16 +165,18 @@ class _VariablePickler(CallPickler):
         return self._references.get(id(value))
 
     def pickles_value_of(self, name: str) -> bool:
-        """Whether this global is pickled along with a function that uses it: always, unless it is the initializer's.
+        """Whether a global's value is pickled with each function that uses it: yes, unless the initializer uses it.
 
-        The function may run before the snapshot has finished loading, as `__init_subclass__` does.
+        The initializer's variables are sent only once, because replacing them would undo its work. Other values must
+        accompany the function, which may run before all globals have been unpickled, as `__init_subclass__` does.
         """
         return name not in self._initializer_variables
 
     def reducer_override(self, value: Any) -> Reduced:
-        """Pickle an object by value, even if the main program defines it. A lock becomes a new, unlocked one.
+        """Pickle an object of the main program by value, since a worker cannot import it from `__main__`.
 
-        That is enough, because a global lock only protects the variables of its own process.
+        A lock becomes a new, unlocked one. That is enough, because a global lock only protects the variables of its own
+        process.
         """
         if type(value) in _LOCKS:
             return getattr(threading, _LOCKS[type(value)]), ()
@@ -216,10 +226,10 @@ def _fingerprint(value: object) -> Variable:
 
 
 def _mutable_parts(value: Any) -> object:
-    """Return the parts of a value that can change in place, for its digest, or None if there are none.
+    """Return what to hash to detect in-place changes to a global of the main program, or None if nothing can.
 
     That is the value itself, except for functions and classes of the main program, of which pickle would write only the
-    name. Methods are compared by identity.
+    name. For those it is their closure, defaults and attributes. Methods are compared by identity.
     """
     if not name_in_main(value):
         return value
@@ -260,7 +270,11 @@ def _imported_objects() -> dict[int, tuple[str, str, object]]:
 
 
 def _has_simple_state(value: object, user_modules: Mapping[str, ModuleType]) -> bool:
-    """Whether the whole state of an object is in its items or its `__dict__`."""
+    """Whether an object's whole state is in its items or `__dict__`, so that it can be restored in place.
+
+    A worker can then refill its own instance of a module global with the client's contents, which keeps all references
+    to it valid.
+    """
     value_type = type(value)
     if value_type in (dict, list, set, object, SimpleNamespace):
         return True

@@ -115,7 +115,11 @@ class ManagerThread:
                 self._wake()
 
     def close(self, wait: bool, *, is_interrupted: bool = False) -> None:
-        """Stop the processes and close the client once all tasks have finished. Ctrl-C cancels those tasks."""
+        """Shut down the executor: once all tasks have finished, stop its processes and close the client.
+
+        With `wait`, block until then. `is_interrupted`, or Ctrl-C during the wait, cancels the remaining tasks. Does
+        nothing in a forked child.
+        """
         if self.is_forked:
             return
         with self.lock:
@@ -168,7 +172,10 @@ class ManagerThread:
                     self._fail(self._in_flight, error)
 
     def _handle_requests(self) -> bool:
-        """Process other threads' submit and cancel requests. Return whether results are still outstanding."""
+        """Process other threads' submit and cancel requests, and return whether results are still outstanding.
+
+        After False, the manager thread must exit: it is already marked as stopped.
+        """
         if self._is_interrupted:
             for batch in [*self._in_flight.values(), *self._batches_to_submit]:
                 batch.cancel()
@@ -229,9 +236,9 @@ class ManagerThread:
         return task
 
     def _open_streams(self) -> None:
-        """Send the requests of streams that are not open yet, except during a pause.
+        """Send the pending HTTP requests that submit tasks or stream their results, unless backing off.
 
-        If too many streams are open, they are first merged into a few that ask for the missing results.
+        If too many result streams are open, they are first merged into a few that request the missing results.
         """
         open_streams = [stream for stream in self._streams if stream.is_open]
         if len(open_streams) > STREAMS_MAX:
@@ -248,6 +255,11 @@ class ManagerThread:
         return [batch for batch in batches if batch.submissions == 1]
 
     def _cancel_tasks(self, batches: list[CallBatch]) -> None:
+        """Finish these batches of Executor calls locally, and cancel their tasks in the cluster, best effort.
+
+        Batches that are no longer in flight are ignored. A submission that the daemon has not accepted yet is
+        withdrawn.
+        """
         cancelled = [batch for batch in batches if self._in_flight.pop(batch.task_id, None) is not None]
         for batch in cancelled:
             self._finish(batch, None)
@@ -265,9 +277,10 @@ class ManagerThread:
                 self._client.transport.request(endpoints.cancel({"ids": group.ids, "states": ["queued"]}))
 
     def _read(self, reader: socket.socket, writer: socket.socket) -> None:
-        """Read what has arrived. Sleeps until there is something to read or to do.
+        """Read the task results that have arrived on the open streams, and resolve their batches.
 
-        `reader` and `writer` are the socket pair through which `_wake` interrupts the sleep.
+        Sleeps until there is a result or a request to handle. `reader` and `writer` are the socket pair through which
+        `_wake` interrupts the sleep.
         """
         with self.lock:
             has_work = (
@@ -374,7 +387,10 @@ class ManagerThread:
                 self._resubmit(batch, error, is_new_task=False)
 
     def _resubmit(self, batch: CallBatch, error: Exception, *, is_new_task: bool) -> None:
-        """Resubmit a batch. If it keeps its ID and the cluster still has the task, it does not run twice."""
+        """Queue a batch of calls for another submission, or fail it with `error` after SUBMISSIONS_MAX tries.
+
+        Unless `is_new_task` is set, it keeps its task ID, so it does not run twice if the cluster still has the task.
+        """
         if batch.submissions >= SUBMISSIONS_MAX:
             self._finish(batch, error)
             return

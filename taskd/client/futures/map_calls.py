@@ -47,9 +47,10 @@ class MapCalls:
         self._is_stopped = False
 
     def read(self, count: float = math.inf) -> None:
-        """Pickle up to `count` more items, and send them in batches. Waits while the pickles take too much memory.
+        """Take up to `count` more items from the input of `map`, pickle them, and submit them in batches.
 
-        Raises what the iterator raises, and TimeoutError.
+        For backpressure, this blocks until a batch finishes if the pickles take too much memory. Raises what the input
+        iterator raises, and TimeoutError.
         """
         self._is_reading = True
         try:
@@ -73,9 +74,10 @@ class MapCalls:
             self._send()
 
     def values(self) -> Iterator[Any]:
-        """Yield the values in order, reading one new item for each. Closing early cancels the remaining calls.
+        """Yield the results of `Executor.map` in input order. Closing early cancels the remaining calls.
 
-        Raises the exception of the first call that failed, and TimeoutError.
+        For each result consumed, one more input item is read and submitted, so the number of buffered calls stays
+        bounded. Raises the exception of the first call that failed, and TimeoutError.
         """
         try:
             while (batch := self._next_batch()) is not None:
@@ -111,7 +113,10 @@ class MapCalls:
             return self._batches[0] if self._batches else None
 
     def _send(self) -> None:
-        """Send as many batches as may run. The caller holds the lock."""
+        """Submit the unsent calls of this `map` in batches, up to the limit on running batches.
+
+        The caller holds the lock.
+        """
         while self._unsent_calls and self._running_batch_count < self._sizer.tasks_max:
             size = self._sizer.next_size(len(self._unsent_calls))
             if self._is_reading and len(self._unsent_calls) < size:
@@ -137,6 +142,7 @@ class MapCalls:
             self._batch_finished.notify_all()
 
     def _stop(self) -> None:
+        """Abandon the `map`: drop the calls that were not sent yet, and cancel the submitted batches."""
         with self._batch_finished:
             self._is_stopped = True
             self._unsent_calls.clear()

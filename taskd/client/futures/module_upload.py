@@ -173,7 +173,11 @@ def pack(names: Iterable[str]) -> bytes:
 
 
 def _zip_archive(roots: dict[str, int], paths: dict[str, str]) -> bytes:
-    """Zip the files at `paths` under their names. ZipInfo gives all the same time, so the bytes are reproducible."""
+    """Return a reproducible zip of the user's modules to send to workers. All members get the same timestamp.
+
+    `paths` maps member names to local files. `roots` maps each import root directory to its inode, so that a worker can
+    tell whether it sees the same directory.
+    """
     content = io.BytesIO()
     with zipfile.ZipFile(content, "w") as archive:
         archive.writestr(zipfile.ZipInfo(ROOTS_MEMBER), json.dumps(roots))

@@ -49,7 +49,7 @@ def make_class(
 
 
 def fill_enum(enum: Any, state: tuple[Any, dict[str, dict[str, Any]]]) -> None:
-    """Restore an enum's methods, and the attributes that `__init__` set on each member."""
+    """Finish unpickling an enum class: restore its methods, and the attributes `__init__` set on each member."""
     class_state, attributes_by_member = state
     cloudpickle._class_setstate(enum, class_state)
     for name, attributes in attributes_by_member.items():

@@ -82,7 +82,10 @@ class PickleOutput:
         self._buffers: list[Blob] = []
 
     def on_buffer(self, buffer: pickle.PickleBuffer) -> bool:
-        """The `buffer_callback` of a pickler: returns whether the data of an array stays inside the pickle."""
+        """Move a large buffer, such as a NumPy array's data, out of the pickle into a separate blob.
+
+        This is the pickler's `buffer_callback`, so it returns True if the data stays inside the pickle.
+        """
         data = buffer.raw()
         if len(data) <= ARGUMENTS_BYTES_MAX or len(self._buffers) == BUFFERS_MAX:
             return True
@@ -155,9 +158,10 @@ class CallPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         self.names: set[str] = set()
 
     def reducer_override(self, value: Any) -> Reduced:
-        """Pickle a function or class of the main program by name, and add that name to `names`. Copy anything else.
+        """Pickle hook: pickle a function or class of the main program by name, and anything else by value.
 
-        Pickle calls this for each object that is not of a basic type.
+        Each such name is added to `names`, so that its definition can be sent separately. Pickle calls this for each
+        object that is not of a basic type, and NotImplemented selects its default behavior.
         """
         if name := name_in_main(value):
             self.names.add(name)
@@ -169,7 +173,10 @@ class CallPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         return False
 
     def reduce_by_value(self, value: Any) -> Reduced:
-        """Reduce an object so that it is copied. Importable objects are still pickled by name."""
+        """Return the `__reduce__` tuple that sends an object's contents to a worker instead of its name.
+
+        This adds special cases to cloudpickle's `reducer_override`. Importable objects are still pickled by name.
+        """
         if isinstance(value, FunctionType) and value.__globals__ is main_globals():
             return self._reduce_main_function(value)
         if isinstance(value, CachedFunction | typing.NewType):
@@ -238,7 +245,7 @@ def _reduce_wrapper(value: Any) -> Reduced:
 
 
 def _reduce_class(cls: Any, reduced: Reduced) -> Reduced:
-    """Extend cloudpickle's reduction of a class with slots, and for an enum with aliases and member attributes."""
+    """Patch how cloudpickle reduces a class, to preserve `__slots__`, enum aliases and member attributes."""
     if reduced is NotImplemented:
         return reduced
     make, arguments, *rest = reduced

@@ -75,6 +75,7 @@ def _walk_hint(hint: Any, seen: list[Any]) -> Iterator[Any]:
 
 
 def _list_hint_children(hint: Any) -> list[Any]:
+    """Return the type hints directly nested in `hint`, such as generic arguments or a class's field types."""
     if origin := typing.get_origin(hint):
         return [origin, *typing.get_args(hint)]
     if isinstance(hint, type):
@@ -87,7 +88,10 @@ def _list_hint_children(hint: Any) -> list[Any]:
 
 
 def _list_field_hints(kind: type) -> list[Any]:
-    """Return the hints of a class's fields, and each `pydantic.Field` that a dataclass has as a default."""
+    """Return the type hints of a class's fields, so that a walk over a parameter's hint covers nested types.
+
+    A dataclass's `pydantic.Field` defaults are included too. The list is empty for a class without declared fields.
+    """
     if _is_from_pydantic(kind):
         return [field.annotation for field in getattr(kind, "__pydantic_fields__", {}).values()]
     if dataclasses.is_dataclass(kind):
@@ -152,6 +156,7 @@ class _EnumStandIn(abc.ABC):  # An ABC, because `_stand_in_for_enum` needs `regi
 
     @classmethod
     def member_for(cls, value: Any) -> enum.Enum:
+        """Return the member of the original enum whose JSON form is `value`. Raises ValueError."""
         for member, json_value in zip(cls.members, cls.json_values, strict=True):
             # In Python, True equals 1.0.
             if json_value == value and isinstance(json_value, bool) == isinstance(value, bool):

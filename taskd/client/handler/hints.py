@@ -36,7 +36,10 @@ class Parameters:
     """The parameters of one function. `schema` is their JSON Schema, as the worker advertises it."""
 
     def __init__(self, function: Callable[..., Any], *, takes_params: bool) -> None:
-        """With `takes_params`, the first parameter gets all params as one value. Raises UnusableHint."""
+        """Build the JSON Schema and the params decoder for a handler function from its type hints.
+
+        With `takes_params`, the first parameter gets all params as one value. Raises UnusableHint.
+        """
         self._takes_params = takes_params
         self._named: dict[str, _Parameter] = {}
         self._extra_reader: HintReader | None = None  # reads the values for **keywords, if the function has them
@@ -76,6 +79,10 @@ class Parameters:
         return (), self._keywords(value, params)
 
     def _add(self, function: Callable[..., Any], declared: inspect.Parameter) -> None:
+        """Register how to decode the JSON params for one parameter in the handler's signature.
+
+        One declared parameter may expand to several named ones, or accept all other names, as `**kwargs` does.
+        """
         for parameter in _parameters_for(function, declared):
             if parameter.takes_other_names:
                 self._extra_reader = parameter.reader
@@ -140,7 +147,11 @@ def _allow_combined_flags(schema: dict[str, Any], readers: list[HintReader]) -> 
 
 
 def _forbid_unknown_fields(schema: dict[str, Any], *, should_skip_root: bool) -> bool:
-    """Forbid unknown fields in all objects with named fields. Returns whether any object allowed them before."""
+    """Modify a JSON Schema so that objects with named fields reject unknown ones. Returns whether it changed.
+
+    msgspec would silently drop such fields. `should_skip_root` exempts the top-level object, for a handler that accepts
+    extra params.
+    """
     has_changed = False
     for name, definition in schema.get("$defs", {}).items():
         if should_skip_root and schema["$ref"] == f"#/$defs/{name}":
@@ -195,7 +206,10 @@ def _parameters_for(function: Callable[..., Any], declared: inspect.Parameter) -
 
 
 def _unpack_typed_dict(typed_dict: Any) -> Iterator[_Parameter]:
-    """Yield a parameter for each key. Propagates `HintReader`'s exceptions."""
+    """Yield a handler parameter for each key of the TypedDict in a `**kwargs: Unpack[...]` annotation.
+
+    Raises TypeError, and propagates `HintReader`'s exceptions.
+    """
     if not hasattr(typed_dict, "__required_keys__"):
         raise TypeError("Unpack needs a TypedDict")
     for name, hint in typing.get_type_hints(typed_dict, include_extras=True).items():

@@ -107,7 +107,10 @@ class TaskFunction(Protocol[Arguments, Returned_co]):
 def add_submit_methods(
     function: Callable[Arguments, Returned], type: str, options: Mapping[str, Any]
 ) -> TaskFunction[Arguments, Returned]:
-    """Add the attributes of a TaskFunction to a function. It remains a regular function for `inspect` and `pickle`."""
+    """Give a handler function `submit`, `asubmit` and `with_options` attributes that run it as a task.
+
+    It is modified in place rather than wrapped, so it remains a regular function for `inspect` and `pickle`.
+    """
     submitter = TaskSubmitter(function, type, options)
     vars(function).update(
         task_type=type, submit=submitter.submit, asubmit=submitter.asubmit, with_options=submitter.with_options
@@ -143,7 +146,7 @@ _destinations = [TaskDestination(_submit, _asubmit)]  # The last one applies.
 
 @contextmanager
 def override_destination(destination: TaskDestination) -> Iterator[None]:
-    """Send the tasks of all threads to another destination within the block."""
+    """Redirect the submissions of `@task` functions in all threads within the block, as tests do to record them."""
     _destinations.append(destination)
     try:
         yield

@@ -107,7 +107,11 @@ def parse_exit_code(fields: Json) -> int:
 
 
 def _receive_first_frames(end: StreamEnd) -> list[tuple[int, bytes]]:
-    """Send what is buffered, and wait for the shim's first frames. Raises StreamBroken if none arrive in time."""
+    """Flush the request that opens a stream, and return the first (kind, content) frames of the response.
+
+    The response comes from the shim, the task's parent process on the worker. Raises StreamBroken if it does not arrive
+    in time.
+    """
     deadline = time.monotonic() + RESPONSE_TIMEOUT_S
     while not end.is_closed and (remaining_s := deadline - time.monotonic()) > 0:
         wait_for([end.fileno()], [end.fileno()] if end.has_data_to_flush else [], remaining_s)

@@ -58,7 +58,10 @@ _BUILD_SETTINGS = ("config-settings", "extra-build-", "no-binary", "no-build", "
 def initial_notes(
     project: Project, local: LocalEnvironment, variables: Collection[str], *, uses_index: bool
 ) -> list[ProjectNote]:
-    """Return the notes that are known before package resolution. `variables` are the task's variable names."""
+    """Return warnings about local packages and settings that will not reach the worker.
+
+    These are the ones known before package resolution. `variables` are the names of the task's environment variables.
+    """
     notes = [
         *_unread_list_notes(project, local),
         *_environment_extras_notes(project, local, variables),
@@ -236,7 +239,10 @@ def _environment_extras_notes(
 
 
 def _import_paths_from_pth_files(project: Project, local: LocalEnvironment) -> dict[str, str]:
-    """Map the project directories that are importable only through a .pth file to that file's name."""
+    """Map the project directories that are importable only through a .pth file to that file's name.
+
+    The task's environment will not have that file, so the user is warned that such imports may fail.
+    """
     assert local.path is not None
     added: dict[str, str] = {}
     for file in filter(Path.is_file, local.path.glob(f"lib/python{local.python}/site-packages/*.pth")):
@@ -375,6 +381,7 @@ def _pip_files(local: LocalEnvironment) -> list[Path]:
 
 
 def _read_pip_file(file: Path) -> dict[str, str]:
+    """Return the [global] and [install] options of a pip configuration file; empty if it is missing."""
     parser = configparser.RawConfigParser()
     with contextlib.suppress(configparser.Error, ValueError):  # pip cannot use this file either.
         parser.read(file, "utf-8")

@@ -126,7 +126,11 @@ def _required_python(metadata: dict[str, Any]) -> str:
 
 
 def read_metadata(path: Path) -> dict[str, Any]:
-    """Parse a TOML file or a script's header; empty if there is none. Raises InvalidRequest."""
+    """Parse a TOML file such as pyproject.toml, or a script's inline metadata block (PEP 723).
+
+    Returns {} for a missing file, a script without such a block, or requirements.txt, which is not TOML. Raises
+    InvalidRequest.
+    """
     if not os.path.isfile(path) or path.name == REQUIREMENTS:
         return {}
     try:
@@ -237,7 +241,10 @@ def _pinned_python(directories: list[Path]) -> str:
 
 
 def _find_script(directory: Path, command_args: Sequence[str]) -> Path | None:
-    """Return a command's script if it has a header: the program itself, or else the first Python file."""
+    """Return the script that a command runs if it declares inline dependencies (PEP 723), otherwise None.
+
+    The script is the program itself if that is a relative path, or else the first Python file among the arguments.
+    """
     for position, arg in enumerate(command_args):
         is_relative_program = position == 0 and "/" in arg and not Path(arg).is_absolute()
         is_script = arg.endswith(".py") or is_relative_program

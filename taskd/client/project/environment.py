@@ -68,7 +68,7 @@ def describe_environment(
     sends_git: bool = False,
     environment_choice: EnvironmentChoice = NO_CHOICE,
 ) -> tuple[ProjectEnvironment | None, list[ProjectNote]]:
-    """Return a project's environment (None if it has none), and notes on what does not reach the workers.
+    """Work out the Python environment that workers must build for a project, with its exact packages.
 
     Args:
         project: The project.
@@ -77,6 +77,9 @@ def describe_environment(
         variables: The names of the task's environment variables, including its secrets.
         sends_git: The task gets the project's .git directory.
         environment_choice: The Python version and local environment to use, if already chosen.
+
+    Returns:
+        The environment (None if the project has none), and notes for the user on what does not reach the workers.
 
     Raises:
         InvalidRequest: Workers would be unable to build the environment, as far as can be determined locally.
@@ -151,7 +154,10 @@ def describe_environment(
 def _require_build_tools(
     project: Project, directories: list[LocalDirectory], resolution: Resolution, python: str, wheelhouse: str
 ) -> None:
-    """Raise InvalidRequest unless the wheelhouse has the tools that build the packages in these directories."""
+    """Raise InvalidRequest unless the wheelhouse has the build requirements of the project's local packages.
+
+    `wheelhouse` is the directory of wheels that workers install from. `directories` hold the packages' sources.
+    """
     build_tools = [line for directory in directories for line in directory.build_requirements]
     if build_tools:
         target = uv_commands.Target(python, resolution.architectures[0], wheelhouse)
@@ -220,9 +226,10 @@ def _reject_pip_target_settings(project: Project) -> None:
 
 
 def _option_lines(project: Project, *, has_wheelhouse: bool) -> list[str]:
-    """Return the index and build options in the project's requirements.txt, as lines for the workers' list.
+    """Return the index and build options of the project's requirements.txt, for the generated package list.
 
-    They have to be repeated there, because workers install from that list and not from the project's file.
+    They have to be repeated there, because workers install from that list and not from the project's file. None apply
+    to a project with a wheelhouse (a directory of prebuilt wheels).
     """
     assert project.manifest is not None
     if has_wheelhouse:
@@ -273,7 +280,10 @@ def _archive_contents(
 def _local_environment_contents(
     project: Project, local: LocalEnvironment, resolution: Resolution
 ) -> dict[str, bytes | Path]:
-    """Return the archive's optional files that describe the user's environment."""
+    """Return extra files, by archive name, that help a worker reproduce the user's Python environment.
+
+    They describe its conda packages, its modules, and the local packages built without isolation, where these apply.
+    """
     contents = local.conda.contents() if local.conda else {}
     if resolution.modules:
         contents[environment_archive.MODULES] = json.dumps(resolution.modules).encode()

@@ -135,10 +135,12 @@ def activated_path() -> str:
 def find_environment(
     project: Project, activated: str, architectures: Collection[str], *, is_list_usable: bool = True
 ) -> LocalEnvironment:
-    """Read the environment in the project's root, or else the activated one. Raises InvalidRequest and OSError.
+    """Find the user's virtual or conda environment for a project, and read its packages.
 
-    `architectures` are the workers'; empty if no worker is known. `is_list_usable` is False if the project's package
-    list could not be resolved, in which case even a virtual environment outside the project provides all its packages.
+    One in the project's root is preferred to the `activated` one; without either, the result is empty. `architectures`
+    are the workers'; empty if no worker is known. `is_list_usable` is False if the project's package list could not be
+    resolved, in which case even a virtual environment outside the project provides all its packages. Raises
+    InvalidRequest and OSError.
     """
     if project.is_script:
         return LocalEnvironment()
@@ -167,7 +169,10 @@ def find_environment(
 
 
 def _require_usable_on_workers(conda: CondaEnvironment, path: Path, *, matches_workers: bool) -> None:
-    """Raise InvalidRequest unless this machine `matches_workers`, and the environment was made for this machine."""
+    """Raise InvalidRequest if the local conda environment is for a platform that the workers cannot run.
+
+    `matches_workers` says whether this machine runs Linux on the workers' architecture.
+    """
     if not matches_workers or conda.platform not in ("", f"linux-{platform.machine().removeprefix('x86_')}"):
         raise InvalidRequest(
             f"the conda environment {path} is for {conda.platform or sys.platform}, and cannot run on the "
@@ -186,7 +191,11 @@ def _has_readable_list(project: Project) -> bool:
 def _read_environment(
     project: Project, path: Path, conda: CondaEnvironment | None, *, provides_packages: bool
 ) -> LocalEnvironment:
-    """List the packages of the environment at `path`, grouped by origin: conda, the project, or anywhere else."""
+    """List the packages of the environment at `path`, grouped by origin: conda, the project, or anywhere else.
+
+    With `provides_packages`, tasks get all of these packages. Otherwise the environment only supplies the versions of
+    those that the project declares.
+    """
     python = _read_python_version(path)
     root = Path(project.sent_root if provides_packages or path.is_relative_to(project.root) else project.root)
     environment = LocalEnvironment(

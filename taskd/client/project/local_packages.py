@@ -103,7 +103,7 @@ def local_directories(
 
 
 def _listed_names(project: Project) -> dict[Path, str]:
-    """Return the package names that the project's list assigns to directories."""
+    """Map local source directories to their package names, according to the lock file or requirements.txt."""
     assert project.manifest is not None
     if project.lock is not None:
         matches = _DIRECTORY_IN_LOCK.findall(project.lock.read_text("utf-8", "replace"))

@@ -48,6 +48,7 @@ def find_micromamba() -> Path:
 
 
 def _download() -> bytes:
+    """Download the pinned micromamba release for this CPU, verify its checksum, and return the executable."""
     if platform.machine() not in _BY_ARCHITECTURE:
         raise OSError(f"no micromamba build is available for {platform.machine()}")
     subdir, sha256 = _BY_ARCHITECTURE[platform.machine()]

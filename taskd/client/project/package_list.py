@@ -55,8 +55,10 @@ class PackageResolver:
         )
 
     def resolve_as_installed(self, target: Target) -> list[Pin]:
-        """Return the pins for a target: those of the lock file, or else the installed versions plus missing
-        dependencies.
+        """Return the exact package versions that reproduce the project's environment for the `target` Python.
+
+        They come from the lock file if there is one, or from a script's own uv settings. Otherwise they are the locally
+        installed versions plus any missing dependencies.
         """
         has_own_settings = self._project.is_script and uv_settings(self._manifest) and not target.wheelhouse
         if self._project.lock is not None or has_own_settings:
@@ -90,7 +92,11 @@ class PackageResolver:
         return _versions(found) <= _versions(pins) and self._has_locked_wheels(pins, other.python)
 
     def resolve_nearest(self, pins: Sequence[Pin], target: Target) -> list[Pin]:
-        """Resolve the packages again for a Python that cannot use `pins`, keeping the user's versions if possible."""
+        """Resolve the project's packages for a substitute Python version that is incompatible with `pins`.
+
+        A project with a lock file uses its locked versions. Otherwise the packages in the user's environment are all
+        included, at their installed versions where possible.
+        """
         if self._exported_pins is not None:
             return self._locked_pins(target)
         installed = []
@@ -104,7 +110,12 @@ class PackageResolver:
     # -- Without a lock file -------------------------------------------------------------------------------------------
 
     def _installed_pins(self, declared: Sequence[Pin], target: Target) -> list[Pin]:
-        """Return pins for the user's packages. A matching declared pin is kept, because it has the right source."""
+        """Return an exact requirement (pin) for each package in the user's environment that workers must install.
+
+        `declared` are the pins resolved from the project's manifest. One that matches the installed package is kept,
+        because it has the right source; the other packages are looked up for `target`. Sets `has_unlisted` if any of
+        them is not declared.
+        """
         by_name = {pin.name: pin for pin in declared}
         as_declared = []
         others = []
@@ -118,10 +129,11 @@ class PackageResolver:
         return [*as_declared, *looked_up]
 
     def _missing_pins(self, installed: Sequence[Pin], declared: Sequence[Pin], target: Target) -> list[Pin]:
-        """Return the pins to add to the installed ones, so that the task has everything that the project declares.
+        """Return the pins to add to the user's installed packages, so that the task has all declared dependencies.
 
-        If the user's environment already has all direct requirements, these are only the project's directories.
-        Otherwise they are all declared packages, resolved around the installed versions.
+        `declared` is the resolution of the project's manifest. If the user's environment already has all direct
+        requirements, only the packages that are local directories are added. Otherwise all declared packages are,
+        resolved with the installed versions as overrides.
         """
         missing = [pin for pin in declared if pin not in installed and pin.path not in self._local.directories]
         if not missing and not self.resolution_error:
@@ -135,8 +147,7 @@ class PackageResolver:
         return self._resolve_declared(target, overrides) if overrides else list(declared)
 
     def _build_specific_dependencies(self, installed: Sequence[Pin], target: Target) -> list[Pin]:
-        """Resolve extra dependencies of packages whose build on the worker may need packages that the user does not
-        have.
+        """Resolve the extra packages that the worker's build of a package needs but the user does not have.
 
         Builds of one version can have different dependencies (torch 2.5.1 and 2.5.1+cpu). This covers a standard build
         that replaces the user's variant, and a build from PyTorch's index if the user's environment does not supply the
@@ -164,10 +175,10 @@ class PackageResolver:
     def _resolve_declared(
         self, target: Target, overrides: Sequence[Pin] = (), excluded: Collection[str] = ()
     ) -> list[Pin]:
-        """Resolve the packages that the project declares.
+        """Resolve the dependencies in the project's manifest to exact versions for `target`.
 
-        If that fails and the user's environment can serve as the list, set `resolution_error` instead of raising, and
-        return only the project's directories.
+        If that fails but the packages installed in the user's environment can be used instead, set `resolution_error`
+        rather than raising, and return only the pins of the project's local directories.
         """
         self.resolution_error = ""
         try:
@@ -190,7 +201,9 @@ class PackageResolver:
         extra_requirements: Sequence[str] = (),
         excluded: Collection[str] = (),
     ) -> list[Pin]:
-        """Resolve the project's declared packages with uv, unless a lock or the user's environment replaces them.
+        """Resolve requirements to exact versions with uv, and return them along with the project's local packages.
+
+        The project's declared dependencies are included, unless they come from a lock file or could not be resolved.
 
         Args:
             target: The system that the packages are for.
@@ -282,7 +295,10 @@ class PackageResolver:
         return pin.name in self._local.project_package_names and not pin.is_directory
 
     def _from_wheelhouse(self, pins: Sequence[Pin], target: Target) -> list[Pin]:
-        """Return the same packages, with each download replaced by the wheelhouse's version."""
+        """Resolve these pinned packages against the wheelhouse (a directory of wheels) instead of a package index.
+
+        Packages at a local path are returned unchanged.
+        """
         local_pins = [pin for pin in pins if pin.path is not None]
         downloads = [pin for pin in pins if pin.path is None]
         # Packages from git and other URLs have to be there as wheels, so they are looked up by name.
@@ -290,9 +306,10 @@ class PackageResolver:
         return local_pins + self._parse_pins(uv_commands.look_up(self._project, requirements_to_find, target))
 
     def _export_as_installed(self, target: Target) -> list[Pin]:
-        """Export the lock file, with each extra and dependency group whose packages the user has installed.
+        """Return the lock file's pinned packages, with each extra and dependency group that the user installed.
 
-        If two of these conflict, the one with more of the user's versions wins.
+        Which ones are installed is inferred from the packages in the local environment. If two of them conflict, the
+        one with more of the user's versions wins.
         """
         installed = {name: package.version for name, package in self._local.packages.items()} | self._local.from_conda
 
@@ -329,7 +346,10 @@ class PackageResolver:
         return [f"--extra={extra}" for extra in extras] + [f"--group={group}" for group in groups]
 
     def _has_locked_wheels(self, pins: Sequence[Pin], python: str) -> bool:
-        """False if a package has wheels in the lock file, but none for this Python."""
+        """Whether the lock file's wheels for these packages support this Python version.
+
+        Packages that have no wheels at all do not count. True if there is no lock file.
+        """
         lock = self._project.lock
         if lock is None:
             return True

@@ -110,7 +110,10 @@ class PythonChooser:
         return self._with_compatible_systems(pythons[0], self._resolver.resolve_nearest(pins, self._target(pythons[0])))
 
     def _with_compatible_systems(self, python: str, pins: list[Pin]) -> PortablePins:
-        """Return the list for `python`, with all other worker Pythons and architectures that can use it."""
+        """Bundle the `pins` resolved for `python` with all worker Python versions and architectures they work on.
+
+        The more there are, the more workers can run the task.
+        """
         first = self._target(python)
         pythons = [python]
         if self._project.pinned_python != python:
@@ -125,7 +128,10 @@ class PythonChooser:
         return PortablePins(pins, pythons, architectures, may_download_python=python not in self._workers.pythons)
 
     def _target(self, python: str) -> Target:
-        """Return the target for this minor version, including the user's interpreter if it has the same version."""
+        """Describe the worker system to resolve packages for, given a minor Python version such as "3.12".
+
+        If the user's own interpreter has that version, it is used for any builds that resolution needs.
+        """
         program = self._local.path / "bin/python" if self._local.path and python == self._local.python else None
         return Target(
             python, self._architecture, self._wheelhouse, str(program) if program and program.exists() else ""

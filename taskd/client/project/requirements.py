@@ -160,7 +160,10 @@ def with_declared_hashes(path: Path, pins: Iterable[Pin], python: str) -> list[P
 
 
 def _hashes_for(pin: Pin, lines: Iterable[str]) -> list[str]:
-    """Return the hashes in those of a package's lines that do not specify another version."""
+    """Return the `--hash` values that a requirements file declares for the pinned version of a package.
+
+    `lines` are the file's lines for that package. Those that pin a different version are skipped.
+    """
     hashes = []
     for line in lines:
         exact = re.match(r"[^;@]*?(===?\s*[\w.!+*-]+)", line)

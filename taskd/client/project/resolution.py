@@ -72,9 +72,10 @@ class Resolution(NamedTuple):
 def resolve_project(
     project: Project, wheelhouse: str, workers: WorkerSystems, local: LocalEnvironment, python: str
 ) -> Resolution:
-    """Resolve a project that has a manifest, or return the cached result. Raises InvalidRequest and OSError.
+    """Pin the exact package versions of a project that has a manifest, using uv or the cached result.
 
-    `python` is the minor version that the task must have; empty if any will do.
+    When the cache is stale, its versions are still preferred. `python` is the minor version that the task must have;
+    empty if any will do. Raises InvalidRequest and OSError.
     """
     # Another version of taskd may share the cache, and have other fields.
     key = hashlib.sha256(ascii((project.manifest, Resolution._fields)).encode()).hexdigest()
@@ -109,7 +110,11 @@ def _resolve(
     python: str,
     preferred: dict[str, str],
 ) -> Resolution:
-    """Resolve a project with uv, keeping the `preferred` versions if possible, and set the result's expiry."""
+    """Resolve a project's exact package versions with uv, keeping the `preferred` versions if possible.
+
+    The result says how long it may be cached: not at all if a package's content can change, briefly if a network
+    failure may have affected it, and otherwise indefinitely.
+    """
     resolver = PackageResolver(project, local, preferred)
     chosen = PythonChooser(project, local, resolver, workers, wheelhouse).choose(python)
     pins = {pin.name: pin for pin in chosen.pins}
@@ -150,7 +155,11 @@ def _module_digests(packages: Sequence[InstalledPackage]) -> dict[str, list[str]
 
 
 def versions_in_other_lists(project: Project) -> dict[str, str]:
-    """Return the versions in a poetry.lock, pdm.lock or requirements.txt next to the project's pyproject.toml."""
+    """Return the package versions pinned by a poetry.lock, pdm.lock or requirements.txt, by package name.
+
+    Only files next to the project's pyproject.toml count. The resolution prefers these versions, and the user is
+    notified of differences.
+    """
     assert project.manifest is not None
     versions: dict[str, str] = {}
     for name, pattern in _OTHER_LISTS.items():
@@ -178,7 +187,10 @@ def _can_change(pin: Pin, project: Project, local: LocalEnvironment) -> bool:
 
 
 def _digest(project: Project, resolution: Resolution, conditions: object) -> str:
-    """Hash everything that a resolution depends on, except the index."""
+    """Hash the inputs of a dependency resolution, to detect when the cached resolution is stale.
+
+    This covers the project's dependency files, its local packages and `conditions`, but not the package index.
+    """
     assert project.manifest is not None
     packages = [project.manifest.parent, *(pin.path for pin in resolution.pins(project) if pin.path is not None)]
     files = [file for package in (Path(project.root), *packages) for file in _dependency_files(package)]
@@ -193,7 +205,10 @@ def _digest(project: Project, resolution: Resolution, conditions: object) -> str
 
 
 def _dependency_files(package: Path) -> list[Path]:
-    """Return the files that may list the dependencies of the package in this directory."""
+    """Return the files that may list a local package's dependencies, so that edits invalidate the resolution.
+
+    The list is a generous guess, and may include paths that do not exist.
+    """
     files = [file for pattern in _PACKAGE_FILES for file in sorted(package.glob(pattern))]
     project = read_metadata(package / PYPROJECT).get("project")
     is_dynamic = project is None or any("dependencies" in name for name in project.get("dynamic", ()))

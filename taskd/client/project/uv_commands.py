@@ -136,7 +136,10 @@ def resolve(
 
 
 def look_up(project: Project, requirements: Sequence[str], target: Target, index: str = "") -> str:
-    """Pin these packages without their dependencies, from `index` or else the project's indexes. Raises UvFailed."""
+    """Have uv pin these packages for `target` without their dependencies, and return its output.
+
+    They are looked up in `index`, or else in the project's indexes. Raises UvFailed.
+    """
     if not requirements:
         return ""
     lines = list(requirements)
@@ -221,7 +224,10 @@ def _options_for(target: Target) -> list[str]:
 
 
 def _input_arguments(project: Project) -> list[str]:
-    """Return the arguments for the project's requirements. As with `uv run`, they include the default groups."""
+    """Return the uv arguments that select the project's declared requirements, or [] if it has no manifest file.
+
+    As with `uv run`, they include the default dependency groups.
+    """
     assert project.manifest is not None
     metadata = {} if project.is_script else read_metadata(project.manifest)
     settings = metadata.get("tool", {}).get("uv", {})

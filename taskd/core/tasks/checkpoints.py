@@ -130,7 +130,10 @@ def merge_origins(one: AttemptOrigin | None, other: AttemptOrigin | None) -> Att
 
 
 def resume_state(task_id: bytes, spec: TaskSpec, record: Record) -> ResumeState:
-    """Compute a task's resume state after all its attempts so far."""
+    """Return the snapshots and worker directories from which a `resume` task's next attempt can continue.
+
+    This replays the task's attempts on top of the state that it inherited from the task that it retries, if any.
+    """
     assert spec.files is not None
     state = spec.files.inherited or ResumeState(task_id)
     for attempt in record.attempts:
@@ -140,7 +143,10 @@ def resume_state(task_id: bytes, spec: TaskSpec, record: Record) -> ResumeState:
 
 
 def snapshot_work_s(task_id: bytes, spec: TaskSpec, record: Record) -> float:
-    """Return the seconds of work in the snapshot that the next attempt would start from, or 0 if there is none."""
+    """Return how many seconds of run time a `resume` task would keep by restarting from its snapshot.
+
+    That is the snapshot that the next attempt would use. Returns 0 if there is none.
+    """
     state = resume_state(task_id, spec, record)
     saved = state.fallback or state.newest
     if saved is None:
@@ -153,9 +159,9 @@ def snapshot_work_s(task_id: bytes, spec: TaskSpec, record: Record) -> float:
 
 
 def state_for_retry(row: TaskRow) -> ResumeState | None:
-    """Return the state that a finished task's retry inherits. A success ends the chain, so its retry starts afresh.
+    """Return the snapshots and directories that a finished task's retry can resume from, or None if none.
 
-    The caller passes the result through `with_chosen_fallback`.
+    The retry of a successful task always starts afresh. The caller passes the result through `with_chosen_fallback`.
     """
     spec = decode_spec(row.spec)
     if not spec.resumes or row.state == SUCCEEDED:
@@ -220,11 +226,11 @@ def _after_attempt(before: ResumeState, fence: str, attempt: Attempt, *, was_can
 def _with_fallback(
     state: ResumeState, new_snapshots: list[SavedSnapshot], attempt: Attempt, *, was_cancelled: bool
 ) -> ResumeState:
-    """Return the resume state with a fallback snapshot chosen if this attempt failed soon after resuming.
+    """Return the resume state with an older snapshot to fall back to if this attempt failed early.
 
     An early failure suggests a corrupt saved state, so the next attempt starts from the latest untried snapshot in
-    `while_running`, unless the task has already fallen back. An attempt that started from scratch or ran for PROVEN_S
-    had a sound state, so its `new_snapshots` replace those candidates.
+    `while_running` (those taken before the command exited), unless the task has already fallen back. An attempt that
+    started from scratch or ran for PROVEN_S had a sound state, so its `new_snapshots` replace those candidates.
     """
     assert attempt.origin is not None
     new_while_running = tuple(saved for saved in new_snapshots if not saved.snapshot.is_final)
@@ -240,11 +246,10 @@ def _with_fallback(
 
 
 def _state_at_start(state: ResumeState, origin: AttemptOrigin) -> ResumeState:
-    """Return the resume state as of an attempt's start. `origin` is what it resumed from: nothing, a directory or a
-    snapshot.
+    """Return a task's resume state as of an attempt's start, given what that attempt resumed from.
 
-    `work_s` is set to the work that the origin contains. Starting from the fallback snapshot discards all other saved
-    states.
+    `origin` is nothing, a directory or a snapshot, and `work_s` is set to the run time that it preserves. Starting from
+    the fallback (an older snapshot, used when newer state may be corrupt) discards all other saved states.
     """
     fallback = state.fallback
     state = replace(state, fallback=None)
@@ -278,7 +283,11 @@ def _has_final_snapshot(attempt: Attempt) -> bool:
 
 
 def _is_far_ahead_of_snapshot(attempt: Attempt, directory: UsedDirectory) -> bool:
-    """Whether a finished attempt's directory holds enough unsaved work to be worth waiting for its worker."""
+    """Whether a finished attempt's directory has enough work beyond its last snapshot to wait for its worker.
+
+    If so, the task resumes only on that worker, instead of from the snapshot elsewhere. That applies unless the attempt
+    was lost shortly after a snapshot and the directory has no changes from `taskd exec`.
+    """
     if attempt.outcome is None or _has_final_snapshot(attempt):
         return False
     leftover = decode_report(attempt.report).leftover
@@ -295,7 +304,10 @@ def _with_directory(state: ResumeState, directory: UsedDirectory) -> ResumeState
 
 
 def latest_result_files(attempts: Sequence[Attempt]) -> ResultFiles | None:
-    """Return the latest attempt's result files, if any. Attempts whose command never started are skipped."""
+    """Return the result files of a `resume` task's latest attempt, or None if it returned none.
+
+    Attempts whose command never started (they have no `origin`) are skipped.
+    """
     for attempt in reversed(attempts):
         files = decode_report(attempt.report).files
         if files is not None or attempt.origin is not None:

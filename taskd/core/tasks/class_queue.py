@@ -148,7 +148,7 @@ class ClassQueue:
             self._spill()
 
     def remove(self, task: Task) -> None:
-        """Remove a task that is in memory."""
+        """Remove a task that is in memory: in the heap at the head of the queue, or spilled and not yet evicted."""
         _, timed_id = task_rank(task)
         if self._spilled.pop(timed_id, None) is not None:
             return
@@ -170,7 +170,10 @@ class ClassQueue:
         self._head_bound = ranks[keep]
 
     def evict(self, is_durable: Callable[[bytes], bool]) -> list[Task]:
-        """Drop spilled tasks that are durable from memory, and return them."""
+        """Drop the tasks beyond the queue's in-memory window whose rows are safely on disk, and return them.
+
+        Only their IDs are kept, so that they can be read back when their turn approaches.
+        """
         evicted = {timed_id: task for timed_id, task in self._spilled.items() if is_durable(task.id)}
         for timed_id, task in evicted.items():
             del self._spilled[timed_id]
@@ -178,7 +181,10 @@ class ClassQueue:
         return list(evicted.values())
 
     def load(self, priority: int, timed_ids: bytes) -> None:
-        """Add many tasks that are only on disk."""
+        """Enqueue tasks of one priority by ID alone, leaving their rows on disk until they near the head.
+
+        `timed_ids` is a concatenation of (submission time, ID) pairs, packed so that they sort by age.
+        """
         packed = self._on_disk_set(-priority)
         packed.extend(timed_ids)
         first = packed.first()
@@ -209,10 +215,11 @@ class ClassQueue:
         return True
 
     def next_page(self, count_max: int) -> list[bytes]:
-        """Choose the next tasks to read from disk and return their timed IDs.
+        """Choose the next tasks to read from disk to refill the queue's in-memory head.
 
-        The caller passes the tasks to `on_page_read`. If the next tasks are spilled, and thus still in memory, they
-        move to the head immediately and the result is empty.
+        Returns their timed IDs (submission time plus ID); the caller passes the tasks to `on_page_read`. If the next
+        tasks are still in memory (spilled, but not yet durable), they move to the head immediately and the result is
+        empty.
         """
         bound = self._first_spilled() if self._spilled else None
         self._being_read = pop_smallest_across(self._on_disk, min(max(1, self._window // 2), count_max), bound)
@@ -224,9 +231,10 @@ class ClassQueue:
         return list(self._being_read)
 
     def on_page_read(self, page: list[bytes], tasks: list[Task]) -> list[Task]:
-        """Add the `tasks` read from disk to the in-memory heap, and return those that were not loaded in the meantime.
+        """Add the `tasks` read from disk to the in-memory heap, and return those that were added.
 
-        `page` is the timed IDs that `next_page` returned. Those without a task are dropped.
+        A task that was loaded or removed during the read is skipped. `page` is what `next_page` returned: IDs prefixed
+        with their submission time. Those without a task are dropped.
         """
         needed = []
         for task in tasks:
@@ -251,9 +259,11 @@ class ClassQueue:
         return min(map(task_rank, self._spilled.values()))
 
     def _unspill(self) -> None:
-        """Move spilled tasks back into the in-memory heap while they rank before all tasks on disk.
+        """Refill the head of the queue with overflow tasks that are still in memory, avoiding a disk read.
 
-        Also updates `_head_bound`. Must not be called while a page is being read.
+        Tasks are spilled when the head is full, and stay in memory until their rows are durable. To preserve dispatch
+        order, only those that rank before all tasks on disk move back. Also updates `_head_bound`. Must not be called
+        while a page is being read.
         """
         bound = self._first_on_disk() if self._on_disk else None
         ranks = nsmallest(max(1, self._window // 2), map(task_rank, self._spilled.values())) if self._spilled else []

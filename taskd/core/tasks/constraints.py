@@ -97,7 +97,10 @@ def _negates_comparison(match: re.Match[str]) -> bool:
 
 
 def parse_submitted(text: str) -> Constraint:
-    """Like `parse`, but also raise ValueError if GPU memory is compared with anything but a size."""
+    """Parse a worker label constraint from a new submission, validating it more strictly than `parse`.
+
+    Raises ValueError if it is malformed, or if it compares GPU memory with anything but a size.
+    """
     constraint = parse(text)
     if constraint.key == GPU_MEMORY_LABEL and any(_parse_size_range(value) is None for value in constraint.values):
         raise ValueError(f"{text!r} needs a size with a unit, as in '{GPU_MEMORY_LABEL}>=40GiB'")
@@ -105,6 +108,10 @@ def parse_submitted(text: str) -> Constraint:
 
 
 def _parse_values(text: str, listed: str) -> tuple[str, ...]:
+    """Parse the list in a `key in a,b` constraint into sorted, distinct values. Raises ValueError.
+
+    `text` is the whole constraint, for error messages.
+    """
     values = tuple(sorted({value.strip() for value in listed.split(",")}))
     if "" in values:
         raise ValueError(f"the constraint {text!r} has an empty value: {_SYNTAX_HINT}")
@@ -132,8 +139,9 @@ def matches(constraint: Constraint, labels: Mapping[str, str]) -> bool:
 
 
 def mixes_size_and_number(constraint: Constraint, labels: Mapping[str, str]) -> bool:
-    """Whether `>=` has a size on one side and a bare number on the other. It can never match, and probably needs a
-    unit.
+    """Whether a `>=` constraint compares a size with a bare number, such as 16 against a label of 24GiB.
+
+    It can never match a worker with these `labels`, and the user probably forgot a unit.
     """
     if constraint.op != ">=":
         return False
@@ -151,9 +159,10 @@ def _is_at_least(value: str, minimum: str) -> bool:
 
 
 def _matches_sizes(constraint: Constraint, sizes: range) -> bool:
-    """Whether the range of a worker's GPU memory sizes meets a constraint with `=`, `in`, `!=` or `not in`.
+    """Whether a worker's GPU memory label meets a constraint with `=`, `in`, `!=` or `not in`.
 
-    Equality needs exactly this range. Inequality needs each requested size to start outside the range.
+    `sizes` spans the worker's smallest to its largest GPU, in bytes. Equality needs exactly this range. Inequality
+    needs each requested size to start outside the range.
     """
     requested = [size_range for size_range in map(_parse_size_range, constraint.values) if size_range is not None]
     if constraint.op in ("=", "in"):
@@ -172,6 +181,7 @@ def _parse_size_range(value: str) -> range | None:
 
 
 def _parse_size(text: str) -> int | None:
+    """Return the bytes in a size with a unit, such as 16G, or None for other text, including a bare number."""
     if not text[:1].isdecimal() or not text[-1].isalpha():
         return None
     try:

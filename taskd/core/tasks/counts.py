@@ -38,7 +38,10 @@ class Counts:
         self._queues_max = QUEUES_KEPT
 
     def add(self, state: TaskState, spec: TaskSpec, delta: int = 1) -> None:
-        """Add `delta` tasks of one scheduling class. A negative delta removes tasks."""
+        """Add `delta` tasks like `spec` to the unfinished-task counts by queue, owner, scheduling class and parent.
+
+        A negative delta removes tasks.
+        """
         self.counts_for_queue(spec.queue)[state] += delta
         self.total += delta
         owner = spec.owner

@@ -38,7 +38,7 @@ class Demand(Struct, frozen=True):
         )
 
     def without(self, part: Demand) -> Demand:
-        """Return the demand that remains after `part` was accepted.
+        """Return the quota usage that a submission still needs after `part` of its tasks was accepted.
 
         Scheduling classes are not subtracted, because the remaining tasks may also use them.
         """

@@ -52,7 +52,10 @@ class DeviceLoads:
         return picked
 
     def shortfall(self, resource: str, amount: int) -> int:
-        """Return the minimum that other tasks must free before `amount` fits, or 0 for a resource without devices."""
+        """Return how much of a device resource, such as GPUs, other tasks must free before `amount` fits.
+
+        Amounts are in milli-units of a device. The result is 0 for a resource that is not divided into devices.
+        """
         if resource not in self.used:
             return 0
         count = _device_count(amount)

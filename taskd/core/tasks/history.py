@@ -57,7 +57,11 @@ def compute_retention_mark(spec: TaskSpec, record: Record, finished_s: float) ->
 
 
 def _has_files(spec: TaskSpec, attempt: Attempt) -> bool:
-    """Whether an attempt has result files, leftover files or snapshots, or may have changed another task's files."""
+    """Whether an attempt produced files, which makes its task worth retaining longer.
+
+    Results, leftover files and snapshots count. So does a `taskd exec` session that may have changed another task's
+    files.
+    """
     report = decode_report(attempt.report)
     if spec.exec_of is not None and spec.exec_of.fence:
         return not report.has_no_file_changes

@@ -23,10 +23,11 @@ def is_keyed(task_id: bytes) -> bool:
 
 
 def list_position(row: TaskRow) -> bytes:
-    """Return a task's sort key in listings: 16 bytes comparable with IDs. The stores compute the same key in SQL.
+    """Return the key that sorts tasks by submission time in listings: 16 bytes, comparable with IDs.
 
-    For a keyed task, it is the submission time in units of 2**-16 ms, followed by the second half of the ID, which
-    counts the tasks of one submission. For other tasks, it is the ID.
+    Usually this is the ID, which starts with a timestamp. An ID derived from an idempotency key has only a rounded
+    timestamp, so its first half is replaced by the submission time in units of 2**-16 ms; the second half counts the
+    tasks of one submission. The stores compute the same key in SQL.
     """
     if not is_keyed(row.id):
         return row.id

@@ -35,7 +35,11 @@ REJECTION_REASONS = {
 
 
 def task_kinds(type: str, owner: str, origin: str) -> int:
-    """Return the bit mask of a task's kinds."""
+    """Return the privilege categories that a task falls into, as a bit mask.
+
+    A worker rejects some categories, because it would run them with more privileges than their submitter has. Placement
+    compares the two masks. `origin` is the key role of the node at which the task was submitted.
+    """
     is_from_worker = origin != "scheduler"
     kinds = FROM_WORKER if is_from_worker else 0
     if type in ("command", "python", "notify"):  # These types run as the same user as the submitter's own code.
@@ -46,9 +50,10 @@ def task_kinds(type: str, owner: str, origin: str) -> int:
 
 
 def rejected_kinds(labels: Mapping[str, str], *, trusts_workers: bool = False) -> int:
-    """Return the bit mask of the task kinds that a worker with these labels rejects.
+    """Return a bit mask of the tasks that a worker with these labels must reject, to avoid privilege escalation.
 
-    With `trusts_workers`, the submitter that a worker reports is trusted.
+    For example, a worker that runs commands as root rejects those of other users. Placement compares the mask with
+    `task_kinds`. With `trusts_workers`, the submitter that a worker reports is trusted.
     """
     rejected = 0
     for kind, (label, value) in _GUARDS.items():
@@ -60,9 +65,10 @@ def rejected_kinds(labels: Mapping[str, str], *, trusts_workers: bool = False) -
 
 
 def privilege_guard_labels(*, holds_scheduler_key: bool, is_root: bool) -> dict[str, str]:
-    """Return the labels that protect a worker that runs all tasks as the daemon's user.
+    """Return the labels that keep privilege-escalating tasks off a worker that runs tasks as the daemon's user.
 
-    With the scheduler key, it rejects tasks submitted through a worker. As root, it rejects other users' commands.
+    If it has the scheduler key, which tasks could read, it rejects tasks submitted through a worker. As root, it
+    rejects other users' commands.
     """
     kinds_to_reject = (FROM_WORKER if holds_scheduler_key else 0) | (NON_ROOT_COMMAND if is_root else 0)
     return dict(guard for kind, guard in _GUARDS.items() if kind & kinds_to_reject)

@@ -39,6 +39,12 @@ class ReadyQueue:
     """
 
     def __init__(self, window: int) -> None:
+        """Create an empty queue that keeps at most `window` tasks per scheduling class in memory.
+
+        Each class has its own queue. It is `stuck` if it found no capacity, and then only tries workers that have
+        gained some; otherwise it is `fresh`. Side queues hold the tasks that must avoid some workers, so that they do
+        not block the rest of their class.
+        """
         self.fresh: dict[ClassQueue, None] = {}
         self.stuck: dict[ClassQueue, None] = {}
         self.to_refill: dict[ClassQueue, None] = {}  # queues that need their next page
@@ -57,9 +63,10 @@ class ReadyQueue:
         self._classes_max = CLASSES_KEPT
 
     def class_of(self, spec: TaskSpec) -> SchedulingClass:
-        """Return a spec's scheduling class. Equal classes are the same object.
+        """Return a spec's scheduling class, which is shared by all tasks that fit the same workers.
 
-        Raises ValueError for an invalid constraint.
+        Classes are interned, so equal ones are the same object, and a new one gets an empty queue. Raises ValueError
+        for an invalid constraint.
         """
         key = class_key(spec)
         scheduling_class = self._scheduling_classes.get(key)
@@ -95,6 +102,7 @@ class ReadyQueue:
         self._update_sets(class_queue)
 
     def pop(self, class_queue: ClassQueue) -> Task:
+        """Remove and return the first task of `class_queue`, which must have a ready task in memory."""
         task = class_queue.pop()
         if class_queue.restriction is not None:
             del self._side_queue_of[task.id]
@@ -115,9 +123,10 @@ class ReadyQueue:
         self._update_sets(class_queue)
 
     def move(self, task: Task, restriction: Restriction | None) -> ClassQueue | None:
-        """Move a task to the side queue for `restriction`, or back to its class queue if that is None.
+        """Move a task that must avoid some workers to a side queue, so it does not block the tasks behind it.
 
-        Returns the destination queue, or None if the side queues are full.
+        There is one side queue per scheduling class and `restriction`. None moves the task back to its class's main
+        queue. Returns the destination queue, or None if the side queues are full.
         """
         assert task.scheduling_class is not None
         if restriction is None:
@@ -144,7 +153,12 @@ class ReadyQueue:
         return [*self._class_queues.values(), *self._side_queues.values()]
 
     def _update_sets(self, class_queue: ClassQueue) -> None:
-        """Update a class queue's membership in the fresh, stuck, parked, refill and evict sets after it changed."""
+        """Reindex a class queue after it changed, so that placement and paging visit only the queues that need it.
+
+        An empty queue leaves the placement sets (`fresh` and `stuck`), and is deleted if it is a side queue. A
+        non-empty one that is in neither becomes fresh, unless a limit has parked it. It is also marked if it must load
+        tasks from disk or can evict some from memory.
+        """
         if not class_queue.is_ready:
             self.fresh.pop(class_queue, None)
             self.stuck.pop(class_queue, None)
@@ -174,7 +188,11 @@ class ReadyQueue:
         self._update_sets(class_queue)
 
     def evict(self, is_durable: Callable[[bytes], bool]) -> list[Task]:
-        """Drop spilled tasks (those beyond a queue's in-memory window) that are safely on disk, and return them."""
+        """Free memory by dropping queued tasks that are far from the front of their queue, and return them.
+
+        Only tasks whose rows are on disk (`is_durable`) can be dropped, since they are read back later. The others are
+        tried again in the next call.
+        """
         to_evict = self.to_evict
         self.to_evict = {}
         evicted = [task for class_queue in to_evict for task in class_queue.evict(is_durable)]
@@ -182,7 +200,10 @@ class ReadyQueue:
         return evicted
 
     def mark_loaded(self, spec: TaskSpec, task_id: bytes) -> bool:
-        """Stop counting a task as only on disk, because it is loaded. Returns whether the task was only on disk."""
+        """Record that a queued task is now in memory, and return whether it had been only on disk.
+
+        For tasks evicted from memory, the queue keeps just an index entry, which this removes.
+        """
         scheduling_class = self.class_of(spec)
         class_queue = self._class_queues[scheduling_class]
         if not class_queue.mark_loaded(spec, task_id):
@@ -191,9 +212,10 @@ class ReadyQueue:
         return True
 
     def next_pages(self, count_max: int) -> list[tuple[ClassQueue, list[bytes]]]:
-        """Return the timed IDs to read next, by class queue, for `on_page_read`.
+        """Choose queued tasks to read back from disk, for the class queues that are running low in memory.
 
-        At most `count_max` are returned in total; the remaining queues stay in `to_refill`.
+        Returns up to `count_max` packed (time, task ID) keys in total, by class queue; queues that get none stay in
+        `to_refill`. Pass the loaded tasks to `on_page_read`.
         """
         pages = []
         while self.to_refill and count_max:
@@ -207,7 +229,11 @@ class ReadyQueue:
         return pages
 
     def on_page_read(self, class_queue: ClassQueue, page: list[bytes], tasks: list[Task]) -> list[Task]:
-        """Add a page read from disk to its queue, and return the tasks that were still needed."""
+        """Refill a class queue with tasks that were loaded from disk, and return those that were still needed.
+
+        `page` lists the timed IDs that were requested, and `tasks` those that were read. A task is not needed if it
+        left the queue or was loaded another way during the read.
+        """
         for task in tasks:
             task.scheduling_class = class_queue.scheduling_class
         needed = class_queue.on_page_read(page, tasks)
@@ -226,9 +252,10 @@ class ReadyQueue:
     # -- Capacity ------------------------------------------------------------------------------------------------------
 
     def mark_stuck(self, class_queue: ClassQueue, limit: float) -> None:
-        """Mark a class queue as stuck, because no worker can take its tasks without exceeding the load `limit`.
+        """Record that no worker has capacity for a class queue, so that it retries only workers that gain some.
 
-        Prefetching by other classes is restricted to the same load, so that they cannot starve this queue.
+        `limit` is the worker load that its tasks may not exceed. Prefetching by other classes is restricted to the same
+        load, so that they cannot starve this queue.
         """
         if 0 < limit < self.prefetch_load_max:
             self.prefetch_load_max = limit
@@ -237,14 +264,20 @@ class ReadyQueue:
             self.stuck[class_queue] = None
 
     def park(self, class_queue: ClassQueue, blocker: Blocker) -> None:
-        """Skip a class queue until `blocker` (a queue, a limit or NO_WORKER) lets its tasks start again."""
+        """Exclude a scheduling class's ready tasks from placement until `blocker` lets them start again.
+
+        `blocker` is a full or paused queue, a limit, or NO_WORKER.
+        """
         self.fresh.pop(class_queue, None)
         self.stuck.pop(class_queue, None)
         class_queue.parked_by = blocker
         self.parked.setdefault(blocker, {})[class_queue] = None
 
     def unpark(self, blockers: Iterable[Blocker]) -> None:
-        """Unpark the class queues parked by these blockers, because their tasks may now be able to start."""
+        """Make placement reconsider the class queues that it was skipping because of these blockers.
+
+        Call this when a blocker, such as a paused queue or an exhausted limit, may have been lifted.
+        """
         if not self.parked:
             return
         for blocker in blockers:

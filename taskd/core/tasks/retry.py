@@ -28,7 +28,11 @@ def count_failures(record: Record) -> int:
 
 
 def without_duplicates(record: Record) -> list[Attempt]:
-    """Return the attempts, excluding redundant replacements for an attempt that was presumed lost but reappeared."""
+    """Return the attempts that count toward the task's retry and crash limits.
+
+    If an attempt was presumed lost but reappeared and was adopted, the replacements started in the meantime were
+    redundant, and are excluded.
+    """
     kept: list[Attempt] = []
     for attempt in record.attempts:
         while kept and kept[-1].number > attempt.number:  # An adoption moves an attempt after its replacements.
@@ -43,9 +47,10 @@ def is_unavailable_retry_free(spec: TaskSpec, record: Record, now_utc: float) ->
 
 
 def unavailable_delay_s(record: Record, now_utc: float) -> float:
-    """Return the delay after a 503: as long as the task has been getting 503s, so that the delays double.
+    """Return how long to wait before retrying a call whose HTTP service was unavailable (e.g. a 503).
 
-    A longer `Retry-After` wins, capped at the remainder of UNAVAILABLE_S_MAX.
+    The delay equals the time for which that has been the case, so it doubles, up to UNAVAILABLE_DELAY_S_MAX. A longer
+    `Retry-After` wins. The result is capped at the remainder of UNAVAILABLE_S_MAX.
     """
     elapsed_s = _unavailable_for_s(record, now_utc)
     retry_after_s = decode_report(record.attempts[-1].report).retry_after_s or 0.0
@@ -54,7 +59,11 @@ def unavailable_delay_s(record: Record, now_utc: float) -> float:
 
 
 def _unavailable_for_s(record: Record, now_utc: float) -> float:
-    """Return the time since the first attempt that got a 503 was dispatched, or 0 if there is none."""
+    """Return how long the task's service has been responding with HTTP 503, or 0 if it never has.
+
+    The time counts from the dispatch of the first such attempt. It determines the backoff, and when 503s start to use
+    up retries.
+    """
     for attempt in record.attempts:
         if attempt.outcome is Outcome.UNAVAILABLE:
             return max(0.0, now_utc - attempt.dispatched_utc)

@@ -78,7 +78,7 @@ decode_schedule = msgspec.json.Decoder(Schedule).decode
 
 
 def watermark_name(kind: Literal["dealt", "ran"], schedule: ScheduledRun | MetadataRow) -> str:
-    """Return the name of one of a schedule's watermarks.
+    """Return the metadata key of one of the two increasing timestamps that track a schedule's progress.
 
     "ran" holds the time of the last run. "dealt" holds the last scheduled time that was run or skipped, and its value
     says why it was skipped. Each change to a schedule starts new watermarks, because a leader with a wrong clock may

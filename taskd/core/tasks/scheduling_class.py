@@ -26,7 +26,10 @@ WEIGHT_CHARS = 256
 
 
 def class_key(spec: TaskSpec) -> SchedulingClassKey:
-    """Return a key that is equal for all tasks of one scheduling class."""
+    """Return a hashable key that is equal for tasks with the same owner, queue and placement requirements.
+
+    Such tasks form one scheduling class, so the scheduler can decide where they fit once for all of them.
+    """
     runs_once = spec.on_lost == "fail"
     runs_alone = spec.type != "command" and needs_own_process(spec)  # Commands never share a process.
     has_rules = spec.resources or spec.constraints or spec.limits or spec.parent or spec.deadline_utc

@@ -86,7 +86,10 @@ def _valid_time_utc(time_utc: float) -> float:
 
 
 def _substitute_report(data: bytes) -> bytes | None:
-    """Return a replacement for an oversized or unreadable report, or None if the report is acceptable."""
+    """Return an error report to store in place of an oversized or unreadable attempt report, else None.
+
+    If only the result is too large or too deeply nested, the rest of the report is kept.
+    """
     if len(data) > REPORT_BYTES_MAX:
         message = f"the attempt's report is too large: {len(data)} bytes (the limit is {REPORT_BYTES_MAX})"
         return encode(Report(error=ErrorInfo("ResultTooLarge", message)))

@@ -19,8 +19,9 @@ from taskd.protocol.messages import TaskRow
 
 
 def linked_arrays(row: TaskRow) -> list[bytes]:
-    """Return the arrays that an array or array task references. Following these links reaches all arrays in its
-    sweep.
+    """Return the IDs of an array's predecessor and retry, or of the array that an array task belongs to.
+
+    Following these links reaches all arrays of a sweep.
     """
     spec = decode_spec(row.spec)
     ids = (spec.retry_of, row.retried_as) if spec.array_task is None else (spec.array_task.array,)
@@ -56,9 +57,9 @@ class SweepArray:
 
     @property
     def has_opened(self) -> bool:
-        """Whether this finished array ever began running tasks (state OPEN), or finished while scheduled or waiting.
+        """Whether this finished array got past its start time and dependencies, and began running tasks.
 
-        Only an array that was OPEN has its task counts as its `reason`.
+        This is inferred from its `reason`: only an array that reached the state OPEN has its task counts there.
         """
         record = decode_record(self.row.record)
         return bool(record.reason) and record.reason_code != "dependency"
@@ -74,6 +75,10 @@ class Sweep:
     """The sweep containing the array `array_id`. `rows` holds its row and all rows reachable via `linked_arrays`."""
 
     def __init__(self, array_id: bytes, rows: Mapping[bytes, TaskRow]) -> None:
+        """Assemble the sweep that contains `array_id`: the original array and all its retries.
+
+        `rows` must hold that array's row and all rows reachable via `linked_arrays`.
+        """
         self.arrays = _sweep_arrays(array_id, rows)  # oldest first
         self.first = self.arrays[0]
         self.latest = self.arrays[-1]
@@ -89,7 +94,11 @@ class Sweep:
 
     @cached_property
     def current(self) -> dict[SweepArray, list[range]]:
-        """The index ranges of the current tasks, for each array that has any. Cost grows with `range_count`."""
+        """For each array of the sweep, the index ranges whose latest run is in that array.
+
+        A retry is a new array that supersedes some indexes. Fully superseded arrays are omitted. Cost grows with
+        `range_count`.
+        """
         current: dict[SweepArray, list[range]] = {}
         for indexes, sweep_array in self._ranges(0, ARRAY_INDEX_MAX):
             current.setdefault(sweep_array, []).append(indexes)
@@ -103,7 +112,7 @@ class Sweep:
         return chain.from_iterable(indexes for indexes, _ in self._ranges(first, last))
 
     def array_with(self, index: int) -> SweepArray:
-        """Return the array that holds the current task for one of the sweep's indexes."""
+        """Return the latest of the sweep's arrays (its first run or a retry) that includes this task index."""
         starts, holders = self._interval_map
         sweep_array = holders[bisect_right(starts, index) - 1]
         assert sweep_array is not None, index
@@ -121,7 +130,7 @@ class Sweep:
         ]
 
     def retried_task_ids(self, sweep_array: SweepArray) -> Iterator[bytes]:
-        """Yield the IDs of an array's tasks that were superseded by a retry."""
+        """Yield the IDs of the tasks in `sweep_array` whose index was rerun by a later array of the sweep."""
         for first, last in sweep_array.array.index_ranges:
             for indexes, holder in self._ranges(first, last):
                 if holder is not sweep_array:
@@ -157,7 +166,10 @@ class Sweep:
         return starts, holders
 
     def _ranges(self, first: int, last: int) -> Iterator[tuple[range, SweepArray]]:
-        """Yield the sweep's indexes from `first` to `last` as ranges, each with the array that is current for it."""
+        """Yield the sweep's indexes from `first` to `last` as ranges, each with the latest array that contains it.
+
+        That array is the most recent retry of those indexes, or else the first run.
+        """
         starts, holders = self._interval_map
         for position in range(bisect_right(starts, first) - 1, bisect_right(starts, last)):
             if (sweep_array := holders[position]) is not None:

@@ -126,9 +126,9 @@ class Task:
         return None
 
     def row(self, commit_id: CommitId) -> TaskRow:
-        """Build the row to store with this commit.
+        """Build the task's database row for the commit `commit_id`.
 
-        As a side effect, records whether this is the commit that accepts or finishes the task.
+        As a side effect, if this commit accepts or finishes the task, its ID is saved in the task's record.
         """
         spec = self.spec
         record = self.record

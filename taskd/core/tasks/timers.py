@@ -49,7 +49,10 @@ class TaskTimers:
         self._near[kind].clear(task_id)
 
     def next(self) -> float | None:
-        """Return the UTC time at which the next timer is due."""
+        """Return the UTC time of the next task start time or start deadline, or None if there is none.
+
+        Timers of tasks that are only on disk (far timers) are ignored while the rows of due ones are being read.
+        """
         near = self._near
         due_utc = earliest(near[READY].next(), near[START_DEADLINE].next())
         if self.has_far and not self._being_read:
@@ -60,7 +63,10 @@ class TaskTimers:
         return due_utc
 
     def pop_due(self, now_utc: float) -> list[tuple[TimerKind, bytes]]:
-        """Remove and return up to PAGE_TASKS due timers of in-memory tasks, READY timers first."""
+        """Remove and return up to PAGE_TASKS due timers of in-memory tasks, as (kind, task ID).
+
+        Timers for delayed starts (READY) come before those for start deadlines.
+        """
         due: list[tuple[TimerKind, bytes]] = []
         for kind, near in self._near.items():
             due += [(kind, task_id) for task_id in near.pop_due(now_utc, PAGE_TASKS - len(due))]
@@ -83,10 +89,10 @@ class TaskTimers:
         return len(self._near[READY]) > self._window
 
     def spill_latest(self, is_durable: Callable[[bytes], bool]) -> list[bytes]:
-        """Free memory by making the tasks that start last disk-only, until half a window remains in memory.
+        """If too many delayed tasks are in memory, pick those that start last to be kept only on disk.
 
-        Only tasks whose rows are durable qualify. Their timers are kept in packed form. Returns the IDs of the tasks to
-        evict.
+        Half of the limit (the window) remains in memory. Only tasks whose rows are durable qualify, and their timers
+        are kept in packed form. Returns the IDs of the tasks that the caller must evict.
         """
         if not self.is_over_window:
             return []
@@ -127,7 +133,10 @@ class TaskTimers:
         return list(self._being_read)
 
     def finish_read(self, kind: TimerKind, task_id: bytes) -> bool:
-        """Record that the read for a timer's task has finished. Returns whether the task was being read."""
+        """Record that the task of a due timer has been read from disk, and return whether that read was pending.
+
+        `start_far_read` hands out no further timers until this is called for each one on its previous page.
+        """
         if (kind, task_id) not in self._being_read:
             return False
         del self._being_read[kind, task_id]

@@ -29,7 +29,7 @@ class ServerReport(NamedTuple):
 
 
 async def check(url: str) -> ServerReport:
-    """Report the server's version, last leader, round-trip time, and whether commits are replicated.
+    """Probe a PostgreSQL server for its version, last leader, round-trip time, and synchronous replication.
 
     Creates any missing tables. Raises StoreUnavailable, StoreError.
     """

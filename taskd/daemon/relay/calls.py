@@ -222,7 +222,10 @@ class PeerCalls:
     # -- Incoming calls ------------------------------------------------------------------------------------------------
 
     def _dispatch_if_complete(self, incoming: IncomingCall | None, origin: msg.Role) -> None:
-        """Start handling a call. `incoming` is None if the call is still incomplete or was rejected."""
+        """Start handling another node's RPC in the background, once all of its request has arrived.
+
+        `incoming` is None if the request is still incomplete or was rejected. `origin` is the role of the sender's key.
+        """
         if incoming is not None:
             incoming.task = task = self._group.create_task(self._handle_call(incoming, origin))
             # Use a callback, because a coroutine canceled before its first step never runs its `finally`.

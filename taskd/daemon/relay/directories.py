@@ -34,7 +34,10 @@ async def query_worker(calls: PeerCalls, worker: int, query: DirectoryQuery) -> 
 
 
 async def handle_directory_query(request: ApiRequest, directories: DirectoryQueryHandler | None) -> ApiResponse:
-    """Handle a directory query from the leader. Raises Forbidden, NotFound, Unavailable."""
+    """Handle the leader's query about the task directories on this worker.
+
+    `directories` is None if this node is not a worker. Raises Forbidden, NotFound, Unavailable.
+    """
     if request.origin != "scheduler":  # The leader checked the owner. A worker could claim any owner.
         raise Forbidden("only a scheduler may request task directories")
     if directories is None:

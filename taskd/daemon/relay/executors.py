@@ -40,7 +40,10 @@ class ExecutorShutdown:
         return ApiResponse(body=b"{}")
 
     async def _notify_worker(self, worker: int, request: ApiRequest) -> None:
-        """Send the request to one worker. Best effort, because idle processes also exit on their own."""
+        """Ask one worker to stop the idle processes of an Executor that has shut down.
+
+        Best effort, because idle processes also exit on their own.
+        """
         with suppress(TaskdError, TimeoutError):
             response = await asyncio.wait_for(self._calls.send(worker, request), RESPONSE_TIMEOUT_S)
             if response.stream is not None:

@@ -27,6 +27,7 @@ class IncomingCall:
     """A call from a peer: its body as it arrives, then the task that handles it."""
 
     def __init__(self, node_id: int, request: msg.Request) -> None:
+        """Track an API request that the node `node_id` relayed to us: its body so far, and response flow control."""
         self.node_id = node_id
         self.request = request
         self.started_at = asyncio.get_running_loop().time()
@@ -77,7 +78,11 @@ class Inbox:
         return self._admit_bytes(incoming, len(request.body), is_complete=request.last)
 
     def add_part(self, node_id: int, part: msg.RequestPart) -> IncomingCall | None:
-        """Append to a call's body. Returns the call if it is complete."""
+        """Append a chunk to the body of a request from another node, and return the call once it is complete.
+
+        Returns None if more chunks are expected, or if the call is unknown, already complete, or rejected for exceeding
+        a size limit.
+        """
         incoming = self.get(node_id, part.call)
         if incoming is None or incoming not in self._incomplete:
             return None
@@ -87,7 +92,10 @@ class Inbox:
         return self._admit_bytes(incoming, len(part.body), is_complete=part.last)
 
     def _admit_bytes(self, incoming: IncomingCall, added_bytes: int, *, is_complete: bool) -> IncomingCall | None:
-        """Count received bytes, and reject the call if they exceed a limit. Returns the call if it is complete."""
+        """Count newly received body bytes of a peer's request, and reject the request if a size limit is exceeded.
+
+        Returns the call once its body is complete, or None if it was rejected or more parts are to come.
+        """
         incoming.size_bytes += added_bytes
         self._size_bytes += added_bytes
         error = self._enforce_limits(incoming) if incoming.size_bytes else None
@@ -134,7 +142,7 @@ class Inbox:
         self._size_bytes -= incoming.size_bytes
 
     def _stop_receiving(self, incoming: IncomingCall) -> None:
-        """Stop waiting for the rest of this call's body."""
+        """Cancel the receive timeout of another node's request, once its body is complete or it is removed."""
         self._incomplete.pop(incoming, None)
         if incoming.timer is not None:
             incoming.timer.cancel()

@@ -45,7 +45,10 @@ class Relay:
         self.handle_locally = handle_locally
 
     async def forward(self, request: ApiRequest) -> ApiResponse:
-        """Return the leader's response. Raises NoLeader after ten seconds without one, Unavailable, Stopping."""
+        """Send a client's request to the leader and return the response, retrying across failovers.
+
+        Raises NoLeader after ten seconds without a leader, Unavailable, Stopping.
+        """
         relayed = _RelayedRequest(self, request)
         response = await relayed.send()
         if response.stream is None:
@@ -59,6 +62,7 @@ class _RelayedRequest:
     """The retry state of one relayed request."""
 
     def __init__(self, relay: Relay, request: ApiRequest) -> None:
+        """Set up the retry state for forwarding `request` to the leader, or to its successor after a failover."""
         self.request = request
         self.shell = relay.shell
         self._relay = relay
@@ -228,7 +232,10 @@ class _ResultDeduplicator:
         return lines
 
     def _record_if_new(self, line: bytes) -> bool:
-        """Record a line's ID and return whether it was new. A line without an ID always counts as new."""
+        """Record the task ID in a streamed result line, and return whether the client has yet to receive it.
+
+        A stream that is restarted on a new leader repeats results. A line without an ID always counts as new.
+        """
         id_match = _LINE_ID.match(line)
         if id_match is None:
             return True

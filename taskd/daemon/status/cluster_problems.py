@@ -89,7 +89,10 @@ class ClusterProblems:
         ]
 
     def find(self) -> Iterator[NodeProblem]:
-        """Find the cheap problems (leader, nodes and replication), most urgent first."""
+        """Yield the problems that are cheap to detect (leader, nodes and replication), most urgent first.
+
+        Each comes with the affected node's ID, or None if it concerns the whole cluster.
+        """
         scheduler = self._shell.node.scheduler
         if self._shell.leader is None:
             yield None, self._no_leader(scheduler)
@@ -111,6 +114,7 @@ class ClusterProblems:
         return Problem(NO_LEADER, self._views.no_leader_reason(), advice)
 
     def _no_usable_worker(self, scheduler: Scheduler) -> Iterator[NodeProblem]:
+        """Yield a cluster-wide problem (node None) if no worker is connected, or all connected ones are drained."""
         workers = [worker for worker in scheduler.registry if worker.is_connected]
         if not workers:
             yield None, Problem("no_worker", "no worker is connected", "start one: taskd start --role worker")
@@ -186,6 +190,7 @@ class ClusterProblems:
                 yield node_id, Problem("node_lost", "keeps losing its connection", advice)
 
     def _other_versions(self) -> Iterator[NodeProblem]:
+        """Yield a problem for each connected node that runs a different taskd version than this leader."""
         local_version = self._shell.node.info.version
         for peer in self._peers():
             if peer.node.version != local_version:
@@ -193,6 +198,7 @@ class ClusterProblems:
                 yield peer.node.node_id, Problem("other_version", text, VERSION_ADVICE)
 
     def _clock_offsets(self) -> Iterator[NodeProblem]:
+        """Report each connected node whose clock differs from ours by more than CLOCK_OFFSET_S_MAX."""
         local_name = self._shell.node.info.name  # Identify this node, because the user may have queried another one.
         for peer in self._peers():
             offset_s = peer.clock_offset_s or 0.0
@@ -363,6 +369,7 @@ def _stuck_schedules(leader: Leader, now_utc: float) -> Iterator[NodeProblem]:
 
 
 def _advice_without_leader(causes: set[DialCause]) -> str:
+    """Return advice for a node that finds no leader, given why its connections to schedulers failed."""
     if DialCause.KEY in causes:
         return "if that is your scheduler: `taskd key show --role worker` there, and `taskd key import --force` here"
     if DialCause.VERSION in causes:

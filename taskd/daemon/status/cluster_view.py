@@ -147,7 +147,11 @@ class ClusterViews:
         return await service_list(leader, monotonic())
 
     async def wait_for_offers(self) -> bool:
-        """Wait briefly for the workers to reconnect to a new leader and send their offers. Return whether it waited."""
+        """After a failover, wait briefly for the workers to reconnect and advertise their task types.
+
+        Returns whether it waited, in which case the caller should repeat whatever depended on those types, such as
+        validation.
+        """
         deadline = monotonic() + AWAIT_WORKERS_S
         has_waited = False
         while (leader := self._scheduler.leader) is not None and leader.is_awaiting_workers and monotonic() < deadline:
@@ -194,7 +198,10 @@ class ClusterViews:
                 del self._sightings[node_id]
 
     def _merge_stored_sightings(self, scheduler: Scheduler) -> None:
-        """Adopt the cluster's stored scheduler sightings where they are newer than this node's."""
+        """Update when each scheduler was last seen from the replicated node rows, where those are newer.
+
+        A scheduler that was removed from the cluster since we last saw it is dropped.
+        """
         for row in scheduler.nodes.values():
             sighting = self._sightings.get(row.node_id)
             if sighting is not None and sighting.seen_utc >= row.seen_utc:
@@ -395,7 +402,7 @@ class ClusterViews:
         return views
 
     def limits(self) -> list[LimitView]:
-        """All limits in use, by name."""
+        """List the named concurrency limits in use, each with the number of attempts holding it, per owner."""
         assert self._node.scheduler is not None
         leader = self._node.scheduler.leader
         holders = self._node.scheduler.registry.limit_holders()
@@ -406,14 +413,20 @@ class ClusterViews:
         return find_handler(type, self._scheduler.registry)
 
     def would_reject(self, worker: int, spec: TaskSpec) -> bool:
-        """Whether a worker would reject this task because of its owner or origin."""
+        """Whether a worker's security rules forbid this task, because of its owner or the key it was submitted with.
+
+        For example, a worker may reject root's commands. False for an unknown worker.
+        """
         known_worker = self._scheduler.registry.get(worker)
         return known_worker is not None and bool(
             known_worker.rejected_kinds & task_kinds(spec.type, spec.owner, spec.origin)
         )
 
     def is_excluded(self, worker: int, spec: TaskSpec) -> bool:
-        """Whether a worker is connected and not drained, but could never run this task."""
+        """Whether a worker is connected and not drained, but could never run this task.
+
+        Used to reject a retry that needs a directory that exists only on that worker.
+        """
         known_worker = self._scheduler.registry.get(worker)
         if known_worker is None or not known_worker.is_connected or known_worker.drain_reason is not None:
             return False
@@ -483,7 +496,11 @@ class ClusterViews:
         )
 
     def _is_replicated(self) -> bool:
-        """Whether this node knows of a second replica of the tasks. A standby knows only whether it is one."""
+        """Whether the cluster status should report durability as "replicated" rather than "local".
+
+        The leader knows this for the whole cluster, as does any scheduler with a shared database. A standby knows only
+        whether it is in sync itself, and a worker-only node reports False.
+        """
         scheduler = self._node.scheduler
         if scheduler is None:
             return False
@@ -561,6 +578,10 @@ class ClusterViews:
 
 
 def _node_state(worker: KnownWorker | None, *, is_connected: bool) -> str:
+    """Return a node's displayed state: up, draining, drained, stopped (cleanly) or lost.
+
+    `worker` is None if the node is not a known worker.
+    """
     if not is_connected:
         has_stopped = worker is not None and worker.has_stopped
         return "stopped" if has_stopped else "lost"

@@ -105,7 +105,10 @@ class LiveFeed:
         return self._encoded[problems]
 
     def _refresh(self, scheduler: Scheduler, now: float) -> None:
-        """Build a new summary, and wake the readers if it changed or the last one is RESEND_S old."""
+        """Rebuild the cluster summary for `GET /v1/live`, and wake its readers if it changed or a resend is due.
+
+        The summary of why tasks are waiting is costly, so the longer it takes, the less often it is recomputed.
+        """
         self._refreshed_at = now
         cluster = self._cluster()
         if now >= self._waits_due_at:
@@ -127,7 +130,7 @@ class LiveFeed:
             self._wake_readers()
 
     def _extend_curves(self, running: int, waiting: int) -> None:
-        """Add a point to each curve, and keep the last STEPS points."""
+        """Append the current task counts and rates to the live summary's time series, keeping the last STEPS."""
         curves = self._curves
         curves.running.append(running)
         curves.waiting.append(waiting)
@@ -137,6 +140,7 @@ class LiveFeed:
             del curve[:-STEPS]
 
     def _update_rates(self, scheduler: Scheduler, now: float) -> None:
+        """Recompute how many tasks finish and fail per second, at most once per RATE_WINDOW_S."""
         previous = self._last_counts
         if now < previous.counted_at + RATE_WINDOW_S:
             return

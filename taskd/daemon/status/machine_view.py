@@ -51,7 +51,7 @@ def used_amounts(usage: Usage | None) -> dict[str, tuple[float, float]]:
 
 
 def used_totals(workers: Iterable[KnownWorker]) -> dict[str, tuple[float, float]]:
-    """Sum `used_amounts` over these workers."""
+    """Return the measured (used, total) CPUs, memory bytes and GPUs, summed over these workers."""
     totals: dict[str, tuple[float, float]] = {}
     for worker in workers:
         for name, (used, total) in used_amounts(worker.usage).items():

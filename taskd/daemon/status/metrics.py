@@ -36,6 +36,7 @@ class NodeCollector(Collector):
         problems: Callable[[], Iterable[ProblemView]],
         hides_types: bool,
     ) -> None:
+        """Collect metrics from these sources. With `hides_types`, task types are merged under an empty label."""
         self._shell = shell
         self._reconnects = reconnects
         self._peers = peers
@@ -79,6 +80,7 @@ class NodeCollector(Collector):
             yield from self._scheduler_metrics(shell.node.scheduler, is_leader)
 
     def _scheduler_metrics(self, scheduler: Scheduler, is_leader: bool) -> Iterator[Metric]:
+        """Yield this scheduler's Prometheus metrics. Only the leader adds the cluster-wide ones."""
         stats = scheduler.stats
         shell = self._shell
         submitted = CounterMetricFamily("taskd_tasks_submitted", "Tasks accepted.", labels=["type", "queue"])
@@ -116,6 +118,7 @@ class NodeCollector(Collector):
         return _with_samples(family, sums.items())
 
     def _durations_by_type(self, durations: dict[str, Histogram]) -> Metric:
+        """Build the histogram of attempt durations by task type. If types are private, merge them under ""."""
         merged = defaultdict[str, Histogram](Histogram)
         for type, histogram in durations.items():
             merged["" if self._hides_types else type].merge(histogram)
@@ -125,6 +128,7 @@ class NodeCollector(Collector):
         return family
 
     def _machine_metrics(self, scheduler: Scheduler) -> Iterator[Metric]:
+        """Yield Prometheus gauges for each worker's machine load, free disk space and GPUs in use outside taskd."""
         text = "The measured load of a worker's whole machine, from 0 to 1."
         load = GaugeMetricFamily("taskd_node_used_ratio", text, labels=["node", "resource"])
         disk = GaugeMetricFamily("taskd_node_disk_free_bytes", "Free space where tasks run.", labels=["node"])
@@ -141,6 +145,7 @@ class NodeCollector(Collector):
         yield from (load, disk, outside)
 
     def _replication_metrics(self, scheduler: Scheduler) -> Iterator[Metric]:
+        """Yield the leader's Prometheus metrics for durability and for each standby's replication lag."""
         is_replicated = scheduler.durability == "replicated"
         yield GaugeMetricFamily("taskd_durability", "Whether accepted tasks are on two disks.", value=is_replicated)
         standbys = scheduler.standbys(monotonic())

@@ -84,7 +84,10 @@ class ProblemList:
                 self._announced = {}
 
     def _merge(self, cluster_wide: Sequence[NodeProblem], local: Sequence[Problem]) -> dict[_Key, ProblemView]:
-        """Merge and deduplicate all problems. If a limit is reached, the last item is TOO_MANY."""
+        """Combine the cluster-wide problems, this node's and those that other nodes reported, without duplicates.
+
+        If the list exceeds its count or size limit, it is truncated and ends with the TOO_MANY problem.
+        """
         found: dict[_Key, ProblemView] = {}
         chars = 0
         for node_id, problem in self._all_in_order(cluster_wide, local):
@@ -146,6 +149,7 @@ class ProblemList:
         return replace(problem, since_utc=problem.since_utc or first_seen_utc).truncated()
 
     def _view(self, node_id: int | None, problem: Problem) -> ProblemView:
+        """Convert a problem to its API form. `node_id` is the affected node, or None for the whole cluster."""
         return ProblemView(
             kind=problem.kind,
             node_id=node_id,
@@ -168,7 +172,7 @@ class ProblemList:
         self._announced = found
 
     def _publish(self, kind: str, view: ProblemView) -> None:
-        """Announce the change as an event, and log it, because events are not stored."""
+        """Announce that a problem appeared or cleared, as an event of `kind`. Log it too, as events are not stored."""
         node_id = self._shell.node.info.node_id if view.node_id is None else view.node_id
         self._shell.subscriptions.announce_node(
             AnnounceNode(kind, node_id, f"{view.kind}: {view.text}"), self._shell.utc()

@@ -31,6 +31,10 @@ class _TypeTotals(Struct):
 
     @property
     def health(self) -> TypeHealth:
+        """Summarize the health of all service instances and handlers that serve one task type.
+
+        "failing" means that some accept calls but the calls fail, and "down" that none accepts calls.
+        """
         if self.healthy_instances:
             return "up" if self.healthy_instances == self.instances else "degraded"
         if self.accepting_instances:
@@ -39,7 +43,11 @@ class _TypeTotals(Struct):
 
 
 async def service_list(leader: Leader, now: float) -> ServiceList:
-    """Describe all instances and types. Yields to the event loop between workers, and between series."""
+    """Build the response for `GET /v1/services`: each service and handler pool, and statistics per task type.
+
+    Yields to the event loop after each worker and each set of statistics, so that a large cluster does not stall the
+    leader.
+    """
     history = leader.call_history
     window_s = history.window_s(now)
     totals = defaultdict(_TypeTotals, {type: _TypeTotals() for type in history.types(now)})
@@ -85,7 +93,10 @@ def _failing_types(leader: Leader) -> defaultdict[int, set[str]]:
 def _add_worker(
     worker: KnownWorker, failing_types: set[str], totals: dict[str, _TypeTotals], now_utc: float
 ) -> list[InstanceView]:
-    """Add a worker's instances and tasks to `totals`, and return the instances without their statistics."""
+    """Add a worker's services and handlers to the per-type `totals`, and return a view of each instance.
+
+    `failing_types` are the task types that keep failing on this worker. The views have no statistics yet.
+    """
     active_tasks = worker.active_tasks
     open_calls = Counter(task.spec.type for task in active_tasks)
     # Keyed by type. Tasks are in dispatch order, so reversing makes the oldest one win.
@@ -176,6 +187,7 @@ def _type_view(type: str, totals: _TypeTotals, statistics: CallStatistics | None
 
 
 def _statistics(summary: CallSummary, window_s: float) -> CallStatistics:
+    """Convert a summary of the calls in the last `window_s` seconds to API totals, rates and time series."""
     calls = sum(summary.calls)
     failures = sum(summary.failures)
     return CallStatistics(

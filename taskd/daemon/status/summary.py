@@ -103,6 +103,7 @@ def _reserved_and_total(scheduler: Scheduler, workers: list[KnownWorker]) -> dic
 
 
 def _live_node(worker: KnownWorker) -> LiveNode:
+    """Summarize a worker's state, slots and resource utilization for the live cluster view."""
     note = worker.drain_reason or worker.offer.unavailable_reason
     if not worker.is_connected:
         state = "stopped" if worker.has_stopped else "lost"
@@ -140,7 +141,11 @@ def _disk_count(scheduler: Scheduler, cluster: ClusterView) -> int:
 
 
 def _live_owners(scheduler: Scheduler, running: int) -> list[LiveOwner]:
-    """Return each user's running and waiting tasks, largest share first. `running` is the number of busy slots."""
+    """Return each user's running and waiting task counts for the live summary, largest cluster share first.
+
+    `running` is the number of busy slots in the cluster. Per-user running counts are estimates, because assigned tasks
+    include prefetched ones.
+    """
     policy = scheduler.registry.policy
     waiting = Counter[str]()
     for scheduling_class, count in scheduler.task_cache.queue.waiting_counts().items():
@@ -161,7 +166,10 @@ def _live_owners(scheduler: Scheduler, running: int) -> list[LiveOwner]:
 
 
 def _unmaterialized_counts(scheduler: Scheduler) -> Counter[tuple[str, str, str]]:
-    """Count unmaterialized array tasks by type, queue and owner."""
+    """Count the array tasks that are waiting for a worker but have no row yet, by type, queue and owner.
+
+    Arrays with `max_concurrent` are left out.
+    """
     counts = Counter[tuple[str, str, str]]()
     for _, array in scheduler.task_cache.array_counts.open_arrays():
         progress = scheduler.progress(array.id)

@@ -98,7 +98,10 @@ async def _open_archive(name: str, archives: ArchiveAccess, on_progress: OnProgr
 async def _search_snapshot(
     snapshot: SnapshotFilesView, archives: ArchiveAccess, on_progress: OnProgress
 ) -> SnapshotResults:
-    """Read a snapshot's index, and find the files that match the task's `fetch` patterns."""
+    """Find an upstream task's result files in its snapshot, for a task that did not return them itself.
+
+    Reads the snapshot's index and matches the `fetch` patterns against it. Raises TooLarge if the index is too big.
+    """
     with await _open_archive(snapshot.index, archives, on_progress) as index:
         if os.fstat(index.fileno()).st_size > SNAPSHOT_INDEX_BYTES_MAX:
             raise TooLarge(
@@ -119,7 +122,7 @@ async def _pack_snapshot_files(
 
 
 def _check_total_size(joined: BinaryIO, extra_bytes: int, bytes_max: int) -> None:
-    """Raise TooLarge if the joined file would exceed `bytes_max`.
+    """Raise TooLarge if the dependencies' files collected in `joined`, plus `extra_bytes`, exceed `bytes_max`.
 
     The store's own limit is not enough, because it deduplicates identical files across array tasks.
     """
@@ -131,9 +134,11 @@ def _check_total_size(joined: BinaryIO, extra_bytes: int, bytes_max: int) -> Non
 
 
 def _append_inline(lines: list[bytes], joined: BinaryIO) -> list[tuple[str, ResultFiles | SnapshotFilesView]]:
-    """Append the inline archives of array tasks, which need no download and can be numerous.
+    """Add dependencies' inline result files to the archive `joined`, and return the sources still to be added.
 
-    For every other task, return its directory along with its archive, or else the snapshot that may have its files.
+    `lines` are the dependencies' results as JSON lines. Only the inline archives of array tasks are appended here,
+    because they need no download and can be numerous. For every other task, return its input directory name with its
+    result archive, or else the snapshot that may have its files.
     """
     stored: list[tuple[str, ResultFiles | SnapshotFilesView]] = []
     try:

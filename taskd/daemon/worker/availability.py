@@ -40,6 +40,7 @@ class Availability:
     """Marks a worker's offer as unavailable or available. The file at `path` persists a pause across restarts."""
 
     def __init__(self, path: Path) -> None:
+        """Restore any `taskd pause` saved at `path` before a restart. An unreadable file is logged and ignored."""
         self.unhealthy_reason = ""  # set while the worker cannot run tasks (health.py)
         self.is_only_low_on_disk = False
         self._path = path
@@ -55,7 +56,7 @@ class Availability:
             log("warning", "cannot read the pause file", path=path, reason=str(error))
 
     def apply_to(self, offer: Offer, hours: tuple[str, ...]) -> Offer:
-        """Return the offer, with zero slots and a reason if this worker is currently unavailable.
+        """Return the offer, with zero slots and a reason if this worker is paused, unhealthy or outside its `hours`.
 
         Records the hours and the reason, so that `watch` can detect when a new offer is due.
         """
@@ -109,7 +110,11 @@ class Availability:
     async def set_pause(
         self, shell: Shell, offer: Callable[[], Offer], user: str, request: PauseRequest | None
     ) -> OwnWorker:
-        """Pause the worker for the requested duration, or resume it if the request is None."""
+        """Handle `taskd pause`: stop accepting tasks for the requested duration, or resume if `request` is None.
+
+        `offer` builds the worker's updated offer for the leader. The pause is saved so that it survives a restart.
+        Returns the worker's new status.
+        """
         self._pause = _Pause(user, time.time() + request.duration) if request is not None else None
         node = shell.node
         assert node.worker is not None

@@ -51,17 +51,17 @@ class ResumePlanner:
         self._on_progress = on_progress
 
     async def plan(self, task_id: bytes, spec: TaskSpec, api: RequestHandler) -> OpenedPlan:
-        """Choose where the attempt resumes from, and open the archives that it needs.
+        """Choose the saved state that an attempt of a `resume` task starts from, and open the archives it needs.
 
         In order of preference:
-
         1. A directory from a later attempt than the leader knows about.
-        2. The fallback snapshot.
-        3. The directory on this worker, unless a power cut may have corrupted it.
+        2. The fallback: an older snapshot, if the task must roll back to one.
+        3. The task's directory on this worker, unless a power cut may have corrupted it.
         4. The snapshots, newest first.
         5. The beginning.
 
-        Raises NotFound if the task has snapshots but all of them are gone.
+        Returns the plan and the archives' file descriptors. Raises NotFound if the task has snapshots but all of them
+        are gone.
         """
         checkpoint = msgspec.json.decode(
             await _get_from_leader(f"{id_text(task_id)}/checkpoint", spec.owner, api), type=Checkpoint
@@ -136,9 +136,10 @@ class ResumePlanner:
     async def _find_directory(
         self, checkpoint: Checkpoint, spec: TaskSpec
     ) -> tuple[UsedDirectoryView | None, LastUse | None]:
-        """Query the supervisor for the last use of the task's directory on this worker, if there is one.
+        """Look for a directory on this worker that a `resume` task can continue in, by querying the supervisor.
 
-        Also returns the matching directory in the leader's list, or None if it is older or newer than those.
+        Returns its entry in the leader's list of directories (None if it is older or newer than those) and the record
+        of the attempt that last used it, or (None, None) if there is no directory. Raises Unavailable.
         """
         fences = [*(directory.fence for directory in checkpoint.directories), checkpoint.chain]
         query = UseQuery([DirectoryId(spec.owner, spec.origin, fence) for fence in fences])
@@ -181,6 +182,7 @@ class ResumePlanner:
         return plan, await self._open_archives([snapshot.index, *snapshot.packs])
 
     async def _open_archives(self, names: list[str]) -> list[int]:
+        """Open and verify a snapshot's archives, and return their descriptors. On error, none is left open."""
         descriptors = []
         with contextlib.ExitStack() as on_error:
             for name in names:
@@ -207,9 +209,10 @@ def _has_space_for(snapshot: SnapshotView, last_use: LastUse | None) -> bool:
 def _no_fallback_reason(
     task_id: bytes, checkpoint: Checkpoint, directory: UsedDirectoryView | None, last_use: LastUse | None
 ) -> str:
-    """Return why the fallback snapshot cannot be used, or "" if it can.
+    """Return why a retry cannot resume from its fallback (an older snapshot), or "" if it can.
 
-    A fallback abandons the latest state, so unless the user requested it, that state must be on this worker.
+    A fallback is used when the latest state may be corrupt. It abandons that state, so unless the user requested it,
+    the state must be on this worker, where it can be kept.
     """
     assert checkpoint.fallback is not None
     if not _has_space_for(checkpoint.fallback, last_use):
@@ -222,7 +225,10 @@ def _no_fallback_reason(
 
 
 def _displaced_text(fence: str, *, is_local: bool = True) -> str:
-    """Return a message that explains how to fetch the directory of attempt `fence`, which a snapshot is replacing."""
+    """Tell the user how to fetch an earlier attempt's directory when the task resumes from a snapshot instead.
+
+    `fence` is that attempt's fencing token, and `is_local` says whether its directory is on this worker.
+    """
     attempt_number = parse_fence_attempt_number(fence)
     command = (
         f"taskd fetch {short_id(parse_fence_task_id(fence))} . --attempt {attempt_number} --to attempt-{attempt_number}"
@@ -256,7 +262,10 @@ def _from_beginning(checkpoint: Checkpoint, reason: str) -> OpenedPlan:
 
 
 def _describe_missing_changes(checkpoint: Checkpoint) -> str:
-    """Describe what the latest snapshot is missing, as a message suffix. Return "" if it is up to date."""
+    """Describe the work that is lost by resuming from the latest snapshot instead of the task's directory.
+
+    The text is a suffix for the message that says where the attempt resumed from. Empty if the snapshot is up to date.
+    """
     if any(directory.repaired for directory in checkpoint.directories):
         return ", without the changes of `taskd exec`, whose directory is not available"
     snapshot = checkpoint.snapshots[0]
@@ -271,7 +280,10 @@ def _describe_missing_changes(checkpoint: Checkpoint) -> str:
 
 
 async def _get_from_leader(path: str, owner: str, api: RequestHandler) -> bytes:
-    """GET a path under /v1/tasks/ from the leader."""
+    """GET a path under /v1/tasks/ from the leader, as the user `owner`, and return the response body.
+
+    A temporary error is raised as is. Any other error becomes NotFound.
+    """
     caller = Caller(owner, is_admin=False, may_change=False)
     response = await api(ApiRequest("GET", f"/v1/tasks/{path}", {}, caller))
     if response.status != 200:

@@ -81,7 +81,10 @@ class Devices:
         self.held = {key: self._renumbered(allocation) for key, allocation in self.held.items()}
 
     def _renumbered(self, allocation: GpuAllocation) -> GpuAllocation:
-        """Return the allocation with its GPUs' current names, looked up by UUID."""
+        """Return the allocation with its GPUs' current names (usually indexes), looked up by UUID.
+
+        Indexes shift when a card is added or removed, but a running attempt keeps the same physical cards.
+        """
         if not allocation.uuids or not self._gpus.uuids:
             return allocation
         # If the settings list a card twice, its first name wins. A removed card is known only by its UUID.
@@ -90,7 +93,7 @@ class Devices:
 
     @property
     def unoffered_amount(self) -> int:
-        """The amount of GPU capacity that is not offered, in milli-units.
+        """The idle capacity of excluded (broken or externally used) GPUs, in milli-units, to omit from the offer.
 
         The share of an excluded GPU that attempts are using stays in the offer until they finish. Otherwise it would
         count twice, and another GPU would stay idle.
@@ -103,8 +106,9 @@ class Devices:
     def apply_to(self, offer: Offer) -> Offer:
         """Return the offer with this worker's GPUs and other named devices added.
 
-        The share of excluded GPUs that attempts still use is draining, and stays in the capacity until they finish. The
-        idle share is not offered, and `Offer.excluded_gpus` counts only that share.
+        A GPU is excluded from new attempts while it is, for example, broken or in use outside taskd. The share of it
+        that attempts still use is draining, and stays in the capacity until they finish. The idle share is not offered,
+        and `Offer.excluded_gpus` counts only that share.
         """
         if not self._gpus.amount:
             return replace(offer, devices=self._other_devices)
@@ -148,7 +152,10 @@ class Devices:
         return self.gpu_start_failure(request) or request
 
     def gpu_start_failure(self, request: LaunchRequest) -> ErrorInfo | None:
-        """Return the error that requeues an attempt if it can no longer use the GPUs that it holds."""
+        """Return an error if the GPUs allocated to an attempt became unusable before it started, else None.
+
+        That can happen during a long input download. The error makes the leader requeue the attempt.
+        """
         allocation = self.held.get(request.key)
         if allocation is None:
             return None

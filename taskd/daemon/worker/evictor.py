@@ -84,9 +84,10 @@ class Evictor:
         return self._evictable.size_bytes
 
     async def reclaim_for_download(self, free_bytes: int) -> None:
-        """Evict until the archive disk has `free_bytes` free, if possible. Raises OSError.
+        """Evict stored files until the archive disk has `free_bytes` free for a download, if possible.
 
-        Also waits for files in transit if they would free the remainder.
+        If results and snapshots that are still being uploaded would free the remainder, also waits for those uploads.
+        Raises OSError.
         """
         while True:
             await self._request_archive_space(free_bytes)
@@ -161,7 +162,12 @@ class Evictor:
             self._supervisor.send_space_response(FreeSpaceResponse(request.call, removable))
 
     def _archive_needs(self, requested: Sequence[DiskUsage], content: DiskContent) -> list[DiskUsage]:
-        """Convert the free space requested for archives into eviction targets."""
+        """Return how much free space eviction must aim for to satisfy these requests for archive storage.
+
+        Eviction counts on the space of files that are being uploaded becoming free. That holds for a worker's archive
+        cache, but not if the uploads go to a scheduler's store on this disk, so their size is then added to each unmet
+        request.
+        """
         if self._files.access.is_cache:
             return list(requested)
         # Files in transit free no space for the store, because they are being uploaded to it.
@@ -171,7 +177,11 @@ class Evictor:
     async def _reclaim_space(
         self, assigned: GetAssigned, needs_on: Callable[[DiskContent], list[DiskUsage]]
     ) -> dict[int, DiskContent]:
-        """Evict until nothing more is selected, and return what remains on each device. Raises OSError."""
+        """Delete stored files until no further eviction is needed or possible, and return what remains, by device.
+
+        `assigned` returns the worker's current attempts, and `needs_on` the amounts of free space required on a disk.
+        Raises OSError.
+        """
         tried: set[str] = set()  # A directory that cannot be removed must not block the others.
         while True:
             disks, is_complete = await self._list_items(assigned, tried)
@@ -187,7 +197,11 @@ class Evictor:
     def _choose_victims(
         self, content: DiskContent, needs: Sequence[DiskUsage], *, is_complete: bool
     ) -> tuple[list[StoredItem], str]:
-        """Select the items to delete next from one disk, with a reason for the log."""
+        """Select the items to delete next from one disk, with a reason for the log.
+
+        Items over a size or count limit go first, then enough others to free the space in `needs`. If the listing is
+        incomplete (`is_complete` is false), only caches are evicted for space.
+        """
         items = content.items
         if victims := select_surplus([item for item in items if item.kind == "output"], self._output_bytes_max):
             return victims, "the worker has too much output"
@@ -200,7 +214,10 @@ class Evictor:
         return select_evictions(items, content.disk, needs, content.in_transit), "their space is needed"
 
     def _stays_full(self, disk: DiskState) -> bool:
-        """Track how long a disk has been full, and return whether that is at least STAYS_FULL_S."""
+        """Track how long a disk has been full, and return whether that is at least STAYS_FULL_S.
+
+        The caller then evicts files to restore the disk's minimum free space.
+        """
         if not disk.is_full:
             self._full_since.pop(disk.device, None)
             return False
@@ -208,6 +225,10 @@ class Evictor:
         return now - self._full_since.setdefault(disk.device, now) >= STAYS_FULL_S
 
     async def _remove(self, device: int, items: list[StoredItem], reason: str) -> None:
+        """Delete the items chosen for eviction from the disk `device`, and log a total per kind with `reason`.
+
+        The supervisor deletes the task directories and caches, and this daemon the output and archives.
+        """
         self._supervisor.remove_stored(device, items)
         await asyncio.to_thread(self._output.remove, [item.name for item in items if item.kind == "output"])
         if archives := [item.name for item in items if item.kind == "archive"]:
@@ -227,7 +248,12 @@ class Evictor:
     # -- Listing -------------------------------------------------------------------------------------------------------
 
     async def _list_items(self, assigned: GetAssigned, excluded: Container[str]) -> tuple[dict[int, DiskContent], bool]:
-        """Return all stored items by device, and whether the supervisor's are included. Raises OSError."""
+        """List the archives, output, directories and caches that this worker stores, by disk device.
+
+        Also returns whether the listing is complete: the supervisor's items are missing if it does not respond in time.
+        `assigned` returns the attempts whose files are in use, and items named in `excluded` are omitted. Raises
+        OSError.
+        """
         supervisor_disks: list[DiskContent] = []
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LISTING_S_MAX):
@@ -244,7 +270,10 @@ class Evictor:
         return disks, bool(supervisor_disks)
 
     def _list_daemon_items(self, archives_in_use: Container[str]) -> list[DiskContent]:
-        """List what the daemon itself stores: archives and output. Blocking. Raises OSError."""
+        """List the archives and task output that the daemon stores, with their disks, as eviction candidates.
+
+        The supervisor lists the rest: task directories and the cache. Blocking. Raises OSError.
+        """
         archives = (
             self._cached_archives(archives_in_use) if self._files.access.is_cache else self._list_evictable_archives()
         )

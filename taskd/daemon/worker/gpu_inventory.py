@@ -58,7 +58,7 @@ class GpuInventory:
         self._error = ""
 
     def update(self, report: GpusChecked) -> None:
-        """Update the inventory from a supervisor report, keeping the old values for anything that it omits.
+        """Update the known GPUs from the supervisor's latest check, keeping old values for anything that it omits.
 
         The set of expected cards never shrinks, so that a disappearing card is detected.
         """
@@ -202,7 +202,10 @@ class GpuInventory:
         return f"the driver does not list GPU {name}, so no task gets it"
 
     def _is_missing(self, name: str) -> bool:
-        """Whether this GPU is known to be absent, according to the listing or, without one, to earlier detection."""
+        """Whether a GPU is known to be absent: nvidia-smi does not list it or, with no listing, it has disappeared.
+
+        `name` is as in CUDA_VISIBLE_DEVICES: an index, or a prefix of a GPU's or MIG partition's UUID.
+        """
         if name.startswith("MIG-"):
             instances = self._listing.mig_instances
             if instances is None or name.startswith("MIG-GPU-"):  # CUDA accepts this old form, which is not listed.
@@ -261,7 +264,10 @@ def _model_label(gpus: list[FoundGpu | None]) -> str:
 
 
 def _memory_label(gpus: list[FoundGpu | None]) -> str:
-    """Return the per-GPU memory, or its range if GPUs differ. MIXED if known for only some, and "" for none."""
+    """Return the value of the worker's GPU memory label: the size per GPU, or a range if the GPUs differ.
+
+    It is MIXED if the size is known for only some GPUs, and "" if for none.
+    """
     sizes_gib = []
     for gpu in gpus:
         if gpu is not None and gpu.memory_mib is not None:

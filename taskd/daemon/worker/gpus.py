@@ -41,6 +41,11 @@ class GpuMonitor:
         restart_handlers: Callable[[], Awaitable[None]],
         query_s_max: float = QUERY_S_MAX,
     ) -> None:
+        """Set up GPU polling through the supervisor.
+
+        `on_change` is called when GPUs or labels may have changed. `restart_handlers` is awaited when GPUs become
+        usable again, because running handlers may have cached a CUDA failure.
+        """
         self.inventory = GpuInventory(setting)
         self._devices = devices
         self._supervisor = supervisor
@@ -94,7 +99,11 @@ class GpuMonitor:
                 await self._report_received.wait()
 
     def _on_report(self, report: GpusChecked) -> None:
-        """Update the inventory and the devices from the supervisor's report, and log new problems."""
+        """Update the GPU inventory and the offered devices from the supervisor's check, and log new problems.
+
+        If no GPU is usable, the handler processes are marked stale, so that they are restarted before the GPUs are
+        offered again.
+        """
         known_subjects = {problem.subject for problem in self.inventory.problems()}
         self.inventory.update(report)
         for problem in self.inventory.problems():
@@ -107,7 +116,11 @@ class GpuMonitor:
         self._on_change()
 
     def _update_devices(self) -> None:
-        """Pass the current GPUs to `Devices`. All are excluded until the handler processes have been restarted."""
+        """Tell the device allocator which GPUs tasks may use now.
+
+        After a period without usable GPUs, all stay excluded until the handler processes have been restarted, because
+        those may have cached a CUDA failure.
+        """
         gpus = self.inventory.gpu_set()
         if self._are_handlers_stale and self.inventory.usable:
             gpus = replace(gpus, excluded=frozenset(gpus.names), excluded_reason="about to be offered again")
@@ -115,6 +128,7 @@ class GpuMonitor:
 
 
 def _gpu_usage(name: str, gpu: FoundGpu, owners: tuple[str, ...]) -> GpuUsage:
+    """Convert a GPU's measurements to its usage report. `owners` are the users whose tasks hold the GPU."""
     return GpuUsage(
         name=name,
         model=model_slug(gpu),

@@ -131,7 +131,12 @@ class WorkerHealth:
         self._requeue_held()
 
     async def watch(self, on_change: Callable[[], None]) -> None:
-        """Run health checks until canceled. `on_change` is called whenever `unavailable_reason` changes."""
+        """Check periodically whether this worker can run tasks, until canceled.
+
+        `on_change` is called whenever `unavailable_reason` changes. Attempts that failed to start are held until the
+        next check, and then requeued. While there is a problem, the checks demand more free resources, to prevent
+        flapping.
+        """
         with contextlib.closing(_CheckThread()) as thread:
             worker_check = _RepeatedCheck(lambda margin: thread.run(partial(_check_worker, self._directories, margin)))
             supervisor_check = _RepeatedCheck(self._supervisor.check_machine)
@@ -157,7 +162,11 @@ class WorkerHealth:
     def _collect_problems(
         self, worker_check: _RepeatedCheck, supervisor_check: _RepeatedCheck, margin: int
     ) -> list[Problem]:
-        """Combine the latest results of the worker and supervisor checks with those of the non-blocking checks."""
+        """Return the problems that prevent this worker from running tasks, without blocking.
+
+        Combines the latest results of the two background checks with a few instant ones. `margin` multiplies the
+        resources that must be free; it is higher while there is a problem, to prevent flapping.
+        """
         found = list(worker_check.problems)
         if worker_check.is_running and worker_check.age_s > DISK_HANGS_S:
             found.append(_hung_disk_problem(self._directories[0]))
@@ -170,7 +179,11 @@ class WorkerHealth:
         return found + [problem for problem in supervisor_check.problems if problem.kind not in reported_kinds]
 
     def _update(self, found: list[Problem]) -> None:
-        """Record and log the problems that make this worker unavailable, and drop those not seen for RECOVERY_S."""
+        """Apply the problems that a health check found, and log those that make this worker unavailable.
+
+        Those kinds (the keys of _SUMMARIES) clear only after not being seen for RECOVERY_S, to avoid flapping. Minor
+        problems are simply replaced.
+        """
         now = monotonic()
         self._minor_problems = [problem for problem in found if problem.kind not in _SUMMARIES]
         for problem in found:
@@ -187,7 +200,11 @@ class WorkerHealth:
                 del self._seen_at[key]
 
     def _requeue_held(self) -> None:
-        """Report the attempts that `defer_start_failures` deferred, so that the leader requeues them."""
+        """Report the attempts that failed to start here and were held back, so that the leader requeues them.
+
+        `defer_start_failures` holds them until a health check has run, so that the leader does not send them straight
+        back.
+        """
         ended = [_as_requeued(attempt) for attempt in self._held_attempts]
         self._held_attempts = []
         if ended:
@@ -212,7 +229,10 @@ class _RepeatedCheck:
         return monotonic() - self._started_at
 
     def run(self, margin: int) -> asyncio.Future[list[Problem]]:
-        """Start the check unless it is already running, and return its future."""
+        """Start the health check unless it is still running, and return the future of its problems.
+
+        `margin` multiplies the amount of each resource that must be free.
+        """
         if self._running is None:
             self._started_at = monotonic()
             self._running = self._start(margin)
@@ -254,7 +274,10 @@ def _check_worker(directories: list[str], margin: int) -> list[Problem]:
 
 
 def _check_disks(directories: list[str], margin: int) -> Problem | None:
-    """Return the first disk problem found, checking each file system once."""
+    """Return the first disk problem found for these directories, checking each file system once.
+
+    `margin` multiplies the free space required. It is higher during recovery, to prevent flapping.
+    """
     devices = set()
     for directory in directories:
         try:

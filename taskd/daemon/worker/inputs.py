@@ -68,9 +68,10 @@ class InputFetcher:
         unpacked_data: UnpackedData,
         supervisor: SupervisorClient,
     ) -> None:
-        """`start_now` starts an attempt whose inputs are complete.
+        """Set up the fetching of what an attempt needs before it starts: files, secrets and dependency results.
 
-        It receives the archives' descriptors, followed by that of the results file if the spec has TASKD_INPUTS.
+        `start_now` starts an attempt whose inputs are complete. It receives the archives' descriptors, followed by that
+        of the results file if the spec has TASKD_INPUTS.
         """
         self._start_now = start_now
         self._secrets = secrets
@@ -99,7 +100,11 @@ class InputFetcher:
         self._api.set_result(api)
 
     def start(self, requests: list[LaunchRequest]) -> None:
-        """Fetch each attempt's inputs in the background, and start the attempt when they are complete."""
+        """Fetch each attempt's files, secrets and dependency results in the background, then start the attempt.
+
+        Attempts with the same owner and dependencies share one file of results, which is deleted once nothing
+        references its download.
+        """
         for request in requests:
             # Attempts with the same arguments for `_fetch` share one download of the results.
             download_key = request.spec.owner, request.spec.after, request.spec.type == NOTIFY
@@ -220,6 +225,7 @@ class _FetchProgress:
     """Reports an attempt's download progress once a second, until closed."""
 
     def __init__(self, key: AttemptKey, on_progress: OnProgress) -> None:
+        """Start reporting an attempt's download progress periodically. `subject` says what is being downloaded."""
         self.subject = "its files"
         self.results_path = ""  # a file of results that may still grow
         self._key = key
@@ -240,6 +246,7 @@ class _FetchProgress:
         self._timer.cancel()
 
     def _report(self) -> None:
+        """Report the bytes downloaded so far as the attempt's progress, and schedule the next report."""
         self._timer = asyncio.get_running_loop().call_later(REPORT_INTERVAL_S, self._report)
         self._has_reported = True
         size_bytes = self._size_bytes
@@ -264,7 +271,10 @@ def _unlink(path: str) -> None:
 
 
 async def _write_body(response: ApiResponse, file: BinaryIO) -> None:
-    """Write a response body to a file, up to BYTES_MAX in total. Raises the error of an error response."""
+    """Append a response with dependency results to `file`. Raises TooLarge if the file exceeds BYTES_MAX.
+
+    An error response raises its own error if it is transient (429, 503), and NotFound otherwise.
+    """
     if response.status != 200:
         error = error_from_response(response)
         # Other statuses are permanent: a retry would fail too.

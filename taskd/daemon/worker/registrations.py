@@ -59,7 +59,11 @@ class Registrations:
     def configure(
         self, configured: Mapping[str, ServiceDeclaration], restricted_users: RestrictedUsers, slots: int
     ) -> None:
-        """Apply the settings at startup and on each reload."""
+        """Apply the worker's settings at startup or on reload, and merge them with the registered services.
+
+        `configured` holds the services from [worker.services], which take precedence. If the registrations file could
+        not be loaded earlier, it is tried again.
+        """
         self._configured = configured
         self._restricted_users = restricted_users
         self._slots = slots
@@ -86,7 +90,9 @@ class Registrations:
         return problems
 
     async def register(self, name: str, declaration: ServiceDeclaration, owner: str) -> RegisteredService:
-        """Add or replace a registration, and check its connection. An identical registration changes no offer.
+        """Durably register an HTTP service with this worker, or replace it, and check that it accepts connections.
+
+        Repeating an identical registration does not change what the worker advertises to the leader.
 
         Args:
             owner: A restricted user, or empty for an administrator.
@@ -142,6 +148,11 @@ class Registrations:
         return DeregisteredService(name, self._node_name, is_removed)
 
     async def _add(self, name: str, registration: _Registration) -> ServiceInstance:
+        """Validate and persist a service registration on this worker, and return the service's instance.
+
+        Repeating an unchanged registration is a no-op. Raises Conflict if it was stored but is suspended, because the
+        settings or handlers changed concurrently.
+        """
         async with self._lock:
             self._check_owner(name, registration.owner)
             others = {
@@ -183,6 +194,10 @@ class Registrations:
         return {other: registration for other, registration in self._registered.items() if other != name}
 
     def _check_owner(self, name: str, owner: str) -> None:
+        """Raise Forbidden if another user registered the service `name`.
+
+        An empty `owner` stands for an administrator, who may change any registration.
+        """
         registration = self._registered.get(name)
         if owner and registration is not None and registration.owner != owner:
             raise Forbidden(
@@ -210,7 +225,11 @@ class Registrations:
                 raise Conflict(f"on this worker, the type {type!r} belongs to {type_providers[type]}", field="types")
 
     def _apply(self) -> None:
-        """Activate the configured services and all usable registrations, and suspend the other registrations."""
+        """Recompute which HTTP services this worker serves: those in its settings, plus those registered by API.
+
+        A registration is suspended, not deleted, if it conflicts with another service or a handler, or if its owner
+        lost permission.
+        """
         active = dict(self._configured)
         type_providers = self._type_providers({})
         self._suspended = {}
@@ -225,6 +244,7 @@ class Registrations:
         self._services.set_declarations(active)
 
     def _warnings(self, instance: ServiceInstance) -> list[str]:
+        """Return warnings for the user who registers a service: it is not reachable yet, or slots are too few."""
         warnings = []
         if not instance.accepts_connections:
             cause = instance.connect_error or "the check has not finished"
@@ -238,6 +258,7 @@ class Registrations:
         return warnings
 
     def _load(self) -> None:
+        """Read the saved service registrations from disk. A failure is recorded in `_load_error`, not raised."""
         try:
             self._registered = _decode(read_private(self._path) or "{}")
         except (ConfigError, msgspec.DecodeError) as error:
@@ -246,7 +267,10 @@ class Registrations:
             self._load_error = ""
 
     async def _store(self, registered: dict[str, _Registration]) -> None:
-        """Persist these registrations, then apply them."""
+        """Replace this worker's registered HTTP services with `registered`: persist them, then apply them.
+
+        Raises Conflict if there are too many, and Unavailable if the file cannot be read or written.
+        """
         if self._load_error:  # Writing would destroy the registrations in that file.
             raise Unavailable(
                 f"{self._path} cannot be read", advice="repair or remove the file, then run: taskd reload"

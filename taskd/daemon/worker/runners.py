@@ -243,6 +243,7 @@ class WorkerRunners:
         return replace(self.journal.load(), held=held)
 
     def apply_settings(self, settings: WorkerSection, restricted_users: RestrictedUsers) -> None:
+        """Apply reloaded worker settings to the devices, GPUs, software and services, without a restart."""
         self._current_settings = settings
         self._devices.apply_settings(settings)
         self.gpus.apply_setting(settings.gpus)

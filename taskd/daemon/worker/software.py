@@ -52,9 +52,10 @@ class _Installation:
         self._started_at = 0.0
 
     async def check(self, path: str) -> None:
-        """Inspect the installation in a thread and update `result`. `path` is the tasks' PATH.
+        """Check in a thread that this software's files exist, and update `result`. `path` is the tasks' PATH.
 
-        A check that takes longer than CHECK_WAIT_S keeps running, and a later call collects its result.
+        The files may be on a hung network disk. A check that takes longer than CHECK_WAIT_S keeps running, and a later
+        call collects its result or reports the hang.
         """
         if self._check is None:
             self._check = asyncio.wrap_future(run_in_new_thread(partial(_inspect, self.definition, path)))
@@ -128,9 +129,11 @@ class Software:
                 log("warning", "software is not offered", name=name, reason=installation.result.unusable_reason)
 
     def apply_to(self, request: LaunchRequest) -> LaunchRequest | ErrorInfo:
-        """Adapt an attempt to run with its requested software, or return why it cannot.
+        """Rewrite a launch request to run in the named software ([worker.software]) that the task asked for.
 
-        Afterwards `spec.software` is either an environment directory, which the shim checks, or empty.
+        A virtual or conda environment is prepended to PATH, and a wrapper command to argv. Afterwards `spec.software`
+        is either an environment directory, which the shim checks, or empty. Returns an error if the software cannot be
+        used.
         """
         spec = request.spec
         if not spec.software:
@@ -172,7 +175,11 @@ def _inspect(definition: SoftwareDefinition, path: str) -> _CheckResult:
 
 
 def _needed_paths(definition: SoftwareDefinition, path: str) -> list[str]:
-    """Return the paths that must exist: an environment's `bin`, or a command's program and images."""
+    """Return the paths that must exist for a [worker.software] entry to be usable.
+
+    These are an environment's `bin`, or a wrapper command's program and container images. `path` is the $PATH to
+    search.
+    """
     if isinstance(definition, str):
         return [f"{definition}/bin"]
     program = definition[0] if definition else ""
@@ -183,7 +190,10 @@ def _needed_paths(definition: SoftwareDefinition, path: str) -> list[str]:
 
 
 def _is_missing(path: str) -> bool:
-    """Whether a path definitely does not exist. Tasks may see more than the service, such as home directories."""
+    """Whether a path definitely does not exist.
+
+    A permission error does not count: tasks may have access where the daemon has none, such as in home directories.
+    """
     try:
         os.stat(path)
     except PermissionError:

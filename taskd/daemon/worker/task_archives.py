@@ -73,7 +73,11 @@ class TaskArchives:
         return [opened[index] for index in range(len(names))]
 
     async def _open(self, name: str, spec: TaskSpec, on_progress: OnProgress) -> int:
-        """Open one archive, verifying it if it may be corrupt, or is for a function and was not verified recently."""
+        """Open an archive that a task needs and return its file descriptor, verifying its digest if necessary.
+
+        Normally the shim verifies what it unpacks. The worker does so here if the archive is suspected to be corrupt,
+        or if it holds the files of a Python function task, which no shim reads, and was not verified recently.
+        """
         self._verified_at = {known: at for known, at in self._verified_at.items() if monotonic() - at < VERIFY_S}
         is_for_functions = spec.type == "python" and spec.files is not None and name in spec.files.send
         should_verify = name in self._maybe_corrupt or (is_for_functions and name not in self._verified_at)
@@ -113,7 +117,11 @@ class TaskArchives:
         return set(self._prefetched_at).union(*self._opened.values())
 
     def on_ended(self, attempts: Iterable[AttemptEnded]) -> None:
-        """Release the archives of finished attempts. After a machine error at start, mark them for verification."""
+        """Release the input archives of finished attempts.
+
+        If an attempt failed to start with a machine error, its archives may be corrupt, so they are marked for
+        verification before their next use.
+        """
         if not self._opened:
             return
         if len(self._maybe_corrupt) > SUSPECTED_MAX:

@@ -21,7 +21,10 @@ THREAD_VARIABLES = (
 
 
 def with_thread_counts(request: LaunchRequest) -> LaunchRequest:
-    """Add THREAD_VARIABLES to an attempt that requests CPUs. Variables that the task sets itself are kept."""
+    """Set OMP_NUM_THREADS and similar variables, so that numerical libraries use only the task's CPUs.
+
+    They would otherwise start a thread for each CPU of the machine. Variables that the task sets itself are kept.
+    """
     spec = request.spec
     if "cpus" not in spec.resources or spec.type not in ("command", "python"):
         return request

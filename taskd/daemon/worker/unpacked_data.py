@@ -56,16 +56,21 @@ class UnpackedData:
             self._awaiting_last_check.add(parts)
 
     def keep_archives(self, names: Collection[str]) -> None:
-        """After an attempt failed to start, exempt its currently missing archives from future removal.
+        """After an attempt failed to start, keep its `--data` archives from now on if they had been deleted.
 
-        A task may have modified their unpacked form. The next task would do so again and cause another download.
+        Such archives are normally deleted once unpacked. But a task may have modified the unpacked files, and the next
+        task would do so again and cause another download.
         """
         if len(self._archives_to_keep) > ARCHIVES_TO_KEEP_MAX:
             self._archives_to_keep.clear()
         self._archives_to_keep.update(name for name in names if not self._files.access.stored_bytes(name))
 
     async def remove_unpacked_archives(self) -> None:
-        """Delete each attempt's data archives as soon as all of its parts are unpacked, until canceled."""
+        """Delete `--data` archives from the cache once they are unpacked, so that the data is stored only once.
+
+        An attempt's archives are deleted together, when the supervisor reports all of them as unpacked. Runs until
+        canceled.
+        """
         while await self._has_work.wait():
             await asyncio.sleep(CHECK_S)
             for parts in {*self._unpacking.values(), *self._awaiting_last_check}:
@@ -90,7 +95,7 @@ class UnpackedData:
         )
 
     async def _query_unpacked(self, parts: DataParts) -> list[str]:
-        """Query the supervisor for which of these parts are unpacked. Return an empty list on timeout."""
+        """Ask the supervisor which of these `--data` archives are already unpacked. Assume none on timeout."""
         try:
             return await asyncio.wait_for(self._supervisor.unpacked_parts(parts), RESPONSE_S_MAX)
         except TimeoutError:

@@ -95,6 +95,7 @@ def is_large_change(old: Usage, new: Usage) -> bool:
 
 
 def _is_large_gpu_change(old: GpuUsage, new: GpuUsage) -> bool:
+    """Whether a GPU's users, load or memory use changed enough to be worth reporting to the leader."""
     if (old.name, old.is_used_outside, old.owners) != (new.name, new.is_used_outside, new.owners):
         return True
     if _differs(old.load, new.load, LOAD_STEP):

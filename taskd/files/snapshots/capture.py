@@ -102,7 +102,10 @@ class DirectoryCapture:
                     self._spool_file(name, status.st_size, store, start=previous.size - previous.size % CHUNK_BYTES)
 
     def capture(self, overflow: SnapshotStore | None = None) -> None:
-        """Update the index to the directory's current state. No process may modify the directory meanwhile.
+        """Take a snapshot: read the files that may have changed, and update the index to match the directory.
+
+        No process may modify the directory meanwhile. The data is buffered in a local spool file, which `store` uploads
+        later.
 
         Args:
             overflow: Receives chunks if the spool fills up. If None, the network is not used.
@@ -156,7 +159,11 @@ class DirectoryCapture:
         self._chunks.release_unused(store)
 
     def _walk(self) -> Iterator[tuple[bytes, os.stat_result]]:
-        """Yield the name and stat result of each entry to snapshot, skipping unmodified installed files."""
+        """Yield the name and stat result of each entry to snapshot.
+
+        Files that taskd reinstalls for every attempt are skipped unless they were modified. Raises TaskdError if there
+        are too many files, or too many holes in sparse files.
+        """
         hole_bytes = 0
         for count, (name, status) in enumerate(walk(self._sandbox_root)):
             if count >= NODES_MAX:
@@ -248,7 +255,7 @@ class DirectoryCapture:
 
 
 def _may_be_unmodified(sent: InputFileRecord, status: os.stat_result) -> bool:
-    """Whether a file's type and mtime match the input file, so that comparing contents is worthwhile.
+    """Whether a file's type and mtime are still those it was sent with, so comparing contents is worthwhile.
 
     A file that the task has hard-linked counts as modified.
     """

@@ -28,6 +28,10 @@ class FormerPaths:
     """
 
     def __init__(self, sandbox_root: str, former_roots: Iterable[bytes]) -> None:
+        """List the paths that a `resume` task's directory had on other workers, for `link` to symlink to this one.
+
+        `former_roots` are untrusted, so only those from the same retry chain are used.
+        """
         self._work = f"{sandbox_root}/{WORK}"
         self.paths = [
             f"{other_root}/{WORK}"
@@ -43,7 +47,11 @@ class FormerPaths:
         return next(filter(_is_in_use, self.paths), "")
 
     def link(self) -> None:
-        """Create the symlinks. An earlier attempt's directory on this machine is renamed until `remove` is called."""
+        """Symlink the paths that a resumed task's directory had earlier to its current location, best effort.
+
+        Checkpoints may contain those absolute paths. An earlier attempt's directory that occupies one of them is
+        renamed until `remove` is called.
+        """
         with contextlib.suppress(OSError):  # Not all file systems can lock a directory.
             self._lock = os.open(os.path.dirname(self._work), os.O_RDONLY | os.O_DIRECTORY)
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -59,10 +67,11 @@ class FormerPaths:
         return os.path.realpath(path) == os.path.realpath(self._work)
 
     def find_unsafe_path(self) -> str:
-        """Return a path through which the program could reach files that are not its own, or "" if there is none.
+        """Return a former path of the task's directory that could lead to the wrong files, or "" if there is none.
 
-        This is either a former path that resolves elsewhere, or an ancestor directory that any user could have created.
-        Deleted symlinks are recreated.
+        A resumed program may use absolute paths from an earlier attempt, so each is symlinked to the current directory;
+        deleted symlinks are recreated here. A path is unsafe if it resolves elsewhere, or is an ancestor directory that
+        any user could have created.
         """
         for path in self.paths:
             if not os.path.lexists(path):
@@ -101,7 +110,10 @@ class FormerPaths:
 
 
 def _find_squatted(path: str) -> str:
-    """Return the first path component that another user owns in a world-writable directory such as /var/tmp."""
+    """Return the first prefix of `path` that another user owns in a world-writable directory, or "".
+
+    That user could redirect whatever the task writes to `path`, for example under /var/tmp.
+    """
     for component in (*reversed(PurePath(path).parents[:-1]), PurePath(path)):
         try:
             is_world_writable = os.stat(component.parent).st_mode & stat.S_IWOTH
@@ -113,7 +125,7 @@ def _find_squatted(path: str) -> str:
 
 
 def _is_in_use(path: str) -> bool:
-    """Whether a running attempt has locked the directory of this former path."""
+    """Whether an earlier attempt still runs in the scratch directory `path`, as shown by a lock on its parent."""
     try:
         descriptor = os.open(os.path.dirname(path), os.O_RDONLY | os.O_DIRECTORY)
     except OSError:

@@ -118,7 +118,11 @@ def _order_change_times(prefix: bytes, nodes: Mapping[bytes, TreeNode]) -> None:
 
 
 def _significant_gaps(times_ns: Sequence[int]) -> set[int]:
-    """Return the positions in ascending `times_ns` that follow the TICKS_MAX largest gaps, relative to their age."""
+    """Choose the files before which a restore waits for a clock tick, to preserve their ctime order.
+
+    Waiting is slow, so this returns at most TICKS_MAX positions in the ascending `times_ns`: those that follow the
+    largest gaps relative to their age, which favors the newest files.
+    """
 
     def significance(position: int) -> float:
         previous_ns = times_ns[position - 1]

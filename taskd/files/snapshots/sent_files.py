@@ -38,6 +38,10 @@ class InputFileOverlay:
     """
 
     def __init__(self, sandbox_root: str, unpacked: str, history: DirectoryHistory, on_progress: OnBytes) -> None:
+        """Scan the input files in `unpacked`, to overlay them later on the directory left by earlier attempts.
+
+        `history` records what was sent to those attempts.
+        """
         self.updated: list[bytes] = []  # files that `overlay` added, replaced or removed
         self.skipped: list[bytes] = []  # new or changed files that `overlay` did not apply
         self._sandbox_root = os.fsencode(os.path.realpath(sandbox_root))
@@ -54,9 +58,10 @@ class InputFileOverlay:
         }
 
     def restore(self, name: bytes) -> None:
-        """Recreate an input file, whose content snapshots omit.
+        """While restoring a snapshot, recreate an input file from this attempt's inputs.
 
-        If the user has since changed or removed the file, it stays empty until `overlay` runs.
+        Snapshots omit the content of input files that the task did not modify. If the user has since changed or removed
+        the file, it stays empty until `overlay` runs.
         """
         os.close(os.open(self._sandbox_path(name), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
         if self._is_same_as_before(name) and stat.S_ISREG(self._files[name].mode):
@@ -64,19 +69,23 @@ class InputFileOverlay:
         self._moved_names.add(name)
 
     def move_all(self) -> None:
-        """Move all input files into an empty sandbox root, preserving their mtimes."""
+        """Move all input files into an empty sandbox root, for an attempt that has no earlier state to resume from.
+
+        Their mtimes are preserved, and they are recorded as sent, so that later attempts can tell what has changed.
+        """
         for basename in os.listdir(self._unpack_directory):
             os.rename(self._unpacked_path(basename), self._sandbox_path(basename))
         self._history.sent.update(self._files)
         self._moved_names.update(self._files)
 
     def overlay(self, is_result: IsResult, start: bytes, provided: Collection[bytes]) -> None:
-        """Update an earlier attempt's directory with the files that the user sent this time.
+        """Update a resumed task's directory with the files that the user sent this time.
 
         Outdated input files that the task has not modified are removed, and the new versions are moved in. They get the
         current time as their mtime, so that `make` and Python notice them.
 
         Args:
+            is_result: Whether a name matches the task's `fetch` patterns.
             start: The command's working directory. It and its parents always accept new files.
             provided: Entries created by taskd itself, such as data symlinks and build output.
         """
@@ -92,7 +101,11 @@ class InputFileOverlay:
             self._install(name, now_ns)
 
     def _remove_outdated(self) -> set[bytes]:
-        """Drop outdated input files from the history. Delete and return those that the task has not modified."""
+        """Delete the input files of earlier attempts that the user has since changed or stopped sending.
+
+        Files that the task has modified are kept, but all of them are dropped from the history of sent files. Returns
+        the deleted names.
+        """
         previously_sent = self._history.sent
         outdated = [name for name in previously_sent if not self._is_same_as_before(name)]
         removed = {name for name in sorted(outdated, reverse=True) if self._remove_if_unmodified(name)}
@@ -103,7 +116,12 @@ class InputFileOverlay:
         return removed
 
     def _accept_new(self, name: bytes, outputs: _OutputDirectories, is_result: IsResult) -> bool:
-        """Decide whether to add an input file or empty directory that replaces no earlier version, or to decline it."""
+        """Return whether to add a newly sent file or empty directory to the directory of a resumed task.
+
+        It is skipped if a fetch wrote it, if it was declined before, or if it would land on or among the task's own
+        output, where it could be mistaken for a newer checkpoint. A declined file is recorded, so that it stays
+        excluded.
+        """
         sent = self._files[name]
         if self._fetched_list.get(name):
             return False
@@ -116,8 +134,10 @@ class InputFileOverlay:
         return True
 
     def _decline(self, name: bytes) -> None:
-        """Record that an input file was not applied, so it stays excluded even if the task later deletes its
-        version.
+        """Skip an input file that the user sent, leaving the resumed task's directory as it is.
+
+        The decision is recorded, so that later attempts skip the same file even if the task deletes its own version.
+        The file is listed in `skipped` unless the directory already has identical content.
         """
         self._history.declined[name] = self._files[name]
         if not self._has_content(name, self._files[name]):
@@ -146,7 +166,11 @@ class InputFileOverlay:
         )
 
     def _remove_if_unmodified(self, name: bytes) -> bool:
-        """Remove a previously input file unless the task modified it. Return whether it was removed."""
+        """Remove an input file that was sent to an earlier attempt, unless the task modified it.
+
+        This makes way for the user's newer inputs. A directory is removed only if it is empty apart from Python's
+        bytecode cache. Returns whether the file was removed.
+        """
         previous = self._history.sent[name]
         path = self._sandbox_path(name)
         if name not in self._moved_names and not self._has_content(name, previous):
@@ -159,8 +183,10 @@ class InputFileOverlay:
         return not os.path.lexists(path)
 
     def _install(self, name: bytes, now_ns: int) -> None:
-        """Move an input file into place, unless the task replaced one of its parent directories with a file or
-        symlink.
+        """Move an input file into the resumed task's directory, and record it in the history of sent files.
+
+        It is skipped if the task replaced one of its parent directories with a file or symlink. Its mtime becomes
+        `now_ns`.
         """
         sent = self._files[name]
         path = self._sandbox_path(name)
@@ -193,7 +219,7 @@ class InputFileOverlay:
         return stat.S_ISDIR(os.lstat(path).st_mode)
 
     def _has_content(self, name: bytes, sent: InputFileRecord) -> bool:
-        """Whether the file `name` in the sandbox has the same type and content as `sent`."""
+        """Whether the sandbox file `name` has the same type and content as the submitted input file `sent`."""
         status = self._safe_lstat(name)
         if status is None or stat.S_IFMT(status.st_mode) != stat.S_IFMT(sent.mode):
             return False
@@ -229,7 +255,11 @@ class _OutputDirectories:
         self._has_output = cache(self._scan_for_output)
 
     def would_receive(self, name: bytes) -> bool:
-        """Whether the nearest existing ancestor of `name` is one of the task's output directories."""
+        """Whether a new input file at `name` would land in a subdirectory where the task has created files.
+
+        Such a file is skipped: it probably comes from a local test run, and could be mistaken for a newer checkpoint.
+        The task's working directory and its ancestors do not count.
+        """
         directory = os.path.dirname(name)
         while directory and not os.path.isdir(self._sandbox_root + b"/" + directory):
             directory = os.path.dirname(directory)
@@ -237,7 +267,10 @@ class _OutputDirectories:
         return is_subdirectory and self._has_output(directory)
 
     def _scan_for_output(self, directory: bytes) -> bool:
-        """Whether the task created a file in this directory, or under a subdirectory that it created there."""
+        """Whether the task created a file in this directory, or under a subdirectory that it created there.
+
+        New input files are kept out of such a directory. One that cannot be read counts as having output.
+        """
         try:
             with os.scandir(self._sandbox_root + b"/" + directory) as scanner:
                 entries = [entry for entry in scanner if not _is_cache(entry.path)]

@@ -75,7 +75,11 @@ class SnapshotResults:
         return {name: self._index.packs[name].size for name in self._chunks_by_pack}
 
     def write_skeleton(self, archive: BinaryIO) -> None:
-        """Write the archive's headers to an empty file, leaving zeros in place of all content."""
+        """Write the result archive's tar headers to an empty file, leaving zeros in place of all content.
+
+        A snapshot's file contents are spread over several stored archives (packs). `fill` then copies them in, one pack
+        at a time.
+        """
         for member in self.members:
             archive.write(tar.encode(member))
             if member.is_file:
@@ -84,7 +88,10 @@ class SnapshotResults:
         archive.seek(0)
 
     def _reserve(self, node: TreeNode, archive: BinaryIO) -> None:
-        """Leave a gap in the archive for a file's content, and record where `fill` must write each of its chunks."""
+        """Leave a gap in the tar archive for a file's content, and record where each of its chunks belongs.
+
+        The content is stored in chunks across the snapshot's packs, so `fill` writes it later, one pack at a time.
+        """
         start = archive.tell()
         for offset, pack, chunk in self._index.locate_chunks(node):
             if chunk.size > node.size - offset or not re.fullmatch(ARCHIVE_NAME_PATTERN, pack):
@@ -93,7 +100,11 @@ class SnapshotResults:
         archive.seek(start + node.size + len(tar.padding(node.size)))
 
     def fill(self, archive: BinaryIO, name: str, pack: BinaryIO) -> None:
-        """Copy the chunks of one pack into the archive, then rewind the archive."""
+        """Copy file contents from the snapshot's pack `name` into the gaps that `write_skeleton` left in `archive`.
+
+        A pack is a stored sequence of file chunks. Call this once for each of `packs`. The archive is rewound
+        afterward.
+        """
         for archive_offset, chunk in self._chunks_by_pack[name]:
             pack.seek(chunk.offset)
             data = pack.read(chunk.size)
@@ -111,6 +122,10 @@ class _SnapshotTree:
     """
 
     def __init__(self, index: SnapshotIndex) -> None:
+        """Index a snapshot's entries by path and parent directory, so that it can be searched like a file system.
+
+        Lookups are limited, because a few directory symlinks can produce billions of paths.
+        """
         self.nodes = {_tree_path(name): node for name, node in index.nodes.items()}
         self._history = index.history
         self._basenames: defaultdict[str, list[str]] = defaultdict(list)
@@ -121,7 +136,10 @@ class _SnapshotTree:
         self._lookups_remaining = LOOKUPS_MIN + LOOKUPS_PER_NODE * len(self.nodes)
 
     def sent(self) -> InputTree:
-        """Return the links that the user sent, and the input files and directories that the task left unchanged."""
+        """Return the task's inputs, so that the search for result files can tell them from its outputs.
+
+        These are the symlinks that the user sent, and the input files and directories that the task left unchanged.
+        """
         states = {}
         links = {}
         for name, sent in self._history.sent.items():

@@ -147,6 +147,7 @@ class AddOperation:
         self._bundles[machine] = machine.bundle_for(self._program)
 
     def _plan_row(self, machine: ManagedMachine) -> list[str]:
+        """Return a machine's row in the `taskd node add` table: its surveyed facts and the planned action."""
         facts = machine.facts
         is_clock_ok = abs(facts.clock_offset_s) <= CLOCK_OFFSET_S_MAX
         plan = f"{'repair' if machine.roles else 'install'} the {machine.scope} service"
@@ -165,10 +166,10 @@ class AddOperation:
         ]
 
     def _prompt_for_trust(self) -> None:
-        """Prompt whether machines with both roles in a user service may run tasks that were submitted on workers.
+        """Ask whether to let tasks that were submitted on workers run where they could read the scheduler key.
 
-        Tasks there can read the scheduler key, so by default such a worker rejects them. If the user agrees, these
-        machines get `task_user = "self"`. That includes this machine when the first other machine is added.
+        This concerns machines that run both roles as a user service, whose workers reject such tasks by default. If the
+        user agrees, they get `task_user = "self"`. That includes this machine when the first other machine is added.
         """
         local_machine = self._local_machine
         machines = [machine for machine in self._fleet.machines if self._gets_both_roles(machine)]

@@ -49,6 +49,10 @@ class Fleet:
     """
 
     def __init__(self, console: Console, control_directory: Path) -> None:
+        """Start an operation on several machines with only the local one, prompting for sudo's password if needed.
+
+        `control_directory` holds the SSH control sockets of the remote machines.
+        """
         self.console = console
         self.machines: list[ManagedMachine] = []
         self.failures: dict[str, MachineFailed] = {}
@@ -60,9 +64,10 @@ class Fleet:
             self.local_machine.run("true")  # Raises MachineFailed if sudo rejects the password.
 
     def connect(self, destinations: Iterable[str], *, avoids_sudo: bool = False) -> None:
-        """Log in to machines and survey them in parallel. Each ends up in `machines` or in `failures`.
+        """Log in to machines over ssh and inspect them, in parallel. Each ends up in `machines` or in `failures`.
 
-        Logins that need user input are then retried one at a time. Raises ConfigError.
+        Logins that need user input are then retried one at a time. `avoids_sudo` (--no-sudo) selects a user service
+        even where sudo works. Raises ConfigError.
         """
         shells = {name: MachineShell(_validate_destination(name), self._control_directory) for name in destinations}
         self._shells += shells.values()
@@ -140,7 +145,7 @@ class Fleet:
 
 @contextmanager
 def open_fleet(console: Console) -> Iterator[Fleet]:
-    """Yield a Fleet whose ssh connections are closed on exit.
+    """Yield a Fleet, which runs commands on this machine and over ssh, and close its connections on exit.
 
     Raises MachineFailed if this machine's service needs sudo and sudo is not available.
     """

@@ -40,7 +40,10 @@ def pip_requirements(modules: Iterable[str]) -> list[str]:
 
 
 def _requirement(name: str) -> str:
-    """Return the `pip install` argument for this package: its local source, `name==version`, or just its name."""
+    """Return the `pip install` argument that reproduces a package as it is installed here.
+
+    That is its source path if it was installed from one, else `name==version`, or just its name if it is not installed.
+    """
     candidates = importlib.metadata.distributions(name=name)
     distribution = next((candidate for candidate in candidates if candidate.read_text("METADATA")), None)
     if distribution is None:
@@ -50,7 +53,10 @@ def _requirement(name: str) -> str:
 
 
 def _external_imports(modules: list[str], path: Sequence[str]) -> set[str]:
-    """Follow imports through the files in `path`, and return the top-level names that are not found there."""
+    """Return the top-level packages that `modules` import, directly or not, from outside the user's code.
+
+    The user's code is whatever is found in the directories of `path`. It is parsed, not run.
+    """
     external = set()
     seen = set()
     while modules:

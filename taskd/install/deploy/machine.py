@@ -43,7 +43,11 @@ class ManagedMachine:
     """
 
     def __init__(self, shell: MachineShell, *, avoids_sudo: bool = False, added_scope: Scope | None = None) -> None:
-        """Survey the machine, and work out which kind of service it has or gets, and how taskd is started there."""
+        """Inspect the machine, and determine its service scope (system or user) and the command that starts taskd.
+
+        An existing service keeps its scope. A new one is system-wide if sudo may be used. `added_scope` is the scope in
+        our inventory, if the machine is listed; a different reported scope raises MachineFailed.
+        """
         self.shell = shell
         self.facts = facts = collect_facts(shell)
         self.roles = facts.roles.split()
@@ -130,9 +134,9 @@ class ManagedMachine:
             self.check_disk_space(program)
 
     def bundle_for(self, program: Program) -> str:
-        """Return the architecture of the bundle (a Python plus wheels) that the machine needs, or "" if it needs none.
+        """Return the architecture of the bundle (a Python plus wheels) needed to install `program` on this machine.
 
-        Raises MachineFailed.
+        Returns "" if none is needed, for example because taskd is already installed there. Raises MachineFailed.
         """
         return (
             ""
@@ -195,7 +199,7 @@ class ManagedMachine:
         return self.shell.run(script, stdin, with_sudo=self.facts.sudo != "root", timeout_s=timeout_s)
 
     def _has_installation(self, program: Program) -> bool:
-        """Whether the program is already installed and starts. An OS upgrade may have removed its Python."""
+        """Whether this build of taskd is installed on the machine and starts. An OS upgrade may remove its Python."""
         checks = f"{shlex.quote(self.executable_path(program))} --version >/dev/null 2>&1 && echo taskd-is-there; true"
         if self.scope == "user" and self.facts.is_home_shared:
             checks = f"directory={shlex.quote(self.facts.user_directory)}{_CHECK_DIRECTORY_OWNER}{checks}"

@@ -126,7 +126,11 @@ class Program:
         return bundle.SIZE_BYTES if architecture else sum(path.stat().st_size for path in self._files.values())
 
     def unpack_script(self, programs: str, python: str, *, is_bundle: bool = False) -> str:
-        """Return the script that reads `archive` from standard input and unpacks it under the `programs` directory."""
+        """Return a shell script that installs taskd under the directory `programs`, from an archive on its stdin.
+
+        `python` is the machine's interpreter, for the virtual environment. It is unused for a self-contained
+        executable, and with `is_bundle`, where the archive includes a Python.
+        """
         variables = {
             "programs": programs,
             "name": self.name,
@@ -136,9 +140,10 @@ class Program:
         return "".join(f"{name}={shlex.quote(value)}\n" for name, value in variables.items()) + _UNPACK
 
     def archive(self, architecture: str = "") -> bytes:
-        """Return a compressed tar of this installation, or of the bundle for this architecture. Raises MachineFailed.
+        """Return a compressed tar of the running taskd, to install on another machine. Raises MachineFailed.
 
-        Each archive is built only once, even if several threads request it. A failure is cached too.
+        With `architecture`, return a bundle that includes Python instead, for machines that cannot run this
+        installation. Each archive is built only once, even if several threads request it. A failure is cached too.
         """
         with self._lock:
             if architecture not in self._archives:
@@ -174,6 +179,10 @@ def pinned_dependencies() -> list[str]:
 
 
 def _pack(paths: Mapping[str, Path], *, should_keep_links: bool) -> bytes:
+    """Return a world-readable .tar.gz of `paths`, keyed by name in the archive, to install on other machines.
+
+    Symlinks are followed unless `should_keep_links` is set.
+    """
     content = io.BytesIO()
     with tarfile.open(fileobj=content, mode="w:gz", compresslevel=1, dereference=not should_keep_links) as archive:
         for name, path in paths.items():

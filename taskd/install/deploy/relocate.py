@@ -13,8 +13,9 @@ from pathlib import Path
 
 
 def relocate(directory: str) -> None:
-    """Rewrite the running Python's install prefix to `directory` in the files that `sysconfig` reads. Raises
-    OSError.
+    """Point the running Python's `sysconfig` data at `directory`, its final location. Raises OSError.
+
+    Otherwise another user could create the original prefix and plant headers that get compiled into extensions.
     """
     for file in Path(sysconfig.get_path("stdlib")).glob("_sysconfigdata*.py"):
         variables = runpy.run_path(str(file))["build_time_vars"]

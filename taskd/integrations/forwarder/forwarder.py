@@ -90,7 +90,10 @@ class Forwarder:
             await self._transport.close()
 
     async def _run(self) -> None:
-        """Poll the table and forward its tasks forever, reconnecting after errors. Logs each state change once."""
+        """Poll the application's outbox table forever, and submit its rows as tasks.
+
+        Reconnects after any error but ConfigError, and logs each state change once.
+        """
         is_healthy = False  # The last poll succeeded.
         last_error = ""
         is_awaiting_replication = False  # Some rows are being kept until their tasks are on a second disk.
@@ -168,7 +171,10 @@ class Forwarder:
         return any(fnmatchcase(task_type, pattern) for pattern in self._types)
 
     async def _validation_error(self, row: Record) -> str:
-        """Return the API's validation error for a task that cannot be decoded locally, without submitting it."""
+        """Return why an outbox row that cannot be decoded here is invalid, by asking the API for a dry run.
+
+        If the API accepts the task, the reason is that this forwarder is too old.
+        """
         try:
             await self._transport.request(endpoints.plan(f"[{row['task']}]".encode()))
         except ApiError as error:
@@ -182,9 +188,11 @@ class Forwarder:
         self._log(f"rejected tasks: {len(rows)}, starting at {rows[0]['id']}: {reason}")
 
     async def _submit(self, database: Connection, rows: Sequence[Record]) -> bool:
-        """Submit these tasks and delete their rows. Return False if rows are kept until their tasks are replicated.
+        """Submit the tasks in these outbox rows, and delete the rows.
 
-        taskd accepts or rejects a request as a whole, so a rejected batch is bisected to find the invalid task.
+        Returns False if rows were kept for a later try, because replication is required and their tasks are on only one
+        disk so far. taskd accepts or rejects a request as a whole, so a rejected batch is bisected to find the invalid
+        task.
         """
         body = f"[{','.join(row['task'] for row in rows)}]"
         try:

@@ -49,6 +49,10 @@ class NotificationNotSent(Exception):
 
 
 def main(_arguments: list[str]) -> None:
+    """Run a `notify` task: summarize the results of the tasks that it waited for, and send the message.
+
+    The job, which includes the secret destination address, is read from stdin.
+    """
     linux.prctl(linux.PR_SET_DUMPABLE, 0)  # Other tasks of this user must not read the address from our memory.
     job = msgspec.json.decode(sys.stdin.buffer.read(), type=NotifyJob)
     results = _read_results(os.environ["TASKD_INPUTS"])

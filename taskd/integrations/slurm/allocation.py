@@ -85,9 +85,10 @@ def acquire(directory: str, allocation: JobAllocation, demand: StepDemand, on_wa
 
 
 def _try_to_acquire(directory: str, allocation: JobAllocation, demand: StepDemand) -> StepShare | None:
-    """Acquire the resources of `demand` and the next step number, or return None if not enough is free.
+    """Claim part of a job's CPUs, GPUs and memory for one `srun` step, or return None if too little is free.
 
-    The lock on the step counter prevents other `srun` processes from acquiring the same resources concurrently.
+    The share gets the next step number, and is held until this process exits. The lock on the step counter prevents
+    other `srun` processes from acquiring the same resources concurrently.
     """
     with _locked(f"{directory}/step-count") as counter:
         running = list(_running_shares(f"{directory}/shares"))
@@ -107,7 +108,10 @@ def _try_to_acquire(directory: str, allocation: JobAllocation, demand: StepDeman
 
 
 def _running_shares(directory: str) -> Iterator[StepShare]:
-    """Yield the shares of running steps, whose files are locked, and remove the files of finished steps."""
+    """Yield the part of the job's resources that each running step (one `srun` call) is using.
+
+    Each step keeps its file in `directory` locked. An unlocked file belongs to a finished step, and is removed.
+    """
     for name in os.listdir(directory):
         with open(f"{directory}/{name}") as file:
             try:

@@ -50,7 +50,10 @@ def _disjunction(first: Clauses, second: Clauses) -> Clauses:
 
 
 def _parse_operand(tokens: list[str]) -> Clauses:
-    """Pop one label or parenthesized expression from the `tokens` stack. Raises ValueError."""
+    """Pop and parse one feature or parenthesized expression of --constraint from the `tokens` stack.
+
+    The result is in conjunctive normal form: a machine needs one label from each inner list. Raises ValueError.
+    """
     token = tokens.pop() if tokens else ""
     if token != "(":  # noqa: S105 - a lexical token
         return [[_feature_label(token)]]

@@ -33,7 +33,11 @@ def check_program(mpi_type: str, command: Sequence[str], tasks: int) -> None:
 
 
 def rank_variables(rank: int, size: int, pmi_descriptor: int) -> dict[str, str]:
-    """Return the variables that make a task's MPI library either find the other ranks or fail."""
+    """Return the environment variables that let one rank of an MPI program find the others, or else fail.
+
+    MPICH connects to our PMI server through `pmi_descriptor`. Open MPI cannot use it, and is made to abort rather than
+    run every task as an independent rank 0.
+    """
     return {
         "PMI_FD": str(pmi_descriptor),
         "PMI_RANK": str(rank),
@@ -44,7 +48,7 @@ def rank_variables(rank: int, size: int, pmi_descriptor: int) -> dict[str, str]:
 
 
 def needs_pmix(path: str) -> bool:
-    """Whether this file is an executable linked against Open MPI."""
+    """Whether this file is an executable linked against Open MPI, which needs a PMIx server that srun lacks."""
     if not (os.path.isfile(path) and os.access(path, os.X_OK | os.R_OK)):
         return False
     with open(path, "rb") as file:

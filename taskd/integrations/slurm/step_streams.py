@@ -158,7 +158,7 @@ class SharedInput:
         self._lock = threading.Lock()
 
     def copy_to(self, pipe: int) -> None:
-        """Write the whole input into this pipe, and close it."""
+        """Write all of srun's standard input into one task's pipe, and close it. Stops if the task closes its end."""
         offset = 0
         with suppress(BrokenPipeError), open(pipe, "wb") as file:
             while data := self._read(offset):

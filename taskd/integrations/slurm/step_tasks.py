@@ -182,6 +182,7 @@ class StepTasks:
             self._send_signal(signal.SIGTERM)
 
     def _send_signal(self, signal_number: int) -> None:
+        """Send a signal to the process group of each task in this srun step."""
         for group in self._groups:
             # An exited task's process group may be empty and its ID reused.
             with suppress(ProcessLookupError, PermissionError):
@@ -190,6 +191,7 @@ class StepTasks:
 
 
 def _has_processes(group: int) -> bool:
+    """Whether this process group still has a process that we may signal."""
     try:
         os.killpg(group, 0)
     except OSError:

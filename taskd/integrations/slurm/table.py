@@ -86,7 +86,10 @@ class Layout(Generic[Row]):
 
 
 def sorted_rows(rows: Iterable[Row], order: str, columns: Sequence[Column[Row]]) -> list[Row]:
-    """Sort rows by a --sort value such as `P,-t`. Raises InvalidRequest."""
+    """Sort rows by a Slurm --sort value such as `P,-t`: column letters, with "-" for descending order.
+
+    Raises InvalidRequest.
+    """
     result = list(rows)
     # Sorting is stable, so the most significant column is sorted last.
     for minus, letter in reversed(re.findall(r"(-?)([A-Za-z])", order)):

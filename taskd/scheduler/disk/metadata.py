@@ -70,7 +70,9 @@ class MetadataTable:
     def change(
         self, kind: MetadataKind, owner: str, name: str, value: bytes, now_utc: float, *, may_use_reserve: bool = False
     ) -> None:
-        """Write a row with our next commit. An empty value removes the row, which always succeeds.
+        """Write a metadata row, such as a schedule, with our next commit. An empty `value` removes the row.
+
+        A removal always succeeds. `may_use_reserve` allows using the space that is reserved for administrators.
 
         Raises:
             DiskFull: The row does not fit into its owner's share.
@@ -91,16 +93,21 @@ class MetadataTable:
             self._write(self._new_row(("mark", owner, name), value, number, now_utc))
 
     def _new_row(self, key: MetadataKey, value: bytes, number: float, now_utc: float) -> MetadataRow:
-        """Build a row for the open commit.
+        """Build a metadata row (a queue, schedule or watermark) to be written in the next commit.
 
-        If it replaces a row, it keeps the ID of the commit that created that row.
+        If it replaces a row, it keeps the ID of the commit that created that row, which merges use to detect removals.
+        `number` is a watermark's value.
         """
         commit_id = self._outbox.commit_id
         before = self._rows.get(key)
         return MetadataRow(*key, value, number, now_utc, commit_id, before.created if before is not None else commit_id)
 
     def _check_quota(self, row: MetadataRow, before: MetadataRow | None, *, may_use_reserve: bool) -> None:
-        """Raise DiskFull if replacing `before` with `row` would exceed the owner's share."""
+        """Raise DiskFull if storing a schedule or queue setting would exceed its owner's storage quota.
+
+        `before` is the row that `row` replaces, if any. `may_use_reserve` allows the space set aside for
+        administrators.
+        """
         added_bytes = _charged_bytes(row) - _charged_bytes(before)
         owner_bytes = self._bytes[row.owner]
         quota_bytes = owner_quota(TOTAL_BYTES_MAX, self._bytes.total() - owner_bytes, may_use_reserve=may_use_reserve)
@@ -113,9 +120,10 @@ class MetadataTable:
             )
 
     def _remove_unused_watermarks(self) -> None:
-        """Remove the watermarks of schedules that have changed or are gone.
+        """Delete the progress rows (watermarks) of schedules that have changed or are gone.
 
-        Only watermarks of schedules have an owner.
+        Each version of a schedule has two: the time of its last run ("ran"), and the last time that was run or skipped
+        ("dealt"). Only watermarks of schedules have an owner.
         """
         used = {
             (row.owner, watermark_name(kind, row)) for row in self.rows_of_kind("schedule") for kind in ("dealt", "ran")
@@ -226,7 +234,10 @@ def _supersedes(row: MetadataRow, other: MetadataRow) -> bool:
 
 
 def _charged_bytes(row: MetadataRow | None) -> int:
-    """Return the size charged to a row's owner. Watermarks cannot be rejected, so their schedule pays in advance."""
+    """Return how many bytes a queue or schedule row counts against its owner's metadata quota; 0 for others.
+
+    A schedule also pays in advance for its progress rows (watermarks), because writing those cannot be rejected.
+    """
     if row is None or row.is_removal or row.kind not in _USER_KINDS:
         return 0
     size = ROW_BYTES + len(row.owner) + len(row.name) + len(row.value)

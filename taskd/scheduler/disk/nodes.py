@@ -57,7 +57,7 @@ class KnownNodes(Mapping[int, NodeRow]):
                 self._metadata.change("node", "", str(row.node_id), b"", now_utc)
 
     def write_worker(self, row: NodeRow, *, is_connected: bool) -> None:
-        """Store a worker's row.
+        """Persist a worker's entry in the cluster's node table, without overwriting its scheduler state.
 
         A disconnected worker keeps its stored roles. A worker that is also a scheduler keeps its version vector, and
         its `seen_utc`, which is the time when it was last in sync.

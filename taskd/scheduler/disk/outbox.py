@@ -70,6 +70,11 @@ class Outbox:
     def load(
         self, version_vector: Iterable[CommitId], last_purge: CommitId | None, *, has_unreplicated: bool = False
     ) -> None:
+        """Initialize the record of durable commits from the state that was loaded from the database.
+
+        `has_unreplicated` means that some stored rows are not covered by the version vector, e.g. after an interrupted
+        merge.
+        """
         self.version_vector = VersionVector(version_vector)
         self.recent_changes = RecentChanges(self.version_vector)
         self.last_purge = last_purge
@@ -88,9 +93,10 @@ class Outbox:
         self._open_batch.greatest_term = term
 
     def resign(self) -> list[Effect]:
-        """Stop leading: drop the rows of the open commit, and all effects that wait for our commits.
+        """Stop leading: drop the changes not yet sent to disk, and all effects that wait for our commits.
 
-        A commit in flight continues. Returns the dropped effects, so that their clients can be notified.
+        Effects are the replies and messages that are held back until their changes are durable. A commit in flight
+        continues. Returns the dropped effects, so that their clients can be notified.
         """
         dropped: list[Effect] = []
         for batch in self._batches():
@@ -166,9 +172,10 @@ class Outbox:
                 version_vector[commit_id.term] = commit_id.lsn
 
     def set_has_unreplicated(self, *, has_unreplicated: bool) -> None:
-        """Record with the next commit whether we have unreplicated rows, which `version_vector` does not cover.
+        """Persist, with the next commit, whether we store rows that our version vector does not account for.
 
-        Such rows exist when only some of another scheduler's rows have arrived.
+        Such rows exist when only some of another scheduler's rows have arrived. They may exist on no other node, so the
+        flag ensures that they are still sent to other schedulers, even after a restart.
         """
         if has_unreplicated != self.has_unreplicated:
             self.has_unreplicated = self._open_batch.has_unreplicated = has_unreplicated
@@ -335,7 +342,7 @@ class Outbox:
         return result
 
     def on_commit_failed(self) -> list[Effect]:
-        """Drop all waiting effects and never release any again, because a commit failed.
+        """Permanently stop releasing messages and replies that wait for a commit, because a database write failed.
 
         Returns the dropped effects, so that their clients can be notified.
         """
@@ -353,10 +360,10 @@ class Outbox:
         return [*self._awaiting_replication, self._in_flight, self._open_batch]
 
     def _next_commit(self) -> Commit:
-        """Close the open batch, and return it as the Commit effect that is now in flight.
+        """Turn the writes batched so far into the next database commit, and start a new batch.
 
-        This encodes the changed tasks, records them in `recent_changes`, and queues the announcement of their new
-        states.
+        This encodes the changed tasks and records them in `recent_changes`. Their new states are announced once the
+        commit is durable.
         """
         self._seq += 1
         batch = self._open_batch

@@ -49,9 +49,7 @@ class RecentChanges:
 
     @contextmanager
     def reading(self) -> Iterator[None]:
-        """Retain all changes made during the `with` block, so that rows read in it can be checked with
-        `is_outdated`.
-        """
+        """Keep every change made during a database read, so that `is_outdated` can detect the rows it made stale."""
         read_id = self.start_read()
         try:
             yield
@@ -59,7 +57,11 @@ class RecentChanges:
             self.end_read(read_id)
 
     def record(self, commit_id: CommitId, ids: Iterable[bytes]) -> None:
-        """Record that the commit `commit_id`, ours or another scheduler's, has changed these tasks."""
+        """Record that a commit changed these tasks, so that a lagging peer can catch up without a table scan.
+
+        The commit may be ours or another scheduler's. Beyond `ids_max` tasks the oldest changes are dropped, unless a
+        read in progress needs them to detect stale rows.
+        """
         last = self._last_changes
         change = _LastChange(commit_id, self._read_count)
         for task_id in ids:
@@ -99,9 +101,9 @@ class RecentChanges:
         return row is None or row.commit_id.rank() < last.commit_id.rank()
 
     def changed_between(self, theirs: VersionVector, ours: VersionVector) -> list[bytes] | None:
-        """Return the tasks whose last change is covered by `ours` but not by `theirs`.
+        """Return the IDs of the tasks that a peer at version `theirs` needs to catch up to `ours`.
 
-        Returns None if some of these changes may have been dropped.
+        Returns None if some of these changes may have been dropped from the history, so that a table scan is needed.
         """
         missing_terms: set[Term] = set()
         for commit_id in ours.commit_ids():

@@ -28,6 +28,11 @@ class Candidate:
     """One attempt to become leader. On success, `on_won` is called with the new Leader."""
 
     def __init__(self, context: LeaderContext, on_won: Callable[[Leader, float], None]) -> None:
+        """Prepare one attempt to become leader in the context's term.
+
+        The Leader is built up front. It is passed to `on_won` once the rows of all live schedulers are merged and the
+        tasks are loaded.
+        """
         self.term = context.term
         self.is_loading = False
         self._context = context
@@ -40,7 +45,11 @@ class Candidate:
         self._awaited_schedulers = {self.term.node_id: None}
 
     def start(self, others: list[int]) -> None:
-        """Make the term durable, and send the leadership claim to the other schedulers."""
+        """Begin the bid for leadership: persist the new term, and request the rows of the `others` schedulers.
+
+        The new leader must start with everything that they acknowledged. With a shared database there is nothing to
+        request.
+        """
         self._had_unreplicated = self._outbox.has_unreplicated
         self._outbox.start_term(self.term)
         self._context.after_commit(partial(self._stop_waiting_for, self.term.node_id))
@@ -50,8 +59,10 @@ class Candidate:
             self.request_rows(node_id)
 
     def request_rows(self, node_id: int) -> None:
-        """Request the rows that we are missing from a scheduler. Also called if one connects during our leadership
-        claim.
+        """Send our leadership claim to a scheduler, which replies with the rows that we are missing.
+
+        Also called for a scheduler that connects during the claim. No-op with a shared database, or once we are loading
+        the tasks.
         """
         if self.is_loading or self._outbox.is_shared:
             return
@@ -69,7 +80,11 @@ class Candidate:
         self._context.is_over = True
 
     def _stop_waiting_for(self, node_id: int, now: float) -> None:
-        """Record that a scheduler has sent all its rows or is gone. After the last one, start loading the tasks."""
+        """Record that a scheduler has sent all its rows or is gone. After the last one, start loading the tasks.
+
+        A candidate must merge the rows of all live schedulers before it leads. With a shared database, it just reloads
+        everything. Otherwise it first recommits, under its own term, any rows that the standbys would not receive.
+        """
         self._awaited_schedulers.pop(node_id, None)
         if not self._awaited_schedulers and not self.is_loading:
             self.is_loading = True
@@ -90,9 +105,10 @@ class Candidate:
         self._read_backlog(after=b"")
 
     def _rewrite_unreplicated(self, after: bytes) -> None:
-        """Write the unreplicated rows again as commits of our own term, so that the standbys receive them.
+        """Rewrite the rows left by an incomplete merge as commits of our own term, so that standbys get them.
 
-        These are the rows that our version vector does not cover. When none are left, the tasks are loaded.
+        Our version vector does not cover these rows, so replication would skip them. Each call reads the page after the
+        cursor `after`. When none are left, the tasks are loaded.
         """
         if self._outbox.has_unreplicated:
             version_vector = self._outbox.version_vector.commit_ids()
@@ -101,7 +117,10 @@ class Candidate:
             self._read_backlog(after=b"")
 
     def _rewrite_page(self, event: RowsRead, now: float) -> None:
-        """Write one page of unreplicated rows as a commit of our own term, and continue when that is durable."""
+        """Recommit one page of rows from an incomplete merge in our own term, so that they are replicated.
+
+        The next page is read once this one is durable.
+        """
         outbox = self._outbox
         outbox.write_received_rows([row.with_commit_id(outbox.commit_id) for row in event.rows])
         after = event.after

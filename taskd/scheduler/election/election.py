@@ -70,7 +70,7 @@ class Election:
         self.is_dialing = False
 
     def next_deadline(self, now: float) -> float | None:
-        """Return the next time at which `may_claim` can change without an event, or None."""
+        """Return when the passage of time alone may next change whether this node may claim leadership, or None."""
         times = [self._joined_at, self._wait_until, self.other_versions.next_deadline(now)]
         if self.granted_term is not None:
             times.append(self._granted_until)
@@ -81,6 +81,7 @@ class Election:
     # -- Peers ---------------------------------------------------------------------------------------------------------
 
     def on_peer_up(self, node: NodeInfo, now: float) -> None:
+        """Track a newly connected node, with a deadline by which it must report the leader that it follows."""
         if node.node_id != self.node.node_id:
             wait_s = SCHEDULER_REPORT_WAIT_S if "scheduler" in node.roles else REPORT_WAIT_S
             self._peers[node.node_id] = _Peer(node, now + wait_s)
@@ -190,8 +191,10 @@ class Election:
         return all(not self._blocks_claim(peer, now) for peer in self._peers.values())
 
     def _blocks_claim(self, peer: _Peer, now: float) -> bool:
-        """Whether this peer blocks our leadership claim: it may know another leader, or it would lead and has a lower
-        ID.
+        """Whether this scheduler must hold off claiming leadership because of this peer.
+
+        It must if the peer follows another leader, is still due to report whom it follows, or is an eligible scheduler
+        with a lower node ID, which takes precedence.
         """
         if not peer.has_reported:
             return now < peer.report_due_at  # The peer is about to report its leader.
@@ -221,10 +224,10 @@ class Election:
         return self.greatest_term
 
     def on_heartbeat(self, term: Term | None, now: float) -> None:
-        """Postpone our leadership claim because the shared database has a heartbeat for `term`, or is not responding
-        (None).
+        """Postpone claiming leadership, because the shared database shows that the leader of `term` is alive.
 
-        A heartbeat that arrives just after the leader's connection broke is ignored, because it was written earlier.
+        None means that the database is not responding, which postpones the claim too. A heartbeat that arrives just
+        after the leader's connection broke is ignored, because it was written earlier.
         """
         is_stale_heartbeat = now < self._leader_lost_at + HEARTBEAT_TIMEOUT_S / 2
         if term is None or (term.node_id != self.node.node_id and not is_stale_heartbeat):

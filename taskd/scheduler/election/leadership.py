@@ -64,7 +64,11 @@ class Leadership:
         self._rejected_peers: dict[int, None] = {}  # connected peers whose invalid term was already logged
 
     def call_leader(self, action: Callable[[Leader, float], None], now: float) -> None:
-        """Call `action` with the leader. It is deferred while the leader is quiesced, and dropped if we do not lead."""
+        """Call `action` with this node's Leader object, or drop it if this node does not lead.
+
+        The call is deferred while the leader has paused its decisions (is quiesced), during a handover or after a
+        stall.
+        """
         if self.quiesce:
             self.quiesce.defer(partial(self.call_leader, action))
         elif self.leader is not None:
@@ -198,7 +202,10 @@ class Leadership:
             self._outbox.send(node_id, leading)
 
     def _broadcast_change(self, now: float) -> None:
-        """Notify the shell and all nodes if our leader, or our willingness to lead, has changed."""
+        """Notify the rest of this daemon and all nodes if the leader that we follow has changed.
+
+        Other nodes are also told when our willingness to lead changes.
+        """
         term, may_lead = self._local_status(now)
         if term == self._announced_term and may_lead == self._announced_may_lead:
             return
@@ -209,7 +216,10 @@ class Leadership:
         self.broadcast_leading(now)
 
     def on_register(self, sender: int, message: msg.Register, now: float) -> None:
-        """Register a worker. Its message carries the greatest term that it has obeyed, which may be new to us."""
+        """Handle a worker's registration: accept it if we lead in its term, or else reply with our leadership state.
+
+        The message carries the greatest term that the worker has obeyed, which may be new to us and make us step down.
+        """
         term = message.term
 
         def record_term() -> None:
@@ -229,9 +239,10 @@ class Leadership:
         self.call_leader(lambda leader, now: leader.on_register(sender, message, now), now)
 
     def _observe_term(self, sender: int, record_term: Callable[[], None], now: float) -> bool:
-        """Call `record_term`, which records a node's term. If it is the greatest so far, persist it and obey it.
+        """Process an election term that `sender` reported, and step down or drop our claim if it outranks ours.
 
-        Returns False for an invalid term, which is logged once per connection and otherwise ignored.
+        `record_term` stores the term in the election state, and raises ValueError if it is invalid. A new greatest term
+        is persisted. Returns False for an invalid term, which is logged once per connection and otherwise ignored.
         """
         before = self.election.greatest_term
         try:
@@ -342,8 +353,9 @@ class Leadership:
         self._pending_claim = _ReceivedClaim(sender, message)
 
     def on_page_taken(self, sender: int, message: msg.PageTaken, now: float) -> None:
-        """Continue a row transfer after a page was acknowledged. If the receiver is our candidate, keep waiting
-        for it.
+        """Handle another scheduler's acknowledgment of a page of our rows, and send it the next page.
+
+        If it is the candidate that we voted for, renew the vote, so that it does not expire during a long transfer.
         """
         if message.term == self.election.granted_term and sender == message.term.node_id:
             self.election.grant(message.term, now)
@@ -383,7 +395,10 @@ class Leadership:
             self.quiesce.start(self.quiesce.reason or QuiesceReason.CHECKING_FOR_LEADER, now + JOIN_S)
 
     def on_stop_requested(self, event: ev.StopRequested, now: float) -> None:
-        """Start nothing new, and hand over to another scheduler."""
+        """Begin a graceful shutdown: drop any leadership claim and, if we lead, wait for a successor to take over.
+
+        The leader stops dispatching tasks. It waits only if there is another scheduler, for up to SUCCESSOR_WAIT_S.
+        """
         self.is_stopping = True
         self._drop_claim()
         if self.leader is not None:
@@ -397,10 +412,10 @@ class Leadership:
         self.quiesce.start(QuiesceReason.FINISHING, now + HAND_OVER_S, successor)
 
     def end_tick(self, effects: list[Effect], now: float) -> None:
-        """As the last step of a tick, advance any handover and report a leader change to the other nodes.
+        """Advance a leadership handover, and report any change of leader to the other nodes. Runs last in a tick.
 
-        `effects` are this round's effects. A `Continue` among them may still write (as the end of a merge does), in
-        which case the handover waits for the next round.
+        A tick has several rounds, and `effects` are this round's. A `Continue` (deferred callback) among them may still
+        write, as the end of a merge does, so the successor is then notified in a later round.
         """
         if self.leader is not None:
             standbys = self.leader.standbys

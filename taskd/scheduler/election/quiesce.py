@@ -46,7 +46,11 @@ class Quiesce:
         self._deferred.append(callback)
 
     def end(self, now: float) -> None:
-        """Let the leader make decisions again, and run the calls that were deferred in the meantime."""
+        """Lift the freeze on the leader's decisions, and run the calls that were deferred in the meantime.
+
+        A leader quiesces during a handover, or after its process was paused. If it has stepped down since, the calls
+        are retried with the next leader.
+        """
         deferred = self._deferred
         self._deferred = []
         self.reason = self.successor = self.until = None

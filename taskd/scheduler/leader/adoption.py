@@ -64,15 +64,20 @@ class Adoption:
             self._stop(task, orphan)
 
     def decide_postponed(self, now: float) -> None:
-        """Retry postponed adoption decisions.
+        """Try again to choose which attempt keeps running, for tasks whose lost attempt has reappeared.
 
-        Call this before placement, so that a task that just lost its attempt is not dispatched again.
+        These decisions were postponed because the active attempt could not be compared yet. Call this before placement,
+        so that a task that just lost its attempt is not dispatched again.
         """
         for task in list(self.postponed.values()):
             self.decide(task, now)
 
     def _is_outcome_pending(self, task: Task) -> bool:
-        """Whether the active attempt may be about to be lost, or has exited and may be about to succeed."""
+        """Whether to postpone choosing among a task's attempts, because the active one's outcome is imminent.
+
+        Either its worker is disconnected, so it may soon be declared lost, or its command has exited and may soon
+        succeed.
+        """
         current = task.record.active_attempt
         if current is None:
             return False
@@ -81,8 +86,9 @@ class Adoption:
         return has_exited or not worker.is_connected
 
     def _rejection_reason(self, task: Task, orphan: Attempt, now: float) -> str:
-        """Return why an orphan (an attempt that was presumed lost but is alive) must not be adopted; empty if it may
-        be.
+        """Return why an orphan must not be reinstated as its task's active attempt, or "" if it may be.
+
+        An orphan is an attempt that was presumed lost but is still running on its worker.
         """
         rival_s = self._rival_work_s(task, orphan, now)
         if rival_s is not None and self._work_s(task, orphan, now) <= rival_s:
@@ -96,10 +102,10 @@ class Adoption:
         return ""
 
     def _rival_work_s(self, task: Task, orphan: Attempt, now: float) -> float | None:
-        """Return the seconds of work that would be discarded by reviving `orphan`, an attempt that was presumed lost.
+        """Return the seconds of work that would be discarded by reviving `orphan`, an attempt presumed lost.
 
-        That is the work of the active attempt, or of a later attempt's snapshot. Returns -inf if the active attempt is
-        not running and no such snapshot exists, and None if there is neither.
+        That is the work of the active attempt, or of a later attempt's snapshot. Returns -inf if there is an active
+        attempt but it has no work to lose, and None if nothing competes with `orphan` at all.
         """
         current = task.record.active_attempt
         if current is not None and (work_s := self._work_s(task, current, now)) > -inf:
@@ -110,7 +116,11 @@ class Adoption:
         return None if current is None else -inf
 
     def _work_s(self, task: Task, attempt: Attempt, now: float) -> float:
-        """Return an attempt's run time plus the work in its starting snapshot, or -inf if it is not running."""
+        """Return the seconds of work that stopping this attempt would lose, or -inf if it is not running.
+
+        This is its run time plus the run time saved in the snapshot that it resumed from. Of a task's competing
+        attempts, the one with the most work survives.
+        """
         started_at = self._worker_for(attempt).commands.get(attempt.key(task.id))
         if started_at is None:
             return -inf

@@ -34,14 +34,21 @@ class ArrayCount(Struct, eq=False):
     is_reading: bool = False  # whether a read or cancellation of its tasks is in progress
 
     def set_unmaterialized(self, pending_indexes: Iterator[int], position: int) -> None:
-        """Set the indexes that need a row. Those after `position` that got one in the meantime are skipped."""
+        """Reset the array's progress: `pending_indexes` yields the indexes whose task rows are still to be created.
+
+        `position` is the last index that was materialized, or -1. Later indexes that got a row in the meantime are
+        skipped.
+        """
         self.pending_indexes = pending_indexes
         self.position = position
         self.materialized_ahead = {index for index in self.materialized_ahead if index > position}
         self._next_index = next(pending_indexes, None)
 
     def peek_unmaterialized(self) -> int | None:
-        """Return the next index that needs a row, or None if none is left."""
+        """Return the index of the next array task that has no database row yet, or None if all have one.
+
+        The index is not consumed. Indexes that were given a row out of order are skipped.
+        """
         assert self.pending_indexes is not None
         while self._next_index in self.materialized_ahead:
             self.materialized_ahead.remove(self._next_index)
@@ -82,7 +89,10 @@ class ArrayCounts:
         return sorted(sharing, key=lambda other: other.prefix, reverse=True)
 
     def mark_dirty(self, prefix: bytes) -> ArrayCount:
-        """Mark the counters for this array prefix as changed and return them, creating them if necessary."""
+        """Return an array's per-state task counters, creating them if needed, and flag the array as changed.
+
+        `prefix` is the ID prefix that the array's tasks share.
+        """
         array_count = self._by_prefix.get(prefix)
         if array_count is None:
             state_count = max(TaskState) + 1
@@ -92,7 +102,10 @@ class ArrayCounts:
         return array_count
 
     def open(self, array: Task) -> None:
-        """Attach a newly opened array to its counters, so that its tasks can be materialized."""
+        """Register an array that has just started, so that rows for its tasks can be created gradually.
+
+        If it has `max_concurrent`, it is grouped with the other arrays of its sweep, which share that limit.
+        """
         array_count = self.mark_dirty(array_task_id_prefix(array.id))
         array_count.array = array
         array_count.builder = ArrayTaskBuilder(array.id, array.spec)
@@ -101,7 +114,10 @@ class ArrayCounts:
             self._by_limited_sweep.setdefault(array_count.limited_sweep, {})[array_count] = None
 
     def close(self, array: Task) -> None:
-        """Detach an array that is no longer open from its counters and from its sweep's `max_concurrent` limit."""
+        """Stop treating an array as running, because it finished or is being removed from memory.
+
+        It is detached from its task counters, and no longer shares its sweep's `max_concurrent` limit.
+        """
         array_count = self.mark_dirty(array_task_id_prefix(array.id))
         array_count.array = None
         array_count.builder = None
@@ -132,9 +148,10 @@ class ArrayCounts:
         array_count.unfinished.discard(array_task_index(task_id))
 
     def move(self, task_id: bytes, before: TaskState, state: TaskState) -> None:
-        """Count an array task's state change.
+        """Update an array's per-state counters when one of its tasks changes from `before` to `state`.
 
-        Finishing or being deferred marks the array as dirty, because it frees capacity for another task.
+        A finished or deferred task frees capacity for another, so the array is marked dirty for arrays.py to
+        materialize more tasks.
         """
         array_count = self._by_prefix[task_id[:ARRAY_PREFIX_BYTES]]
         array_count.counts[before] -= 1

@@ -74,13 +74,14 @@ class Arrays:
         self._cancel = cancel
 
     def progress(self, array: bytes) -> Progress | None:
-        """Return an open array's progress, or None if it is not open."""
+        """Return the progress of the array with this ID, or None unless it is running its tasks (state OPEN)."""
         array_count = self._array_counts.get(array)
         if array_count is None or array_count.array is None:
             return None
         return compute_progress(array_count.array.spec, array_count.counts)
 
     def progress_text(self, array: bytes) -> str:
+        """Describe an array's running and waiting tasks for `taskd explain`, and any workers excluded for failing."""
         progress = self.progress(array)
         if progress is None:
             return "its tasks are being counted"
@@ -90,9 +91,10 @@ class Arrays:
         return text
 
     def first_waiting(self, array: bytes) -> bytes | None:
-        """Return the ID of the lowest-indexed materialized task that is not running, or None.
+        """Return the ID of an array's first task that is not running yet, whose wait reason stands for the array.
 
-        If the array has no unfinished row, as when it has just opened, return the task that is about to get one.
+        Only tasks with a row are considered, unless the array has no unfinished row, as when it has just opened; the
+        result is then the task that is about to get one. Returns None if no task is waiting.
         """
         array_count = self._array_counts.get(array)
         if array_count is None or array_count.array is None:
@@ -114,7 +116,7 @@ class Arrays:
     # -- At the start of a term ----------------------------------------------------------------------------------------
 
     def load(self, callback: Callable[[float], None], now: float) -> None:
-        """Restore each open array's progress from disk, then call `callback`."""
+        """Rebuild each unfinished array's task counts from the database for a new leader, then call `callback`."""
         arrays = self._array_counts.open_arrays()
         remaining = len(arrays)
         if not remaining:
@@ -163,7 +165,11 @@ class Arrays:
     # -- Each tick -----------------------------------------------------------------------------------------------------
 
     def end_tick(self, now: float) -> None:
-        """At the end of a tick, materialize the next array tasks and finish completed arrays."""
+        """At the end of a tick, advance the arrays whose counters changed (the dirty ones).
+
+        Create rows for their next tasks, at most BATCH in total, and finish completed arrays. Abort those that were
+        cancelled or have too many failures.
+        """
         dirty = self._array_counts.dirty
         writes_left = BATCH
         # A finished task frees capacity in every array of its sweep.
@@ -232,10 +238,10 @@ class Arrays:
     # -- Unmaterialized tasks ------------------------------------------------------------------------------------------
 
     def materialize_missing(self, ids: Iterable[bytes], now: float) -> None:
-        """Create rows ahead of their turn for those of `ids` that belong to a running array. None may have a row yet.
+        """Create rows early for those of `ids` that are tasks of a running array. None of them may have a row yet.
 
-        This is needed when a client cancels such a task, or a worker reports its result because another leader was
-        further ahead.
+        An array's tasks normally get their rows gradually, as workers need them. One is needed sooner when a client
+        cancels such a task, or a worker reports its result because another leader was further ahead.
         """
         for task_id in ids:
             array_count = self._array_counts.get(task_id) if is_array_task(task_id) else None
@@ -249,7 +255,10 @@ class Arrays:
     # -- Finishing -----------------------------------------------------------------------------------------------------
 
     def _on_final_count(self, array_count: ArrayCount, array: Task, event: ArrayTaskCountsRead, now: float) -> None:
-        """Finish the array if the final count shows a row for every task. Otherwise find the gaps."""
+        """Handle the database recount that precedes finishing an array, and finish it if every task has a row.
+
+        Otherwise search for the missing tasks, which an interrupted leader or merge never wrote.
+        """
         if array_count.unfinished or array.record.cancel_requested:
             return
         assert array.spec.array is not None
@@ -260,7 +269,11 @@ class Arrays:
             self._find_missing(array_count, array)
 
     def _find_missing(self, array_count: ArrayCount, array: Task) -> None:
-        """Scan the stored IDs of an array's tasks, and queue those without a row to be materialized."""
+        """Find the tasks of an array that never got a row, and queue them to be created.
+
+        Called when the final count of an array comes up short, which an interrupted leader or merge can cause. The
+        stored IDs are scanned asynchronously.
+        """
         assert array.spec.array is not None
         expected = indexes_from(array.spec.array, 0)
         missing: list[int] = []
@@ -350,6 +363,10 @@ def _failed_count(counts: Sequence[int]) -> int:
 
 
 def compute_progress(spec: TaskSpec, counts: Sequence[int]) -> Progress:
+    """Summarize an array's progress from `counts`, the number of its task rows in each TaskState.
+
+    Tasks that have no row yet are reported separately from queued ones.
+    """
     assert spec.array is not None
     total = array_size(spec.array)
     written = sum(counts)

@@ -16,7 +16,11 @@ AVOID_S = 60.0
 
 
 def avoided_workers(task: Task, now_utc: float) -> frozenset[int]:
-    """Return the node IDs of the workers that a task currently avoids."""
+    """Return the node IDs of the workers on which a task failed or could not start, so it can run elsewhere.
+
+    Empty once the avoidance period has passed. Without avoidance, a broken worker would get every retry, because it
+    always has a free slot.
+    """
     if not task.record.attempts:
         return frozenset()
     if abs(now_utc - avoidance_start_utc(task)) >= avoidance_duration_s(task):  # The clock may have been set back.
@@ -25,7 +29,7 @@ def avoided_workers(task: Task, now_utc: float) -> frozenset[int]:
 
 
 def avoidance_duration_s(task: Task) -> float:
-    """Return how long a retry avoids workers: usually AVOID_S.
+    """Return how long a task's retry stays away from the workers where it failed: usually AVOID_S.
 
     An HTTP 503 is often brief. So if all failures were 503s, the duration is only as long as the task has been getting
     them.
@@ -37,9 +41,10 @@ def avoidance_duration_s(task: Task) -> float:
 
 
 def avoidance_start_utc(task: Task) -> float:
-    """Return when a retry starts avoiding workers: when it became ready, or was first dispatched.
+    """Return the start of the period in which a retry avoids the workers where the task failed.
 
-    Recalling a retry therefore does not restart the period.
+    It starts when the retry became ready, or was first dispatched, so that recalling the retry from a worker does not
+    restart it.
     """
     since_utc = task.changed_s
     for attempt in reversed(task.record.attempts):

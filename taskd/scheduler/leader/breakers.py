@@ -45,7 +45,10 @@ class Breaker:
         self.restart_backoff(0.0)
 
     def restart_backoff(self, now: float) -> None:
-        """Schedule the first probe, after about the duration of a task."""
+        """Reset the circuit breaker's backoff, scheduling its first probe after about the duration of one task.
+
+        A probe is a single task that is sent to an ejected worker to test whether it has recovered.
+        """
         duration_s = inf if self.success_s is None else self.success_s
         self.pause_s = min(max(duration_s, PAUSE_S_MIN), FIRST_PAUSE_S_MAX)
         self.backoff_started_at = now
@@ -66,6 +69,7 @@ class BreakerGroup:
     """The breakers of one task group."""
 
     def __init__(self, key: GroupKey, task: Task) -> None:
+        """Start tracking the per-worker circuit breakers of the task group `key`, to which `task` belongs."""
         self.key = key
         self.is_sweep = isinstance(key, bytes)
         self.last_task = task
@@ -97,7 +101,11 @@ class Breakers:
     # -- Placement -----------------------------------------------------------------------------------------------------
 
     def ejected(self, task: Task) -> frozenset[int]:
-        """Return the workers that must not receive this task now. A half-open worker may receive it as a probe."""
+        """Return the node IDs of workers that must not get this task because its group keeps failing there.
+
+        A worker is ejected while it has FAILURE_THRESHOLD more consecutive failures than its best peer. A half-open
+        worker is omitted, so that it may receive the task as a probe.
+        """
         group = self.tripped.get(task_group_key(task.id, task.spec)) if self.tripped else None
         if group is None:
             return NO_WORKERS
@@ -128,7 +136,11 @@ class Breakers:
         return best
 
     def _expects_healthy_worker(self, group: BreakerGroup) -> bool:
-        """Whether a worker that recently left, and is healthy or not yet registered, may soon return to this group."""
+        """Whether a worker that is likely to run this task group successfully is only briefly absent.
+
+        That is a recently departed worker that had succeeded at the group, or one that has not yet registered after a
+        failover. While one is expected back, failing workers stay ejected.
+        """
         # Otherwise a reboot of the healthy worker, or a failover, would hand the whole sweep to the broken one.
         for worker in self._departures.recent(group.last_task.spec.type):
             is_unregistered = worker.info is None and not worker.has_stopped and worker.drain_reason is None
@@ -138,10 +150,11 @@ class Breakers:
         return False
 
     def may_prefetch(self, task: Task, worker: KnownWorker) -> bool:
-        """Return whether the task's group is healthy enough on this worker for the task to wait there.
+        """Whether the task may be sent ahead to queue on a busy worker, given how its group has fared there.
 
-        A sweep has a slow start, as in TCP. Otherwise the first worker with a success would get all of a small sweep.
-        The window counts all tasks on the worker, because the sweep's tasks would wait behind them.
+        A sweep has a slow start, as in TCP: each success lets more tasks queue. Otherwise the first worker with a
+        success would get all of a small sweep. The window counts all tasks on the worker, because the sweep's tasks
+        would wait behind them.
         """
         group = self._groups.get(task_group_key(task.id, task.spec))
         breaker = group.breakers.get(worker.node_id) if group is not None else None
@@ -153,8 +166,10 @@ class Breakers:
         return breaker.successes > 0 and len(worker.assigned) < window and not breaker.is_suspect
 
     def on_placed(self, task: Task, worker: KnownWorker) -> None:
-        """Record a placement. On a worker ejected for repeated failures, the task is a probe, and starts the next
-        backoff.
+        """Record that a task was placed on a worker, which matters only if that worker's breaker is half-open.
+
+        If the worker is still ejected from the task's group for repeated failures, the task becomes its probe, and no
+        further probe is allowed until the backoff expires.
         """
         group = self.tripped.get(task_group_key(task.id, task.spec))
         breaker = group.suspects.get(worker.node_id) if group is not None else None
@@ -168,7 +183,11 @@ class Breakers:
     # -- Results -------------------------------------------------------------------------------------------------------
 
     def on_success(self, task: Task, now: float) -> None:
-        """Record that the task's last attempt succeeded, which closes the breaker of its worker."""
+        """Record that the task's last attempt succeeded, which closes its group's circuit breaker on that worker.
+
+        If the worker is under suspicion and the attempt started before its failures, the success proves nothing and
+        only allows a probe. A success can also allow the first probe on other suspect workers that used to succeed.
+        """
         key = task_group_key(task.id, task.spec)
         if task.spec.array_task is None and key not in self._groups:
             return
@@ -193,7 +212,10 @@ class Breakers:
                 suspect.is_half_open = True  # If a run of bad inputs ejected the worker, that run is over.
 
     def _forgive_shared_streak(self, group: BreakerGroup, task: Task, now: float) -> None:
-        """Subtract the failure streak that all workers share, because a success shows that bad inputs caused it."""
+        """Reduce each worker's count of consecutive failures in this task group by the number that all share.
+
+        Called after a success, which shows that bad inputs rather than broken workers caused those failures.
+        """
         shared = self.baseline(group, task)
         if 0 < shared < inf:
             for breaker in group.breakers.values():
@@ -201,7 +223,11 @@ class Breakers:
                 breaker.restart_backoff(now)
 
     def on_failure(self, task: Task, now: float) -> bool:
-        """Record that the task's last attempt failed. Returns whether its worker just became suspect."""
+        """Count the task's last attempt as a failure in the circuit breaker for its worker and task group.
+
+        Returns whether the worker just reached FAILURE_THRESHOLD consecutive failures. If the task was a probe sent to
+        an ejected worker, the wait for the next probe doubles, up to a limit.
+        """
         key = task_group_key(task.id, task.spec)
         if key == task.id:
             return False  # Retry avoidance covers a single command.
@@ -228,15 +254,20 @@ class Breakers:
         return is_new_suspect
 
     def _pause_limit_s(self, group: BreakerGroup, breaker: Breaker, now: float) -> float:
-        """Return the maximum backoff between probes of an ejected worker. It grows while a sweep still runs on any
-        worker.
+        """Return the cap on the exponential backoff between probes of a worker ejected for repeated failures.
+
+        It is fixed, except while the group is a sweep that still runs on some worker. Then it grows with the time since
+        the backoff began, and restrains only probes that fail in quick succession.
         """
         if group.is_sweep and any(group.key in worker.groups for worker in self._registry):
             return FIRST_PAUSE_S_MAX + now - breaker.backoff_started_at  # Limits only probes in quick succession.
         return PROBE_PAUSE_S_MAX
 
     def _cap_shared_streak(self, group: BreakerGroup, task: Task) -> None:
-        """Lower all failure streaks together, so that the best worker's does not exceed FAILURE_THRESHOLD."""
+        """Lower all workers' consecutive-failure counts together, so that the best is at most FAILURE_THRESHOLD.
+
+        Workers are ejected by how far their count exceeds the best one's, and bad inputs raise all counts alike.
+        """
         # Otherwise a worker that joins after 10,000 bad inputs would eject all others for the next 10,000.
         excess = self.baseline(group, task) - FAILURE_THRESHOLD
         if 0 < excess < inf:
@@ -244,7 +275,11 @@ class Breakers:
                 breaker.failures = max(FAILURE_THRESHOLD, breaker.failures - int(excess))
 
     def on_no_result(self, task: Task) -> None:
-        """Record that the task's last attempt neither succeeded nor failed. If it was a probe, another is due."""
+        """Record that the task's last attempt neither succeeded nor failed.
+
+        If it was the probe for an ejected worker, it proved nothing, so the circuit breaker becomes half-open again and
+        allows another.
+        """
         group = self.tripped.get(task_group_key(task.id, task.spec))
         breaker = group.suspects.get(task.record.attempts[-1].worker) if group is not None else None
         if breaker is not None and task.id in breaker.probes:
@@ -253,14 +288,21 @@ class Breakers:
             self.has_changed = True
 
     def on_resumed(self, worker: KnownWorker) -> None:
-        """Allow an immediate probe of a worker that has reconnected or was resumed: it may have been repaired."""
+        """Half-open a worker's circuit breakers, because it reconnected or was resumed and may have been repaired.
+
+        Each task group that kept failing there may then send it a probe task immediately, instead of after the backoff.
+        """
         for group in self.tripped.values():
             if worker.node_id in group.suspects:
                 group.suspects[worker.node_id].is_half_open = True
                 self.has_changed = True
 
     def tick(self, now: float) -> None:
-        """Garbage-collect finished groups, and allow the probes that are due."""
+        """Drop the circuit breakers of finished task groups, and half-open those whose backoff has expired.
+
+        A half-open breaker lets one probe task go to the ejected worker. That requires enough successes on other
+        workers, or tasks that are waiting.
+        """
         self.now = now
         self._departures.tick(now)
         for key, group in list(self._groups.items()):
@@ -274,7 +316,10 @@ class Breakers:
                     breaker.is_half_open = has_earned_probe or self.has_waiting_tasks(group)
 
     def has_waiting_tasks(self, group: BreakerGroup) -> bool:
-        """Return whether tasks with the group's owner and type wait for a worker."""
+        """Whether tasks with this group's owner and type are waiting for a worker.
+
+        If so, a worker that was ejected for repeated failures gets a probe task as soon as its backoff expires.
+        """
         spec = group.last_task.spec
         return any(
             (waiting.owner, waiting.type) == (spec.owner, spec.type)
@@ -282,6 +327,11 @@ class Breakers:
         )
 
     def _is_finished(self, group: BreakerGroup) -> bool:
+        """Whether a task group's circuit breakers can be discarded.
+
+        A group with a bytes key is an array, and lasts until that finishes. A group of calls has no end, so it is
+        discarded once it has no failures or was unused for CALLS_KEPT_S.
+        """
         if isinstance(group.key, bytes):
             return self._task_cache.array_counts.get(group.key) is None
         return self.now >= group.used_at + CALLS_KEPT_S or not any(
@@ -289,6 +339,10 @@ class Breakers:
         )
 
     def _get_or_create(self, key: GroupKey, task: Task, now: float) -> tuple[BreakerGroup, Breaker]:
+        """Return a task group's state and its circuit breaker for the worker of the task's last attempt.
+
+        Both are created if needed, and the group is marked as recently used.
+        """
         group = self._groups.get(key)
         if group is None:
             group = self._groups[key] = BreakerGroup(key, task)

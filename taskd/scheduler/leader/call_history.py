@@ -88,10 +88,10 @@ class CallHistory:
                     series.failed_tasks.append((step_index, task.id))
 
     def _current_series(self, type: str, worker: KnownWorker, step_index: int) -> list[_Series]:
-        """Return the statistics series in which to count a call: one for its type, and one for the instance that ran
-        it.
+        """Return the time series in which to count a call: one for its task type, one for the instance that ran it.
 
-        Each is advanced to the time step `step_index`. A series is omitted if too many are tracked.
+        An instance is an HTTP service on a worker, or that worker's Python handlers. Each series is advanced to the
+        time step `step_index`. A series is omitted if too many are tracked.
         """
         service = worker.services.get(type)
         if service is None and type not in worker.types:  # Its instance is draining, or just finished draining.
@@ -128,14 +128,18 @@ class CallHistory:
         return now - self.started_at - self._window(now).start * STEP_S
 
     def types(self, now: float) -> list[str]:
-        """Return the types that have calls in the window."""
+        """Return the service and handler task types that were called within the statistics' sliding window."""
         first = self._window(now).start
         return [
             key for key, series in self._series.items() if isinstance(key, str) and series.steps[-1].number >= first
         ]
 
     def summary(self, key: SeriesKey, now: float) -> CallSummary | None:
-        """Summarize the calls of a type or an instance. None if it may have had calls that were not tracked."""
+        """Return recent call counts, failures and latencies for a task type, or for one instance that serves it.
+
+        Returns None if `key` has no series and calls were recently dropped because too many series exist: zeros would
+        be misleading then.
+        """
         window = self._window(now)
         series = self._series.get(key)
         if series is None and self._last_overflow_step >= window.start:
@@ -164,7 +168,10 @@ class CallHistory:
 
 
 def _quantile_s(latencies: Mapping[int, int], fraction: float) -> float | None:
-    """Return the nearest-rank quantile of a histogram."""
+    """Return the nearest-rank latency quantile in seconds, or None if there are no calls.
+
+    `latencies` maps each logarithmic bin (a power of BIN_RATIO) to its number of calls. `fraction` is 0.99 for p99.
+    """
     rank = ceil(fraction * sum(latencies.values()))
     for latency_bin in sorted(latencies):
         rank -= latencies[latency_bin]

@@ -95,7 +95,10 @@ class Dependencies:
         return f"it waits for {', '.join(map(task_label, upstreams[:LISTED_TASKS_MAX]))}{more} to finish"
 
     def is_needed(self, task_id: bytes) -> bool:
-        """Whether an unfinished task depends on `task_id`. An array and its tasks are needed together."""
+        """Whether an unfinished task depends on `task_id`, which therefore must not be purged.
+
+        A dependency on an array or on any of its tasks protects all of them.
+        """
         if not (is_array(task_id) or is_array_task(task_id)):
             return bool(self._conditions.starting_with(task_id, 1))
         return any(
@@ -104,8 +107,10 @@ class Dependencies:
         )
 
     def register(self, task_id: bytes, state: int, after: Iterable[Condition]) -> None:
-        """Track the `--after` conditions of an unfinished task, and queue a check of the upstream tasks that it waits
-        for.
+        """Start tracking an unfinished task's `--after` conditions.
+
+        If the task is WAITING, they count as unmet, and its upstream tasks are queued to be read in case they already
+        finished. In any other state, they count as met.
         """
         for condition in after:
             self._conditions.add(_pack(condition, task_id))
@@ -117,7 +122,10 @@ class Dependencies:
         self._lifecycle.has_dependents = True
 
     def on_retried(self, array: bytes, now: float) -> None:
-        """Make the dependents of a retried sweep wait for it again, if they are still waiting for something else."""
+        """Make the tasks that run `--after` a sweep also wait for its new retry, unless they were already released.
+
+        `array` is the ID of the retried array. Only a dependent with another unmet condition is still waiting.
+        """
 
         def reopen(arrays: dict[bytes, TaskRow], now: float) -> None:
             for upstream in arrays:
@@ -130,7 +138,11 @@ class Dependencies:
             read_arrays(self._context, [array], reopen, now)
 
     def end_tick(self, now: float) -> None:
-        """At the end of a tick, process new and finished tasks, and release or cancel their dependents."""
+        """At the end of a tick, process new and finished tasks, and release or cancel their dependents.
+
+        At most DEPENDENTS_PER_TICK dependents are notified, so that a large fan-out does not block the event loop. The
+        states of upstream tasks that are not in memory are read from the database after the commit.
+        """
         if self._missing_upstreams and self._standbys.has_all_commits(now):
             self._upstreams_to_read |= self._missing_upstreams
             self._missing_upstreams.clear()
@@ -154,7 +166,11 @@ class Dependencies:
         self._context.read(lambda call: ReadStates(call, ids), partial(self._on_states_read, ids))
 
     def _on_task_changed(self, task: Task, now: float) -> None:
-        """Register an unfinished task's conditions. For a finished task, drop them and notify its dependents."""
+        """Update dependency tracking after a task changed.
+
+        An unfinished task's `--after` conditions are registered. A finished task's are dropped, and the tasks that
+        depend on it are notified.
+        """
         after = () if is_array_task(task.id) else task.spec.after
         if task.id in self._lifecycle.tasks:
             self.register(task.id, task.state, after)
@@ -172,7 +188,11 @@ class Dependencies:
             self._upstreams_to_read.update((key[:ID_BYTES], None) for key in conditions)
 
     def _on_states_read(self, ids: list[bytes], event: StatesRead, now: float) -> None:
-        """Process the states read for upstream tasks. The lifecycle reports the unfinished ones when they finish."""
+        """Apply the states of upstream tasks that were read from disk to the tasks that depend on them.
+
+        Unfinished ones are reported by the lifecycle when they finish. A task without a row is read again if it changed
+        during the read, and may otherwise have been purged.
+        """
         for task_id in ids:
             state = event.states.get(task_id)
             if state is not None:
@@ -196,7 +216,11 @@ class Dependencies:
             self._finished_upstreams.append(_FinishedUpstream(upstream, state, spec))
 
     def _on_sweep_read(self, upstream: bytes, rows: dict[bytes, TaskRow], now: float) -> None:
-        """Wait for any unfinished retry in a finished upstream array's sweep, or else read the sweep's outcome."""
+        """Continue resolving a dependency on the finished array `upstream`, given the `rows` of its sweep's arrays.
+
+        The dependency covers the whole sweep, so wait for any unfinished retry; otherwise read the sweep's final state.
+        If some arrays no longer exist, the upstream counts as missing.
+        """
         sweep = Sweep(upstream, rows) if upstream in rows else None
         if sweep is not None and sweep.unfinished:
             self._awaiting_retry.setdefault(sweep.unfinished[0].id, {})[upstream] = None
@@ -217,7 +241,10 @@ class Dependencies:
             self._finished_upstreams.append(_FinishedUpstream(upstream, state, spec))
 
     def _on_missing(self, upstream: bytes, now: float) -> None:
-        """Treat an upstream task without a row as purged, unless an absent scheduler may still have the row."""
+        """Handle a dependency on a task that is not in the database, by treating that task as purged.
+
+        The decision is postponed while a disconnected scheduler may still have the task's row.
+        """
         if self._standbys.has_all_commits(now):
             self._finished_upstreams.append(_FinishedUpstream(upstream, PURGED, None))
         else:

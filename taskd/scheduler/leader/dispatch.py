@@ -49,10 +49,11 @@ class Dispatch:
                 self.recall(worker, tasks)
 
     def recall_overdue(self, now_utc: float) -> float | None:
-        """Recall the tasks that have waited at a worker for too long.
+        """Take back prefetched tasks that have been queued on a worker for too long without starting.
 
-        Their class is not prefetched until it has run again, so they wait at the leader, in the right order. Returns
-        the seconds until the next task is overdue, or None if no task is waiting at a worker.
+        Their class's mean run time is reset, which disables its prefetching until it has run again, so they wait at the
+        leader, in the right order. Returns the seconds until the next task is overdue, or None if no task is waiting at
+        a worker.
         """
         next_s = inf
         for worker in self._registry:
@@ -70,9 +71,9 @@ class Dispatch:
         return None if next_s == inf else max(next_s, RECALL_GAP_S)
 
     def _recall_from_reserved(self, reservation: Reservation) -> None:
-        """Recall the prefetched tasks that would delay the task for which this worker is reserved.
+        """Take back unstarted tasks from a reserved worker if they would delay the task it is reserved for.
 
-        Nothing is recalled if that task is short, and so may itself wait at the worker (a load limit above 1).
+        Nothing is recalled if that task is short, and so may itself queue at the worker (a load limit above 1).
         """
         worker = reservation.worker
         if reservation.load_limit > 1 or worker.slots_taken <= worker.offer.slots:
@@ -112,7 +113,10 @@ class Dispatch:
         self._context.outbox.send(worker.node_id, Run(self._context.term, tuple(batch)))
 
     def recall(self, worker: KnownWorker, tasks: list[Task]) -> None:
-        """Recall these attempts from the worker. It ignores those that have already started."""
+        """Ask a worker to give up tasks that are queued on it, so that they can be placed again.
+
+        The worker ignores those that have already started.
+        """
         if not tasks or not worker.is_connected:
             return
         for task in tasks:
@@ -122,7 +126,11 @@ class Dispatch:
 
 
 def _encode_attempt_spec(task: Task) -> bytes:
-    """Return the encoded spec for the latest attempt: the stored spec, adjusted for earlier attempts."""
+    """Return the encoded spec to send to the worker: the stored bytes, unless earlier attempts changed it.
+
+    A restarted Slurm job gets SLURM_RESTART_COUNT. `runs_alone`, which isolates a call that may have crashed a shared
+    process, is also missing from the stored bytes.
+    """
     spec = task.spec
     # The worker cannot count restarts, because attempt numbers also count attempts that never started.
     if spec.job_number and (restarts := task.record.restarts):

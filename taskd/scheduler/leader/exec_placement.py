@@ -40,7 +40,7 @@ def place_exec_tasks(
 def _may_start_first(
     class_queue: ClassQueue, worker: KnownWorker, queue: ReadyQueue, registry: WorkerRegistry, rules: PlacementRules
 ) -> bool:
-    """Whether the first task in `class_queue` may start on this worker now."""
+    """Whether the `taskd exec` task at the head of `class_queue` may start on this low-disk worker now."""
     scheduling_class = class_queue.scheduling_class
     task = class_queue.first()
     if task is None or queue.is_on_hold(scheduling_class) or registry.policy.blocking_limit(scheduling_class):
@@ -49,7 +49,10 @@ def _may_start_first(
 
 
 def _has_capacity(worker: KnownWorker, scheduling_class: SchedulingClass) -> bool:
-    """Whether a worker under disk pressure can run another exec task. It offers no slots, so EXEC_TASKS_MAX applies."""
+    """Whether a worker whose disk is nearly full can run another `taskd exec` task, so a user can free space.
+
+    Such a worker offers no slots, so EXEC_TASKS_MAX limits these tasks instead.
+    """
     specs = [task.spec for task in worker.without_deliveries()]
     if not worker.could_run(scheduling_class) or any(spec.exclusive for spec in specs):
         return False

@@ -152,7 +152,7 @@ def _with_last_rejection(scheduler: Scheduler, task: Task, wait_reason: WaitReas
 
 
 def _explain_array(scheduler: Scheduler, arrays: Arrays, array: Task) -> WaitReason:
-    """Explain an open array: its progress, and the reason of its first waiting task."""
+    """Explain a started, unfinished array for `taskd explain`: its progress, and why its next task is waiting."""
     text = arrays.progress_text(array.id)
     first = arrays.first_waiting(array.id)
     if first is None:
@@ -237,7 +237,11 @@ def _deadlock_text(scheduler: Scheduler, task: Task | None) -> str:
 
 
 def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task: Task | None = None) -> WaitReason:
-    """Explain why a class's ready tasks are waiting. `position` is slow to compute, so it is set only for a `task`."""
+    """Explain why a scheduling class's tasks are still queued even though they are ready to run.
+
+    The result includes how each worker fits them. The queue position is slow to compute, so it is set only if a
+    specific `task` is given.
+    """
     workers = sorted(scheduler.registry, key=lambda worker: worker.node_id)
     no_files_text = (
         f"cannot reach port {scheduler.leadership.files_port} of the leader for files: open it in the firewall"
@@ -269,6 +273,11 @@ def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task:
 def _queue_position(
     scheduler: Scheduler, task: Task, scheduling_class: SchedulingClass, connected: list[KnownWorker]
 ) -> int | None:
+    """Count the ready tasks that are ahead of this one, to tell the user why it is waiting.
+
+    Tasks that no connected worker can run do not count. With fair share, neither do other owners' tasks at the same
+    queue priority.
+    """
     policy = scheduler.registry.policy
 
     def compare(other: SchedulingClass) -> int:
@@ -291,7 +300,13 @@ def _explain_no_worker(
     fits: tuple[WorkerFit, ...],
     no_files_text: str,
 ) -> WaitReason | None:
-    """Explain why no worker would take such a task even when idle. Returns None if one would."""
+    """Explain why no worker would take a task of this class even when idle. Returns None if one would.
+
+    Args:
+        capable: The connected workers that meet the class's requirements, even if drained or unavailable.
+        fits: The per-worker explanations, including those of disconnected workers.
+        no_files_text: The message for a worker that cannot reach the leader's file server.
+    """
     if not connected:
         return WaitReason("NoMatchingNode", _none_connected_text(fits))
     of_type = [worker for worker in connected if scheduling_class.type in worker.types]
@@ -449,9 +464,10 @@ def _excluded_gpus_text(workers: list[KnownWorker], scheduling_class: Scheduling
 def _explain_rules(
     rules: PlacementRules, task: Task, capable: list[KnownWorker], position: int | None, fits: tuple[WorkerFit, ...]
 ) -> WaitReason | None:
-    """Explain a wait caused by a reservation for this task, or by a rule that excludes workers with capacity.
+    """Explain why a task waits although workers could run it: a reservation for it, or a placement rule.
 
-    Returns None if neither applies.
+    Returns None if neither applies. `capable` are the workers that could run it when idle, `position` is the number of
+    ready tasks ahead of it, and `fits` is the per-worker detail to include.
     """
     rule_by_worker = _blocking_rules(rules, task, capable)
     reserved = rules.reservations.worker_for(task)
@@ -502,7 +518,10 @@ def _explain_rules(
 def _fits_under_rules(
     fits: tuple[WorkerFit, ...], rule_by_worker: dict[KnownWorker, PlacementRule], reserved: KnownWorker | None
 ) -> tuple[WorkerFit, ...]:
-    """Mark workers as not fitting, with a reason, if a placement rule excludes them or they are still being emptied."""
+    """Amend the per-worker verdicts in a waiting task's explanation with the effects of placement rules.
+
+    A worker does not fit if a rule excludes it, or if it is `reserved` for the task and still running other tasks.
+    """
     texts = {worker.node_id: _RULE_TEXTS[rule] for worker, rule in rule_by_worker.items()}
     if reserved is not None:
         texts[reserved.node_id] = "is being emptied for it"
@@ -618,7 +637,11 @@ def _fair_share_text(scheduler: Scheduler, scheduling_class: SchedulingClass, ca
 
 
 def _worker_fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_files_text: str) -> WorkerFit:
-    """Check whether such a task fits this worker now, and whether it would run there as its owner."""
+    """Return one worker's entry in the explanation of a waiting task: whether the task fits there, or why not.
+
+    It also says whether the task would run as its owner. `no_files_text` is the reason to give if the worker cannot
+    reach the leader's file server.
+    """
     offer = worker.offer
     runs_as_owner = offer.labels.get(SUBMITTERS_LABEL) == "yes" or offer.task_user == scheduling_class.owner
     fit = _capacity_fit(worker, scheduling_class, no_files_text)
@@ -626,7 +649,10 @@ def _worker_fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_files
 
 
 def _capacity_fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_files_text: str) -> WorkerFit:
-    """Check whether this worker could start such a task now, or ever, with a human-readable reason."""
+    """Check whether a worker could start a task of this class now, or ever, and say why for `taskd explain`.
+
+    `no_files_text` is the reason to give if the worker cannot reach the leader's file server.
+    """
     offer = worker.offer
     unable_reason = _unable_reason(worker, scheduling_class, no_files_text)
     if not worker.is_connected:
@@ -696,6 +722,7 @@ def _unable_reason(worker: KnownWorker, scheduling_class: SchedulingClass, no_fi
     """Explain why the worker could not run such a task even when idle. Empty if it could.
 
     This mirrors the rules of `KnownWorker.could_run`, most helpful first. Excluded GPUs count as present.
+    `no_files_text` is the reason to give if the worker cannot reach the leader's file server.
     """
     offer = worker.offer
     if scheduling_class.type not in worker.types:
@@ -731,6 +758,7 @@ def _phase_text(progress: AttemptProgress) -> str:
 
 
 def _unmet_text(unmet: list[Constraint], labels: dict[str, str]) -> str:
+    """Describe the constraints that a worker's labels do not meet, as a phrase to follow the worker's name."""
     for constraint in unmet:
         if constraint.op == "has" and all(key.startswith(PYTHON_LABEL) for key in constraint.keys):
             return "does not have Python " + " or ".join(key.removeprefix(PYTHON_LABEL) for key in constraint.keys)

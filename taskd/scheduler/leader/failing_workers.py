@@ -85,6 +85,7 @@ class FailingWorkers:
 
 
 def _describe(group: BreakerGroup, node_id: int, breaker: Breaker) -> FailingWorker:
+    """Build the status entry for a worker that a circuit breaker ejected from a task group."""
     spec = group.last_task.spec
     task_id, attempt = breaker.last_failure
     return FailingWorker(
@@ -99,6 +100,7 @@ def _describe(group: BreakerGroup, node_id: int, breaker: Breaker) -> FailingWor
 
 
 def _summarize_error(attempt: Attempt) -> str:
+    """Return a short one-line reason why an attempt failed, such as its exit code and last line of stderr."""
     report = decode_report(attempt.report)
     if attempt.outcome is Outcome.TIMEOUT:
         text = "timed out"

@@ -42,6 +42,11 @@ class LateResults:
         acknowledged: defaultdict[int, list[AttemptKey]],
         on_finished: Callable[[int, Finished, float], None],
     ) -> None:
+        """Set up the handling of results from attempts that are no longer their task's active attempt.
+
+        `acknowledged` collects the attempts to acknowledge, by worker. `on_finished` is called again for a result whose
+        task first had to be loaded from disk.
+        """
         self._context = context
         self._outbox = context.outbox
         self._lifecycle = lifecycle
@@ -84,7 +89,10 @@ class LateResults:
             self._load_and_process(sender, not_in_memory, now)
 
     def _acknowledge(self, sender: int, key: AttemptKey) -> None:
-        """Queue the acknowledgment of a late result, and stop tracking its attempt as another leader's."""
+        """Queue the acknowledgment of a late result, so that the worker `sender` stops resending it.
+
+        A result is late if its attempt is not the task's active one, for example because another leader dispatched it.
+        """
         self._to_acknowledge[sender].append(key)
         self._stats.late_results += 1
         if (worker := self._registry.get(sender)) is not None:
@@ -98,6 +106,11 @@ class LateResults:
             self._outbox.send(worker.node_id, Cancel(self._context.term, (key,), is_abandoned=True))
 
     def _load_and_process(self, sender: int, not_in_memory: dict[AttemptEnded, bool], now: float) -> None:
+        """Read from disk the tasks of late results that are not in memory, then record those results.
+
+        `not_in_memory` maps each result to whether we know the commit that created its attempt. If not, a result for a
+        finished task stays unacknowledged, so that the worker resends it.
+        """
         ids = sorted({result.key.task_id for result in not_in_memory})
 
         def on_loaded(rows: dict[bytes, TaskRow], now: float) -> None:

@@ -390,9 +390,11 @@ class Leader:
                 self.outbox.send(worker.node_id, msg.DownloadAhead(self.term, archives))
 
     def on_finished(self, sender: int, message: msg.Finished, now: float) -> None:
-        """Record a worker's results.
+        """Record the outcomes of attempts that a worker reports as finished, and free their capacity.
 
-        They are acknowledged once the changes are durable, unless they depend on rows that have not been merged yet.
+        Outcomes of attempts that are no longer active, such as those presumed lost, are handled as late results.
+        Outcomes are acknowledged once the changes are durable, unless they depend on rows that have not been merged
+        yet.
         """
         worker = self._connected_worker(sender)
         if worker is None:
@@ -489,7 +491,10 @@ class Leader:
         self._link_originals(event, rows, now)
 
     def _link_originals(self, event: ev.Submitted, rows: dict[bytes, msg.TaskRow], now: float) -> None:
-        """Record in each original task which of the submitted tasks retries it."""
+        """For each newly submitted retry, record its ID in the task that it retries.
+
+        `rows` holds the stored rows of those original tasks, for the ones that are no longer in memory.
+        """
         for new in event.tasks:
             task = self.lifecycle.tasks.get(new.spec.retry_of)
             row = rows.get(new.spec.retry_of)
@@ -502,9 +507,10 @@ class Leader:
                     self.dependencies.on_retried(task.id, now)
 
     def _accept(self, event: ev.Submitted, now: float, rows: Container[bytes] = ()) -> None:
-        """Accept the submitted tasks, skipping IDs in `rows`.
+        """Add a submission's tasks and, once they are durable, reply with the IDs of those that were duplicates.
 
-        Those were submitted earlier by an identical request and have since finished.
+        `rows` holds IDs that were found on disk. They are skipped: an identical request submitted them earlier, and
+        they have since finished.
         """
         now_utc = self.context.utc(now)
         tasks = [with_job_number(new, self.context.scheduler, now_utc) for new in event.tasks]
@@ -542,9 +548,10 @@ class Leader:
         return task.is_cancelled_by_user or (array is not None and array.is_cancelled_by_user)
 
     def _repeat_cancels(self, cancelled: list[Task], now: float) -> None:
-        """Notify workers that a user cancelled these tasks a second time. Arrays are expanded to their tasks.
+        """Force these tasks to stop, because a user cancelled them a second time. Arrays expand to their tasks.
 
-        If a disconnected worker is in its extended grace period, its cancelled attempts are declared lost immediately.
+        Connected workers are told to cut the stop short. If a disconnected worker is only being awaited for its long
+        tasks (the extended grace period), its cancelled attempts are declared lost immediately.
         """
         by_worker: dict[int, dict[msg.AttemptKey, Task]] = {}
         for task in cancelled:
@@ -568,7 +575,10 @@ class Leader:
         self.ensure_loaded(ids, lambda rows, now: then(self._cancel_loaded(ids, user, now), now), now)
 
     def _cancel_loaded(self, ids: list[bytes], user: str, now: float) -> list[bytes]:
-        """Cancel the in-memory tasks among `ids`, notify their workers, and return the IDs of those tasks."""
+        """Cancel the unfinished tasks among `ids` on behalf of `user`, notify their workers, and return their IDs.
+
+        The caller must have loaded them into memory. Any other ID is skipped.
+        """
         cancelled_ids: list[bytes] = []
         by_worker: dict[int, list[msg.AttemptKey]] = {}
         for task_id in ids:
@@ -601,7 +611,10 @@ class Leader:
         self._forward_to_workers(event.call, [msg.Enter(self.term, event.key, event.stream)])
 
     def _forward_to_workers(self, call: int, messages: Iterable[msg.Preempt | msg.Signal | msg.Enter]) -> None:
-        """Send each message to the worker of its attempt, if the attempt is active and the worker is connected."""
+        """Send each message to the worker of its attempt, and reply to `call` with the IDs of the tasks reached.
+
+        A message is dropped if its attempt is no longer active or the worker is disconnected.
+        """
         reached = []
         for message in messages:
             task = self.lifecycle.task_for_active_attempt(message.key)
@@ -677,9 +690,10 @@ class Leader:
     # -- Merging with other leaders ------------------------------------------------------------------------------------
 
     def _array_task_capacity(self, owner: str) -> int | None:
-        """Return how many array tasks may be materialized for `owner` now.
+        """Return how many more rows the leader may create now for the tasks of `owner`'s arrays.
 
-        Returns None during a merge, which may add array tasks.
+        Returns None (not known yet) while rows from another scheduler are being merged, because that may add array
+        tasks.
         """
         if self.merger.is_busy:
             return None
@@ -688,7 +702,11 @@ class Leader:
         return self.admission.array_task_capacity(owner)
 
     def _on_merged(self, now: float) -> None:
-        """After a merge, reconcile the attempts that the other scheduler dispatched."""
+        """After merging another scheduler's rows, reconcile the attempts that it dispatched while it was leader.
+
+        A disconnected worker that turns out to have attempts gets a grace period to return before they are declared
+        lost.
+        """
         self._record_scheduler_sync(now)  # The other scheduler may have removed some schedulers.
         for worker in self.registry:
             self._reconciler.reconcile_attempts(worker, tuple(worker.foreign_attempts), now)
@@ -776,7 +794,11 @@ class Leader:
             self._on_grace_expired(node_id, now)
 
     def _on_grace_expired(self, node_id: int, now: float) -> None:
-        """Declare a disconnected worker's attempts lost, except those still in their extended grace period."""
+        """Declare a worker's attempts lost, because it did not reconnect within the grace period.
+
+        Long-running tasks, which are costly to restart, and cancelled tasks with files to return are spared until an
+        extended grace period expires too.
+        """
         worker = self.registry.get(node_id)
         if worker is None:
             return  # The worker was removed.

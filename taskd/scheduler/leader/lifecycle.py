@@ -119,11 +119,11 @@ class TaskLifecycle:
         self.has_dependents = True
 
     def _resolve_merged(self, task: Task, now_utc: float) -> None:
-        """Prevent a task from rerunning if a merge left it without an active attempt and it must not get another.
+        """Prevent a task from rerunning if merging two leaders' rows left it queued although it must not run again.
 
-        One leader may have stored a cancellation while the attempt finished under another. Open arrays are skipped,
-        because an array finishes only after its tasks do. The merge itself also closes attempts, regardless of
-        `on_lost`.
+        If one leader stored a cancellation while the attempt finished under another, the task is cancelled now. Open
+        arrays are skipped, because an array finishes only after its tasks do. The merge also closes attempts regardless
+        of `on_lost`, so a task with `on_lost="fail"` whose attempt was lost is deferred instead of dispatched.
         """
         if task.key is None and task.record.cancel_requested and task.state is not OPEN:
             self.finish(task, CANCELLED, now_utc)
@@ -131,9 +131,9 @@ class TaskLifecycle:
             self._defer(task, now_utc)
 
     def accept(self, new: NewTask, now_utc: float) -> bool:
-        """Accept a new task, or return False if it is a duplicate submission.
+        """Add a new task in its initial state and write its row, or return False if its ID already exists.
 
-        The original may have finished since the store was queried for it.
+        A duplicate is detected even if the original finished, and left memory, after the store was queried for it.
         """
         if new.id in self.tasks or self._outbox.is_outdated(new.id, None):
             return False
@@ -167,7 +167,10 @@ class TaskLifecycle:
             self._requeue(task, now_utc)
 
     def link_retry(self, task: Task, retry_id: bytes) -> None:
-        """Record that `retry_id` retries this finished task, or some of this array's tasks."""
+        """Record that `retry_id` retries this finished task, or some of this array's tasks.
+
+        The retry inherits the task's retention mark, so that it stays in the history as long as the failure does.
+        """
         task.retried_as = max(task.retried_as, retry_id)
         if task.notability and retry_id in self.tasks:  # Otherwise the failure would outlive its successful retry.
             self._mark_retained(self.tasks[retry_id], task.notability)
@@ -340,7 +343,7 @@ class TaskLifecycle:
     # -- Foreign, lost and late attempts -------------------------------------------------------------------------------
 
     def adopt_attempt(self, task: Task, key: AttemptKey, worker: int, now_utc: float) -> None:
-        """Make `key` the active attempt of a queued task.
+        """Make an attempt that a worker already has the active attempt of a queued task, to avoid a second run.
 
         Another leader dispatched the attempt, and its row has not been merged yet.
         """
@@ -363,7 +366,10 @@ class TaskLifecycle:
         self._requeue(task, now_utc)
 
     def reopen(self, task: Task, attempt: Attempt, now_utc: float) -> None:
-        """Reopen an attempt that was presumed lost. The task must have no active attempt. See adoption.py."""
+        """Make an attempt that was presumed lost the task's active attempt again, because its worker still runs it.
+
+        The task must have no active attempt. See adoption.py.
+        """
         if task.state is not QUEUED:
             self._requeue(task, now_utc)
             task.record.due_utc = 0.0
@@ -381,7 +387,10 @@ class TaskLifecycle:
         self._outbox.update(task)
 
     def on_late_success(self, task: Task, result: AttemptEnded, worker: int, now_utc: float) -> None:
-        """Finish a task because an abandoned or unknown attempt succeeded."""
+        """Mark a task as succeeded because an attempt that was given up as lost, or was unknown, reported success.
+
+        Any replacement attempt that is still active is closed as lost.
+        """
         attempt = task.record.active_attempt
         if attempt is not None:
             attempt.reason = "another attempt succeeded first"
@@ -395,7 +404,11 @@ class TaskLifecycle:
         self.finish(task, SUCCEEDED, now_utc)
 
     def record_late_result(self, task: Task, result: AttemptEnded, worker: int) -> None:
-        """Record the result of an attempt that no longer determines the task's state."""
+        """Add the result of an attempt that was already given up on to the task's history.
+
+        For example, its worker reconnected after the attempt was declared lost. The task's state does not change, but
+        the attempt's snapshot is recorded unless a later attempt has one.
+        """
         attempts = task.record.attempts
         late = task.attempt(result.key)
         if late is None:

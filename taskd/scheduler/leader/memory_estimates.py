@@ -48,9 +48,11 @@ class SweepMemoryUsage(Struct):
     measured_tasks: dict[bytes, Task] = {}
 
     def on_success(self, peak: int) -> None:
-        """Record a successful task's peak memory, and start a new period in `recent_peaks`.
+        """Update an array's memory estimate after one of its tasks succeeded with this `peak`, in bytes.
 
-        The period starts at the second-largest size among the running tasks, because the largest may be an outlier.
+        The estimate is the maximum of `recent_peaks`, a sliding window that advances by one slot per success, so old
+        peaks and OOM kills age out. The new slot starts at the second-largest size among the running tasks, because the
+        largest may be an outlier.
         """
         self.killed_bytes = 0
         self.succeeded_bytes = max(self.succeeded_bytes, peak)
@@ -80,9 +82,10 @@ class MemoryEstimator:
         return task_estimate if sweep is None else max(task_estimate, sweep.killed_bytes, *sweep.recent_peaks)
 
     def _bytes_after_oom(self, task: Task) -> int:
-        """Return the memory to keep free for a previously OOM-killed task, or 0 if it never was killed.
+        """Return the memory that placement must keep free for a previously OOM-killed task, or 0 if it never was.
 
-        The stored amount includes a margin, which is dropped once another task of the sweep succeeds at a similar size.
+        The amount stored at the kill includes a safety margin. That is dropped once another task of the sweep has
+        succeeded at a similar size.
         """
         required_bytes = task.record.memory_bytes
         if not required_bytes or task.needs_whole_machine:
@@ -118,7 +121,7 @@ class MemoryEstimator:
         return needed_bytes <= free
 
     def can_backfill(self, task: Task, worker: KnownWorker, holder: Task) -> bool:
-        """Whether there is enough memory to start a task on a worker that is reserved for `holder`.
+        """Whether `task` can start on a reserved worker without taking memory from the waiting task `holder`.
 
         Both must fit. A task of unknown size is also rejected if `holder` is waiting for memory used by tasks of the
         same scheduling class, because it would probably grow like them.
@@ -134,7 +137,11 @@ class MemoryEstimator:
         return True
 
     def too_small_workers(self, task: Task, excluded: Container[int]) -> list[int]:
-        """Return the node IDs of workers too small for an OOM-killed task. The largest worker is never included."""
+        """Return the IDs of the workers with too little memory to rerun a task, if it was OOM-killed.
+
+        Workers in `excluded` are ignored. The largest of the others is never included, so that the task can run
+        somewhere.
+        """
         if not task.record.memory_bytes:
             return []
         eligible = [worker for worker in self._eligible_workers(task) if worker.node_id not in excluded]
@@ -160,7 +167,10 @@ class MemoryEstimator:
             self._record_size(task, size)
 
     def _record_size(self, task: Task, size: int) -> None:
-        """Record the measured size of a task, unless the task is small or has reserved its memory."""
+        """Record a task's measured memory use in bytes, to estimate its own and its sweep's needs for placement.
+
+        A task that is small, or has reserved its memory with `--memory`, needs no estimate.
+        """
         if size < SIGNIFICANT_MEMORY_BYTES or task.spec.memory_bytes:
             task.measured_bytes = 0
             return
@@ -224,7 +234,7 @@ class MemoryEstimator:
         return ""
 
     def tick(self, now_utc: float) -> None:
-        """Discard the estimates of finished arrays, and expire old OOM margins."""
+        """Discard the memory estimates of finished arrays, and expire the increase that follows an OOM kill."""
         self._now_utc = now_utc
         for array, sweep in list(self.sweeps.items()):
             if self._array_counts.get(array) is None:
@@ -234,9 +244,10 @@ class MemoryEstimator:
 
 
 def _with_margin(size: int, worker_bytes: int) -> int:
-    """Add a safety margin to `size`: double it, but go at most halfway to the worker's total memory.
+    """Estimate the memory for a task's next attempt after it was OOM-killed at `size` bytes.
 
-    Without the cap, a mere guess could make the task wait for every long task on the worker to finish.
+    Double it, but go at most halfway to `worker_bytes`, the worker's total memory. Without the cap, a mere guess could
+    make the task wait for every long task on the worker to finish.
     """
     return min(max(2 * size, SIGNIFICANT_MEMORY_BYTES), (size + worker_bytes) // 2, worker_bytes)
 

@@ -23,9 +23,10 @@ LISTED_NAMES_MAX = 3
 def classify_missing_inputs(
     task: Task, result: AttemptEnded, context: LeaderContext, standbys: StandbyTracker, now: float
 ) -> AttemptEnded:
-    """Return the result to record for an attempt that could not start, adjusted if its inputs were missing.
+    """Decide whether an attempt that could not get its input files is requeued or fails. Return its result.
 
-    The attempt counts as rejected if a scheduler is offline or joined after the dispatch. Otherwise it fails.
+    It is requeued if another scheduler may have the files: one that is offline, or joined after the dispatch. Results
+    with any other error are returned unchanged.
     """
     report = decode_report(result.report)
     if report.error is None or report.error.type != INPUTS_MISSING:

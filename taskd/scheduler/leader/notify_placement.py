@@ -33,7 +33,11 @@ def place_notifications(
 def _place_first(
     class_queue: ClassQueue, queue: ReadyQueue, registry: WorkerRegistry, now_utc: float
 ) -> tuple[Task, KnownWorker] | None:
-    """Assign the class queue's first task to a worker, or park the class queue."""
+    """Assign the class queue's first `notify` task to the worker that has the fewest, and return both.
+
+    Workers where it recently failed come last. If a limit blocks it or no worker can take it, park the queue and return
+    None.
+    """
     scheduling_class = class_queue.scheduling_class
     if limit := registry.policy.blocking_limit(scheduling_class):
         queue.park(class_queue, limit)

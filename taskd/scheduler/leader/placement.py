@@ -57,7 +57,11 @@ NO_LOAD_ALLOWED = -1.0
 def place(
     queue: ReadyQueue, registry: WorkerRegistry, rules: PlacementRules, prefetch_s: float, prefetch_max: int
 ) -> Iterator[tuple[Task, KnownWorker]]:
-    """Dequeue and assign tasks until nothing more fits, yielding each task with its worker."""
+    """Run one scheduling round: assign queued tasks until nothing more fits, yielding each with its worker.
+
+    `prefetch_s` and `prefetch_max` limit how much work, in seconds and in tasks, is sent ahead to wait on a busy
+    worker.
+    """
     registry.count_totals()
     queue.unpark(registry.policy.pop_freed_limits())
     _unpark_for_new_offers(queue, registry)
@@ -100,7 +104,11 @@ class _Candidate(Struct, order=True):
 
     @classmethod
     def for_worker(cls, worker: KnownWorker, scheduling_class: SchedulingClass, load: float) -> _Candidate:
-        """Rank a worker for a task of this class. `load` is the worker's load including that task."""
+        """Build a worker's sort key for placing a task of this class; the smallest wins.
+
+        Workers that can start the task immediately come first, then those whose GPUs it would not waste, then the least
+        loaded. `load` is the worker's load including that task.
+        """
         is_busy = load > FULL_LOAD
         wastes_gpus = not is_busy and "gpus" in worker.offer.capacity and not scheduling_class.needs_gpus
         last_placement = scheduling_class.last_placements.get(worker.node_id, 0)
@@ -164,7 +172,11 @@ class _Round:
     # -- Task order ----------------------------------------------------------------------------------------------------
 
     def _make_item(self, class_queue: ClassQueue, group: _WorkerGroup) -> _RoundItem:
-        """Build a class queue's heap item from its first task. `group` holds the workers to try."""
+        """Build the heap item that decides when a class queue's first task gets its turn in this placement round.
+
+        Items sort by queue priority, then the owner's fair share, then the task's priority and age. `group` holds the
+        workers to try.
+        """
         rank = class_queue.head()
         assert rank is not None
         priority = self._policy.priority(class_queue.scheduling_class)
@@ -187,9 +199,9 @@ class _Round:
         return load_max(scheduling_class, self._prefetch_s, self._prefetch_max)
 
     def _advance(self, item: _RoundItem) -> None:
-        """Reposition the current class queue after its first task was removed, or drop it if it is empty.
+        """Reorder this round's heap of class queues after the top queue's first task was removed.
 
-        Any reservation for that task is released.
+        An empty queue is dropped from the heap. Any worker reservation for that task is released.
         """
         self._rules.reservations.release(item.class_queue)
         rank = item.class_queue.head()
@@ -201,17 +213,18 @@ class _Round:
             heapreplace(self._heap, item)
 
     def _park(self, item: _RoundItem, limit: Blocker) -> None:
-        """Drop the current class queue from this round, and skip it in later rounds until `limit` has capacity
-        again.
+        """Stop trying to place a scheduling class's tasks, in this round and later ones, until `limit` is lifted.
+
+        `limit` is what blocks them all: a full or paused queue, a quota, or the absence of any suitable worker.
         """
         self._queue.park(item.class_queue, limit)
         heappop(self._heap)
 
     def _skip(self, item: _RoundItem) -> None:
-        """Drop the current class queue from the round because no worker has capacity for it.
+        """Drop the current class queue from this placement round because no worker has capacity for it.
 
-        The queue becomes stuck and may reserve a worker. Later tasks must not be prefetched to the slots it is waiting
-        for.
+        The queue is marked stuck, so it is retried only on workers that gain capacity. To keep later tasks from
+        starving it, it may reserve a worker, and they are not prefetched to the slots it is waiting for.
         """
         limit = FULL_LOAD if item.needs_free_slot else item.load_limit
         limit_before = self._queue.prefetch_load_max
@@ -238,7 +251,11 @@ class _Round:
             self._heap.clear()
 
     def _best_candidate(self, candidates: list[_Candidate], item: _RoundItem) -> _Candidate | None:
-        """Return the best candidate with capacity. Loads in the heap may be stale, but are never too high."""
+        """Return the best worker in the `candidates` heap that has capacity for the next task, or None.
+
+        The heap is updated lazily: its loads may be stale, but are never too high. A worker is also dropped if giving
+        it this task would delay an earlier task that was skipped.
+        """
         scheduling_class = item.class_queue.scheduling_class
         while candidates:
             best = candidates[0]
@@ -253,9 +270,10 @@ class _Round:
         return None
 
     def _try_to_place(self, item: _RoundItem, best: _Candidate) -> Task | None:
-        """Assign the class queue's first task to `best` and return it.
+        """Assign the first queued task of a scheduling class to its `best` candidate worker, and return the task.
 
-        If that is not allowed, drop the candidate or move the task to a side queue, and return None.
+        If that is not allowed, return None after dropping the candidate, or moving the task to a side queue so that it
+        does not block the rest of its class.
         """
         task = item.class_queue.first()
         assert task is not None
@@ -296,9 +314,10 @@ class _Round:
         return task
 
     def _would_starve_earlier_task(self, item: _RoundItem, worker: KnownWorker) -> bool:
-        """Whether one more concurrent call would keep a slot from a task that is ahead of it in the order.
+        """Whether adding an async handler call to this full worker would starve a task that should run first.
 
-        Without this check, overlapping calls could hold their slot forever.
+        Concurrent calls share one slot. If new ones kept joining, that slot would never become free for a task that
+        needs all of it.
         """
         is_concurrent_call = worker.slot_parts_for(item.class_queue.scheduling_class) > 0
         if not is_concurrent_call or worker.slots_taken < worker.offer.slots:
@@ -360,7 +379,10 @@ class _WorkerGroup:
         return candidates
 
     def load_lower_bound(self) -> float:
-        """Return a lower bound on the load of any worker in the group after adding one task."""
+        """Return a lower bound on the load of any worker in the group after adding one task; inf if there is none.
+
+        Placement uses it to rule out the whole group without checking each worker.
+        """
         while self._bounds:
             lowest = self._bounds[0]
             load = lowest.worker.load_lower_bound
@@ -371,7 +393,10 @@ class _WorkerGroup:
 
 
 def _unpark_for_new_offers(queue: ReadyQueue, registry: WorkerRegistry) -> None:
-    """Unpark the class queues that had no suitable worker, if a new or changed worker could run them."""
+    """Return to scheduling the tasks that no worker could run, if a new or reconfigured worker now can.
+
+    Their class queues were parked, which means that placement skips them.
+    """
     for worker in registry.with_new_capacity.values():
         if worker.has_new_offer:
             worker.has_new_offer = False
@@ -379,9 +404,9 @@ def _unpark_for_new_offers(queue: ReadyQueue, registry: WorkerRegistry) -> None:
 
 
 def _has_eligible_worker(class_queue: ClassQueue, registry: WorkerRegistry) -> bool:
-    """Whether any known worker could run this class queue's tasks.
+    """Whether any known worker could run this class queue's tasks. If not, the queue can be parked.
 
-    A true result is cached; if it goes stale, the only effect is that the queue is not parked.
+    A true result is cached; if it goes stale, the only effect is that placement keeps visiting the queue.
     """
     class_queue.had_worker = class_queue.had_worker or any(
         worker.could_run(class_queue.scheduling_class) for worker in registry

@@ -29,6 +29,7 @@ class SchedulingPolicy:
     """Tracks the usage of active attempts, and decides which tasks may start alongside them."""
 
     def __init__(self) -> None:
+        """Start with fair share on, no queue or per-user limits, and no recorded usage."""
         self.is_fair = True  # whether the owner with the lowest usage goes first
         self.user_max: dict[str, int] = {}  # by resource, in milli-units
         self._has_preemption = False
@@ -70,9 +71,9 @@ class SchedulingPolicy:
             self._released_classes[scheduling_class] = None
 
     def count_delivery(self, scheduling_class: SchedulingClass, sign: int) -> None:
-        """Add (`sign` 1) or remove (-1) an attempt that is only uploading results.
+        """Add (`sign` 1) or remove (-1) an attempt whose command has exited and that is only uploading results.
 
-        It counts toward its queue and limits, but uses no resources.
+        It still counts toward its queue's and other concurrency limits, but uses no resources.
         """
         self._count_limits(scheduling_class, sign)
         self._released_classes[scheduling_class] = None
@@ -85,7 +86,7 @@ class SchedulingPolicy:
                 del self._in_use[limit]
 
     def pop_freed_limits(self) -> set[Blocker]:
-        """Return the queues and limits that released an attempt since the last call."""
+        """Return the queues and limits whose usage dropped since the last call, so that blocked tasks can retry."""
         freed = {limit for scheduling_class in self._released_classes for limit in scheduling_class.blockers}
         if self.user_max:
             freed.update(("user", scheduling_class.owner) for scheduling_class in self._released_classes)
@@ -131,9 +132,10 @@ class SchedulingPolicy:
         return 0.0 if used is None else self._dominant_share(used, self._exclusive_attempts[owner])
 
     def share_after(self, owner: str, changes: Mapping[SchedulingClass, int]) -> float:
-        """Return what `share` would be with `changes` added to the active attempt counts.
+        """Predict the owner's dominant resource share if attempts were started or stopped, to evaluate a preemption.
 
-        Classes of other owners are ignored.
+        `changes` maps scheduling classes to the change in their number of active attempts. Classes of other owners are
+        ignored.
         """
         used = Counter(self.usage_by_owner.get(owner))
         whole_workers = self._exclusive_attempts[owner]
@@ -192,9 +194,10 @@ class SchedulingPolicy:
         )
 
     def would_exceed_limit_if_reopened(self, scheduling_class: SchedulingClass, dispatched_utc: float) -> bool:
-        """Whether reopening an attempt would exceed one of its limits, or the `max_concurrent` of its queue.
+        """Whether adopting a lost attempt that is still running would exceed a limit or its queue's concurrency.
 
-        A queue that was reconfigured after the dispatch is ignored, because a lowered limit only blocks new starts.
+        The queue's `max_concurrent` is ignored if the queue was reconfigured after the attempt's dispatch, because a
+        lowered limit only blocks new starts.
         """
         if self._exhausted_limit(scheduling_class) is not None:
             return True
@@ -205,7 +208,10 @@ class SchedulingPolicy:
         return self.in_use["queue", queue] >= max_concurrent
 
     def exceeded_user_max(self, scheduling_class: SchedulingClass, *, ignore_held: bool = False) -> str:
-        """Return the resource whose `user_max` the owner would exceed with one more task of this class, or ""."""
+        """Return the resource whose per-user limit (`user_max`) one more task of this class would exceed, or "".
+
+        With `ignore_held`, the owner's active attempts do not count, which tests whether the task could ever start.
+        """
         self._apply_pending_counts()
         held = () if ignore_held else self._active_attempts.get(scheduling_class.owner, Counter()).items()
         for name, maximum in self.user_max.items():
@@ -234,7 +240,11 @@ class SchedulingPolicy:
         return f"one user may hold at most {maximum} {name} (user_max){exemption}"
 
     def _amount_for_user_max(self, scheduling_class: SchedulingClass, name: str) -> int:
-        """Return how much of resource `name` one task of this class counts toward `user_max`."""
+        """Return how much of resource `name` one task of this class counts toward the per-user limit `user_max`.
+
+        The amount is in milli-units. Notifications count as 0, and so do tasks that can be preempted if preemption is
+        on.
+        """
         if scheduling_class.is_notify or (scheduling_class.is_preemptible and self._has_preemption):
             return 0
         amounts = {"slots": MILLI_PER_UNIT, "cpus": MILLI_PER_UNIT, **dict(scheduling_class.needs)}

@@ -121,7 +121,7 @@ class Preemption:
         self._stopping += tasks
 
     def _send_stops(self) -> None:
-        """Send Preempt for each marked attempt, unless it was already sent."""
+        """Ask the workers to stop the attempts that were chosen for preemption, once per attempt."""
         workers = {task.key: task.record.attempts[-1].worker for task in self._stopping if task.key is not None}
         for key, node_id in workers.items():
             if key not in self._stops_sent:
@@ -131,7 +131,11 @@ class Preemption:
     # -- Fair-share preemption -----------------------------------------------------------------------------------------
 
     def _preempt_for_starved_task(self, stoppable: dict[KnownWorker, list[Task]], now_utc: float) -> None:
-        """Free capacity for one starved task on the worker that needs the fewest victims, and reserve that worker."""
+        """Preempt running tasks to make room for one waiting task whose owner has less than their fair share.
+
+        Of the workers searched, the one that needs the fewest victims is chosen, and reserved for that task.
+        `stoppable` lists each worker's preemptible tasks.
+        """
         self._registry.count_totals()
         class_queue = self._next_to_search(now_utc)
         task = class_queue.first() if class_queue is not None else None
@@ -281,6 +285,11 @@ class _DeviceNeed:
     """Computes a waiting task's shortfall on one worker's devices, such as GPUs."""
 
     def __init__(self, task: Task, worker: KnownWorker, remaining: list[Task], stoppable: list[Task]) -> None:
+        """Find the worker's devices, such as GPUs, on which preemption could make the waiting `task` fit.
+
+        `remaining` are the tasks that currently stay on the worker, and `stoppable` those of them that may be
+        preempted.
+        """
         self.amounts = {name: amount for name, amount in _class_of(task).needs if name in worker.offer.devices}
         self._devices = worker.device_layout.devices
         self._loads = worker.device_layout.loads_for(remaining)
@@ -292,7 +301,10 @@ class _DeviceNeed:
                     del self._loads.used[resource][name]
 
     def shortfall(self, victims: list[Task]) -> int:
-        """Return the amount that would still be missing after `victims` stop."""
+        """Return how much device capacity, such as GPUs, the waiting task would still lack if `victims` stopped.
+
+        0 means that preempting them frees enough. The recorded loads are left unchanged.
+        """
         if not self.amounts:
             return 0
         self._count(victims, -1)

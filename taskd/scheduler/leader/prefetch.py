@@ -21,7 +21,11 @@ RECALL_TASK_S_MIN = 0.02  # shorter tasks finish faster than they could be moved
 
 
 def may_prefetch(task: Task, worker: KnownWorker, rules: PlacementRules, policy: SchedulingPolicy) -> bool:
-    """Whether a short task may be queued on this worker, behind its most recently assigned task."""
+    """Whether a short task may be sent to a busy worker early, so that it starts as soon as a slot frees up.
+
+    Workers start tasks in arrival order, so the last task assigned there must also be short and must not have lower
+    priority.
+    """
     if abs(rules.now_utc - worker.advanced_utc) >= RECALL_WAITED_S:
         return False  # The worker's tasks turned out not to be short.
     last = next(reversed(worker.assigned.values()))
@@ -45,7 +49,10 @@ def time_until_recall_s(task: Task, now_utc: float) -> float:
 
 
 def misplaced_tasks(workers: Iterable[KnownWorker], rules: PlacementRules) -> Iterator[tuple[KnownWorker, list[Task]]]:
-    """Yield each worker with its queued tasks that another worker could start immediately."""
+    """Yield each busy worker with the tasks prefetched to it that an idle worker could start immediately.
+
+    The leader recalls these to rebalance. At most one task per idle slot is yielded.
+    """
     idle: list[KnownWorker] = []
     idle_slots = 0
     overloaded: list[KnownWorker] = []

@@ -59,14 +59,22 @@ class Purger:
         self._is_review_reading = False
 
     def step(self, on_more: Callable[[float], None], now: float) -> None:
-        """Run one step of the purge and one of the history review. Each calls `on_more` if it has work left."""
+        """Do a bounded amount of work on deleting old finished tasks and on expiring retention marks.
+
+        The second part is the history review, which makes retained tasks purgeable again. Either part calls `on_more`
+        if it has work left, so that the caller schedules the next step soon. Nothing is done during a merge, which
+        compares another scheduler's rows with ours.
+        """
         if self._context.settings.finished_age_max_s and not self._is_merging():
             self._purge_step(on_more, now)
             if not self._is_review_reading and self._has_all_commits(now):
                 self._review_step(on_more, now)
 
     def _review_step(self, on_more: Callable[[float], None], now: float) -> None:
-        """Run one step of the history review, which unmarks old retained tasks. Start a new review if one is due."""
+        """Advance the periodic history review, which clears old retention marks so that tasks can be purged.
+
+        Starts a new review if one is due. `on_more` is called after the step if the review needs another one.
+        """
         if self._review is None:
             if now < self._reviewed_at + self._context.settings.review_wait_s:
                 return
@@ -85,9 +93,10 @@ class Purger:
         review.step(on_step, now)
 
     def _start_pass(self, before_utc: float, now: float) -> bytes:
-        """Start a purge pass, and return the ID to read after. IDs sort by creation time.
+        """Start a scan for tasks to purge, and return the ID after which to begin. IDs sort by creation time.
 
-        A pass normally starts one day before the cutoff `before_utc`. Once a day it starts from the first ID.
+        A scan normally begins one day before the age cutoff `before_utc`, because most older IDs belong to retained
+        tasks. Once a day it begins at the first ID.
         """
         review_interval_s = self._context.settings.review_wait_s
         if now < self._full_pass_at + review_interval_s:
@@ -96,7 +105,10 @@ class Purger:
         return b""
 
     def _purge_step(self, on_more: Callable[[float], None], now: float) -> None:
-        """Read the next page of old tasks and delete those that can be purged. Call `on_more` if more pages follow."""
+        """Read the next page of finished tasks that are past their retention period, and delete those not needed.
+
+        A sweep is only deleted as a whole, so its arrays are read first. Calls `on_more` if more pages follow.
+        """
         before_utc = self._context.utc(now) - self._context.settings.finished_age_max_s
         old_commits = self._retention.old_commits()
         if self._purged_up_to is None:
@@ -139,7 +151,11 @@ class Purger:
         return _is_in_sweep(task_id) and array_task_id_prefix(task_id) in kept_prefixes
 
     def _kept_prefixes(self, arrays: dict[bytes, TaskRow], before_utc: float) -> set[bytes]:
-        """Return the array ID prefixes of all sweeps that must be kept."""
+        """Return the task ID prefixes that the purge must skip because their sweep is still needed.
+
+        A sweep is deleted as a whole, so all its arrays (the first run and its retries) are kept while any of them is
+        recent, retained or in use.
+        """
         kept: set[bytes] = set()
         visited: set[bytes] = set()  # excludes arrays before a fork, which also belong to another sweep
         for row in arrays.values():

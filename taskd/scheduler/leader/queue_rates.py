@@ -18,6 +18,11 @@ class RateLimits:
     """Tracks when each rate-limited queue may dispatch its next task."""
 
     def __init__(self) -> None:
+        """Start without any per-queue dispatch rates; `set_rates` supplies them.
+
+        `_next_at` is when each queue may dispatch again. `_unsent` counts its tasks that were placed on a worker but
+        still await their commit, and `_placed` lists the queues of those placed since the last `pop_placed`.
+        """
         self._rates: dict[str, float] | None = None  # tasks per second, by queue; None before the first `set_rates`
         self._now = 0.0
         self._next_at: dict[str, float] = {}
@@ -26,7 +31,11 @@ class RateLimits:
         self._placed: list[str] = []
 
     def set_rates(self, rates: dict[str, float], now: float) -> None:
-        """Replace the rates. All rate-limited queues are throttled until the next `take_due`."""
+        """Replace the dispatch rate limits (tasks per second, by queue).
+
+        A new leader first waits one interval, because it does not know when the last task was dispatched. All
+        rate-limited queues are throttled until the next `take_due`.
+        """
         is_new_leader = self._rates is None
         self._rates = rates
         for queue, rate in rates.items():
@@ -52,7 +61,10 @@ class RateLimits:
         return min((at for queue in self._throttled_queues if (at := self._next_at[queue]) > self._now), default=None)
 
     def on_placed(self, queue: str) -> None:
-        """Count a placed task, and throttle its queue if the next task is not due yet."""
+        """Charge a task that was just assigned to its queue's rate limit, if the queue has one.
+
+        The queue is then throttled until its next task is due.
+        """
         if self._rates and queue in self._rates:
             self._next_at[queue] = max(self._next_at[queue], self._now - LATENESS_S) + 1 / self._rates[queue]
             self._unsent[queue] += 1
@@ -67,9 +79,10 @@ class RateLimits:
         return placed
 
     def on_sent(self, queues: list[str], now: float) -> None:
-        """Record that tasks placed from these queues have been committed and sent.
+        """Update the rate limits of these queues now that their placed tasks have been committed and sent.
 
-        After a slow commit the interval restarts now; otherwise the next task would follow immediately.
+        After a slow commit, the interval until the next dispatch restarts now; otherwise two tasks would reach the
+        workers back to back.
         """
         self._unsent -= Counter(queues)
         for queue, rate in (self._rates or {}).items():

@@ -33,11 +33,11 @@ class Reconciler:
     # -- Attempts held by workers --------------------------------------------------------------------------------------
 
     def reconcile_attempts(self, worker: KnownWorker, held: tuple[AttemptKey, ...], now: float) -> None:
-        """Reconcile the attempts that a worker holds with our rows, and cancel those that are no longer needed.
+        """Compare the attempts that a worker reports having (`held`) with our rows, and cancel the unneeded ones.
 
-        If another leader dispatched a task that is still queued here, that attempt becomes the task's active attempt.
-        Other attempts whose rows are missing are tracked in `worker.foreign_attempts`. Attempts with an invalid
-        signature are ignored.
+        They can differ after a failover or a reconnect. If another leader dispatched a task that is still queued here,
+        that attempt becomes the task's active attempt. Other attempts whose rows are missing are tracked in
+        `worker.foreign_attempts`. Attempts with an invalid signature are ignored and reported.
         """
         unwanted = []
         forged = []
@@ -71,7 +71,11 @@ class Reconciler:
         self._cancel_on_worker(worker, unwanted)
 
     def _resolve_orphans(self, worker: KnownWorker, held: tuple[AttemptKey, ...], now: float) -> set[AttemptKey]:
-        """Adopt or stop the attempts in `held` that were presumed lost but are still alive, and return their keys."""
+        """Adopt or stop orphans: attempts that were presumed lost, but that this worker reports as still alive.
+
+        `held` is all the attempts that the worker reported. Returns the keys of the orphans, which need no further
+        reconciliation.
+        """
         keys: set[AttemptKey] = set()
         for key in held:
             if key in worker.commands and (task := self.tasks.get(key.task_id)) is not None:
@@ -80,8 +84,9 @@ class Reconciler:
         return keys
 
     def _cancel_on_worker(self, worker: KnownWorker, keys: list[AttemptKey]) -> None:
-        """Cancel these attempts on a worker. A no-op if it is disconnected: it is reconciled when it registers
-        again.
+        """Tell a worker to stop these attempts, flagging as abandoned those that are no longer active here.
+
+        A no-op if the worker is disconnected: it is reconciled when it registers again.
         """
         if not worker.is_connected:
             return
@@ -130,7 +135,11 @@ class Reconciler:
     def _reconcile_local_attempt(
         self, task: Task, local_attempt: Attempt, progress: AttemptProgress | None, now: float
     ) -> None:
-        """Keep or stop the attempt that was active on this leader before a merge. If kept, restore its `progress`."""
+        """Keep or cancel the attempt that we were running, after another leader's row for the task was merged in.
+
+        If it is still the active attempt, its `progress` is restored. If it was superseded, it is cancelled on its
+        worker, unless it is an orphan: adoption.py decides about those.
+        """
         key = local_attempt.key(task.id)
         worker = self._registry.get_or_add(local_attempt.worker)
         if worker.is_connected and task.spec.type == "command" and not local_attempt.started_utc:
@@ -145,7 +154,11 @@ class Reconciler:
             self._cancel_on_worker(worker, [key])
 
     def drop_purged(self, row: TaskRow) -> None:
-        """Drop a task that another scheduler purged after our last change to it."""
+        """Remove a task from this leader's memory, because a merge showed that another scheduler has purged it.
+
+        That purge came after our last change to the task. Any worker assignment is released, and its dependents are
+        notified.
+        """
         self._lifecycle.task_cache.load_back(row)
         task = self._release_from_worker(row.id)
         if task is not None:
@@ -153,17 +166,21 @@ class Reconciler:
             self._lifecycle.report_to_dependencies(task)
 
     def _release_from_worker(self, task_id: bytes) -> Task | None:
-        """Release a task from its worker and return it, or None if it is not in memory."""
+        """Free the worker capacity that a task's active attempt holds, before its row is replaced or dropped.
+
+        Returns the task, even if it was not running, or None if it is not in memory.
+        """
         task = self.tasks.get(task_id)
         if task is not None and task.key is not None:
             self._registry.get_or_add(task.record.attempts[-1].worker).release(task)
         return task
 
     def _assign_or_lose(self, task: Task, key: AttemptKey, now_utc: float, *, was_active_here: bool) -> None:
-        """Assign a merged task's active attempt to its worker, or declare it lost if the worker does not have it.
+        """After merging a task from another leader, assign its active attempt to its worker or declare it lost.
 
-        An attempt that `was_active_here` before the merge is not lost, because it may still be in transit to the
-        worker.
+        It is lost if the worker is connected and did not report it. An attempt that `was_active_here` before the merge
+        is not lost, because it may still be in transit to the worker. A cancellation that this leader has just learned
+        of is forwarded to the worker.
         """
         worker = self._registry.get_or_add(task.record.attempts[-1].worker)
         worker.assign(task)

@@ -87,9 +87,10 @@ class RejectionTracker:
     # -- Results -------------------------------------------------------------------------------------------------------
 
     def on_ended(self, task: Task, result: AttemptEnded, now: float, now_utc: float) -> AttemptEnded:
-        """Process the result of a task's active attempt, and return the result to record.
+        """Track whether the worker could start a finished attempt, and return the result to record for it.
 
-        The outcome is changed if the worker is missing a prerequisite that another worker may have.
+        A worker that could not start it is backed off for similar tasks, and one that could is trusted again. The
+        outcome is changed if the worker is missing a prerequisite, such as the program, that another worker may have.
         """
         if result.outcome == _OK:
             self._on_run(task, now, now_utc)
@@ -112,7 +113,10 @@ class RejectionTracker:
         return result
 
     def _on_rejection(self, task: Task, error: ErrorInfo, now: float, now_utc: float) -> None:
-        """Pause the task's group on the worker that rejected it, and extend that worker's streak."""
+        """Handle a worker's report that it cannot start a task: back off the task's group on that worker.
+
+        The worker's streak of consecutive rejections is extended, for the cluster status to report.
+        """
         self._backoff.on_start_failure(task, now)
         if any(attempt.outcome is Outcome.RETURNED for attempt in task.record.attempts):
             # The task was rejected before, so it may be the cause. Back it off separately; as the oldest task it would
@@ -123,7 +127,11 @@ class RejectionTracker:
         streak.is_worker_fault |= error.type in (NOT_MOUNTED, INPUTS_MISSING)
 
     def _on_gateway_error(self, task: Task, error: ErrorInfo, now: float, now_utc: float) -> None:
-        """Count a 502 or a broken connection. It is an ordinary failure, unless it is part of an outage."""
+        """Count a 502 or a broken connection from an HTTP service, and treat a long run of them as an outage.
+
+        A proxy returns 502 both when its upstream is down and when one input crashes it. Until GATEWAY_ERRORS_MAX occur
+        in a row for one worker and task group, each is an ordinary failure.
+        """
         key = _worker_group_key(task)
         self._gateway_errors[key] = self._gateway_errors.get(key, 0) + 1
         if self._gateway_errors[key] >= GATEWAY_ERRORS_MAX:
@@ -132,10 +140,10 @@ class RejectionTracker:
             self._on_started(task)
 
     def _on_unavailable(self, task: Task, error: ErrorInfo, now: float, now_utc: float) -> None:
-        """Pause a task on the worker whose service was unavailable. The first time, also pause its group there.
+        """Back off from sending a task to the worker whose HTTP service was unavailable for it.
 
-        After that the task is backed off separately: its input may be the cause, so its later attempts must not use up
-        the group's probes.
+        The first time, the task's whole group is backed off there too. After that the task is backed off separately:
+        its input may be the cause, so its later attempts must not use up the group's probes.
         """
         if self._backoff.backoff_key(task) != task.id:
             self._backoff.on_start_failure(task, now)
@@ -144,7 +152,11 @@ class RejectionTracker:
         self._backoff.on_start_failure(task, now)
 
     def _on_missing_prerequisite(self, task: Task, error: ErrorInfo, now: float, now_utc: float) -> Outcome:
-        """Record a missing prerequisite, and return the outcome: SPAWN_FAILED for a likely typo, otherwise RETURNED."""
+        """Handle a worker's report that it is missing a task's program, directory, secret or user.
+
+        Returns the attempt's outcome: SPAWN_FAILED to fail the task if the name is probably a typo, or RETURNED to
+        requeue it.
+        """
         node_id = task.record.attempts[-1].worker
         if task.spec.array_task is None:
             self._backoff.isolate(task, now)
@@ -165,9 +177,10 @@ class RejectionTracker:
         return Outcome.RETURNED
 
     def _extend_streak(self, task: Task, node_id: int, error: ErrorInfo, now: float, now_utc: float) -> RejectionStreak:
-        """Add a rejection to the streak for this worker and the task's owner, and return the streak.
+        """Record that a worker could not start a task, and return its streak of such rejections for that owner.
 
-        If the attempt was idle before it was rejected, the streak is backdated by that time.
+        The status uses streaks to report workers that keep rejecting tasks. If the attempt was idle before it was
+        rejected, the streak is backdated by that time.
         """
         idle_s = task.progress.idle_s if task.progress is not None else 0
         new_streak = RejectionStreak(now_utc - idle_s, now - idle_s, now, task.id, error.message)
@@ -179,9 +192,10 @@ class RejectionTracker:
         return streak
 
     def _untried_workers(self, task: Task, search: _PrerequisiteSearch) -> Iterator[KnownWorker]:
-        """Yield the workers that might run this task and have not reported a missing prerequisite.
+        """Yield the workers that might still have the program, directory, secret or user that a task needs.
 
-        Includes unavailable, drained and recently disconnected workers, because they are expected to take tasks again.
+        The task should not fail for a missing prerequisite while there are any. Includes unavailable, drained and
+        recently disconnected workers, because they are expected to take tasks again.
         """
         assert task.scheduling_class is not None
         for worker in self._registry:
@@ -195,9 +209,10 @@ class RejectionTracker:
                 yield worker
 
     def describe_awaited_workers(self, task: Task) -> str:
-        """Return a message listing the drained or offline workers that may have this task's prerequisites.
+        """Return a message naming the drained or offline workers that are the task's only remaining candidates.
 
-        Returns "" unless all other workers are missing them.
+        That is the case when every available worker has rejected it for a missing program, directory, secret or user.
+        Otherwise returns "".
         """
         search = self._search_for(task)
         if search is None or not search.misses:
@@ -210,7 +225,11 @@ class RejectionTracker:
         return f"Only {short_list(names, LISTED_NAMES_MAX)} may have what it needs"
 
     def _is_likely_typo(self, task: Task, search: _PrerequisiteSearch, is_missing_everywhere: bool) -> bool:
-        """Whether enough workers are missing a prerequisite, and none has found it or is about to."""
+        """Whether a task's missing program, directory, secret or user is probably a typo, so it should fail.
+
+        That holds if all workers, or at least MISSES_MAX, reported it missing, none has found it, and no other worker
+        is currently trying.
+        """
         if self._is_found(task, search):
             return False
         if not is_missing_everywhere and len(search.misses) < MISSES_MAX:
@@ -219,7 +238,11 @@ class RejectionTracker:
         return not any(self._search_for(other) is search for worker in others for other in worker.assigned.values())
 
     def _is_found(self, task: Task, search: _PrerequisiteSearch) -> bool:
-        """Whether some worker had all of this task's prerequisites, or a similar task in its array succeeded."""
+        """Whether the program, directory, secrets and user that a task specifies are known to exist on some worker.
+
+        If so, a worker that is missing one is at fault, rather than a typo in the task. The success of a task of the
+        same array with the same prerequisites counts as proof too.
+        """
         if search.is_found:
             return True
         if task.spec.array_task is None or self._backoff.has_distinct_prerequisites(task):
@@ -228,9 +251,10 @@ class RejectionTracker:
         return counters is not None and counters.counts[SUCCEEDED] > 0
 
     def _on_run(self, task: Task, now: float, now_utc: float) -> None:
-        """Record that a worker started the task's program.
+        """Record that a worker started the task's program, and blame the workers that could not start it.
 
-        This rules out a typo, so the status now lists the workers that are missing its directory, secret or user.
+        A start proves that the directory, secret or user that they were missing is not a typo in the task, so the
+        status now lists those workers as faulty.
         """
         self._on_started(task)
         if self._gateway_errors:
@@ -246,8 +270,10 @@ class RejectionTracker:
         search.is_unsatisfiable = False
 
     def _on_started(self, task: Task) -> None:
-        """If the task's last attempt was a probe that started, clear its worker's rejection streak and missing
-        prerequisites.
+        """Note that the task's last attempt started, which clears its worker's start failures if it was a probe.
+
+        A probe is the single task sent to a worker that is backed off for such failures. Its success ends the worker's
+        rejection streak for this owner, and shows that no prerequisite, such as the program, is missing there.
         """
         if self._backoff.on_started(task):
             node_id = task.record.attempts[-1].worker
@@ -256,7 +282,10 @@ class RejectionTracker:
                 search.misses.pop(node_id, None)
 
     def tick(self, now: float, now_utc: float) -> None:
-        """Lift the pauses on workers that are now running the task, and garbage-collect stale state."""
+        """End the start backoff on workers that have since managed to run a task, and expire old rejection state.
+
+        A task counts as proof that its group can start there once it has run for a while.
+        """
         self._now = now
         self._now_utc = now_utc
         self._first_tick_utc = self._first_tick_utc or now_utc
@@ -277,9 +306,10 @@ class RejectionTracker:
         return isinstance(key, bytes) and self._task_cache.array_counts.get(key) is not None
 
     def _is_ongoing(self, streak: RejectionStreak, node_id: int, owner: str) -> bool:
-        """Whether a worker's series of task rejections continues: the last is recent, or another is expected.
+        """Whether a worker is still failing to start an owner's tasks, so that the streak should be kept.
 
-        Another is expected while the task still avoids this worker, or while one of the owner's attempts is idle there.
+        True if the last rejection is recent or another is expected: while the task still avoids this worker, or while
+        one of the owner's attempts is idle there.
         """
         worker = self._registry.get(node_id)
         if worker is None or not worker.is_connected:
@@ -297,7 +327,11 @@ class RejectionTracker:
     # -- Placement -----------------------------------------------------------------------------------------------------
 
     def workers_missing_prerequisite(self, task: Task) -> frozenset[int]:
-        """Return the workers that are missing a prerequisite of this task and are not due for a probe."""
+        """Return the IDs of the workers known to be missing a program, directory, secret or user for this task.
+
+        A worker that is missing the program is always included. The other causes are likely to be fixed, so such a
+        worker is included only until its backoff expires.
+        """
         search = self._search_for(task)
         if search is None:
             return NO_WORKERS

@@ -42,14 +42,19 @@ class Reservation:
         return self.class_queue.first()
 
     def may_be_awaited(self, task: Task) -> bool:
-        """Whether a task that seems stuck on the reserved worker may have submitted this task, and be waiting for it.
+        """Whether `task` may be a subtask that a seemingly stuck task on the reserved worker is waiting for.
 
-        The guess is based on timestamps. If it holds, blocking this task could cause a deadlock.
+        If so, keeping it off that worker could cause a deadlock. This is a guess: any task submitted after the stuck
+        one was dispatched qualifies.
         """
         return any(suspect.record.attempts[-1].dispatched_utc <= task.spec.submitted_s for suspect in self._suspects)
 
     def tick(self, now_utc: float, *, is_blocking_tasks: bool) -> None:
-        """Track how long slots have been idle, and suspect a deadlock if no task has finished for a long time."""
+        """Watch for a deadlock in which the reserved worker's tasks wait for tasks that the reservation blocks.
+
+        If the reservation has kept slots idle for a long time and no task has finished there, the running tasks are
+        marked as suspects. `is_blocking_tasks` is whether it currently keeps other tasks from starting.
+        """
         worker = self.worker
         if not is_blocking_tasks or worker.slots_taken >= worker.offer.slots:
             self.idle_since_utc = None
@@ -89,6 +94,7 @@ class Reservations:
         self._claimed_workers: set[KnownWorker] = set()  # workers known to be able to run one of those classes
 
     def worker_for(self, task: Task) -> KnownWorker | None:
+        """Return the worker that is reserved for this task so that smaller tasks cannot starve it, or None."""
         for worker, reservation in self.by_worker.items():
             holder = reservation.holder
             if holder is not None and holder.id == task.id:
@@ -96,7 +102,12 @@ class Reservations:
         return None
 
     def blocks(self, task: Task, worker: KnownWorker, load_limit: float = 1.0) -> bool:
-        """Whether a reservation excludes this task from this worker. `load_limit` is its class's `load_max`."""
+        """Whether this task must stay off a worker that is reserved for another waiting task (the holder).
+
+        A reservation prevents small tasks from starving a large one. A task may still use the worker if it outranks the
+        holder (unless tasks are being preempted for it), fits alongside it, or may be what a task there is waiting for.
+        `load_limit` is the highest worker load that the task's class allows, its `load_max`.
+        """
         reservation = self.by_worker.get(worker)
         if reservation is None:
             return False
@@ -120,9 +131,9 @@ class Reservations:
         return reservation.may_be_awaited(task) and self._eligible_workers(task, self._registry) == [worker]
 
     def _outranks(self, task: Task, holder: Task) -> bool:
-        """Whether `task` goes before `holder` regardless of owner shares.
+        """Whether `task` is scheduled before `holder`, the task that a worker is reserved for, ignoring fair share.
 
-        Shares are ignored because they change as the worker empties, which would make the reservation flap.
+        Owner shares are ignored because they change as the worker empties, which would make the reservation flap.
         """
         assert task.scheduling_class is not None
         assert holder.scheduling_class is not None
@@ -140,7 +151,11 @@ class Reservations:
             self.has_changed = True
 
     def release_outdated(self) -> None:
-        """Release each reservation whose holder is gone or blocked, or whose worker can no longer run the holder."""
+        """Release each worker reservation whose waiting task is gone, blocked, or no longer able to run there.
+
+        A reservation keeps smaller tasks off a worker until a large task (the holder) fits. For those that remain,
+        review the running tasks that are suspected of being in a deadlock with the holder.
+        """
         for class_queue, reservation in list(self.by_class_queue.items()):
             holder = reservation.holder
             if holder is None or not self._can_start(class_queue) or not self._candidates(holder, [reservation.worker]):
@@ -158,7 +173,7 @@ class Reservations:
     # -- Preemption support --------------------------------------------------------------------------------------------
 
     def needs_only_capacity(self, class_queue: ClassQueue) -> bool:
-        """Whether this queue's first task could start if a preemption freed capacity for it.
+        """Whether preempting other tasks would let this queue's first task start, because nothing else blocks it.
 
         False if a preemption is already in progress for this queue, or for a task that may exhaust a limit they share.
         """
@@ -173,10 +188,11 @@ class Reservations:
         return not scheduling_class.is_notify and self._can_start(class_queue)
 
     def pinnable_workers(self, task: Task, workers: Iterable[KnownWorker]) -> Iterator[KnownWorker]:
-        """Yield the workers on which tasks could be preempted for `task`, and that can then be reserved for it.
+        """Yield the workers on which running tasks could be preempted for `task`.
 
-        Excludes workers that have prefetched tasks, already have a pinned reservation, or are reserved for a task that
-        is placed earlier.
+        Preemption gives the worker a pinned reservation, so that the freed capacity goes to `task`. Workers are
+        excluded if they already have one, are reserved for a task that ranks higher, or have prefetched tasks waiting
+        for a slot.
         """
         assert task.scheduling_class is not None
         policy = self._registry.policy
@@ -195,8 +211,7 @@ class Reservations:
                 yield worker
 
     def pin(self, class_queue: ClassQueue, worker: KnownWorker) -> None:
-        """Reserve a worker on which tasks are being preempted, so that the freed capacity goes to this queue's first
-        task.
+        """Reserve a worker on which tasks are being preempted, so the freed capacity goes to this queue's head.
 
         A pinned reservation cannot be outranked or moved. It replaces any other reservation of the worker or the class
         queue.
@@ -211,8 +226,10 @@ class Reservations:
         return [it.holder for it in self.by_worker.values() if it.is_pinned and it.holder is not None]
 
     def unpin_idle(self) -> None:
-        """Release reservations made for a preemption if the waiting task has not started, although all victims
-        stopped.
+        """Release workers that were reserved for a preemption that did not help the waiting task.
+
+        A reservation is pinned while running tasks are preempted to free capacity for that task. If all of them have
+        stopped and dispatch has since tried the worker without starting it, other tasks may use the worker again.
         """
         for worker, reservation in list(self.by_worker.items()):
             was_tried = reservation.is_pinned and worker.node_id not in self._registry.with_new_capacity
@@ -227,10 +244,11 @@ class Reservations:
         self._claimed_workers.clear()
 
     def on_no_capacity(self, class_queue: ClassQueue, load_limit: float, tried_workers: list[KnownWorker]) -> None:
-        """Reserve a worker for this queue's first task if it needs one, or move its reservation to a better worker.
+        """Reserve a worker for a queue's first task, which fits nowhere, so that smaller tasks cannot starve it.
 
-        Placement calls this for each class queue, in placement order, when the task fits on none of `tried_workers`
-        within `load_limit`.
+        An existing reservation may move to a better worker, unless tasks are already being preempted for it. Placement
+        calls this for each class queue, in placement order, when the task fits on none of `tried_workers` within
+        `load_limit`.
         """
         if load_limit < 0:
             return  # The class is on hold and would not use any capacity.
@@ -258,9 +276,10 @@ class Reservations:
         return worker in self._claimed_workers
 
     def _reserve(self, class_queue: ClassQueue, load_limit: float, workers: list[KnownWorker]) -> None:
-        """Reserve the least loaded suitable worker for this queue's first task.
+        """Reserve the least loaded suitable worker for this queue's first task, so smaller tasks cannot starve it.
 
-        Workers held by parent tasks come last. Ties go to the first worker, so a reservation does not move needlessly.
+        A worker comes last if the task fits there only after parent tasks finish, because those may be waiting for
+        other tasks. Ties go to the first worker, so a reservation does not move needlessly.
         """
         task = class_queue.first() if workers else None
         if task is None:
@@ -289,7 +308,10 @@ class Reservations:
         return reservation
 
     def _can_reserve(self, task: Task, worker: KnownWorker) -> bool:
-        """Whether the worker is not reserved for another task, or this task outranks that task."""
+        """Whether the task may reserve this worker: no other task has reserved it, or this one outranks that task.
+
+        A pinned reservation cannot be taken over, because tasks are already being preempted for it.
+        """
         reservation = self.by_worker.get(worker)
         if reservation is not None and reservation.is_pinned:
             return False
@@ -304,14 +326,20 @@ class Reservations:
         return [worker for worker in eligible if worker.node_id not in excluded]
 
     def _candidates(self, task: Task, workers: Iterable[KnownWorker]) -> list[KnownWorker]:
-        """Return the workers that could be reserved for the task."""
+        """Return the workers that could be reserved for a task, to hold their freed capacity until it fits.
+
+        If another task submitted this one, workers where it fits only after such parent tasks finish are excluded.
+        """
         eligible = self._eligible_workers(task, workers)
         if self._parents.ancestors(task):  # A parent might not finish until this task does.
             return [worker for worker in eligible if not self._is_held_by_parents(worker, task)]
         return eligible
 
     def _is_held_by_parents(self, worker: KnownWorker, task: Task) -> bool:
-        """Whether the task fits on this worker only after parent tasks finish, which may be waiting for other tasks."""
+        """Whether the task fits on this worker only after tasks that submitted other tasks (parents) finish.
+
+        Those may be waiting for their children, so reserving this worker risks a deadlock.
+        """
         assert task.scheduling_class is not None
         ancestors = [ancestor for ancestor in self._parents.ancestors(task) if ancestor.id in worker.assigned]
         parents = list({*self._parents.running_on(worker), *ancestors})

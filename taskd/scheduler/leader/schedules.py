@@ -131,7 +131,10 @@ class Schedules:
             self._context.outbox.after_durable(StartRun(run))  # By then the previous run's tasks are on disk.
 
     def _last_run_utc(self, now_utc: float, low_utc: float, schedule: Schedule) -> float:
-        """Bisect for the last run time at or before `now_utc`. `low_utc` is a known earlier run time."""
+        """Return the schedule's latest run time at or before `now_utc`, to skip ahead after runs were missed.
+
+        A schedule can only compute its next time, so this bisects from `low_utc`, a known earlier run time.
+        """
         high_utc = now_utc
         while (next_utc := schedule.next_after(low_utc, self._next_cron_time)) is not None and next_utc <= now_utc:
             middle_utc = schedule.next_after((next_utc + high_utc) / 2, self._next_cron_time)
@@ -145,7 +148,11 @@ class Schedules:
     # -- Run outcomes --------------------------------------------------------------------------------------------------
 
     def should_start(self, run: ScheduledRun) -> bool:
-        """Whether a run should still be started: its schedule is unchanged and the run was not already handled."""
+        """Whether a schedule's run is still valid: the schedule is unchanged and the run is not a duplicate.
+
+        A run's tasks are built asynchronously, so this is checked when they are submitted. The "dealt" watermark is the
+        time of the last run that was started or skipped.
+        """
         current = self._by_key.get((run.owner, run.name))
         is_current = current is not None and current[0].commit_id == run.commit_id
         return is_current and not (
@@ -159,7 +166,10 @@ class Schedules:
             self._mark_handled(run, now)
 
     def skip_run(self, run: ScheduledRun, kind: Literal["skipped", "failed"], reason: str, now: float) -> None:
-        """Record and announce that a run was skipped or could not be submitted, unless the run is outdated."""
+        """Record that a schedule's run was skipped or could not be submitted, and publish an event for it.
+
+        No-op if the schedule has changed since, or the run was already handled.
+        """
         if self.should_start(run):
             self._mark_handled(run, now, reason)
             node_id = self._context.scheduler.node.node_id
@@ -167,8 +177,9 @@ class Schedules:
             self._context.outbox.after_durable(AnnounceNode(f"schedule.{kind}", node_id, text, owner=run.owner))
 
     def _mark_handled(self, run: ScheduledRun, now: float, reason: str = "") -> None:
-        """Record that this run was started or skipped (the "dealt" watermark), and set the timer for the next one.
+        """Persist that a scheduled run was started or skipped, and set the timer for the next one.
 
+        This raises the schedule's "dealt" watermark, the time of its latest handled run, so that no leader repeats it.
         `reason` explains why the run was skipped, if it was.
         """
         value = reason[:REASON_CHARS_MAX].encode()

@@ -31,6 +31,7 @@ class StartBackoff:
     """Start backoff state for one term."""
 
     def __init__(self, task_cache: TaskCache) -> None:
+        """Start with no pauses. A pause keeps a task group off a worker that failed to start one of its tasks."""
         self._task_cache = task_cache
         self._used_at: dict[GroupKey, float] = {}  # includes isolated tasks that are not paused anywhere
         self.pauses: dict[GroupKey, dict[int, _Backoff]] = {}  # no value is empty
@@ -40,14 +41,18 @@ class StartBackoff:
     def backoff_key(self, task: Task) -> GroupKey:
         """Return the key under which this task's start failures are backed off.
 
-        That is its task group, or its own ID if it was isolated or has different prerequisites than the group.
+        That is normally its task group, so that similar tasks back off together. It is the task's own ID if `isolate`
+        was called for it, or if it needs a different program, directory, secret or user than the group.
         """
         if task.id in self._used_at or self.has_distinct_prerequisites(task):
             return task.id
         return task_group_key(task.id, task.spec)
 
     def has_distinct_prerequisites(self, task: Task) -> bool:
-        """Whether a task's prerequisites may differ from those of the rest of its group."""
+        """Whether a task may need another program, directory, secret or files than the rest of its task group.
+
+        Its failure to start then says nothing about the group, so it is backed off individually.
+        """
         spec = task.spec
         if spec.array_task is None:
             return bool(spec.cwd or spec.secrets or spec.files)
@@ -68,8 +73,10 @@ class StartBackoff:
         return frozenset(node_id for node_id, pause in pauses.items() if not pause.is_half_open)
 
     def on_placed(self, task: Task, worker: KnownWorker) -> None:
-        """Record a placement. If the worker was paused and due for a probe, this task is the probe, and the pause
-        doubles.
+        """Treat a task as the probe if it was placed on a worker whose start backoff for it has elapsed.
+
+        The backoff doubles immediately, so that no further task follows until the probe starts or the new delay is
+        over. Other placements are ignored.
         """
         pause = self._find_pause(task, worker.node_id)
         if pause is not None and pause.is_half_open:
@@ -79,7 +86,7 @@ class StartBackoff:
             pause.probe_at = self._now + pause.pause_s
 
     def on_start_failure(self, task: Task, now: float) -> None:
-        """Stop sending tasks like this one to the worker that could not start it, until a probe succeeds there."""
+        """Stop sending this task's group to the worker that could not start it, until a probe task starts there."""
         key = self.backoff_key(task)
         self._used_at[key] = now
         pause = self.pauses.setdefault(key, {}).setdefault(task.record.attempts[-1].worker, _Backoff(now))
@@ -88,7 +95,11 @@ class StartBackoff:
         pause.probes.clear()
 
     def on_started(self, task: Task) -> bool:
-        """Record that the task's last attempt could start. Returns whether it was a probe, which ends the pause."""
+        """End the backoff of a task group on a worker if this task, sent there as a probe, has started.
+
+        The group was paused on that worker because one of its tasks could not start there. Returns whether a pause
+        ended.
+        """
         node_id = task.record.attempts[-1].worker
         pause = self._find_pause(task, node_id)
         if pause is None or task.id not in pause.probes:
@@ -101,7 +112,11 @@ class StartBackoff:
         return True
 
     def on_recalled(self, task: Task) -> None:
-        """Record that the task's last attempt was requeued without a result. If it was a probe, another is due."""
+        """Allow another probe if this task was probing a backed-off worker but was requeued without a result.
+
+        A probe is a single task sent to test whether the worker can start such tasks again. One that was taken back
+        proves nothing, so it must not lengthen the backoff.
+        """
         pause = self._find_pause(task, task.record.attempts[-1].worker)
         if pause is not None and task.id in pause.probes:
             pause.probes.remove(task.id)
@@ -114,7 +129,10 @@ class StartBackoff:
         self.has_changed |= self.pauses.pop(self.backoff_key(task), None) is not None
 
     def tick(self, now: float) -> None:
-        """Garbage-collect unused pauses, and allow the probes that are due."""
+        """Let each worker whose backoff has expired try a task of its paused group again, as a probe.
+
+        A group is paused on a worker that failed to start one of its tasks. Pauses unused for IDLE_TTL_S are discarded.
+        """
         self._now = now
         for key, used_at in list(self._used_at.items()):
             if now >= used_at + IDLE_TTL_S and key not in self._task_cache.tasks:

@@ -95,9 +95,9 @@ def read_final_state(context: LeaderContext, sweep: Sweep, then: Callable[[int |
 
 
 def _array_tasks_to_check(sweep: Sweep) -> Iterator[tuple[bytes, SweepArray]]:
-    """Yield the ID and array of each array task whose state determines the sweep's final state.
+    """Yield the ID and array of each task whose row must be read to determine a finished sweep's state.
 
-    If an array succeeded, one task is enough to show that its purge has not started.
+    An array that succeeded needs only its first task read, to confirm that the array is not being purged.
     """
     for array in sweep.current:
         count = 1 if array.row.state == SUCCEEDED else None

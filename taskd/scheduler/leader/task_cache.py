@@ -88,7 +88,10 @@ class TaskCache:
         return tasks
 
     def _count_on_disk(self, state: TaskState, spec: TaskSpec, timed_ids: bytes) -> None:
-        """Count tasks that are only on disk. `timed_ids` must be either all array tasks or all standalone tasks."""
+        """Add backlog tasks that stay on disk at the start of a term to the counts by state and by array.
+
+        `timed_ids` is their packed (time, ID) pairs. They must be either all array tasks or all standalone tasks.
+        """
         self.counts.add(state, spec, len(timed_ids) // TIMED_ID_BYTES)
         if is_array_task(unpack_timed_id(timed_ids[:TIMED_ID_BYTES])[1]):
             for start in range(0, len(timed_ids), TIMED_ID_BYTES):
@@ -109,7 +112,10 @@ class TaskCache:
             task.scheduling_class = self.queue.class_of(task.spec)
 
     def _index(self, task: Task) -> None:
-        """Add a task to the wait structure for its state."""
+        """Add a task to the ready queue, timer or index through which the leader finds tasks in its state.
+
+        Also sets the timer for its deadline.
+        """
         if task.state is QUEUED:
             self.queue.push(task)
         elif task.state in _DELAYED:
@@ -124,7 +130,10 @@ class TaskCache:
         self._set_deadline(task)
 
     def _set_deadline(self, task: Task) -> None:
-        """Set the deadline timer of a task that has not started, including one that a worker rejected."""
+        """Set the timer that expires a task if it has not started by its deadline.
+
+        A task that a worker rejected also counts as not started.
+        """
         deadline_utc = task.spec.deadline_utc
         if deadline_utc and not task.record.may_have_launched:
             # The task may have been only on disk.
@@ -132,7 +141,10 @@ class TaskCache:
             self.timers.set(TimerKind.START_DEADLINE, task.id, deadline_utc)
 
     def _unindex(self, task: Task) -> None:
-        """Remove a task from the timers, and from the waiting and deferred tasks."""
+        """Remove a task from the timers and the index for its current state, before it changes state or is removed.
+
+        The caller takes care of the ready queue.
+        """
         if task.state in _DELAYED:
             self.timers.clear(TimerKind.READY, task.id)
         elif task.state is WAITING:
@@ -144,6 +156,7 @@ class TaskCache:
             self.timers.clear(TimerKind.START_DEADLINE, task.id)
 
     def remove(self, task: Task) -> None:
+        """Stop tracking an in-memory task as unfinished: drop it from the ready queue, indexes and counters."""
         if task.spec.array_task is not None and is_array_task(task.id):
             self.array_counts.remove_task(task.id, task.state)
         elif task.spec.array is not None:
@@ -181,9 +194,10 @@ class TaskCache:
         return tasks
 
     def isolate(self, task: Task) -> None:
-        """Run a call in a dedicated process from now on, and recount it under its new scheduling class.
+        """Run a handler call in a dedicated process from now on, because the process that it shared has died.
 
-        Its attempt must still be active, but already released from its worker.
+        Any of that process's calls may have been the cause. The task is recounted under its new scheduling class. Its
+        attempt must still be active, but already released from its worker.
         """
         self.counts.add(task.state, task.spec, -1)
         task.isolate()
@@ -192,7 +206,10 @@ class TaskCache:
     # -- Only on disk --------------------------------------------------------------------------------------------------
 
     def end_tick(self, now: float) -> None:
-        """Evict tasks that are not needed soon, and load those that are. Called after each event loop iteration."""
+        """Drop tasks that are not needed soon from memory, and read those that are from the database.
+
+        Called after each event loop iteration. This bounds the leader's memory use however many tasks are waiting.
+        """
         is_over_window = bool(self.queue.to_evict) or self.timers.is_over_window or len(self._waiting) > self._window
         if is_over_window and not self._is_evicting:
             self._is_evicting = True

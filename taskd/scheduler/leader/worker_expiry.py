@@ -41,6 +41,7 @@ class WorkerExpiry:
             self.prune(now)
 
     def _write(self, worker: KnownWorker) -> None:
+        """Persist a worker's name, drain state and last-seen time, so that later leaders know them too."""
         info = worker.info
         roles: tuple[msg.Role, ...] = info.roles if info is not None else ("worker",)
         row = msg.NodeRow(
@@ -115,7 +116,7 @@ class WorkerExpiry:
         self._remove_nodes(expired, now)
 
     def on_row_merged(self, node_id: int) -> None:
-        """Update the registry after a merge changed or removed this node's row.
+        """Update the worker registry after a merge with another scheduler changed or removed this node's row.
 
         If the other leader removed a worker that is connected or has tasks here, its row is rewritten.
         """

@@ -139,7 +139,10 @@ class KnownWorker:
         self._with_new_capacity[self.node_id] = self
 
     def set_offer(self, offer: Offer) -> None:
-        """Apply a new offer, and recount the worker's attempts because the per-slot CPU share may have changed."""
+        """Apply the slots, resources, labels and task types that the worker now advertises.
+
+        The resource usage of its attempts is recounted, because the CPU share per slot may have changed.
+        """
         cpus_before = self.offer.capacity.get("cpus", 0)
         share_before = self._cpus_per_slot
         offer = sanitize_offer(offer)
@@ -169,9 +172,10 @@ class KnownWorker:
             self._count_resources(task.scheduling_class, 1)
 
     def _set_services(self, offer: Offer) -> None:
-        """Index the offer's services by task type, and record new or changed declarations in the registry.
+        """Index the worker's HTTP services by task type, and report new or changed declarations to the registry.
 
-        Resets the per-service call counts, which the caller must rebuild.
+        The registry retains them, so that they outlive a service instance during a deployment. Resets the per-service
+        call counts, which the caller must rebuild.
         """
         previous = self.services
         self.services = {
@@ -193,9 +197,10 @@ class KnownWorker:
         self._throttled_count = 0
 
     def set_commands(self, commands: Iterable[AdoptableCommand], awake_now: float) -> None:
-        """Record the worker's running commands and their start times, so that they can be revived if presumed lost.
+        """Record the commands that a registering worker is running, so that any declared lost can be adopted again.
 
-        `awake_now` is when the registration arrived, on the leader's clock that excludes suspends.
+        Their start times are stored too. `awake_now` is when the registration arrived, on the leader's clock that
+        excludes suspends.
         """
         self.commands = {
             command.key: None if command.ran_s is None else awake_now - command.ran_s for command in commands
@@ -207,8 +212,9 @@ class KnownWorker:
         self.pending_results.add(key)
 
     def on_command_progressed(self, report: AttemptStarted, awake_now: float) -> None:
-        """Track a command's start time, which measures its work if attempts compete. Cleared once it only uploads
-        results.
+        """Record when a command started, so that the longest-running of two duplicate attempts can be kept.
+
+        The time is reset to None once the command has exited and its results are being uploaded.
         """
         if report.progress is not None and report.progress.is_delivery:
             self.commands[report.key] = None
@@ -260,7 +266,11 @@ class KnownWorker:
         return has_enough and all(matches(constraint, offer.labels) for constraint in constraints)
 
     def _accepts(self, scheduling_class: SchedulingClass) -> bool:
-        """Whether the worker runs this type, and neither its own settings nor `user_max` forbid these tasks."""
+        """Whether the worker handles this class's task type, and policy permits such tasks on it.
+
+        Its privilege guards may reject them, and an exclusive task may not take a worker larger than the per-user limit
+        `user_max`. Capacity and constraints are not checked.
+        """
         if scheduling_class.type not in self.types:
             return False
         if scheduling_class.kinds & self.rejected_kinds:
@@ -288,7 +298,11 @@ class KnownWorker:
 
     @property
     def slots_taken(self) -> int:
-        """How many slots the assigned tasks use or wait for."""
+        """How many slots the assigned tasks use or wait for.
+
+        Result uploads, notifications and calls beyond their service's `max_concurrent` take none. Concurrent calls of
+        async handlers share slots.
+        """
         taken = len(self.assigned) - len(self.deliveries) - self.notify_count - self._throttled_count
         return (
             taken - self._concurrent_calls + slots_for_parts(self._concurrent_parts)
@@ -451,10 +465,11 @@ class KnownWorker:
         return load
 
     def load_for_reservation(self, waiting: SchedulingClass) -> float:
-        """Return the worker's load with a `waiting` task, for choosing which worker to reserve for it.
+        """Return the load with one more task of class `waiting`, to choose which worker to reserve for that task.
 
-        Resources that must be freed anyway before the task gets its devices are not counted. Backfilled tasks therefore
-        never raise this above 1, and do not make the reservation move.
+        Load is the highest utilization of any resource that the task needs; 1 is full. Slots and resources that will be
+        freed anyway by the time the task gets its devices (such as GPUs) are not counted. Backfilled tasks therefore
+        never raise this above 1, and do not move the reservation to another worker.
         """
         inherited = self._inherited_by(waiting)
         if not inherited:
@@ -466,10 +481,12 @@ class KnownWorker:
         return load
 
     def _inherited_by(self, waiting: SchedulingClass) -> Counter[str]:
-        """Return the slots and non-device resources guaranteed to be freed by the time `waiting` gets its devices.
+        """Return the slots and non-device resources that must be freed anyway before a task gets its devices.
 
-        A task that needs a GPU cannot start until some GPU holders finish. Which ones is unknown, so this assumes the
-        fewest holders and, for each resource, those that use the least of it.
+        `waiting` is the scheduling class of a task that is waiting for this worker. If it needs a GPU, it cannot start
+        until some tasks that hold GPUs finish, and it can then reuse their CPUs and memory, so that capacity need not
+        be reserved twice. Which tasks finish is unknown, so this assumes the fewest and, for each resource, those that
+        use the least of it.
         """
         inherited = Counter[str]()
         for resource, amount in waiting.needs:
@@ -521,7 +538,11 @@ class KnownWorker:
         ]
 
     def slot_holders(self, tasks: list[Task]) -> list[Task]:
-        """Return one task per occupied slot, dropping tasks that take no slot or share an earlier task's slot."""
+        """Return one of `tasks` per slot that they occupy on this worker, so that slot usage can be counted.
+
+        Concurrent calls of an async handler share a slot. Notifications, and calls waiting for their service's
+        concurrency limit, take none.
+        """
         holders = []
         shared = 0
         throttled = set(self._calls_over_service_limit(tasks))
@@ -554,6 +575,9 @@ class KnownWorker:
         return load <= load_limit and len(self.assigned) < ATTEMPTS_MAX
 
     def assign(self, task: Task) -> None:
+        """Record that a task is placed on this worker, and charge it to the worker's capacity and the policy's
+        limits.
+        """
         assert task.scheduling_class is not None
         self.assigned[task.id] = task
         self._groups = None
@@ -573,7 +597,10 @@ class KnownWorker:
             self._policy.count_delivery(task.scheduling_class, 1)
 
     def release(self, task: Task) -> None:
-        """Stop counting an attempt for this worker."""
+        """Undo `assign`: free the slot, resources and limits that a task holds on this worker. Idempotent.
+
+        A task that is only uploading its results has already freed those, so only the upload is uncounted.
+        """
         if self.assigned.pop(task.id, None) is None:
             return
         assert task.scheduling_class is not None
@@ -591,9 +618,10 @@ class KnownWorker:
         self._policy.count_attempt(task.scheduling_class, -1)
 
     def _count_resources(self, scheduling_class: SchedulingClass, sign: int) -> None:
-        """Add (`sign` 1) or remove (-1) the resources of one task in `used`.
+        """Add (`sign` 1) or subtract (-1) one task's resources in the worker's usage totals, `used`.
 
-        Concurrent calls take CPUs by whole slots, and throttled calls take no share of them.
+        Calls of an async handler share slots, so they are charged CPUs only for each whole slot that they fill
+        together. A call that is waiting for its service's `max_concurrent` limit is charged none.
         """
         used = self.used
         if self._limiting_services and (service := self._limiting_services.get(scheduling_class.type)) is not None:
@@ -623,9 +651,10 @@ class KnownWorker:
 
 
 def is_short(scheduling_class: SchedulingClass) -> bool:
-    """Whether tasks of this class are known to be short enough for prefetching.
+    """Whether tasks of this class are short enough to queue on a busy worker in advance (prefetching).
 
-    A class with slow result uploads does not qualify, because its tasks would hit the delivery limit.
+    A class without a measured mean duration does not qualify. Neither does one with slow result uploads, because its
+    tasks would hit the limit on concurrent uploads.
     """
     mean_s = scheduling_class.mean_s
     return mean_s is not None and mean_s <= PREFETCH_TASK_S_MAX and not scheduling_class.has_slow_results
@@ -682,8 +711,10 @@ class WorkerRegistry:
         return worker
 
     def declare(self, type: str, service: ServiceInfo) -> None:
-        """Remember the latest service definition for a task type, so that it outlives its instance during a
-        deployment.
+        """Remember the latest definition of the HTTP service that handles a task type.
+
+        The type's definition is then still known while no worker offers the service, as during a deployment. The oldest
+        definition is dropped beyond DECLARATIONS_MAX.
         """
         self._declarations.pop(type, None)
         self._declarations[type] = service
@@ -695,7 +726,10 @@ class WorkerRegistry:
         return self._declarations.get(type) or next((it.services[type] for it in self if type in it.services), None)
 
     def count_totals(self) -> None:
-        """Sum the offers of all connected workers. Owner shares are fractions of these totals."""
+        """Recompute the total slots and resources of all connected workers, if the cached totals were cleared.
+
+        Fair share measures each owner's usage as a fraction of these totals, so call this before using shares.
+        """
         if not self.policy.totals:
             totals = Counter({"slots": 0})
             for worker in self:
@@ -706,7 +740,10 @@ class WorkerRegistry:
             self._count_slot_shares()
 
     def _count_slot_shares(self) -> None:
-        """For each resource, find the smallest amount per slot on any connected worker that has the resource."""
+        """For each resource, cache the smallest amount per slot on any connected worker that has the resource.
+
+        This is the threshold above which a task counts as needing more than one slot's share.
+        """
         shares = self._slot_shares
         shares.clear()
         for offer in (worker.offer for worker in self if worker.is_connected and worker.offer.slots):
@@ -715,14 +752,17 @@ class WorkerRegistry:
                     shares[name] = min(amount // offer.slots, shares.get(name, amount))
 
     def is_large(self, scheduling_class: SchedulingClass) -> bool:
-        """Whether tasks of this class need more of a resource than one slot's share on some worker. Uses the shares
-        from the last `count_totals`."""
+        """Whether tasks of this class need more of a resource than one slot's share on some worker.
+
+        Such a task may not fit when a single slot frees up, so it may need a worker reserved for it. Uses the shares
+        from the last `count_totals`.
+        """
         if scheduling_class.is_exclusive:
             return True
         return any(amount > self._slot_shares.get(name, amount) for name, amount in scheduling_class.needs)
 
     def limit_holders(self) -> dict[str, Counter[str]]:
-        """Return the number of active attempts per limit and owner."""
+        """Count the active attempts that hold each named concurrency limit, as {limit name: {owner: count}}."""
         holders: dict[str, Counter[str]] = defaultdict(Counter)
         for worker in self:
             for task in worker.assigned.values():
@@ -743,6 +783,7 @@ class WorkerRegistry:
         self.under_disk_pressure.pop(node_id, None)
 
     def load_row(self, row: NodeRow) -> None:
+        """Add or update a worker from its persisted row, when we become leader or merge another scheduler's row."""
         worker = self.get_or_add(row.node_id, row.name)
         worker.drain(row.drain_reason)  # Another leader may have resumed the worker, so placement must retry it.
         worker.seen_utc = row.seen_utc

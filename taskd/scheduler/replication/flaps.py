@@ -42,10 +42,10 @@ class FlapDetector:
         return all(later - earlier < STEADY_S for earlier, later in pairwise([*times, now]))
 
     def leadership_delay_s(self, node_id: int, healthy_since: float, base_s: float) -> float:
-        """Return how long a scheduler that has been in sync since `healthy_since` must remain a standby.
+        """Return how long a scheduler must stay in sync as a standby before it may lead, so that flapping is damped.
 
-        The delay is `base_s`, doubled for each additional disconnect within an hour, and capped at ten minutes or
-        `base_s`, whichever is longer.
+        It has been in sync since `healthy_since`. The delay is `base_s`, doubled for each additional disconnect within
+        an hour, and capped at ten minutes or `base_s`, whichever is longer.
         """
         repeated_losses = (
             sum(1 for time in self._disconnect_times.get(node_id, ()) if time > healthy_since - HISTORY_S) - 1

@@ -33,7 +33,9 @@ _Token = tuple[int, tuple[int, int, int], int]
 
 
 def merge_rows(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
-    """Merge two rows of the same task into one row at `commit_id`.
+    """Merge two versions of a task's row that different leaders wrote concurrently, as a row at `commit_id`.
+
+    The attempts are combined. A finished version beats an unfinished one, and at most the last attempt stays active.
 
     Raises:
         msgspec.DecodeError: One of the rows is corrupt.
@@ -135,6 +137,7 @@ def _precedence(attempt: Attempt) -> tuple[object, ...]:
 
 
 def _merge_attempts(ours: list[Attempt], theirs: list[Attempt]) -> list[Attempt]:
+    """Return the union of two schedulers' attempts of one task, merging those in both, sorted by precedence."""
     merged: dict[_Token, Attempt] = {}
     for attempt in (*ours, *theirs):
         token = _token(attempt)
@@ -144,7 +147,7 @@ def _merge_attempts(ours: list[Attempt], theirs: list[Attempt]) -> list[Attempt]
 
 
 def _merge_attempt(one: Attempt, other: Attempt) -> Attempt:
-    """Merge two versions of one attempt: take the more advanced one, and add what only the other one knows."""
+    """Merge two schedulers' records of one attempt: take the more advanced, and add what only the other knows."""
     furthest = max(one, other, key=_progress)
     dispatched_utc = max(one.dispatched_utc, other.dispatched_utc)
     return replace(
@@ -165,9 +168,10 @@ def _merge_attempt(one: Attempt, other: Attempt) -> Attempt:
 
 
 def _progress(attempt: Attempt) -> tuple[object, ...]:
-    """Sort key for versions of an attempt: active < closed by a merge < lost, within each generation.
+    """Return the sort key that picks the more advanced of two leaders' versions of one attempt.
 
-    Any other outcome was reported by the worker and ranks above all of these.
+    An outcome that the worker reported always wins. Otherwise the higher generation does (adopting a lost attempt
+    increments it), and within a generation: active < closed by a merge < lost.
     """
     outcome = attempt.outcome
     if outcome is None:
@@ -179,7 +183,11 @@ def _progress(attempt: Attempt) -> tuple[object, ...]:
 
 
 def _close_as_lost(attempt: Attempt) -> Attempt:
-    """Mark an active attempt as lost, with values that do not depend on the order of merges."""
+    """Mark an active attempt as lost, because merging two leaders' versions of its task superseded it.
+
+    The values do not depend on the order of merges, so all schedulers converge. A finished attempt is returned
+    unchanged.
+    """
     if attempt.outcome is not None:
         return attempt
     return replace(

@@ -62,14 +62,17 @@ class Merger:
         self._sources[sender] = _Source(sender, term, on_done)
 
     def drop_sender(self, sender: int) -> None:
-        """Stop expecting pages from `sender`. Rows already merged are kept."""
+        """Abandon the merge from scheduler `sender`, for example because it disconnected.
+
+        Rows already merged are kept, but are flagged as unreplicated, because our version vector does not cover them.
+        """
         source = self._sources.pop(sender, None)
         if source is not None:
             self.has_unreplicated_rows = True
             self._pages = deque((other, page) for other, page in self._pages if other is not source)
 
     def on_page(self, sender: int, page: Page, now: float) -> None:
-        """Queue a page that has arrived. An unexpected page is ignored."""
+        """Queue a page of another scheduler's rows for merging. A page that is out of sequence is ignored."""
         source = self._sources.get(sender)
         if source is not None and (source.term, source.next_page_number) == (page.term, page.number):
             source.next_page_number += 1
@@ -77,7 +80,10 @@ class Merger:
             self._process_next_page(now)
 
     def _process_next_page(self, now: float) -> None:
-        """Start the next queued page unless one is in progress: read the local rows of its tasks, then merge."""
+        """Start merging the next queued page of another scheduler's rows, by reading our versions of its tasks.
+
+        Only one page is in progress at a time, so that each is compared with the result of all earlier ones.
+        """
         if self._is_processing_page or not self._pages:
             return
         self._is_processing_page = True
@@ -87,7 +93,12 @@ class Merger:
         self._context.read_rows(ids, partial(self._merge_page, source, page), now, exclude=in_memory)
 
     def _merge_page(self, source: _Source, page: Page, stored_rows: dict[bytes, TaskRow], now: float) -> None:
-        """Merge a page's rows with the local ones (in memory or in `stored_rows`), then apply the sender's purges."""
+        """Merge a page of another scheduler's task rows into ours, and apply the purges that it made.
+
+        Our versions of the rows are in memory or in `stored_rows`. The reconciler exists only while we lead. Before
+        that, rows that our version vector does not cover yet are flagged as unreplicated, in case the merge is
+        interrupted.
+        """
         if self._is_abandoned(source):
             self._drop_page(now)
             return
@@ -170,7 +181,10 @@ class Merger:
         self._context.after_commit(read_local_ids)  # Commit our changes first, because reads see only durable rows.
 
     def _finish_page(self, source: _Source, page: Page, now: float) -> None:
-        """Acknowledge a page that has been merged, and continue with the next page."""
+        """Acknowledge a merged page of another scheduler's task rows, and continue with the next page.
+
+        After the last page we have all its commits, so its metadata and version vector are merged too.
+        """
         if page.is_last:
             self._merge_metadata(source.metadata, VersionVector(page.version_vector))
             self._outbox.advance_version_vector(page.version_vector)
@@ -181,7 +195,11 @@ class Merger:
         self._process_next_page(now)
 
     def _merge_metadata(self, rows: dict[MetadataKey, MetadataRow], their_versions: VersionVector) -> None:
-        """Merge the sender's metadata. Announce the settings that were overwritten, and report the changed nodes."""
+        """Merge another scheduler's metadata rows, such as settings and known nodes, into ours.
+
+        Each overwritten setting is announced as an event, and `_on_node_changed` is called for each node whose row
+        changed.
+        """
         scheduler = self._context.scheduler
         nodes_before = dict(scheduler.nodes)
         for overwritten in scheduler.metadata.merge(rows, their_versions):
@@ -233,7 +251,11 @@ class Merger:
             self._write(merged, local_row, now)
 
     def _write(self, row: TaskRow, local_row: TaskRow | None, now: float) -> None:
-        """Store a merged row in place of `local_row`, and notify clients if that replaces the task's result."""
+        """Store a row merged from another scheduler in place of `local_row`, which is None for a new task.
+
+        Clients are notified if that replaces a finished task's result. While we lead, the row goes through the
+        reconciler; during a leadership claim, it is written directly to disk.
+        """
         if (
             local_row is not None
             and local_row.state >= TaskState.SUCCEEDED
@@ -246,6 +268,10 @@ class Merger:
             self._outbox.write_received_rows([row])
 
     def _announce_superseded(self, loser: TaskRow, winner: TaskRow) -> None:
+        """Notify clients and log that a task's result was replaced by a conflicting one from another leader.
+
+        `loser` and `winner` are the two versions of the task's row. Clients may already have seen the losing result.
+        """
         before = TaskState(loser.state)
         after = TaskState(winner.state)
         self._outbox.after_durable(Superseded(loser.id, before, after))
@@ -254,10 +280,11 @@ class Merger:
 
 
 def _was_purged(row: TaskRow, their_versions: VersionVector) -> bool:
-    """Whether a scheduler that does not have this task has purged it.
+    """Whether another scheduler is missing this task because it purged it, rather than never received it.
 
-    True if its version vector covers the task's last change. For an unfinished task, covering the acceptance and all
-    attempts is enough: the task finished on that scheduler, and our only later change was to make it ready.
+    If so, we should delete it too. This holds if its version vector covers the task's last change. For a task that is
+    unfinished here, covering the acceptance and all attempts is enough: the task finished on that scheduler, and our
+    only later change was to make it ready.
     """
     if their_versions.covers(row.commit_id):
         return True

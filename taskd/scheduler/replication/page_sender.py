@@ -81,9 +81,10 @@ class PageSender:
     # -- One stream ----------------------------------------------------------------------------------------------------
 
     def _advance(self, stream: _Stream) -> None:
-        """Send the next page of a stream, or start the read for it.
+        """Send the next page to a scheduler that is catching up, or start the database read for that page.
 
-        A stream has three parts: task rows, all task IDs (if a purge was missed), and the metadata.
+        A stream has three parts: the task rows that the receiver is missing, all task IDs (if it missed a purge, so
+        that it can delete the others), and the metadata.
         """
         if stream.rows:
             self._send(stream, stream.pop_rows())
@@ -119,7 +120,10 @@ class PageSender:
         self._advance(stream)
 
     def _on_ids(self, stream: _Stream, event: IdsRead) -> None:
-        """Send all our IDs in one range, so that the receiver can detect which tasks in that range were purged."""
+        """Send the page of task IDs just read from disk to a scheduler that missed one of our purges.
+
+        The page has all our IDs in one range, so the receiver can tell that any other task in that range was purged.
+        """
         after = stream.ids_sent_up_to
         until = event.ids[-1] if event.after is not None and event.ids else b""  # Empty: no upper bound.
         stream.ids_sent_up_to = until
@@ -137,6 +141,11 @@ class PageSender:
         after: bytes = b"",
         until: bytes = b"",
     ) -> None:
+        """Send the next page of rows to another scheduler, which must acknowledge it before it gets more.
+
+        `present`, unless None, lists all our task IDs above `after` and up to `until` (empty: no limit), so that the
+        receiver can tell which tasks we purged.
+        """
         stream.page_number += 1
         stream.is_awaiting_ack = True
         stream.sent_count += len(rows)

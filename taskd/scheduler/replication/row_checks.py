@@ -41,6 +41,7 @@ def _is_valid_node(row: MetadataRow) -> bool:
 
 
 def _validate_task_row(row: TaskRow) -> str:
+    """Return why a task row from another scheduler is invalid and could crash a leader, or "" if it is valid."""
     try:
         spec = decode_spec(row.spec)
         record = decode_record(row.record)
@@ -66,6 +67,7 @@ def _validate_task_row(row: TaskRow) -> str:
 
 
 def _times(row: TaskRow, spec: TaskSpec, record: Record) -> tuple[float, ...]:
+    """Return the timestamps of a task received from another scheduler, all of which must be finite."""
     return (
         row.submitted_s,
         row.changed_s,

@@ -60,7 +60,11 @@ class Standby:
         self._attach()
 
     def _attach(self) -> None:
-        """Restart replication. Once our local writes are durable, send the leader our version vector."""
+        """Start replicating from the leader afresh, by sending it our version vector once our writes are durable.
+
+        The leader responds with the rows that we are missing. With a shared database there are none, so we are in sync
+        immediately.
+        """
         self.stage = Stage.ATTACHING
         self.in_sync_since = None
         self._page_number = 1
@@ -94,9 +98,10 @@ class Standby:
         return term == self.term and sender == term.node_id
 
     def leader_commits(self) -> list[msg.CommitId]:
-        """Return the commits known to be durable on the leader; empty unless we are in sync.
+        """Return the version vector that the leader is known to have on disk; empty unless we are in sync.
 
-        These are all our commits except the most recent, because the leader streams a commit while still writing it.
+        This is ours without the most recent commit, because the leader streams a commit while still writing it. If we
+        take over, it records how far the lost leader had got.
         """
         if self.stage is not Stage.IN_SYNC or self.term is None:
             return []
@@ -131,7 +136,11 @@ class Standby:
     # -- Receiving rows from the leader --------------------------------------------------------------------------------
 
     def on_page(self, sender: int, page: msg.Page, now: float) -> None:
-        """Store and acknowledge a page of missed rows. After the last page, we are in sync."""
+        """Store and acknowledge one page of the rows that the leader sends to catch this standby up.
+
+        The version vector advances only after the last page, when we are in sync. A page that is out of sequence or not
+        from our leader is ignored.
+        """
         if not self._is_from_leader(sender, page.term) or self.stage is Stage.IN_SYNC:
             return
         if page.number != self._page_number:
@@ -165,9 +174,10 @@ class Standby:
         outbox.after_durable(Log("info", "caught up with the leader", {"leader": sender, "lsn": self._streamed_lsn}))
 
     def _write_metadata(self, pages_lsn: int) -> None:
-        """Replace our metadata with the leader's: the pages' metadata plus the commits streamed since.
+        """Finish a catch-up by replacing our metadata, such as queues and schedules, with the leader's.
 
-        The pages reflect commits up to `pages_lsn`. No local metadata is lost, because the leader merged it first.
+        That is the snapshot that came in the catch-up pages, as of `pages_lsn`, plus the commits streamed since. No
+        local metadata is lost, because the leader merged it first.
         """
         rows = self._page_metadata
         for lsn, row in self._metadata_during_catch_up.values():

@@ -216,6 +216,7 @@ class StandbyTracker:
         return standby is not None and standby.stage is StandbyStage.IN_SYNC and standby.acknowledged >= self.last_lsn
 
     def views(self, now: float) -> list[StandbyView]:
+        """Return each standby scheduler's replication stage and lag, for status displays."""
         views = []
         for node_id, standby in sorted(self._standbys.items()):
             is_catching_up = standby.stage is StandbyStage.CATCHING_UP
@@ -334,6 +335,7 @@ class StandbyTracker:
             self._outbox.emit_now(*self._outbox.stop_awaiting_replication())
 
     def _mark_stalled(self, now: float) -> None:
+        """Stop counting standbys as in sync if they have been behind for too long, and warn about them."""
         for standby in self._standbys.values():
             if now >= self._stall_deadline(standby):
                 standby.stage = StandbyStage.STALLED
@@ -362,14 +364,20 @@ class StandbyTracker:
     # -- Handover ------------------------------------------------------------------------------------------------------
 
     def hand_over_target(self, now: float) -> int | None:
-        """Return a standby with a lower node ID than ours that has been in sync long enough to lead, or None."""
+        """Return the node ID of a standby to hand leadership to, or None to keep leading.
+
+        Lower node IDs are preferred as leader, once they have been in sync long enough.
+        """
         for node_id in self.in_sync:
             if node_id < self._term.node_id and now >= self._hand_over_at(node_id):
                 return node_id
         return None
 
     def _hand_over_at(self, node_id: int) -> float:
-        """Return when this standby may take over. It must have been in sync for a while, longer if it flaps."""
+        """Return the earliest time at which leadership may pass to this standby, or infinity if it is not in sync.
+
+        It must have been in sync for a while, and longer if it has been flapping.
+        """
         standby = self._standbys[node_id]
         if standby.stage is not StandbyStage.IN_SYNC:
             return inf

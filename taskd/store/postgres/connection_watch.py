@@ -74,9 +74,10 @@ class ConnectionWatchdog:
             use.waited_s = 0.0
 
     async def _active_pids(self, server_pids: set[int]) -> set[int]:
-        """Query the primary, on a new connection, for those of these backends that are running a statement.
+        """Return which of these PostgreSQL backends are running a statement, to tell a slow server from a hang.
 
-        If it cannot be reached, none of them counts as active.
+        The primary is queried on a new connection. If it cannot be reached, none counts as active. If it is at its
+        connection limit, all do.
         """
         try:
             async with translate_errors():

@@ -271,9 +271,10 @@ def build_condition(query: Query, key: str) -> tuple[str, list[object]]:
 
 
 def step_end_sql(condition: str, key: str) -> str:
-    """Return SQL that finds the sort key at which a step of a search ends, after examining $3 rows.
+    """Return SQL that finds the lowest sort key for one page of a scan, to limit the rows that it examines.
 
-    If `condition` contains the predicate of a partial index, only the rows in that index are counted.
+    The query goes back $3 rows from the key $2, and returns nothing if it reaches $1 first. If `condition` contains the
+    predicate of a partial index, only the rows in that index are counted.
     """
     predicates = ("is_open", "is_unwell", "is_labelled", IS_DEPENDENT)
     index = next((predicate for predicate in predicates if predicate in condition), "true")

@@ -26,7 +26,10 @@ class RepairPlan(Struct, frozen=True, kw_only=True):
 def plan_repair(
     stored: CommitId, recent_commits: Sequence[CommitId], *, last_durable: CommitId | None, predecessor: CommitId | None
 ) -> RepairPlan:
-    """Plan a repair by comparing the database with the commits that the leader still has in memory.
+    """Plan which commits the leader must write again because PostgreSQL lost them, for example in a failover.
+
+    If the commits still in memory cannot fill the gap, the plan also forces an election (`vacant_term`), so that the
+    new leader reloads the database. If another scheduler leads by now, it only reports that (`deposed_by`).
 
     Args:
         stored: The last commit in the database.

@@ -127,7 +127,10 @@ class PostgresStore:
                 await self._repair(connection)
 
     async def _init_reader(self, connection: Any) -> None:
-        """Set up a new read connection. If the server is missing our last commit, repair it before any read."""
+        """Set up a new read connection, first rewriting any of our recent commits that the server has lost.
+
+        That can happen in a PostgreSQL failover, and reads would then return stale rows.
+        """
         enable_keepalive(connection)
         last_durable = self._last_durable
         if last_durable is None:
@@ -252,7 +255,10 @@ class PostgresStore:
             self._last_durable = commit_id
 
     def _buffer_for_repair(self, commit: Commit, commit_id: CommitId) -> None:
-        """Buffer a commit in case the database loses it, and evict commits beyond the age and size limits."""
+        """Keep a commit in memory, to replay it if PostgreSQL loses its latest commits in a failover.
+
+        Older commits are dropped once they exceed the buffer's age or size limit.
+        """
         if commit_id.lsn == 1:  # A new term starts.
             self._clear_repair_buffer()
         size_bytes = sum(len(row.spec) + len(row.record) for row in (*commit.inserted, *commit.updated))
@@ -271,7 +277,10 @@ class PostgresStore:
         self._last_durable = None
 
     async def _write(self, connection: Any, commit: Commit, commit_id: CommitId) -> bool:
-        """Write a commit if its predecessor is the last commit in the database. Returns whether it was written."""
+        """Write a commit only if its predecessor is the last one in the database, and return whether it was.
+
+        This check fences off a deposed leader. A term's first commit (LSN 1) claims the leadership instead.
+        """
         if commit_id.lsn == 1:
             return await self._claim_leadership(connection, commit_id.term)
         has_written: bool = await connection.fetchval(queries.COMMIT, *queries.commit_values(commit, commit_id))
@@ -292,7 +301,10 @@ class PostgresStore:
         return True
 
     async def _repair(self, connection: Any) -> None:
-        """Rewrite our recent commits that are missing from the database.
+        """Rewrite, from memory, our recent commits that the database lost, for example in a PostgreSQL failover.
+
+        If some cannot be rewritten, this claims a term that no scheduler owns, which forces an election and a reload of
+        the database.
 
         Raises:
             Deposed: Another scheduler leads, or the database lost more than we can rewrite.
@@ -327,7 +339,11 @@ class PostgresStore:
             raise Deposed(repair.vacant_term)
 
     async def exchange_heartbeat(self, our_term: Term | None) -> LeaderHeartbeat:
-        """Read the leader's heartbeat. If we lead and have not committed since the last call, also write one."""
+        """Read the leader's heartbeat from the shared database, which shows standbys that the leader is alive.
+
+        If we lead (`our_term` is the term of the last commit) and have not committed since the last call, also write
+        one.
+        """
         async with self._reading() as connection:
             row = await connection.fetchrow(queries.READ_HEARTBEAT)
             last = read_commit_id(row)
@@ -380,9 +396,10 @@ class PostgresStore:
     async def finished_before(
         self, time_utc: float, old_commits: Sequence[CommitId], after: bytes
     ) -> tuple[list[bytes], bytes | None]:
-        """Return a page of purgeable task IDs, and the next cursor or None.
+        """Return a page of IDs of tasks that are old enough to purge, and the next cursor or None.
 
-        These tasks finished before `time_utc`, and `old_commits` covers their last change. Each call examines about
+        These tasks finished before `time_utc`, and their last change is covered by `old_commits`, the commits that are
+        also old by leader uptime. The second test guards against a wrong clock. Each call examines about
         SCAN_STEP_TASKS tasks.
         """
         if not old_commits:
@@ -402,6 +419,11 @@ class PostgresStore:
         return found, end
 
     async def retained(self, notability: int, before: bytes) -> tuple[list[RetainedRow], bytes | None]:
+        """Return a page of the finished tasks that the retention mark `notability` exempts from the regular purge.
+
+        The page is newest first, starts below the cursor `before` (empty for the first page), and comes with the next
+        cursor or None.
+        """
         rows = [
             RetainedRow(*values)
             for values in await self._fetch(queries.RETAINED, notability, before or ID_UPPER_BOUND, PAGE_SIZE)
@@ -427,6 +449,7 @@ class PostgresStore:
         return [row["id"] for row in await self._fetch(queries.JOBS, number, limit)]
 
     async def usage(self, query: UsageQuery, after: bytes) -> UsagePage:
+        """Sum the resource usage of one page of tasks, starting after the ID `after`. Raises StoreError."""
         rows = await self._fetch(queries.USAGE, after, USAGE_TASKS, USAGE_PAGE_BYTES, query.since_utc, query.owner)
         try:
             return sum_usage(rows, query)
@@ -437,7 +460,8 @@ class PostgresStore:
         """Run one step of a search, newest first. Returns the matches, and the next `before` or None at the end.
 
         A step examines about SCAN_STEP_TASKS tasks, because a search for something rare would otherwise read the whole
-        table.
+        table. With `by_position`, tasks whose IDs derive from an idempotency key are scanned separately and merged in,
+        because those IDs do not sort by submission time.
         """
         if query.by_position and not query.array:
             keyed = await self._scan_by(POSITION, query)
@@ -448,9 +472,11 @@ class PostgresStore:
         return rows, before or None
 
     async def _scan_by(self, key: str, query: Query, lowest: bytes = b"") -> tuple[list[TaskRow], bytes]:
-        """Run one search step ordered by the SQL expression `key`, going no lower than `lowest`.
+        """Search a bounded range of rows for tasks that match `query`, in descending order of `key`.
 
-        Returns the matches, and the next `before`, which is empty at the end.
+        `key` is the SQL expression for the ID or the list position. The range starts below `query.before` and goes no
+        lower than `lowest`. Returns the matches and the cursor for the next call (`query.before`), which is empty at
+        the end.
         """
         condition, values = queries.build_condition(query, key)
         first, upper_bound = task_id_range(query.array)

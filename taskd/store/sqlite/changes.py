@@ -51,10 +51,11 @@ _REMOVE_ALL = f"{WITH_VERSION_VECTOR} DELETE FROM tasks WHERE id > :after AND id
 
 
 def apply_write(connection: apsw.Connection, write: wire.Write) -> None:
-    """Apply all changes in a commit. On apsw.Error or StoreError, the commit may be partially applied.
+    """Execute the SQL for one commit: task rows, metadata, purges and replication state.
 
-    Rows are written first and purges last: when several leader commits are combined, a purge is always a task's last
-    change.
+    On apsw.Error or StoreError, the commit may be partially applied. `write.taken` holds rows from other schedulers,
+    which replace only older versions. Rows are written first and purges last: when several leader commits are combined,
+    a purge is always a task's last change.
     """
     execute = connection.execute
     execute_many = connection.executemany
@@ -95,7 +96,8 @@ def _update(connection: apsw.Connection, updated: list[list[apsw.SQLiteValue]]) 
 def _purge(connection: apsw.Connection, purge: Purge) -> None:
     """Delete the tasks in an ID range that another scheduler has purged.
 
-    These are the tasks that it no longer lists as `present`, although its version vector shows that it had them.
+    These are the tasks that it no longer lists as `present`, although its version vector shows that it had them. Tasks
+    that it never received are kept.
     """
     values = {
         "after": purge.after,

@@ -87,6 +87,7 @@ class Writer:
         failpoints.hit("store.after_commit", with_parent=True)
 
     def _roll_back(self) -> None:
+        """Roll back the open transaction, if any. A failure is recorded as a fatal error instead of being raised."""
         try:
             if self.connection.in_transaction:
                 self.connection.execute("ROLLBACK")
@@ -208,7 +209,11 @@ def _serve(
 
 
 def main(arguments: list[str]) -> None:
-    """Serve the three sockets until they are closed."""
+    """Run the database writer process and fork its two readers, until the daemon closes their sockets.
+
+    `arguments` are the database path, the hex token that grants exclusive write access, and the descriptors of the
+    sockets for commits, the node's reads and users' searches.
+    """
     for signal_number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         # These signals are meant for the daemon, which closes the sockets when it is done.
         signal.signal(signal_number, signal.SIG_IGN)

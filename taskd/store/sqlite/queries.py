@@ -169,7 +169,10 @@ def moved_to(connection: apsw.Connection) -> object:
 
 
 def size_bytes(connection: apsw.Connection, ids: Sequence[bytes]) -> float:
-    """Return the total size of these tasks' specs and records. SQLite gets a blob's length without reading it."""
+    """Return the total size of these tasks' specs and records, to decide whether to read them on the event loop.
+
+    This is cheap, because SQLite gets a blob's length without reading it.
+    """
     if not ids:
         return 0
     total = connection.execute(_SIZE, (apsw.carray(tuple(ids)),)).get
@@ -266,7 +269,10 @@ def _matching_rows(cursor: apsw.Cursor, query: Query, limit: int) -> tuple[list[
 
 
 def scan_ids(connection: apsw.Connection, suffix: str, before: bytes, limit: int) -> tuple[list[bytes], bytes]:
-    """Return one page of up to `limit` IDs whose hex form ends with `suffix`, newest first, and the next cursor."""
+    """Find tasks by short ID: return up to `limit` IDs whose hex form ends with `suffix`, and the next cursor.
+
+    Each call scans one page below `before`, newest first. Array tasks are skipped.
+    """
     before = before or ID_UPPER_BOUND
     end = _lowest_id_of_page(connection, _BY_ID, before, PAGE_IDS)
     sql = f"""SELECT id FROM tasks {_BY_ID} AND id < ? AND id >= ? AND {IS_NOT_ARRAY_TASK} AND substr(hex(id), ?) = ?
@@ -285,7 +291,10 @@ def count_array_tasks(connection: apsw.Connection, before: bytes, array: bytes) 
 
 
 def retained(connection: apsw.Connection, notability: int, before: bytes) -> tuple[list[RetainedRow], bytes]:
-    """Return one page of the tasks with this retention mark, newest first, and the next cursor."""
+    """Return one page of tasks that are exempt from purging, newest first, and the next cursor (b"" at the end).
+
+    `notability` selects the kind of retention mark.
+    """
     rows = [
         RetainedRow(*values)
         for values in connection.execute(_RETAINED, (notability, before or ID_UPPER_BOUND, RETAINED_ROWS_MAX))
@@ -294,7 +303,11 @@ def retained(connection: apsw.Connection, notability: int, before: bytes) -> tup
 
 
 def _lowest_id_of_page(connection: apsw.Connection, index: str, before: bytes, tasks: int) -> bytes:
-    """Return the lowest ID in a page of `tasks` rows of `index` below `before`; empty if fewer rows remain."""
+    """Return the ID at which a descending scan from `before` must stop to examine only `tasks` rows.
+
+    This bounds the work per page, however few rows match. Returns b"" if fewer rows remain. `index` is an SQL fragment
+    that selects the index and ends in a WHERE condition.
+    """
     sql = f"SELECT id FROM tasks {index} AND id < ? ORDER BY id DESC LIMIT 1 OFFSET ?"
     end = connection.execute(sql, (before, tasks - 1)).get
     assert end is None or isinstance(end, bytes)
@@ -395,7 +408,7 @@ def states(connection: apsw.Connection, ids: list[bytes]) -> dict[bytes, int]:
 
 
 def ids(connection: apsw.Connection, after: bytes) -> tuple[list[bytes], bytes]:
-    """Return one page of all IDs, and the next cursor."""
+    """Return one page of task IDs greater than `after`, and the next cursor, which is empty at the end."""
     cursor = connection.execute(
         f"SELECT id FROM tasks {_BY_ID} AND id > ? ORDER BY id LIMIT ?", (after, IDS_PER_RESPONSE)
     )
@@ -466,7 +479,11 @@ def _read_rows(cursor: apsw.Cursor, bytes_max: int) -> tuple[list[TaskRow], bool
 
 
 def _highest_id_of_page(connection: apsw.Connection, after: bytes, until: bytes) -> bytes:
-    """Return the highest ID in the page that follows `after`, or b"" for the last page, which ends at `until`."""
+    """Return the ID at which a page of PAGE_TASKS tasks after the cursor `after` ends.
+
+    This bounds the rows that a paged scan examines, however few match. Returns b"" for the last page, which ends at
+    `until`.
+    """
     sql = f"SELECT id FROM tasks {_BY_ID} AND id > ? AND id <= ? ORDER BY id LIMIT 1 OFFSET ?"
     end = connection.execute(sql, (after, until, PAGE_TASKS - 1)).get
     assert end is None or isinstance(end, bytes)

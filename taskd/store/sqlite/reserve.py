@@ -27,8 +27,9 @@ class BallastFile:
         self._next_check_at = 0.0
 
     def fill(self) -> None:
-        """Create the ballast file if it is missing and at least as much space would remain free. Cheap to call
-        often.
+        """Reserve disk space that can be released for database writes when the disk fills up. Cheap to call often.
+
+        The ballast file is created if it is missing and at least as much space would remain free.
         """
         now = time.monotonic()
         if self._is_filled or now < self._next_check_at:
@@ -44,7 +45,10 @@ class BallastFile:
             self.release()
 
     def free_space_for_open(self) -> None:
-        """Delete the ballast file before opening the database. Raises OSError if the disk is still too full."""
+        """Release the disk space that this file reserves, so that the database can be opened even on a full disk.
+
+        A test allocation then verifies that OPENING_BYTES are free, and raises OSError if they are not.
+        """
         self.release()
         try:
             _allocate(self._path, OPENING_BYTES)
@@ -52,7 +56,11 @@ class BallastFile:
             self.release()
 
     def release(self) -> bool:
-        """Delete the ballast file, and return whether it existed (possibly left by an earlier process)."""
+        """Delete the ballast file, which frees the disk space that it reserved for writes on a full disk.
+
+        Returns whether it existed (possibly left by an earlier process), and so whether a failed write is worth
+        retrying.
+        """
         self._is_filled = False
         try:
             os.unlink(self._path)

@@ -262,7 +262,7 @@ class SQLiteStore:
         return []
 
     async def ids(self, after: bytes) -> tuple[list[bytes], bytes | None]:
-        """Return about 20,000 IDs above `after` in ascending order, and the next cursor or None.
+        """Return a page of about 20,000 task IDs above `after`, ascending, and the next cursor (None at the end).
 
         Raises StoreError, Overloaded.
         """
@@ -316,8 +316,9 @@ class SQLiteStore:
         return ids, after or None
 
     async def retained(self, notability: int, before: bytes) -> tuple[list[RetainedRow], bytes | None]:
-        """Return up to 5,000 retained tasks below `before`, newest first, and the next cursor or None.
+        """Return a page of the finished tasks that the retention mark `notability` exempts from the regular purge.
 
+        The page has up to 5,000 tasks below the cursor `before`, newest first, and comes with the next cursor or None.
         Raises StoreError, Overloaded.
         """
         response = await self._reads.request(wire.ScanRetained(notability, before))
@@ -354,9 +355,10 @@ class SQLiteStore:
         return response.usage
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
-        """Run one bounded search step. Return the matches, newest first, and the next `before` or None.
+        """Search one page of tasks, and return the matches, newest first, and the cursor for the next page.
 
-        Raises StoreError, Overloaded.
+        Each call examines a bounded number of rows, so it may find nothing although more follow. Pass the cursor as
+        `query.before`; it is None at the end. Raises StoreError, Overloaded.
         """
         response = await self._searches.request(wire.Scan(query, query.limit))
         assert isinstance(response, wire.Rows), response
@@ -434,7 +436,10 @@ class SQLiteStore:
 
 
 def _file_ids(path: Path) -> list[tuple[int, int]]:
-    """Return the (device, inode) of the database and its write-ahead log, if they exist. Raises OSError."""
+    """Return the (device, inode) of the database and its write-ahead log, if they exist.
+
+    A later change in the result shows that the files were deleted or replaced while in use. Raises OSError.
+    """
     file_ids = []
     for suffix in ("", "-wal"):
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):

@@ -57,7 +57,11 @@ def derive_causes(failures: Sequence[tuple[str, Mapping[str, str]]]) -> list[str
 
 
 def _to_template(message: str, values: Mapping[str, str]) -> str:
-    """Replace the task's values in a message with their placeholders, longest value first."""
+    """Normalize a failure message, so that the tasks of a sweep that failed for the same cause can be grouped.
+
+    The task's own values are replaced with their placeholders, longest first, and incidental numbers are masked.
+    `values` maps each placeholder to its value.
+    """
     delimited = _delimit_tokens(message)
     for placeholder, value in sorted(values.items(), key=lambda pair: -len(pair[1])):
         if value.strip("./ ") and value in message:

@@ -71,6 +71,7 @@ def _reject_duplicate_keys(text: bytes) -> None:
 
 
 def _reject_duplicate_pairs(pairs: list[tuple[str, Any]]) -> None:
+    """Raise ValueError if a JSON object has a key twice, as when a dict has both the keys 1 and "1"."""
     seen = set()
     for key, _ in pairs:
         if key in seen:
@@ -84,7 +85,10 @@ def _reject_non_finite(value: Any, name: str) -> None:
 
 
 def _first_non_finite(value: Any) -> str:
-    """Describe the first non-finite number, such as ".loss[3] is nan, …". Return "" if there is none."""
+    """Describe the first NaN or infinity in `value`, which JSON cannot represent, or return "" if none.
+
+    The text continues an error message after the value's name, as in ".loss[3] is nan, …".
+    """
     if isinstance(value, float):
         if math.isfinite(value):
             return ""
@@ -201,6 +205,7 @@ def _reject_lossy_values(value: Any, path: str) -> None:
 
 
 def _not_serializable_error(value: Any) -> TypeError:
+    """Build the error for a value that cannot be encoded as JSON, with advice on how to convert it."""
     if hasattr(value, "to_dict"):
         advice = "convert it with .to_dict()"
     elif hasattr(value, "__await__"):

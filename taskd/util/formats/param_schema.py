@@ -39,6 +39,7 @@ class ParamsValidator:
     """Validates params against one JSON Schema. An invalid schema accepts everything."""
 
     def __init__(self, schema: bytes) -> None:
+        """Compile a handler's JSON Schema. If it is too large, invalid or unsupported, all params are accepted."""
         self._decode: Callable[[bytes], Any] | None = None
         self._names: tuple[str, ...] | None = None  # the names of the params, if the schema lists them
         if len(schema) > SCHEMA_BYTES_MAX:
@@ -266,7 +267,10 @@ class _TypeBuilder:
 
 
 def _find_tag(schema: dict[str, Any], field: str) -> str | None:
-    """Return the only string that an object schema allows in this field, or None if it allows anything else."""
+    """Return the tag that identifies this member of a tagged union, given the discriminator `field`.
+
+    The tag is the only string that the object schema allows in that field. Returns None if it allows anything else.
+    """
     properties = schema.get("properties")
     if not isinstance(properties, dict):
         return None
@@ -291,7 +295,10 @@ def _fits_literal(value: Any) -> bool:
 
 
 def _widen(kind: Any) -> Any:
-    """Return the base JSON type of `kind`, without its constraints."""
+    """Return the base JSON type of `kind`, without its constraints: `list[Any]` for `list[int]`, for example.
+
+    This is the fallback for a union that msgspec cannot decode, such as one of two list types.
+    """
     try:
         example = msgspec.json.schema(kind)
     except TypeError:
@@ -302,6 +309,7 @@ def _widen(kind: Any) -> Any:
 
 
 def _is_decodable(kind: Any) -> bool:
+    """Whether msgspec supports decoding into this type. It rejects ambiguous unions, such as of two lists."""
     try:
         msgspec.json.Decoder(kind)
     except TypeError:

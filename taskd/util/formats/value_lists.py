@@ -66,7 +66,10 @@ def parse_selectors(text: str) -> dict[str, list[ListItem]]:
 
 
 def _scan_values(text: str, start: int, terminator: re.Pattern[str]) -> Iterator[tuple[ListItem, int]]:
-    """Yield each item of the list at `start`, with its end position."""
+    """Yield each item of the comma-separated list at `start`, as in `lr=0.1,0.01`, with its end position.
+
+    An item ends where `terminator` matches outside brackets and quotes. The list ends unless a comma follows.
+    """
     while True:
         quoted = _QUOTED.match(text, start)
         if quoted and terminator.match(text, quoted.end()):

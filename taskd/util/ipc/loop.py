@@ -184,6 +184,7 @@ class FrameChannel:
             self.stream.close()
 
     def _on_ready(self, events: int) -> None:
+        """Handle epoll events: send buffered data, deliver received frames, and close on EOF or a corrupt frame."""
         if events & select.EPOLLOUT:
             self._flush()
         if events & ~select.EPOLLOUT and self.stream.fileno() >= 0:

@@ -101,6 +101,7 @@ class StreamEnd:
         self.send(kind, json.dumps(fields).encode())
 
     def flush(self) -> None:
+        """Send as much buffered data as possible without blocking. An error discards it and sets `has_write_failed`."""
         if self.has_data_to_flush and not self.is_closed:
             try:
                 del self._unsent[: self._socket.send(self._unsent)]

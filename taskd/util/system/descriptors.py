@@ -8,9 +8,9 @@ FREE_DESCRIPTORS_MIN = 16
 
 
 def probe_descriptors(margin: int = 1) -> tuple[int, OSError | None]:
-    """Try to open `margin` times FREE_DESCRIPTORS_MIN descriptors, then close them.
+    """Check that this process has file descriptors to spare, by opening some and closing them again.
 
-    Returns the number opened, and the error if one occurred.
+    Tries `margin` times FREE_DESCRIPTORS_MIN. Returns the number opened, and the error if one occurred.
     """
     opened: list[int] = []
     try:

@@ -25,6 +25,10 @@ class HangDetector:
     """
 
     def __init__(self, pending_marker: Callable[[], int | None], on_hung: Callable[[], object], pid: int = 0) -> None:
+        """Start checking periodically whether a process has stopped responding, and call `on_hung` once if so.
+
+        `pending_marker` returns None while no response is pending, otherwise a number that changes with each response.
+        """
         self.pid = pid
         self.waited_s = 0.0  # time spent waiting for the pending response, whether or not the process ran
         self._pending_marker = pending_marker
@@ -39,7 +43,10 @@ class HangDetector:
         self._timer.cancel()
 
     def _check(self) -> None:
-        """Track how long the same response has been pending while the process was inactive, and report a hang."""
+        """Call `on_hung` if the monitored process has owed a response without running for HANG_TIMEOUT_S.
+
+        Otherwise schedule the next check. The marker identifies the pending response, and is None if there is none.
+        """
         marker = self._pending_marker()
         if marker is None or marker != self._last_marker:
             self.waited_s = 0.0

@@ -45,7 +45,7 @@ def termination_marker(task_directory: str) -> str:
 
 
 def send_signal(task_directory: str, target: Target, signal_number: int) -> None:
-    """Signal the processes of `target`, skipping any that have exited."""
+    """Signal a Slurm job's script or its steps, as listed in their PID files. Skips those that have exited."""
     directory = f"{state_directory(task_directory)}/{target}"
     with suppress(OSError):
         for name in os.listdir(directory):
@@ -57,6 +57,7 @@ def send_signal(task_directory: str, target: Target, signal_number: int) -> None
 
 
 def _read_pids(path: str) -> list[int]:
+    """Return the PIDs in a Slurm job's PID file, or [] if it is unreadable or malformed. Never blocks on a FIFO."""
     try:
         with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb", buffering=0) as file:
             return [int(token) for token in (file.read(PID_FILE_BYTES_MAX) or b"").split()]

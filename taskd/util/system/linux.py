@@ -75,9 +75,10 @@ def release_free_memory() -> None:
 
 
 def lock_code_pages() -> None:
-    """Lock the pages of this executable and its libraries in memory as they are faulted in: see mlock2(2).
+    """Keep this process's code and libraries in RAM, so that the daemon stays responsive when memory runs out.
 
-    Pages beyond RLIMIT_MEMLOCK stay unlocked. This is a no-op with glibc older than 2.27.
+    The kernel would otherwise evict code before it kills a task. Pages are locked as they are faulted in (mlock2(2)),
+    up to RLIMIT_MEMLOCK. This is a no-op with glibc older than 2.27.
     """
     if not hasattr(_libc, "mlock2"):
         return

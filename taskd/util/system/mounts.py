@@ -74,6 +74,7 @@ def _read_fstab() -> Iterator[tuple[str, list[str]]]:
 
 
 def _read_table(path: str) -> list[list[str]]:
+    """Return the whitespace-separated fields of each line of a mount table, or [] if it cannot be read."""
     try:
         with open(path, "rb") as file:
             return [[os.fsdecode(field) for field in line.split()] for line in file]

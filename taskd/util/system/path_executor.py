@@ -31,6 +31,11 @@ class PathExecutor:
     """
 
     def __init__(self, description: str, consequence: str) -> None:
+        """Prepare to run blocking calls on a disk that may hang, in one background thread.
+
+        `description` says what is on that disk and `consequence` what a hang prevents. Both go into the problem that
+        reports a hang.
+        """
         self.on_recovered: Callable[[], object] = lambda: None  # called when a timed-out call finally returns
         self._description = description
         self._hang_message = f"{consequence}, because the disk of {description} is not responding"
@@ -41,8 +46,9 @@ class PathExecutor:
         self._hanging_call: asyncio.Future[Any] | None = None  # the call that was running when a caller timed out
 
     async def run(self, call: Callable[[], Result]) -> Result:
-        """Run `call` in the worker thread. Raises DiskUnresponsive after HANG_TIMEOUT_S, OSError, or whatever `call`
-        raises.
+        """Run a blocking file operation in this path's own thread, so that a hung disk cannot block the loop.
+
+        Raises DiskUnresponsive after HANG_TIMEOUT_S, OSError, or whatever `call` raises.
         """
         future = Future[Result]()
         try:

@@ -145,7 +145,11 @@ def socket_candidates(explicit: str | None = None) -> list[str]:
 
 
 def find_access(explicit: str | None = None, socket: str | None = None) -> str | None:
-    """Return the access file to use, if any: `explicit`, or TASKD_ACCESS unless `socket` is set. Raises ConfigError."""
+    """Return the path of the access file that points a client to a remote daemon, or None to use a local socket.
+
+    That is `explicit`, or else TASKD_ACCESS unless `socket` is given. Raises ConfigError if the environment specifies
+    both a socket and an access file.
+    """
     if explicit or socket:
         return explicit
     if os.environ.get(SOCKET_VARIABLE) and os.environ.get(ACCESS_VARIABLE):

@@ -52,7 +52,10 @@ def read_private(path: Path, *, may_be_mounted: bool = False) -> str | None:
 
 
 def _is_mounted_secret(path: Path, status: os.stat_result) -> bool:
-    """Whether a file is a read-only secret, as provided by containers and systemd, that tasks cannot read."""
+    """Whether a file is a read-only secret, as provided by containers and systemd, that tasks cannot read.
+
+    Such a file is accepted even though its mode is not owner-only.
+    """
     is_trusted = status.st_uid in _trusted_uids(path.parent)
     is_read_only_by_mode = is_trusted and not status.st_mode & 0o222
     is_read_only = is_read_only_by_mode or os.statvfs(path).f_flag & os.ST_RDONLY

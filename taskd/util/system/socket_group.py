@@ -13,7 +13,10 @@ RESTART_COMMAND = "sudo systemctl restart taskd-tasks taskd@worker"
 
 
 def members() -> list[str]:
-    """Return the group's members, excluding taskd's service accounts. Empty if the group does not exist."""
+    """Return the users in the Unix group that may use the system service's socket, except service accounts.
+
+    Empty if the group does not exist.
+    """
     try:
         users = grp.getgrnam(GROUP).gr_mem
     except KeyError:

@@ -141,6 +141,7 @@ class _BlockingFile(io.FileIO):
     """Blocks while the pipe is full, even if another process has set O_NONBLOCK on it."""
 
     def write(self, data: Any, /) -> int:
+        """Write to stdout or stderr, waiting while the pipe is full even if another process set O_NONBLOCK."""
         while True:
             try:
                 written: int | None = super().write(data)

@@ -110,10 +110,10 @@ def stash_loader_variables(environ: MutableMapping[str, str]) -> None:
 
 
 def attach_to_loader(environ: MutableMapping[str, str]) -> None:
-    """Tie this process to the loader of the one-file executable.
+    """Make this process stop if its parent, the bootloader of the one-file executable, is killed.
 
-    The loader remains our parent, forwards signals, and removes the unpacked files on exit. If it is killed, this
-    process must stop too. WATCHDOG_PID refers to the loader, so it is changed to our PID.
+    The bootloader remains our parent, forwards signals, and removes the unpacked files on exit. systemd's WATCHDOG_PID
+    refers to it, and is changed to our PID so that we send the watchdog pings.
     """
     from taskd.util.system import linux  # noqa: PLC0415 # The CLI also imports this module on macOS and Windows.
 

@@ -35,6 +35,7 @@ class Leases:
         self.directory = directory
 
     def get(self, user: str) -> Lease | None:
+        """Return the lease that assigns a pooled system user to a task owner, or None if missing or malformed."""
         try:
             with open(self._lease_path(user), encoding="utf-8") as file:
                 return Lease(**json.load(file))

@@ -100,7 +100,10 @@ class _JournalState:
 
 
 def _snapshot_records(first: _JournalChange, ended: list[AttemptEnded]) -> Iterator[bytes]:
-    """Yield the record `first`, and then the outcomes in records of about RECORD_BYTES each."""
+    """Yield the records of a compacted journal: `first`, then the unacknowledged outcomes in `ended`.
+
+    `first` holds the rest of the live state. The outcomes are split into records of about RECORD_BYTES each.
+    """
     yield pack_record(_encode(first))
     batch: list[AttemptEnded] = []
     size_bytes = 0
@@ -294,7 +297,10 @@ class _Rewrite:
     """A new file that will replace the journal. It is synced first, so that durable outcomes stay durable."""
 
     def __init__(self, path: Path, records: Iterator[bytes], old_bytes: int) -> None:
-        """`records` replace the first `old_bytes` of the old file."""
+        """Prepare to compact the journal at `path` into a new file.
+
+        `records` hold the live state, and replace the first `old_bytes` of the old file.
+        """
         self.path = path.with_name(path.name + ".new")
         self.fd = -1
         self.size_bytes = 0
@@ -302,7 +308,7 @@ class _Rewrite:
         self._old_bytes = old_bytes
 
     def run(self) -> None:
-        """Write the new file and sync it. Runs in the journal's thread. Raises OSError."""
+        """Write the compacted journal to a new file and fsync it. Runs in the journal's thread. Raises OSError."""
         flags = os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
         self.fd = os.open(self.path, flags, 0o600)
         self._write(MAGIC)
@@ -332,7 +338,10 @@ class _Rewrite:
 
 
 def _replay(path: Path) -> tuple[_JournalState, int, Ending]:
-    """Replay the journal. Return its state, the number of valid bytes, and what follows them."""
+    """Rebuild the worker's state from its journal file, up to the first invalid record.
+
+    Returns the state, the length of the valid prefix, and an `Ending` that tells whether the rest is corrupt.
+    """
     state = _JournalState()
     with path.open("rb") as file:
         records = RecordReader(file)
@@ -349,7 +358,7 @@ def _replay(path: Path) -> tuple[_JournalState, int, Ending]:
 
 
 def _quarantine_tail(path: Path, from_byte: int) -> JournalCorruption:
-    """Durably copy everything from `from_byte` onward to `PATH.damaged`."""
+    """Durably copy the journal's corrupt tail, from `from_byte` on, to `PATH.damaged` before it is truncated."""
     target = path.with_name(path.name + ".damaged")
     size_bytes = 0
     with path.open("rb") as source, open(target, "wb", opener=_open_private) as destination:

@@ -77,6 +77,7 @@ class RecordReader:
         self.ending = Ending.TORN if is_torn or self._is_zero_from(self.valid_bytes) else Ending.CORRUPT
 
     def _is_zero_from(self, offset: int) -> bool:
+        """Whether the file holds only zero bytes from `offset` on, as a machine crash during a write can leave."""
         self._file.seek(offset)
         while chunk := self._file.read(_CHUNK_BYTES):
             if chunk.count(0) < len(chunk):

@@ -273,6 +273,7 @@ class CommandRunner:
             self._on_progress([started], [])
 
     def on_exited(self, exit_event: ProcessExited) -> None:
+        """Finish the attempt whose process the supervisor reports as exited."""
         self._finish(
             exit_event.name,
             Outcome(exit_event.outcome),
@@ -334,9 +335,9 @@ def _choose_directory(key: AttemptKey, spec: TaskSpec) -> str:
 
 
 def _may_drop_report(spec: TaskSpec) -> bool:
-    """Whether the task may have more attempts than its record keeps reports for.
+    """Whether the leader may discard this task's older attempt reports, because it can have many attempts.
 
-    Short output is normally stored only in the attempt's report, so it must then also be kept in a file.
+    Short output is normally stored only in the attempt's report, so the worker must then keep it in a file too.
     """
     return spec.retries >= REPORTS_KEPT or spec.resumes
 

@@ -134,6 +134,7 @@ class DirectCalls:
         self._session: aiohttp.ClientSession | None = None
 
     async def open(self) -> None:
+        """Create the HTTP session, configured so that a request is never silently resent."""
         self._session = aiohttp.ClientSession(
             # Use one connection per call. A server may close an idle connection just as it is reused, and it would then
             # be unknown whether the request arrived.
@@ -171,6 +172,10 @@ class HttpRunner:
         await self._calls.open()
 
     def start(self, requests: list[LaunchRequest]) -> None:
+        """Start an HTTP call in the background for each attempt.
+
+        The start is reported separately only if the call lasts STARTED_AFTER_S, so a short call costs just one report.
+        """
         loop = asyncio.get_running_loop()
         started_utc = time.time()
         for request in requests:

@@ -50,7 +50,11 @@ class CallsAsTaskUser:
         """No-op: processes are started on demand."""
 
     async def call(self, key: AttemptKey, spec: TaskSpec) -> CallResult:
-        """Make an attempt's call in the process for its owner and origin."""
+        """Make an attempt's HTTP request from a helper process, so that it does not have the daemon's privileges.
+
+        There is one helper per task owner and `origin` (whether a scheduler or a worker submitted the task), started on
+        demand.
+        """
         # A service's URL may contain a password. Without an origin, the process runs as the handler user, so the
         # owner's commands cannot read its memory.
         origin = spec.origin if spec.type == "http" else ""
@@ -70,9 +74,10 @@ class CallsAsTaskUser:
             await asyncio.wait([process.exited for process in self._processes], timeout=CLOSE_TIMEOUT_S)
 
     def _get_or_start_process(self, owner: str, origin: str) -> HttpProcess:
-        """Find or start the process for this owner and origin. Raises OSError.
+        """Find or start the helper process that makes HTTP calls as the task user for this owner and origin.
 
         Before starting one, all idle processes except the most recent IDLE_PROCESSES_MAX are stopped, to save memory.
+        Raises OSError.
         """
         usable = [process for process in self._processes if process.is_usable]
         for process in usable:
@@ -157,6 +162,7 @@ class HttpProcess:
         return self._response_count if self._response_count > 0 and self._requests.has_unread_data else None
 
     def _on_hung(self) -> None:
+        """Stop the process because it no longer reads its requests, so that a new one replaces it."""
         log_runner_event(
             logging.WARNING,
             "a process for HTTP calls is not accepting calls and is being replaced",

@@ -13,9 +13,9 @@ from taskd.worker.runner.http_processes import TRUST_VARIABLES
 
 
 def as_command(request: LaunchRequest) -> LaunchRequest:
-    """Rewrite a launch request to run taskd/integrations/notify/main.py.
+    """Turn a notification task into an ordinary command that runs taskd/integrations/notify/main.py.
 
-    The address is passed on stdin, because other processes can read arguments and environment variables.
+    The recipient's address is passed on stdin, because other processes can read arguments and environment variables.
     """
     spec = request.spec
     variables = {name: os.environ[name] for name in TRUST_VARIABLES if name in os.environ}

@@ -146,10 +146,10 @@ class PythonRunner:
             self.start_with_files(request, ())
 
     def start_with_files(self, request: LaunchRequest, input_fds: Sequence[int]) -> None:
-        """Start an attempt whose input files are already open.
+        """Start a Python function attempt whose input files are already open, reusing a process if possible.
 
-        `input_fds` holds the descriptors of `spec.files.needed`, followed by that of TASKD_INPUTS if the task has one.
-        The caller closes them.
+        `input_fds` holds the descriptors of `spec.files.required_archives`, followed by that of TASKD_INPUTS if the
+        task has one. The caller closes them.
         """
         names = request.spec.files.required_archives if request.spec.files is not None else ()
         archive_fds = input_fds[: len(names)]
@@ -195,9 +195,10 @@ class PythonRunner:
         self.finished_buffer.close()
 
     def _build_reuse_key(self, spec: TaskSpec) -> ProcessKind:
-        """Return the reuse key of the process that this task needs.
+        """Return everything that must match for this task to run in an existing Python process.
 
-        Raises msgspec.DecodeError or ValueError if the params are invalid.
+        That includes the owner, the Executor, the interpreter and the uploaded modules. Raises msgspec.DecodeError or
+        ValueError if the params are invalid.
         """
         params = _decode_params(spec.params)
         files = spec.files or FilesSpec()
@@ -311,15 +312,16 @@ class PythonProcess:
         self._timer = self._loop.call_later(delay_s, callback)
 
     def _pending_read_marker(self) -> int | None:
-        """Return the reply count while a sent task is unread, otherwise None.
+        """Return the reply count while the process has not read the task that it was sent, otherwise None.
 
-        HangDetector reports a hang if this value stays the same for too long. The process is not monitored before its
-        first reply or after it has read its task, because both setup and calls can take arbitrarily long.
+        HangDetector polls this, and reports a hang if the value stays the same for too long. None suspends monitoring:
+        before the first reply and after a task has been read, because both setup and calls can take arbitrarily long.
         """
         is_due = self._reply_count > 0 and self.request is not None and self._requests.has_unread_data
         return self._reply_count if is_due else None
 
     def _on_hung(self) -> None:
+        """Kill a process that has stopped accepting calls. A task that it never read reruns without using a retry."""
         log_runner_event(
             logging.WARNING,
             "an Executor process is not accepting calls; replacing it",
@@ -359,7 +361,8 @@ class PythonProcess:
     def _finish(self, outcome: Outcome, report: Report, reply: CallsReply | None = None) -> None:
         """Report the current attempt as finished, with its output.
 
-        The outcomes in `reply` become the task's result, together with the stderr for the client to print.
+        `reply` is the process's response to the task's batch of Executor calls, if it sent one. The calls' outcomes
+        become the task's result, together with the stderr for the client to print.
         """
         assert self.request is not None
         key = self.request.key

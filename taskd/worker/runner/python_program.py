@@ -104,7 +104,11 @@ class Process:
         return reply
 
     def _initialize(self, params: dict[str, Any], payload: dict[str, Any], files: ReceivedFiles) -> None:
-        """Set up for the first task: check the Python version, make modules importable, and run the initializer."""
+        """Set up for the first task: check the Python version, make modules importable, and run the initializer.
+
+        Raises ValueError if the client requires another Python version, and InitializerFailed if the initializer
+        raises.
+        """
         version = f"{sys.version_info[0]}.{sys.version_info[1]}"
         if (required := params.get("version") or version) != version:  # A mismatch could crash or miscompute.
             raise ValueError(
@@ -131,7 +135,10 @@ class Process:
         self._is_started = True
 
     def _update_variables(self, payload: dict[str, Any], files: ReceivedFiles) -> None:
-        """Load the client's global variables into `__main__`, unless the same snapshot of them is already loaded."""
+        """Copy the submitting program's global variables into `__main__`, so that its functions can use them.
+
+        The process is reused across calls, so this is skipped if the same snapshot of the variables is already loaded.
+        """
         if "variables" not in payload or payload["variables"] == self._loaded_snapshot:
             return
         self._loaded_snapshot = None  # If loading fails halfway, no snapshot is complete.
@@ -430,7 +437,11 @@ def _make_importable(files: ReceivedFiles, name: str) -> str:
 
 
 def _is_shared(root: str, inode: int, archive: zipfile.ZipFile) -> bool:
-    """Whether the client's directory `root` is visible on this machine, with identical contents."""
+    """Whether the client's module directory `root` is also mounted here, as on a shared file system.
+
+    If so, modules are imported from it rather than from the unpacked `archive`. It must have the client's `inode` and
+    the same file contents as the archive.
+    """
     try:
         if os.stat(root).st_ino != inode:
             return False
@@ -445,7 +456,10 @@ def _is_shared(root: str, inode: int, archive: zipfile.ZipFile) -> bool:
 
 
 def _make_read_only(directory: str) -> None:
-    """Make writes under `directory` fail, using file modes and, for root, an audit hook."""
+    """Make writes under the extracted copy of the user's modules fail, since files written there would be lost.
+
+    This uses file modes and, for root, an audit hook.
+    """
     for parent, _, names in os.walk(directory):
         for name in names:
             os.chmod(os.path.join(parent, name), 0o500)

@@ -90,7 +90,10 @@ class Runner:
         self._commands.on_journaled(finished)
 
     def start(self, requests: list[LaunchRequest]) -> None:
-        """Start the attempts. Each is reported as finished exactly once."""
+        """Start attempts, first fetching the dependency results, files and secrets of those that need them.
+
+        Each is eventually reported as finished exactly once, even if it cannot start.
+        """
         ready: list[LaunchRequest] = []
         for request in self._apply_steps(requests):
             spec = request.spec
@@ -131,7 +134,10 @@ class Runner:
             runner.start(batch)
 
     def _apply_steps(self, requests: list[LaunchRequest]) -> list[LaunchRequest]:
-        """Apply the preparation steps and return the accepted attempts. The others are reported as rejected."""
+        """Pass launch requests through the pre-launch hooks (`steps`), each of which may modify or reject them.
+
+        Returns the accepted requests. The others are reported as rejected.
+        """
         for step in self._steps:
             accepted = []
             for request in requests:

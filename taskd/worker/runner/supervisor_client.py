@@ -267,9 +267,11 @@ class SupervisorClient:
                 self._fail_start(name, reason)
 
     def _send_start(self, message: msg.StartProcess, files: Sequence[int]) -> None:
-        """Send a start request with a new ticket, which allows withdrawing it until the supervisor accepts it.
+        """Ask the supervisor to start a process, passing it the descriptors in `files`.
 
-        While disconnected, the request is queued, and gets its ticket when it is sent.
+        The request carries a ticket: an eventfd that only one side can consume, either the supervisor to start the
+        process or the worker to withdraw the request. While disconnected, the request is queued, and gets its ticket
+        when it is sent.
         """
         if self._has_protocol_mismatch:
             close_all(files)
@@ -290,7 +292,11 @@ class SupervisorClient:
         self._send(message, [*files, supervisor_end])
 
     def _withdraw(self, name: str) -> bool:
-        """Cancel a start request. Return False if the supervisor has already accepted it."""
+        """Cancel the request to start process `name`. Return False if the supervisor has already accepted it.
+
+        A request that was sent carries a ticket that only one side can acquire, which settles the race with the
+        supervisor.
+        """
         if name in self._start_tickets:
             return acquire_ticket(self._start_tickets.pop(name))
         for index, (message, files) in enumerate(self._unsent_messages):
@@ -467,6 +473,10 @@ class SupervisorClient:
         return self._directory / "supervisor.log"
 
     def _spawn_supervisor(self) -> subprocess.Popen[bytes]:
+        """Start a supervisor in a separate session, so that it and its tasks can outlive this worker.
+
+        Called when there is no running supervisor to connect to.
+        """
         settings = msgspec.structs.replace(
             self._settings, directory=str(choose_task_root(Path(self._settings.directory)))
         )
@@ -498,6 +508,7 @@ class SupervisorClient:
             self._loop.remove_reader(stream.fileno())
 
     def _disconnect(self) -> None:
+        """Close the connection to the supervisor, if any, and complete a pending machine check with no findings."""
         if self._channel is not None:
             self._channel.close()
             self._channel = None
@@ -541,7 +552,11 @@ class SupervisorClient:
                 self._on_exited(exit_event)
 
     def _on_exited(self, exit_event: msg.ProcessExited) -> None:
-        """Pass a process exit to its listener, or buffer it until `resume` attaches one."""
+        """Pass a process exit that the supervisor reported to the process's listener.
+
+        A process that predates this worker has no listener until `resume` attaches one, so its exit is buffered. The
+        exit of a process that was already reported as lost is discarded.
+        """
         self._drop_ticket(exit_event.name)
         self._last_signals.pop(exit_event.name, None)
         if (listener := self._listeners.pop(exit_event.name, None)) is not None:
@@ -592,7 +607,10 @@ class SupervisorClient:
             self._machine_check = None
 
     async def _keep_connected(self) -> None:
-        """Reconnect whenever the connection is lost, and detect an unresponsive supervisor. Runs until cancelled."""
+        """Reconnect to the supervisor whenever the connection is lost, and probe it for hangs. Runs until cancelled.
+
+        A supervisor that runs different code than this worker, as after an upgrade, is replaced once it is idle.
+        """
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(PROBE_S):
@@ -609,8 +627,9 @@ class SupervisorClient:
                 self._probe()
 
     def _probe(self) -> None:
-        """Count one more interval without a supervisor message, to detect a hang. Send a liveness probe in the
-        first.
+        """Count another interval of silence from the supervisor, and declare it hung after too many.
+
+        The first silent interval sends a liveness probe, to give an idle supervisor something to answer.
         """
         if not self._silent_probes:
             self._send(msg.Probe())
@@ -619,9 +638,10 @@ class SupervisorClient:
             self.failure_reason = f"it has not responded for {SILENT_PROBES_MAX * PROBE_S:g} s"
 
     async def _reconnect(self) -> None:
-        """Reconnect, retrying indefinitely, and then send the messages queued in the meantime.
+        """Reconnect to the supervisor, retrying indefinitely, and then send the messages queued in the meantime.
 
-        A process is reported as lost as soon as one connection attempt fails, or if the supervisor no longer holds it.
+        A task process is reported as lost as soon as one connection attempt fails, or if the supervisor no longer has
+        it. If it turns out to be still running, it is killed.
         """
         held: set[str] = set()
         known = set(self._listeners)

@@ -59,7 +59,10 @@ class TaskProcess:
         return descriptor
 
     def add_reply_pipe(self, on_frame: Callable[[bytes], None], on_unreadable: Callable[[], None]) -> ResponsePipe:
-        """Give the process a pipe for its replies."""
+        """Give the process a pipe for its replies, as its next file descriptor.
+
+        `on_frame` gets each reply. `on_unreadable` is called if one cannot be decoded, and reading then stops.
+        """
         pipe = self._worker_ends.enter_context(closing(ResponsePipe(on_frame, on_unreadable)))
         self._pipe_positions.append(len(self._passed_descriptors))
         self._pipes.append(pipe)

@@ -235,6 +235,10 @@ class Worker:
             self._lose_leader()
 
     def _lose_leader(self) -> None:
+        """Stop following a leader that disconnected or stepped down, and notify the schedulers.
+
+        Attempts keep running, and are reported when the worker registers with the next leader.
+        """
         self.leader = None
         self._is_registered = False
         self._timers.clear("inventory")
@@ -255,7 +259,7 @@ class Worker:
 
     @property
     def _effective_offer(self) -> msg.Offer:
-        """The offer to report to the leader. It has no slots while the worker restarts or stops."""
+        """The capacity to advertise to the leader: the normal offer, but with no slots while restarting or stopping."""
         if self._keeps_tasks:
             return replace(self.offer, slots=0, unavailable_reason="restarting", unavailable_code="restart")
         if self.is_stopping:
@@ -358,7 +362,10 @@ class Worker:
             )
 
     def on_acknowledged(self, sender: int, message: msg.Acknowledged, now: float) -> None:
-        """Drop the outcomes that the leader has recorded."""
+        """Stop retaining the attempt outcomes that the leader has confirmed it recorded.
+
+        Before that, queued attempts of task groups that keep failing on this worker are handed back to the leader.
+        """
         # Do this first, because the acknowledgment releases failing task groups. The attempts waiting here were sent
         # before the leader saw the failures.
         self._requeue_failing_groups(now)
@@ -475,7 +482,11 @@ class Worker:
     # -- Node events ---------------------------------------------------------------------------------------------------
 
     def on_offer_changed(self, event: ev.OfferChanged, now: float) -> None:
-        """Apply a new offer. All waiting attempts are requeued because they may no longer fit."""
+        """Apply a change in what this worker can run (its offer), and advertise it to the leader.
+
+        All waiting attempts go back to the leader, because they may no longer fit. Running attempts are preempted only
+        if the event requests it. Updates that change only `services` are rate-limited.
+        """
         previous_offer = self.offer
         self.offer = self._trimmed_offer(event.offer)
         self._run_queue.set_offer(self.offer)
@@ -577,7 +588,11 @@ class Worker:
 
     @property
     def has_stopped(self) -> bool:
-        """Whether nothing is left to do after StopRequested."""
+        """Whether a requested shutdown has finished, so that the daemon may exit.
+
+        A restart leaves commands running, and waits only for the other attempts or a timeout. A full stop waits for all
+        attempts, and then for a limited time until the leader acknowledges their outcomes.
+        """
         has_timed_out = self._timers.get("stop") is None
         if self._keeps_tasks:
             return has_timed_out or all(map(self._survives_restart, self._running.values()))
@@ -620,7 +635,11 @@ class Worker:
                 self._kill_stalled_attempts()
 
     def _on_attempt_deadline(self, kind: str, key: msg.AttemptKey, running: LaunchedAttempt, now: float) -> None:
-        """Terminate an attempt on timeout or worker shutdown, or kill it once its grace period expires."""
+        """Handle an attempt's expired timer, whose `kind` is "timeout", "stop" (worker shutdown) or "grace".
+
+        The first two ask the attempt to terminate. When the grace period expires it is killed, except that a forced
+        stop aborts the result upload of a command that would not survive a restart.
+        """
         if kind == "timeout":
             running.outcome_override = Outcome.TIMEOUT
             self._terminate(key, now, running.spec.grace_s)
@@ -649,9 +668,9 @@ class Worker:
                 self._effects.append(Kill(key))
 
     def _resend_overdue_outcomes(self) -> None:
-        """Resend outcomes that were already unacknowledged at the last inventory.
+        """Resend outcomes that were already unacknowledged when we last sent the leader our list of attempts.
 
-        The leader may have learned of their tasks since then.
+        A leader does not acknowledge an attempt that it does not know, but it may have learned of the task since then.
         """
         previously_unacknowledged = self._unacknowledged_at_last_inventory
         unacknowledged = self._unacknowledged
@@ -736,7 +755,7 @@ class Worker:
                 self._requeue(key, now, DELIVERY_BACKLOG_ERROR)
 
     def _send_reports(self, now: float) -> None:
-        """Send the batch of reports if it is due. Otherwise set a timer for it."""
+        """Send the leader the batched reports of started and finished attempts if due, or set a timer for them."""
         # Throttled calls start only as fast as in-flight calls finish, regardless of free slots.
         parallelism = len(self._running) if self._run_queue.has_throttled_calls else self.offer.slots
         due_at = self._report_batch.due_at(len(self._run_queue), parallelism)

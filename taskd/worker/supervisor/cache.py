@@ -117,7 +117,10 @@ class WorkerCache:
             )
 
     def unpacked_parts(self, parts: msg.DataParts) -> list[str]:
-        """Return which of these data archives are already unpacked in a complete cache directory of their owner."""
+        """Return which of these `--data` archives are fully unpacked in their owner's cache on this worker.
+
+        The worker need not download or keep those archives.
+        """
         complete = [directory for directory in self._scan_directories() if directory.is_data and directory.is_complete]
         digests = {digest for directory in complete for digest in directory.sizes}
         users = {(directory.uid, parts.owner, parts.origin) for directory in complete}
@@ -128,11 +131,11 @@ class WorkerCache:
         return list(filter(is_unpacked, parts.names))
 
     def find_parts(self, requested: RequestedDirectories, shim: ShimKey) -> dict[str, str]:
-        """Map each data archive (part) that still needs unpacking to the owner's latest directory that already contains
-        it.
+        """Find already unpacked copies of the data archives (parts) that an attempt needs, in the owner's cache.
 
-        The shim hard-links the files from there instead of unpacking them. That directory is not reserved, so that an
-        old version of the data never prevents a new one from fitting.
+        Returns the most recently used directory for each part, so that the shim can hard-link the files instead of
+        unpacking them. That directory is not reserved, so that an old version of the data never prevents a new one from
+        fitting.
         """
         incomplete = (
             sizes
@@ -172,10 +175,10 @@ class WorkerCache:
         return path
 
     def trim(self, data_bytes_max: int) -> None:
-        """Remove unused directories, least recently used first.
+        """Evict unused data sets and Python environments from the cache, least recently used first.
 
-        Data is removed while its total size exceeds `data_bytes_max`. Any directory is removed after UNUSED_S_MAX or
-        beyond UNUSED_MAX. Data left incomplete by a killed shim is always removed.
+        Data sets are removed while their total size exceeds `data_bytes_max`. Any directory is removed after
+        UNUSED_S_MAX or beyond UNUSED_MAX. Data left incomplete by a killed shim is always removed.
         """
         if not os.path.isdir(self._directory):
             return
@@ -271,6 +274,10 @@ def _scoped_hash(value: object, uid: int, owner: str, origin: str) -> str:
 
 
 def _read_directory(dir_entry: os.DirEntry[str]) -> _CachedDirectory:
+    """Describe a cached data set or environment for eviction: its last use, owner, size and completeness.
+
+    Sizes come from recorded metadata, so the tree is not walked.
+    """
     status = dir_entry.stat(follow_symlinks=False)
     recorded = recorded_usage(dir_entry.path)
     is_data = dir_entry.name.startswith("data-")

@@ -49,7 +49,10 @@ class Cgroup:
         return os.open(self.path / "cgroup.procs", os.O_WRONLY | os.O_CLOEXEC)
 
     def open_freezer(self) -> int | None:
-        """Open cgroup.freeze, to which any user can then write "1". Return None before Linux 5.2. Raises OSError."""
+        """Open cgroup.freeze, so that the unprivileged shim can pause the task's processes for a snapshot.
+
+        Any user who has the descriptor can write "1" to it. Returns None before Linux 5.2. Raises OSError.
+        """
         try:
             return os.open(self.path / "cgroup.freeze", os.O_WRONLY | os.O_CLOEXEC)
         except FileNotFoundError:
@@ -125,7 +128,10 @@ class CgroupTree:
         _write_control_file(group.path / "cgroup.procs", "0")
 
     def shared_shim_group(self) -> Cgroup:
-        """Return the cgroup for shims that left their dedicated one, creating it if needed. Raises OSError."""
+        """Return the cgroup that a shim moves to when it leaves its own to a large attempt (see shim_group.py).
+
+        Creates it if needed. Raises OSError.
+        """
         group = Cgroup(self.path / _SHARED_SHIM_GROUP)
         with contextlib.suppress(FileExistsError):
             _create_readable_group(group.path)
@@ -186,7 +192,10 @@ def set_up_delegated_tree(
 
 
 def _create_subgroups(path: Path, available: frozenset[str], pid: int) -> Path:
-    """Move the daemon to its leaf, and return the group for tasks with the `available` controllers. Raises OSError."""
+    """Split the delegated cgroup `path` into a leaf for process `pid` and a group for tasks; return the latter.
+
+    The tasks get the `available` controllers, and the machine's memory minus a reserve. Raises OSError.
+    """
     leaf = path / _DAEMON_LEAF
     leaf.mkdir(exist_ok=True)
     _write_control_file(leaf / "cgroup.procs", str(pid))

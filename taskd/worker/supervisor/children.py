@@ -32,6 +32,7 @@ class ChildProcesses:
     """Forks and reaps all children of this process. Raises OSError."""
 
     def __init__(self, loop: Loop) -> None:
+        """Make this process a subreaper, so that it adopts orphaned descendants, and reap children on SIGCHLD."""
         self._loop = loop
         self._forked: dict[int, OnExit] = {}
         self._unkillable: set[int] = set()

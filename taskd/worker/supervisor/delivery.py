@@ -61,9 +61,10 @@ class Delivery:
         return self._progress is not None and not self._progress.files
 
     def record_progress(self, progress: DeliveryProgress, now: float) -> None:
-        """Record the shim's progress, and reset the stall timer if it passes the high-water mark.
+        """Record the progress of a result upload, and reset the stall timer if it got further than ever before.
 
-        A restarted upload counts as progress up to COUNTED_UPLOADS_MAX times. Each part of a snapshot starts afresh.
+        A restarted upload counts as progress only up to COUNTED_UPLOADS_MAX times, so endless retries still time out.
+        Each part of a snapshot starts afresh.
         """
         previous = self._progress
         self._progress = progress
@@ -120,9 +121,10 @@ class Delivery:
         return f"the task had to stop, and its upload made no progress for {limit_s:.0f} s{cause}"
 
     def result_without_files(self, reason: str) -> AssignmentFinished:
-        """Return the attempt's outcome for an abandoned delivery. `reason` completes a "because ..." clause.
+        """Return the attempt's outcome when its result upload is abandoned, with a warning about the files.
 
-        A success without its files does not count, so the task runs again unless it was cancelled.
+        `reason` completes a "because ..." clause. A success without its files does not count, so the task runs again
+        unless it was cancelled.
         """
         progress = self._progress
         if progress is None:

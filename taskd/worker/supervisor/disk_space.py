@@ -79,7 +79,11 @@ class DiskSpaceMonitor:
         ]()  # (time, amount) of space recently freed by evictions and deliveries
 
     def measure(self) -> DiskState:
-        """Measure the disk and record whether it is low on space, critical or full. On error, reuse the last result."""
+        """Measure the free disk space, and update when the disk was last low on space, critical or full.
+
+        The critical state has hysteresis: it starts below `pressure_bytes` and ends at `recovery_bytes`. On error, the
+        last measurement is reused.
+        """
         with contextlib.suppress(OSError):
             self._disk = measure_disk(self._directory)
         if self._disk.is_low_on_space:
@@ -153,7 +157,11 @@ class DiskSpaceMonitor:
         self._loop.call_later(EVICTION_WAIT_S, lambda: self._complete_request(call))
 
     def after_response(self, callback: Callable[[], None]) -> None:
-        """Run `callback` once the latest space request completes, or immediately if none is pending."""
+        """Run `callback` once the worker has responded to our latest request to free disk space.
+
+        It runs immediately if no request is pending. This delays the report of a finished attempt until eviction is
+        done.
+        """
         if self._pending_requests:
             self._pending_requests[max(self._pending_requests)].append(callback)
         else:
@@ -165,7 +173,10 @@ class DiskSpaceMonitor:
             self._record_freed(DiskUsage.total(item.usage for item in message.items))
 
     def on_response(self, response: msg.FreeSpaceResponse) -> None:
-        """Complete an eviction request, and flag disk pressure if further eviction cannot free enough space."""
+        """Handle the worker's response to our request to free disk space by evicting files.
+
+        Sets `has_pressure` if space is critical and would not recover even if everything removable were evicted.
+        """
         self._removable = response.removable
         disk = self.measure()
         if self._is_critical and disk.free.plus(response.removable).size_bytes < disk.recovery_bytes:
@@ -179,7 +190,10 @@ class DiskSpaceMonitor:
         self._next_request_at = 0.0
 
     def _complete_request(self, call: int) -> None:
-        """Complete a request after a response or timeout, and schedule its callbacks."""
+        """Finish a request for the worker to free disk space, and schedule the callbacks that wait for it.
+
+        Called on both the response and the timeout; the second call is a no-op.
+        """
         if call in self._pending_requests:
             self._free_at_last_response = self.measure().free
             self._next_request_at = time.monotonic() + REQUEST_INTERVAL_S
@@ -286,7 +300,10 @@ class DiskSpaceMonitor:
         return True
 
     def _record_freed(self, usage: DiskUsage) -> None:
-        """Record freed space, and drop records that are too old to explain a task failure."""
+        """Record disk space that an eviction or a finished upload just freed, and drop old records.
+
+        The records help decide whether a task that just failed ran out of space that was only temporarily taken.
+        """
         now = time.monotonic()
         self._recently_freed.append((now, usage))
         while self._recently_freed[0][0] < now - FULL_DISK_S - 2 * EVICTION_WAIT_S:

@@ -38,9 +38,9 @@ class LargestHomeCheck:
         self._next_measure_at = 0.0  # monotonic
 
     def problems(self) -> list[Problem]:
-        """Return the largest-home problem from the last measurement, or [] if the disk has enough space.
+        """Return a problem naming the largest home directory of the task users, or [] if the disk has enough space.
 
-        Also starts the next measurement when it is due.
+        The result is from the last background measurement. This also starts the next one when it is due.
         """
         with contextlib.suppress(OSError):  # No user is leased, or the helper cannot be forked.
             if shutil.disk_usage(self._leases.directory).free >= LOW_SPACE_BYTES:
@@ -50,7 +50,10 @@ class LargestHomeCheck:
         return self._last_problems
 
     def _start_helper(self) -> None:
-        """Start measuring the homes in the background. Raises OSError."""
+        """Measure the task users' home directories in a helper process, to report the largest when space is low.
+
+        Raises OSError.
+        """
 
         def on_result(result: bytes) -> None:
             self._last_problems = _decode(result) if result else []
@@ -63,9 +66,10 @@ class LargestHomeCheck:
 
 
 def _measure_homes(leases: Leases) -> list[Problem]:
-    """Measure all homes, and return a problem for the largest if it exceeds the free space and REPORTED_BYTES_MIN.
+    """Measure the pool users' home directories, and return a problem if the largest is filling the disk.
 
-    Each home gets an equal share of the remaining time, so that a huge one cannot hide the others. Raises OSError.
+    It is reported if it exceeds both the free space and REPORTED_BYTES_MIN. Each home gets an equal share of the
+    remaining time, so that a huge one cannot hide the others. Raises OSError.
     """
     leased = leases.all()
     deadline = time.monotonic() + MEASURE_S_MAX

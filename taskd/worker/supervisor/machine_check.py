@@ -44,7 +44,11 @@ _decode_problems = msgspec.msgpack.Decoder(list[Problem]).decode
 
 
 def error_type(error: Exception) -> str:
-    """Return the error type to report for an exception that prevented an attempt's start or delivery."""
+    """Return the error type to report for an exception that prevented an attempt's start or result upload.
+
+    That is MACHINE_ERROR if the machine is at fault, so that the attempt is requeued or counts as lost instead of
+    failing. Otherwise it is the exception's class name.
+    """
     machine_errnos = (*_DISK_ERRNOS, *_LOST_SERVER_ERRNOS, *_LIMIT_ERRNOS)
     if isinstance(error, FilesCorrupt) or (isinstance(error, OSError) and error.errno in machine_errnos):
         return MACHINE_ERROR
@@ -69,7 +73,10 @@ def check_space(path_or_fd: str | int, name: str, margin: int = 1) -> Problem | 
 
 
 def check_disk(directory: str, name: str, margin: int) -> Problem | None:
-    """Return a problem if `directory` is not writable. `name` is the path to display. Blocks if the disk hangs."""
+    """Return a problem if `directory` has too little free space or a test write fails, otherwise None.
+
+    `name` is the path to display, and `margin` multiplies the space that must be free. Blocks if the disk hangs.
+    """
     path = f"{directory}/.write-test"
     try:
         if problem := check_space(directory, name, margin):
@@ -116,7 +123,7 @@ def check_descriptors(process_name: str, margin: int) -> Problem | None:
 
 
 def check_processes(process_name: str, pid: int, margin: int) -> Problem | None:
-    """Return a problem if this process has almost reached its process limit.
+    """Return a problem unless this process can still start `margin` times FREE_PROCESSES_MIN more processes.
 
     The check starts threads, which are cheaper and count against the same limits. `process_name` and `pid` identify the
     process to mention in the problem.
@@ -138,6 +145,7 @@ def check_processes(process_name: str, pid: int, margin: int) -> Problem | None:
 
 
 def _process_problem(process_name: str, pid: int) -> Problem:
+    """Build the problem report for a taskd process that cannot fork, with advice on finding the limit."""
     advice = (
         "kill processes of the user who has the most: ps -eLo user= | sort | uniq -c; "
         f"or raise the limit that was reached: prlimit --pid {pid} --nproc; systemctl status {pid}"
@@ -170,7 +178,11 @@ class SupervisorCheck:
         self._user = user
 
     def run(self, margin: int, processes_max: int, on_done: Callable[[list[Problem]], None]) -> None:
-        """Check descriptors, the disk and processes, and pass the problems to `on_done`, possibly before returning."""
+        """Check that the machine has the file descriptors, disk space and processes to start a task.
+
+        `on_done` receives the problems found, possibly before this returns. `margin` multiplies the amount of each
+        resource that must be free.
+        """
         if problem := check_descriptors(_SUPERVISOR, margin):
             on_done([problem])
             return
@@ -193,7 +205,11 @@ class SupervisorCheck:
     def _start_helper(
         self, directory: str, margin: int, processes_max: int, on_problems: Callable[[list[Problem]], None]
     ) -> None:
-        """Check the disk and the process limit in a child process that runs as the task user. Raises OSError."""
+        """Check that a task could write to `directory` and start processes, in a child that runs as the task user.
+
+        `margin` multiplies the amounts that must be free. `on_problems` is called later with the findings. Raises
+        OSError.
+        """
 
         def run_checks() -> bytes:
             self._user.become(processes_max)

@@ -108,6 +108,7 @@ class SupervisorServer:
         self._loop.call_later(GC_INTERVAL_S, self._collect_garbage)
 
     def _send(self, message: msg.SupervisorMessage) -> None:
+        """Send a message to the worker, if one is connected. Progress reports are dropped under backpressure."""
         if self._channel is None:
             return
         is_progress = isinstance(message, msg.News) and any(event.progress for event in message.started)
@@ -121,7 +122,11 @@ class SupervisorServer:
         self._exit_when_done()
 
     def _exit_when_done(self) -> None:
-        """Exit once the connected worker has recorded all outcomes; otherwise it would report them as lost."""
+        """During shutdown, poll until all task processes have exited, then stop the supervisor's event loop.
+
+        If a worker is connected, also wait until it has recorded their outcomes; otherwise it would report them as
+        lost.
+        """
         if self._supervisor.is_idle or (self._channel is None and not self._supervisor.has_processes):
             self._loop.stop()
         else:
@@ -147,6 +152,7 @@ class SupervisorServer:
         self._loop.watch(self._listener.fileno(), lambda _: self._accept())
 
     def _accept(self) -> None:
+        """Accept a connection from a worker daemon, unless its user is not allowed to start tasks."""
         try:
             connection, _ = self._listener.accept()
         except (BlockingIOError, ConnectionError):
@@ -190,6 +196,7 @@ class SupervisorServer:
             self._on_request(channel, message)
 
     def _on_request(self, channel: FrameChannel, message: msg.FromWorker) -> None:
+        """Pass a worker's command, such as starting or stopping a process, to the matching `Supervisor` method."""
         if isinstance(message, msg.Configure):
             self._supervisor.on_configure(message)
         elif isinstance(message, msg.StartProcess):
@@ -311,9 +318,9 @@ def _open_listener(settings: SupervisorSettings) -> socket.socket:
 
 
 def _load_user_pool(settings: SupervisorSettings, task_user: TaskIdentity) -> OwnerUsers | None:
-    """Return the pool of task users, if any.
+    """Return the pool of Unix accounts that gives each owner's tasks a separate user, or None if there is none.
 
-    Only the service's supervisor has one, because daemons look for leases in its directory.
+    Only the system service's supervisor has one, because daemons look for the accounts' leases in its directory.
     """
     if f"{settings.directory}/users" != user_pool.DIRECTORY:
         return None

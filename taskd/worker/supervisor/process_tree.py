@@ -93,8 +93,9 @@ def read_pipe_id(pid: int, descriptor: int) -> str:
 def inodes_open_for_writing(pids: Iterable[int], directory: str) -> set[int]:
     """Return the inodes of the files under `directory` that these processes have open or mapped for writing.
 
-    Files that they write elsewhere are included too, because a container can expose the directory under another path.
-    Those inodes are read from /proc, because `stat` could hang on another disk.
+    Snapshots use this to find files that may still be changing. Files that they write elsewhere are included too,
+    because a container can expose the directory under another path. Those inodes are read from /proc, because `stat`
+    could hang on another disk.
     """
     inodes: set[int] = set()
     for pid in pids:
@@ -249,6 +250,7 @@ def _children_finder() -> Callable[[int], list[int]]:
 
 
 def _listed_children(pid: int) -> list[int]:
+    """Return the PIDs of a process's direct children, from the kernel's per-thread lists in /proc."""
     return [
         int(child)
         for thread in _list_proc_directory(pid, "task")

@@ -59,9 +59,10 @@ class _Index(Struct, forbid_unknown_fields=True):
 
 
 def scratch_name(directory: DirectoryId) -> str:
-    """Return a directory's on-disk name: short digests of (owner, origin) and of the attempt.
+    """Return the name of an attempt's scratch directory: digests of (owner, origin) and of its fencing token.
 
-    Sockets need short paths. With `resume`, the retry chain takes the place of the attempt.
+    The name is short because Unix socket paths inside it have a length limit. All attempts and retries of a `resume`
+    task share one directory, so `fence` then identifies the retry chain.
     """
     return f"{owner_digest(directory.owner, directory.origin)}-{_digest(directory.fence)}"
 
@@ -84,6 +85,7 @@ class ScratchDirectories:
     """The scratch directories in `path`, by `scratch_name`. The constructor raises OSError."""
 
     def __init__(self, children: ChildProcesses, workdirs: Workdirs, path: str) -> None:
+        """Recover the scratch directories that earlier supervisors left in `path`, even those not in the index."""
         self.holders = DirectoryHolders(f"{path}.holders")
         self._children = children
         self._workdirs = workdirs
@@ -107,7 +109,11 @@ class ScratchDirectories:
         return self.holders.resolve_directory(scratch_name(directory))
 
     def last_use(self, name: str) -> LastUse | None:
-        """Return the last use of a `resume` task's directory, or None if it is gone or is not such a directory."""
+        """Return which attempt last ran in a `resume` task's directory, when, and in what state it left it.
+
+        The worker uses this to decide whether to resume from the directory or from a snapshot. Returns None if the
+        directory is gone or does not belong to a `resume` task.
+        """
         if name not in self.holders or self.state(name) == "gone":
             return None
         is_clean = os.path.lexists(f"{self._directory_path(name)}/{CLEAN}")
@@ -121,7 +127,10 @@ class ScratchDirectories:
         return name in self._retained and self._retained[name].is_unsaved
 
     def state(self, name: str) -> DirectoryState:
-        """Return whether a directory is in use, kept or gone. It counts as gone until its command has started."""
+        """Return whether a task's directory is "in_use", "kept" (retained after its command exited) or "gone".
+
+        It counts as gone until its command has started.
+        """
         if name not in self._retained or not os.path.lexists(self._directory_path(name)):
             return "gone"
         if name in self.holders and not self._has_work_directory(name):
@@ -140,10 +149,10 @@ class ScratchDirectories:
     # -- Directory lifecycle -------------------------------------------------------------------------------------------
 
     def create(self, name: str, user: TaskIdentity, *, protects_displaced: bool = False) -> None:
-        """Create an empty directory that only `user` can enter. Raises OSError.
+        """Create an empty scratch directory that only `user` can enter. Raises OSError.
 
-        A retained directory of that name is renamed (see `displace`). An empty directory of the same owner that is
-        awaiting removal is reused.
+        An earlier attempt's retained directory of that name is renamed (see `displace`) and, with `protects_displaced`,
+        protected from eviction. An empty directory of the same owner that is awaiting removal is reused.
         """
         # `resume` attempts share a name, and a worker that lost its journal can receive the same attempt again.
         if name in self._retained and os.path.lexists(self._directory_path(name)):
@@ -209,7 +218,10 @@ class ScratchDirectories:
         return self._directory_path(name)
 
     def release(self, name: str) -> None:
-        """Undo one `acquire`. A retained directory can then reappear in the index, so this marks the index dirty."""
+        """Undo one `acquire`, so that the directory can be evicted once no process uses it.
+
+        The on-disk index omits directories that are in use, so releasing a retained one marks the index dirty.
+        """
         self._in_use[name] -= 1
         if not self._in_use[name]:
             del self._in_use[name]
@@ -226,7 +238,11 @@ class ScratchDirectories:
         self._retained[name].task = task
 
     def retain(self, name: str, usage: DiskUsage | None, ran_s: float, *, is_unsaved: bool = False) -> None:
-        """Retain a directory after its command exits. If `usage` is None, a helper measures it later."""
+        """Keep a scratch directory after its command exits, and record the facts that decide when it is evicted.
+
+        `ran_s` is added to the total time that commands have run in it. `is_unsaved` marks it as holding work that is
+        stored nowhere else. If `usage` is None, a helper measures it later.
+        """
         self.on_command_started(name)
         previous = self._retained[name]
         self._retained[name] = replace(
@@ -327,7 +343,11 @@ class ScratchDirectories:
                 self.remove(item.name)
 
     def _measure_next_batch(self) -> None:
-        """Start a helper that measures one user's unmeasured directories, unless one is running. Raises OSError."""
+        """Measure the disk usage of one user's unmeasured scratch directories in the background. Raises OSError.
+
+        A helper process does it as that user, because the supervisor never opens their files. No-op while a helper is
+        running.
+        """
         if self._is_measuring or not self.unmeasured:
             return
         uids = self._next_to_measure()
@@ -366,7 +386,10 @@ class ScratchDirectories:
     # -- Index ---------------------------------------------------------------------------------------------------------
 
     def save_index(self) -> None:
-        """Write the index if it has changed, omitting directories whose size is unknown or may still change."""
+        """Persist the list of retained scratch directories for the next supervisor, if it changed. Best effort.
+
+        Directories whose size is unknown or may still change are omitted.
+        """
         if self._is_index_saved:
             return
         excluded = {*self._in_use, *self.unmeasured}

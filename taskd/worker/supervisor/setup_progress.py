@@ -29,6 +29,7 @@ class SetupProgress:
     """The setup of one process, from its assignment to a shim until its command starts. Times are monotonic."""
 
     def __init__(self, shim_pid: int, now: float) -> None:
+        """Start tracking the progress of a command's setup, measured from the resource usage of its shim process."""
         self.unpacked_bytes = 0  # by the current step
         self._shim_pid = shim_pid
         self._step = STARTING_STEP
@@ -37,7 +38,7 @@ class SetupProgress:
         self._report_at = now + STARTING_REPORT_AFTER_S
 
     def start_step(self, step: SetupStep, now: float) -> None:
-        """Record that the shim has moved on to `step`."""
+        """Record that an attempt's setup has moved on to `step`, and schedule a progress report about it."""
         self.unpacked_bytes = 0
         self._step = step
         self._report_at = min(self._report_at, now + REPORT_AFTER_S)
@@ -47,10 +48,10 @@ class SetupProgress:
         return now >= self._report_at
 
     def build_report(self, now: float) -> AttemptProgress:
-        """Return the current step's progress for the worker, and schedule the next report.
+        """Return a progress report on the current setup step, such as installing packages, and schedule the next.
 
-        The activity counter increases if the step has done measurable work, which shows the worker that it is not
-        stuck.
+        Its activity counter increases only if the step has done measurable work since the last increase, which shows
+        the worker that it is not stuck.
         """
         self._report_at = now + REPORT_INTERVAL_S
         step = self._step

@@ -77,7 +77,10 @@ class ShimPool:
         self._idle: list[ShimHandle] = []  # longest idle first
 
     def acquire(self, key: ShimKey, listener: ShimListener) -> ShimHandle:
-        """Return an idle or newly forked shim for one assignment. Raises OSError."""
+        """Return a shim to run one task: an idle one with the same user, owner and environment, or a new fork.
+
+        Raises OSError.
+        """
         handle = next((idle for idle in reversed(self._idle) if idle.key == key), None)
         if handle is None:
             handle = self._fork(key)
@@ -153,6 +156,7 @@ class ShimPool:
                 listener.on_shim_message(message)
 
     def _on_exit(self, handle: ShimHandle, status: int) -> None:
+        """Handle a shim's exit: report it as lost if it still has an assignment, or else clean up after it."""
         handle.channel.read_remaining()  # The shim may have reported an outcome before it died.
         if handle.listener is not None:
             handle.listener.on_shim_lost(_describe_exit(status))

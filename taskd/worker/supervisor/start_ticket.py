@@ -10,8 +10,9 @@ import os
 
 
 def make_ticket() -> tuple[int, int]:
-    """Create a one-shot token for a start request, and return descriptors for the worker and the supervisor.
+    """Create an eventfd that only one side can consume, and return descriptors for the worker and supervisor.
 
+    The supervisor consumes it to start a process, and the worker to withdraw the start request, so the two cannot race.
     Raises OSError.
     """
     ticket = os.eventfd(1, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
@@ -23,9 +24,10 @@ def make_ticket() -> tuple[int, int]:
 
 
 def acquire_ticket(descriptor: int) -> bool:
-    """Try to acquire a start request's one-shot token, and return whether the caller was first. Closes the descriptor.
+    """Try to consume a start request's one-shot token, and return whether the caller got it first.
 
-    If the supervisor is first, it starts the process. If the worker is first, the request is withdrawn.
+    The worker and the supervisor share this eventfd to settle a race. If the supervisor is first, it starts the
+    process. If the worker is first, the request is withdrawn. Closes the descriptor.
     """
     try:
         os.eventfd_read(descriptor)

@@ -181,7 +181,10 @@ class SupervisedProcess:
 
     @property
     def written_directories(self) -> list[str]:
-        """The paths of the directories that this process can fill."""
+        """The directories that this process can write to, which are measured to find what is filling the disk.
+
+        Empty if it has no shim, or only reads a task's directory.
+        """
         if self.shim is None or self.start.is_reader:
             return []
         if self._directory_path:
@@ -228,7 +231,10 @@ class SupervisedProcess:
             self._assign_to(self.shim, cache_paths, cgroups)
 
     def _reject_other_users_directory(self) -> None:
-        """Reject the start because the earlier attempt's directory belongs to another system user."""
+        """Reject the start because the earlier attempt's directory belongs to another system user.
+
+        For a `resume` task, the directory is also moved aside, so that the next attempt starts from a snapshot.
+        """
         if self.start.chain:
             with contextlib.suppress(OSError):
                 self._directories.displace(self._directory_name)  # The next attempt starts from a snapshot.
@@ -262,7 +268,7 @@ class SupervisedProcess:
             self._has_freezer = True
 
     def _assign_to(self, shim: ShimHandle, cache_paths: _CachePaths, cgroups: CgroupTree | None) -> None:
-        """Record the start, and send the process and its open files to the shim."""
+        """Hand the command and its open files to a shim, the helper process that runs it, and start the timeout."""
         start = self.start
         self.started_utc = time.time()
         self._started_at = time.monotonic()
@@ -315,9 +321,9 @@ class SupervisedProcess:
             self._timeout_overdue_at = time.monotonic() + until_kill_s + self._overdue_s
 
     def reject_missing_directory(self) -> None:
-        """Reject the start because the earlier attempt's directory is gone.
+        """Reject a start that was to reuse an earlier attempt's directory, because that directory is gone.
 
-        With `resume`, this is a machine error, so that the task gets another attempt that starts from a snapshot.
+        For a `resume` task, this is a machine error, so that the task gets another attempt that starts from a snapshot.
         """
         self.reject(RESUME_DIRECTORY_LOST_ERROR if self.start.chain else DIRECTORY_GONE_ERROR)
 
@@ -331,7 +337,11 @@ class SupervisedProcess:
             self._on_started(msg.ProcessStarted(self.start.name, self.started_utc))
 
     def resend_status(self) -> None:
-        """Resend the latest status. A worker that missed the end of setup would abandon the attempt."""
+        """Send the worker the process's current progress, snapshot status and peak memory, if it has any.
+
+        Used when these change, and for a worker that may have missed them: one that missed the end of setup would
+        abandon the attempt.
+        """
         has_reported = self._progress is not None or self._snapshot_status is not None or self._memory_peak_bytes
         if has_reported and not self._is_finishing:
             self._on_started(
@@ -379,7 +389,11 @@ class SupervisedProcess:
             self.shim.send(message)
 
     def check_deadlines(self, now: float) -> None:
-        """Kill the shim if it is overdue at the monotonic time `now`, and report the current phase's progress."""
+        """Abort an attempt whose shim has missed a deadline, and report slow setup or a blocked shim as progress.
+
+        The shim is the helper process that runs the command. It is overdue if it does not report an outcome in time
+        after a timeout or kill. `now` is monotonic.
+        """
         if self._is_finishing:
             return
         if self._delivery is not None:
@@ -580,10 +594,11 @@ class SupervisedProcess:
         disk_space.after_response(on_space_freed)
 
     def _ran_out_of_space(self, outcome: Outcome, report: Report, since: float) -> bool:
-        """Whether the attempt ran out of disk space without knowing how much it needed.
+        """Whether the attempt failed for lack of disk space, other than by reporting how much it needed.
 
-        The supervisor's measurement must confirm this, because the task's error may concern another disk or be made up.
-        The result is exact only once the removals in progress have finished.
+        If so, freeing space may let a retry succeed. The supervisor's own measurement must confirm this, because the
+        task's error may concern another disk or be made up; for a failed command, a full disk counts from the monotonic
+        time `since`. The result is exact only once the removals in progress have finished.
         """
         if self._is_out_of_space:  # An installer removes its files when it fails, so the disk was full only briefly.
             return not self._free_bytes_needed and self._disk_space.was_low_on_space(self._started_at)

@@ -131,7 +131,11 @@ class Supervisor:
     # -- Worker connections --------------------------------------------------------------------------------------------
 
     def on_connect(self, message: msg.Connect) -> None:
-        """Send a new worker the unrecorded outcomes and the status of the running processes."""
+        """Bring a worker daemon that has just connected up to date, and adopt its environment for new tasks.
+
+        The supervisor outlives worker restarts, so it resends the outcomes that no worker has journaled yet and the
+        status of the running processes.
+        """
         self._process_environment = replace(
             self._process_environment, variables={**message.environment, "TASKD_WORKER": message.worker}
         )
@@ -181,7 +185,11 @@ class Supervisor:
         self._gpus.configure(message.gpus)
 
     def on_start(self, message: msg.StartProcess, files: list[int]) -> None:
-        """Start a process, unless the worker has withdrawn the request or the name is already known."""
+        """Start a process for the worker once pending disk space requests complete, unless it is a duplicate.
+
+        The last of `files` is a one-shot token (an eventfd). If the worker consumed it first, the request is withdrawn
+        and nothing starts.
+        """
         is_withdrawn = not acquire_ticket(files.pop())
         if is_withdrawn or message.name in self._processes or message.name in self._finished_processes:
             close_all(files)
@@ -251,7 +259,11 @@ class Supervisor:
         self._gpus.query(self._process_environment.variables, message.time_max_s)
 
     def check_machine(self, margin: int, on_done: Callable[[list[Problem]], None]) -> None:
-        """Check for problems that prevent processes from starting, and for what is filling the disk."""
+        """Run a health check, and call `on_done` with the problems that block task starts or explain a full disk.
+
+        Any eviction request is completed first, so that reclaimable space is not reported as missing. `margin`
+        multiplies the amount of each resource that must be free.
+        """
         home_problems = self._largest_home.problems() if self._largest_home is not None else []
 
         def on_checked(problems: list[Problem]) -> None:
@@ -278,17 +290,17 @@ class Supervisor:
         return [pressure_problem(self._directory, disk, directories)]
 
     def unpacked_parts(self, parts: msg.DataParts) -> list[str]:
-        """Return the archives in `parts` that are already unpacked in the cache, or [] on error."""
+        """Return which of a data set's archives are already unpacked in the worker's cache, or [] on error."""
         try:
             return self._cache.unpacked_parts(parts)
         except OSError:
             return []
 
     def check_directories(self, query: StateQuery) -> list[DirectoryState]:
-        """Return the state of each queried directory.
+        """Return the state of each queried scratch directory, such as "kept" or "gone".
 
-        With `query.should_remove`, also remove those that are retained and unused. With `query.should_protect`, protect
-        them instead.
+        With `query.should_remove`, also remove those that are retained and unused. With `query.should_protect`, mark
+        them as unsaved work instead, so that they are kept for a retry that depends on them.
         """
         states: list[DirectoryState] = []
         for name in map(self._scratch_directories.resolve_name, query.directories):
@@ -306,7 +318,10 @@ class Supervisor:
         return [None if use is None else replace(use, free_bytes=free_bytes) for use in uses]
 
     def on_disk_message(self, message: msg.ListStored | msg.RemoveStored | msg.FreeSpaceResponse) -> None:
-        """Handle an eviction message. The worker decides what to evict."""
+        """Handle a disk cleanup message from the worker: list stored items, delete some, or note freed space.
+
+        The supervisor owns the scratch directories and the cache, but the worker decides what to evict.
+        """
         if isinstance(message, msg.FreeSpaceResponse):
             self._disk_space.on_response(message)
         elif isinstance(message, msg.RemoveStored):

@@ -46,9 +46,9 @@ class Workdirs:
         return path
 
     def discard(self, path: str, uid: int) -> None:
-        """Remove a directory of this user that did not come from `create`. Raises OSError.
+        """Delete a directory that is not a shim directory, such as a cache entry, with the privileges of `uid`.
 
-        The directory is renamed first, so its path can be reused immediately.
+        The directory is renamed first, so its path can be reused immediately. Raises OSError.
         """
         self._last_number += 1
         moved = f"{self._path}/{self._last_number}"

@@ -146,7 +146,10 @@ def _array_task_ranges(job: Job) -> Iterator[str]:
 
 
 def _signal_target(options: OptionValues, positionals: Sequence[str]) -> str:
-    """Return which of a job's processes receive the signal. `positionals` are the job IDs as the user typed them."""
+    """Return which of a job's processes get the signal: the batch "script", its "steps", or "all".
+
+    `positionals` are the job IDs as the user typed them, where `ID.batch` selects the script.
+    """
     if options.get(FULL):
         return "all"
     if options.get(BATCH):

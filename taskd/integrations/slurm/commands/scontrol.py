@@ -52,6 +52,7 @@ _UNSUPPORTED_ADVICE = {
 
 
 def run(arguments: Sequence[str]) -> int:
+    """Run the emulated `scontrol`, which supports only `show` and `requeue`, and return its exit code."""
     options, positionals = COMMAND.parse(arguments)
     action = positionals[0].lower() if positionals else ""
     if action == "requeue" and len(positionals) > 1:

@@ -60,9 +60,10 @@ class CallReader:
         return [self._with_inputs(call) for call in calls] if self._descriptors else calls
 
     def _with_inputs(self, call: Call) -> Call:
-        """Rewrite a call's TASKD_INPUTS, if set, from the worker's path to that of our open descriptor.
+        """Point a call's TASKD_INPUTS, the file with its dependencies' results, at the descriptor we received.
 
-        Calls with the same path share one open file. Only the first of them in a frame carries a descriptor.
+        Only the worker can open the original path. Calls with the same path share one open file, and only the first of
+        them in a frame carries a descriptor.
         """
         path = call.env.get(INPUTS_VARIABLE, "")
         inputs = self._open_inputs.get(path)

@@ -119,6 +119,7 @@ class CallRunner:
             return self._call_function(handler, params)
 
     def _call_function(self, handler: Handler, params: bytes) -> Any:
+        """Call a handler with its JSON params, and return its value. A coroutine is run to completion."""
         # Binding may run user code, such as `__post_init__` of a dataclass.
         arguments, keywords = handler.parameters.bind(params)
         with self._fork_guard:
@@ -155,7 +156,10 @@ class CallRunner:
         return {"took": time.perf_counter() - started_at, "calls": results}, first_error
 
     def cancel(self, number: int) -> bool:
-        """Mark a call as terminated, from another thread. If the call is async, cancel it and return True."""
+        """Mark call `number` as terminated, from another thread. If it is a running async call, cancel it.
+
+        Returns whether it did. Otherwise the caller must interrupt the handler with SIGTERM.
+        """
         self.terminated_call = number
         task = self._task
         if task is None or self.current_call != number:
@@ -215,6 +219,10 @@ class CallRunner:
         return outcome, self._finish_failure(Report(error=error_info(type, message)))
 
     def _fail_with_exception(self, error: BaseException, handler: Handler) -> tuple[Outcome, bytes]:
+        """Fail the current call with this exception, and return its outcome and encoded report.
+
+        If the call was terminated, this process must exit afterward.
+        """
         outcome, report = describe_failure(error, handler)
         self._log.report_failure(report)
         if isinstance(error, Terminated):
@@ -276,8 +284,9 @@ class _CallEnvironment:
         self._previous_variables: dict[str, str | None] = {}
 
     def enter(self, env: dict[str, str], cwd: str, secrets: dict[str, str]) -> None:
-        """Apply these values to the process. Raises OSError or ValueError, in which case `restore` must still be
-        called.
+        """Set one handler call's environment variables, working directory and secrets, until `restore` undoes them.
+
+        Raises OSError or ValueError, in which case `restore` must still be called.
         """
         set_secrets(secrets)
         self._previous_cwd_fd = os.open(".", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -288,7 +297,10 @@ class _CallEnvironment:
             os.chdir(cwd)
 
     def restore(self) -> bool:
-        """Restore the previous state. Returns False if the working directory cannot be restored."""
+        """Undo a call's environment variables, secrets and working directory after it finishes.
+
+        Returns False if the working directory cannot be restored, in which case the process must not run more calls.
+        """
         set_secrets({})
         for name, value in self._previous_variables.items():
             if value is not None:

@@ -76,10 +76,11 @@ class ConcurrentCalls:
         )
 
     def adopt_handlers(self, loaded: ProcessManager, *, is_reloaded: bool = False) -> list[LaunchRequest]:
-        """Adopt the concurrent handlers from those that the pool's main ProcessManager has loaded.
+        """Switch to the handlers with `concurrency` > 1 among those that the pool has just `loaded`.
 
-        All processes are replaced, unless `is_reloaded` indicates that `reload` already did so. Running calls finish in
-        the old processes. Returns the waiting calls for the pool to reroute, because their handlers may have changed.
+        All processes for concurrent calls are replaced, unless `is_reloaded` indicates that `reload` already did so.
+        Running calls finish in the old processes. Returns the waiting calls for the pool to reroute, because their
+        handlers may have changed.
         """
         self._parts_by_type = {
             info.type: SLOT_PARTS // info.concurrency for info in loaded.handlers if info.concurrency > 1
@@ -138,7 +139,11 @@ class ConcurrentCalls:
             sent.child.kill(sent.number)
 
     def find_output(self, task_id: bytes, attempt: int) -> OutputReader | None:
-        """If this attempt is a running concurrent call, return a reader that yields no output until it finishes."""
+        """Return an always-empty output reader if this attempt is a running concurrent call, or else None.
+
+        Concurrent calls share a process and have no separate output. The reader only lets a follower wait until the
+        call finishes.
+        """
         for key in self._sent_calls:
             if (key.task_id, key.number) == (task_id, attempt):
                 return partial(self._read_nothing, key)
@@ -175,7 +180,7 @@ class ConcurrentCalls:
                 self._idle_check = asyncio.get_running_loop().call_later(IDLE_CHECK_INTERVAL_S, self._retire_idle)
 
     def _retire_idle(self) -> None:
-        """Retire the idle processes left over from a burst, except the oldest. Recheck busy ones later."""
+        """Shut down idle handler processes left over from a burst, keeping the oldest. Recheck busy ones later."""
         self._idle_check = None
         extra = [child for child in self.processes.children if child.can_accept_calls][1:]
         for child in extra:
@@ -229,9 +234,10 @@ class ConcurrentCalls:
         self._send_waiting()
 
     def on_requeued(self, child: Child, requests: list[LaunchRequest]) -> None:
-        """Kill a process that returns calls, and mark them as outstanding again so that they fail with it.
+        """Treat a request to requeue calls as a protocol error: kill the process, and let the calls fail with it.
 
-        A concurrent process never sends CallsReturned, so a handler must have written to our pipe.
+        A concurrent process starts every call immediately and never sends CallsReturned, so a handler must have written
+        to our pipe.
         """
         for request in requests:
             child.outstanding[self._sent_calls[request.key].number] = request
@@ -242,6 +248,7 @@ class ConcurrentCalls:
         self.processes.on_recycle_requested(child, is_urgent=False)
 
     def on_progress_reported(self, child: Child, message: ProgressReported) -> None:
+        """Forward a handler's progress report, unless its call is no longer outstanding in that process."""
         for request in child.outstanding.values():
             if request.key.fence == message.fence:
                 self._on_progress(

@@ -199,6 +199,7 @@ class ConcurrentProcess:
         self._send_outcome(call, outcome, report, started_utc)
 
     def _send_outcome(self, call: Call, outcome: Outcome, report: Report, started_utc: float) -> None:
+        """Report a finished call to the worker's handler pool, along with whether this process must exit."""
         del self._running[call.number]
         self._flush_streams()
         must_exit = self.is_exiting or self._has_abandoned_work
@@ -206,6 +207,7 @@ class ConcurrentProcess:
         self._pool.send_results(encode_frame(encode([done])))
 
     async def _call(self, handler: Handler | None, running: RunningCall) -> Any:
+        """Await the handler with the call's params, inside the hooks. Raises Terminated if the call was stopped."""
         if handler is None:
             raise UnusableResult("NoHandler", f"this process has no handler for {running.call.type!r}")
         if running.is_terminated:
@@ -240,7 +242,8 @@ class ConcurrentProcess:
     def _detect_blocked_loop(self) -> None:
         """Mark all running calls as `was_blocked` if the event loop stalled.
 
-        While calls are running, this is called at least every REPORT_INTERVAL_S, so a much longer gap means a stall.
+        Such a call is not blamed if it times out, because another call may have used up its time. While calls are
+        running, this is called at least every REPORT_INTERVAL_S, so a much longer gap means a stall.
         """
         now = time.monotonic()
         if now - self._loop_ran_at > BLOCKED_THRESHOLD_S:
@@ -261,7 +264,11 @@ class ConcurrentProcess:
 
 
 def _watch_executors(loop: asyncio.AbstractEventLoop, on_done: Callable[[asyncio.Future[Any]], None]) -> None:
-    """Add a callback to each future of `loop.run_in_executor`, on which `asyncio.to_thread` is built."""
+    """Patch `loop.run_in_executor`, on which `asyncio.to_thread` is built, to call `on_done` with each future.
+
+    This detects a call that is canceled while waiting for a thread. The thread keeps running, so the process must be
+    replaced.
+    """
     run_in_executor = loop.run_in_executor
 
     def watched(executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:

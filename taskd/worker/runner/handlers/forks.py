@@ -25,6 +25,7 @@ class ForkGuard:
         pass
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        """Exit if this is a child forked inside the block, so that it does not run on as a handler process."""
         if not self._is_child:
             return
         code = 1

@@ -17,7 +17,10 @@ def has_hooks() -> bool:
 
 @contextmanager
 def entered_hooks() -> Iterator[None]:
-    """Run the block inside all hooks. An exception from the block propagates even if a hook suppresses it."""
+    """Run a handler call inside all the application's `@around_calls` context managers.
+
+    An exception from the block propagates even if a hook suppresses it.
+    """
     failure: BaseException | None = None
     with ExitStack() as stack:
         for hook in hooks.values():

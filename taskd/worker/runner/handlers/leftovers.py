@@ -37,7 +37,7 @@ class LeftoverProcesses:
         self._reaped_usage = resource.getrusage(resource.RUSAGE_CHILDREN)
 
     def names(self) -> list[str]:
-        """Return the names of the leftover processes that are still running after SETTLE_S."""
+        """Return the names of the processes that a handler call left running, after giving them SETTLE_S to exit."""
         if not self._may_exist():
             return []
         deadline = time.monotonic() + SETTLE_S
@@ -82,7 +82,10 @@ class LeftoverTasks:
     """Tracks the asyncio tasks that async calls started on a loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, handler_packages: set[str]) -> None:
-        """Code in `handler_packages` counts as user code, even if it is installed like a library."""
+        """Prepare to detect asyncio tasks that a handler call leaves running on `loop` after it returns.
+
+        Code in `handler_packages` counts as user code, even if it is installed like a library.
+        """
         import asyncio  # noqa: PLC0415  # only for async handlers
 
         self._asyncio = asyncio
@@ -91,7 +94,10 @@ class LeftoverTasks:
         self._exempt_tasks: set[asyncio.Task[Any]] = set()
 
     def find(self, *, has_failed: bool) -> set[asyncio.Task[Any]]:
-        """Return the tasks that are still running after SETTLE_S, except those passed to `keep`."""
+        """Return the asyncio tasks that a handler call left running, after giving them SETTLE_S to finish.
+
+        Tasks passed to `keep` are exempt. `has_failed` says whether the call raised an exception.
+        """
         # Run the loop once: asyncio starts new tasks to close async generators that only the traceback held.
         if has_failed:
             self._loop.run_until_complete(self._asyncio.sleep(0))
@@ -132,7 +138,11 @@ def processes_warning(names: list[str]) -> str:
 
 
 def tasks_warning(tasks: set[asyncio.Task[Any]], *, should_keep: bool) -> str:
-    """Return the warning for a call that left these asyncio tasks running."""
+    """Return the warning for a handler call that left these asyncio tasks running.
+
+    `should_keep` means that they belong to a library, such as a connection pool, and stay alive instead of being
+    cancelled.
+    """
     names = _format_names([getattr(task.get_coro(), "__qualname__", task.get_name()) for task in tasks])
     if should_keep:
         return (
@@ -157,7 +167,8 @@ def _format_names(names: list[str]) -> str:
 def _pool_workers() -> set[int]:
     """Return the PIDs of multiprocessing.Pool, ProcessPoolExecutor and joblib workers.
 
-    Pools use a context's process class, never `multiprocessing.Process` itself.
+    They may outlive a call without counting as leftover processes. Pools use a context's process class, never
+    `multiprocessing.Process` itself.
     """
     multiprocessing = sys.modules.get("multiprocessing")
     if multiprocessing is None:

@@ -44,6 +44,7 @@ def describe_handlers(handlers: dict[str, Handler]) -> tuple[HandlerInfo, ...]:
 
 
 def _describe_handler(handler: Handler) -> HandlerInfo:
+    """Return the description of a handler that the worker advertises: its params schema and task defaults."""
     backoff = None
     if (declared := handler.backoff) is not None:
         backoff = HandlerBackoff(declared["initial"], declared["factor"], declared["max"], declared["jitter"])

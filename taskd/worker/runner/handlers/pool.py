@@ -195,16 +195,19 @@ class HandlerPool:
                 )
 
     def _offer_loaded_handlers(self, *, is_concurrent_loaded: bool = False) -> None:
-        """Offer the newly loaded handlers, and reroute the waiting concurrent calls accordingly."""
+        """Advertise the newly loaded handlers, and reroute waiting concurrent calls, whose handlers may differ.
+
+        `is_concurrent_loaded` means that a reload already replaced the processes that run concurrent calls.
+        """
         waiting = self._concurrent.adopt_handlers(self._process_manager, is_reloaded=is_concurrent_loaded)
         self._update_offer()
         if waiting:
             self.start(waiting)
 
     def _update_offer(self) -> None:
-        """Set `handlers` to those that a process can currently run, and announce any change.
+        """Advertise only the handlers that a process can currently run, and notify the worker of any change.
 
-        Tasks for the other handlers then wait for the code to be fixed instead of failing here.
+        If the user's code no longer loads, its tasks then wait for a fix instead of failing here.
         """
         handlers = self._process_manager.handlers
         if self._process_manager.has_no_usable_code:
@@ -224,7 +227,7 @@ class HandlerPool:
                 child.recall_queued()
 
     def requeue_waiting(self) -> None:
-        """Requeue the calls that are waiting for a process."""
+        """Return the calls that are still waiting for a handler process to the leader, unstarted."""
         waiting = self._waiting_calls + self._concurrent.pop_waiting()
         self._waiting_calls = []
         for request in waiting:
@@ -319,7 +322,11 @@ class HandlerPool:
         return None
 
     def recall(self, keys: Collection[AttemptKey]) -> None:
-        """Requeue those of these calls that are still queued. Running calls continue."""
+        """Give up those of these calls that have not started, so that the leader can assign them elsewhere.
+
+        Running calls continue. Calls that are queued inside a handler process are requeued later, once the process
+        returns them.
+        """
         for child in self._process_manager.children:
             matching_keys = [request.key for request in child.outstanding.values() if request.key in keys]
             for key in matching_keys:
@@ -363,7 +370,10 @@ class HandlerPool:
                 return
 
     def _redistribute(self, requests: list[LaunchRequest]) -> None:
-        """Redispatch calls that a process returned, or had not started when it died."""
+        """Give other processes the unstarted calls that a process handed back or left behind when it died.
+
+        Calls that were recalled or told to stop in the meantime go back to the leader instead.
+        """
         still_needed: list[LaunchRequest] = []
         for request in requests:
             if request.key in self._interrupted_calls:
@@ -418,7 +428,10 @@ class HandlerPool:
             self._on_progress([AttemptStarted(request.key, child.page.started_utc, message.sanitized_progress)], [])
 
     def on_exit(self, child: Child) -> None:
-        """Handle a process exit: fail its current call, and move its queued calls to other processes."""
+        """Handle a handler process's exit: fail its current call, and move its queued calls to other processes.
+
+        An earlier call whose result never arrived is reported as lost instead of requeued, because it may have run.
+        """
         last_started = child.page.last_started
         culprit = child.outstanding.pop(last_started, None)
         if culprit is not None:

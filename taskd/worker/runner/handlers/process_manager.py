@@ -142,7 +142,11 @@ class ProcessManager:
         return not self.broken_code
 
     def replace_all(self, setup: Setup, loaded: ProcessManager, *, count: int) -> None:
-        """Replace all processes with `count` new ones, for the handlers that the manager `loaded` discovered."""
+        """Replace all handler processes with `count` new ones, reusing another manager's list of handlers.
+
+        The processes for concurrent calls use this to follow the pool's main manager, `loaded`, after it has imported
+        the modules.
+        """
         self._loop = asyncio.get_running_loop()
         self.handlers = loaded.handlers
         self.problems = list(loaded.problems)
@@ -203,10 +207,10 @@ class ProcessManager:
     # -- Process events ------------------------------------------------------------------------------------------------
 
     def on_ready(self, child: Child, ready: Ready) -> None:
-        """Handle a process that has loaded its modules.
+        """Handle a process that has imported the user's modules and reported which handlers it found.
 
-        The loader determines the handlers. Any other process is stopped unless it has all of them, in which case it
-        replaces a process that is waiting to be recycled, if there is one.
+        The first process of a load (the loader) defines the pool's handlers. A later process that is missing any of
+        them is stopped. Otherwise it replaces a process that is waiting to be recycled, if there is one.
         """
         self._children_changed.set()
         self._cancel_start_timer(child)
@@ -238,7 +242,10 @@ class ProcessManager:
             self.broken_code = []  # No process with older code is left.
 
     def _on_loaded(self, child: Child, ready: Ready) -> None:
-        """Adopt the handlers that the loader found. If a reload broke the code, keep the old processes instead."""
+        """Switch to the handlers found by the first process to import the modules, and replace the others.
+
+        If a reload broke the code, the old processes keep serving instead, and `child` exits.
+        """
         has_lost_all_handlers = self.handlers and child.setup.modules and not ready.handlers
         if self._reloaded_at is None:
             self.problems += [problem for problem in ready.problems if problem not in self.problems]
@@ -260,7 +267,10 @@ class ProcessManager:
         return bool(self.handlers) and ready.has_failed_steps and bool(newly_failed_steps)
 
     def _replace_others(self, setup: Setup, child: Child | None) -> None:
-        """Replace all processes except `child` with ones that use this setup."""
+        """Restart the handler processes with a new `setup`, for example after the handler code was reloaded.
+
+        `child`, if given, already uses this setup and keeps running.
+        """
         self.setup = setup
         for other in self.children:
             if other is not child:
@@ -271,7 +281,11 @@ class ProcessManager:
         self.retry_now()
 
     def on_recycle_requested(self, child: Child, is_urgent: bool) -> None:
-        """Start a replacement. Unless `is_urgent`, the old process keeps working until the new one is ready."""
+        """Start a replacement for a handler process that asked to be restarted.
+
+        If `is_urgent`, it is told to exit and its queued calls are taken back. Otherwise it keeps working until the new
+        one is ready.
+        """
         if is_urgent:
             child.request_exit()
             child.recall_queued()
@@ -295,7 +309,10 @@ class ProcessManager:
             )
 
     def retry_now(self) -> None:
-        """Reset the backoff and start the missing processes immediately."""
+        """Reset the backoff after failed starts, and start the missing handler processes immediately.
+
+        Called when the machine has recovered from the problem that made the starts fail.
+        """
         self._failed_start_count = 0
         if self._respawn_timer is not None:
             self._respawn_timer.cancel()

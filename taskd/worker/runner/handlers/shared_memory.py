@@ -40,7 +40,10 @@ class SharedPage:
 
     @staticmethod
     def create_memfd() -> int:
-        """Create a new, empty page and return its descriptor. Raises OSError."""
+        """Create the zeroed memory that the pool shares with a handler process, and return its descriptor.
+
+        Raises OSError.
+        """
         descriptor = linux.memfd_create("taskd-handler-page", allows_sealing=True)
         try:
             os.ftruncate(descriptor, PAGE_BYTES)
@@ -76,7 +79,10 @@ class SharedPage:
         words[_CALL_NUMBER] = number
 
     def add_result(self, item: bytes) -> bool:
-        """Append a msgpack-encoded Done. Returns False if the page is full."""
+        """Save a call's result in shared memory, where the pool finds it if this process dies before sending it.
+
+        `item` is a msgpack-encoded Done. Returns False if the page is full.
+        """
         results = self._words[_RESULTS]
         start = _ITEMS_OFFSET + (results & _LENGTH_MASK)
         stop = start + len(item)
@@ -91,7 +97,7 @@ class SharedPage:
         return self._words[_RESULTS] != 0
 
     def frame(self) -> memoryview:
-        """Return all unsent results as one frame, without copying them.
+        """Return the unsent call results in shared memory as one IPC frame for the pool, without copying them.
 
         The length prefix and msgpack array header are written in place before the results.
         """
@@ -126,7 +132,10 @@ class SharedPage:
         return self._words[_STDOUT], self._words[_STDERR]
 
     def results(self) -> list[Done]:
-        """Return the results that the process did not send, or an empty list if it corrupted them."""
+        """Recover the results that a handler process had not sent when it died, so that those calls do not rerun.
+
+        Returns an empty list if the process corrupted them.
+        """
         try:
             return decode_done(self.frame()[HEADER_BYTES:]) if self.has_results else []
         except (msgspec.DecodeError, OverflowError, ValueError):

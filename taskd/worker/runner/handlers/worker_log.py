@@ -80,7 +80,7 @@ class LoggedOutput:
         self._timer = self._loop.call_later(self._interval_s, self._poll)
 
     def expect_output(self) -> None:
-        """Reset the polling interval, because the process is receiving new calls."""
+        """Poll a handler process's output at the fastest rate again, because it is receiving new calls."""
         if self._interval_s > POLL_INTERVAL_S_MIN:
             self._timer.cancel()
             self._interval_s = POLL_INTERVAL_S_MIN

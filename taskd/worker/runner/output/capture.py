@@ -31,7 +31,10 @@ class Capture:
         self.finished = asyncio.Event()
 
     def create(self) -> list[int]:
-        """Create the files, and return append-only descriptors for stdout and stderr. Raises OSError."""
+        """Create the attempt's stdout and stderr files, and return append-only descriptors for them.
+
+        The caller owns the descriptors. Raises OSError.
+        """
         flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
         files: list[int] = []
         try:

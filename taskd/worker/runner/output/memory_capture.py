@@ -93,7 +93,10 @@ def _size_and_tail(descriptor: int, start: int, bytes_max: int) -> tuple[int, by
 
 
 def _truncate_if_large(descriptor: int, size: int) -> int:
-    """Truncate a large file between calls. Return the offset at which the next call's output starts."""
+    """Empty a handler's in-memory stdout or stderr file between calls if it is large, to free memory.
+
+    Returns the offset at which the next call's output starts.
+    """
     if size <= RETAINED_BYTES_MAX:
         return size
     with contextlib.suppress(OSError):

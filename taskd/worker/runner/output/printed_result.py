@@ -15,7 +15,10 @@ NOT_A_RESULT = (
 
 
 def parse_printed_result(stdout_tail: bytes) -> bytes:
-    """Return the last line as JSON, or b"" unless it is a JSON object of at most LINE_BYTES_MAX."""
+    """Return the result that a command printed as a JSON object on its last line of stdout, or b"".
+
+    A line longer than LINE_BYTES_MAX is ignored.
+    """
     line = _last_line(stdout_tail)
     if not line.startswith(b"{") or len(line) > LINE_BYTES_MAX:
         return b""
@@ -26,7 +29,11 @@ def parse_printed_result(stdout_tail: bytes) -> bytes:
 
 
 def with_printed_result(report: Report) -> Report:
-    """Return `report` with its last stdout line as the result, or with a warning if that line looks malformed."""
+    """Return `report` with the JSON object on the last line of stdout, if any, as the task's result.
+
+    This is for `--each` tasks that write no result file. A line that ends in "}" but is not a valid result adds a
+    warning instead.
+    """
     if result := parse_printed_result(report.stdout_tail):
         return replace(report, result=result)
     if not _last_line(report.stdout_tail).endswith(b"}"):

@@ -44,6 +44,7 @@ class OutputRetention:
     """
 
     def __init__(self, directory: Path) -> None:
+        """Track the owners and disk usage of the finished attempts' output files in `directory`, for eviction."""
         self.directory = directory
         self.on_added: Callable[[], object] = lambda: None
         self._index_path = directory.with_name(f"{directory.name}.index")
@@ -54,7 +55,10 @@ class OutputRetention:
         self._removed_bytes = 0  # that total minus what `scan_items` last found on disk
 
     def open(self) -> None:
-        """Load the index written by previous daemons. Blocks. Raises OSError."""
+        """Load the ownership of the output files that previous daemons retained on this worker.
+
+        Files that the index does not list get UNKNOWN_OWNERSHIP. Blocks. Raises OSError.
+        """
         saved_ownership = {}
         with contextlib.suppress(OSError, ValueError):
             saved_ownership = msgspec.msgpack.decode(self._index_path.read_bytes(), type=dict[str, OutputOwnership])
@@ -121,7 +125,10 @@ class OutputRetention:
             (self.directory / f"{name}{POINTS_SUFFIX}").unlink(missing_ok=True)
 
     def save_index(self) -> None:
-        """Write the index if outputs were added since the last write. The next call retries a failed write. Blocks."""
+        """Persist the owner and run time of each retained output file, if outputs were added since the last write.
+
+        The next call retries a failed write. Blocks.
+        """
         if self._is_saved:
             return
         self._is_saved = True

@@ -61,9 +61,11 @@ class GpuChecker:
         return replace(user, groups=tuple(sorted(self._groups.union(user.groups))))
 
     def query(self, environment: dict[str, str], time_max_s: float) -> None:
-        """Start a check in a helper process, or report to the worker that the previous check is still running.
+        """Start checking the GPUs in a helper process, whose report is sent to the worker when it exits.
 
-        A helper waits for its nvidia-smi even after killing it, so at most one process can be stuck in the driver.
+        If the previous check is still running, the worker is told that instead, with an error once it is overdue. A
+        helper waits for its nvidia-smi even after killing it, so at most one process can be stuck in the driver.
+        `time_max_s` limits each driver call.
         """
         self._scan()
         check_s_max = CALLS_PER_CHECK * time_max_s
@@ -129,9 +131,10 @@ class GpuChecker:
 def check_gpus(
     root: Path, hardware: GpuHardware, smi: NvidiaSmi, configured_gpus: tuple[str, ...] | None, user: str
 ) -> msg.GpusChecked:
-    """Open the device files and query the driver with this process's privileges.
+    """Check that tasks can use the GPUs, by opening the device files and querying the driver.
 
-    `configured_gpus` is `Configure.gpus`.
+    Runs in a helper process as the task user, whose name is `user`. `configured_gpus` are the GPUs in the settings, or
+    None for all detected ones.
     """
     report = replace(_base_report(hardware), listing=msg.GpuListing())
     # Keep the files open while nvidia-smi runs, or the driver may reinitialize each GPU for every call.

@@ -49,7 +49,10 @@ def find_hardware(root: Path, *, are_gpus_configured: bool) -> GpuHardware:
 
 
 def nvidia_cards_on_bus(root: Path) -> tuple[str, ...]:
-    """Return the numbers that the NVIDIA cards on the PCI bus would have if their driver were loaded."""
+    """Return GPU indexes ("0", "1", ...) for the NVIDIA cards on the PCI bus, without using the driver.
+
+    This detects the cards when nvidia-smi fails, for example because the driver is not loaded.
+    """
     devices = _glob(root, "sys/bus/pci/devices/*")
     nvidia_devices = [device for device in devices if read_or_empty(device / "vendor") == _PCI_VENDOR_NVIDIA]
     cards = [device for device in nvidia_devices if read_or_empty(device / "class").startswith(_PCI_CLASS_DISPLAY)]
@@ -57,6 +60,7 @@ def nvidia_cards_on_bus(root: Path) -> tuple[str, ...]:
 
 
 def _detect_jetson(root: Path) -> GpuHardware | None:
+    """Return the integrated GPU and device files of an NVIDIA Jetson board, or None on other machines."""
     controls = _glob(root, "dev/nvgpu/igpu0/ctrl", "dev/nvhost-ctrl-gpu")  # JetPack 6 has only the first.
     if not controls:
         return None
@@ -65,6 +69,7 @@ def _detect_jetson(root: Path) -> GpuHardware | None:
 
 
 def _detect_nvidia(root: Path) -> GpuHardware | None:
+    """Find the NVIDIA GPUs and their device files under the file system `root`, or return None if there are none."""
     numbers = _gpu_numbers(len(_glob(root, "proc/driver/nvidia/gpus/*")))
     if not numbers:
         return None

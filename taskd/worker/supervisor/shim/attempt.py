@@ -49,7 +49,11 @@ RECORD_AFTER_S = 0.05  # A shorter command needs a record of its known files onl
 def serve(
     supervisor: SupervisorConnection, oom: OomControls, directory: str, base_environment: ProcessEnvironment
 ) -> None:
-    """Run assignments sequentially until the connection closes or one leaves files or processes behind."""
+    """Run the shim's main loop: execute the supervisor's commands and directory reads, one at a time.
+
+    Returns when the connection closes, or when an attempt leaves files or processes behind, which makes the shim unsafe
+    to reuse.
+    """
     while (received := supervisor.next_assignment()) is not None:
         assignment, files = received
         if assignment.start.is_reader:
@@ -222,6 +226,7 @@ class ShimAttempt:
             )
 
     def _close(self) -> None:
+        """Release the attempt's resources and leave its directory."""
         os.chdir("/")
         self._snapshots.close()
         self._sessions.close()

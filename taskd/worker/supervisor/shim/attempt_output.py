@@ -43,7 +43,10 @@ class AttemptOutput:
             self.streams.append(self._open_pipe(position, wait_for_space))
 
     def files_for_command(self) -> list[int]:
-        """Return the descriptors that the first process inherits, starting with stdout."""
+        """Return the descriptors that the command inherits after stdin: stdout, stderr, and any others.
+
+        They are those that the worker passed, except that each stream that we capture is replaced by its pipe.
+        """
         pipes = {
             position: output.write_end for position, output in zip(self._piped_positions, self.streams, strict=True)
         }

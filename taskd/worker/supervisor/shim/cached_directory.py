@@ -25,7 +25,7 @@ _MARKER_BYTES_MAX = 40
 
 
 def recorded_usage(path: str) -> DiskUsage | None:
-    """Return the recorded size of a complete directory, or None if it is incomplete."""
+    """Return the disk usage in a cache directory's completion marker, or None if it was never fully written."""
     fields = read_if_possible(f"{path}/{MARKER}", _MARKER_BYTES_MAX).split()[:2]
     are_numbers = all(field.isdigit() for field in fields)
     if not fields or not are_numbers:
@@ -83,7 +83,11 @@ def mark_untrusted(path: str) -> None:
 
 
 def abandoned_markers(path: str) -> list[str]:
-    """Return the `filling` markers that no shim holds. If there are any, the directory cannot be trusted."""
+    """Return the marker files left in a cache directory by shims that crashed while filling it.
+
+    A live shim keeps its marker locked (see `filling`). If any marker is abandoned, the directory's files may be
+    incomplete.
+    """
     abandoned = []
     for marker_path in glob.glob(f"{glob.escape(path)}/{_FILLING_PREFIX}*"):
         with contextlib.suppress(OSError), open(marker_path, "rb") as file:
@@ -107,7 +111,10 @@ def mark_complete(path: str, usage: DiskUsage) -> None:
 
 
 def _size_per_link(path: str) -> int:
-    """Return a file's size divided by its hard link count. Environments share their files with uv's downloads."""
+    """Return a file's size divided by its hard link count, so that shared files are not counted twice.
+
+    Environments share their files with uv's downloads.
+    """
     try:
         status = os.lstat(path)
     except FileNotFoundError:  # Another build uses the same downloads.

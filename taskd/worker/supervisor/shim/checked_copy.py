@@ -60,7 +60,10 @@ def metadata_checksum(name: str, status: os.stat_result) -> int:
 
 
 def fingerprint_tree(path: str) -> TreeFingerprint:
-    """Count and checksum everything under a directory, without following symlinks. Raises OSError."""
+    """Checksum the names and metadata under a directory, to detect later whether cached data was modified.
+
+    File contents are not read, and symlinks are not followed. Raises OSError.
+    """
     names = 0
     files_checksum = 0
     others_checksum = 0
@@ -136,7 +139,8 @@ def latest_copy_path(cached_path: str) -> str:
 def _open_latest(cached_path: str, *, always_verify: bool) -> LockedCopy | None:
     """Lock and return the latest unpacked copy of a cached data set, or None if it is missing or was modified.
 
-    To save time, a large copy is checked for modifications only if `always_verify` is set or the copy has been emptied.
+    The lock is shared, and held while a task uses the copy. To save time, a large copy is checked for modifications
+    only if `always_verify` is set or the copy has been emptied.
     """
     record = _read_record(cached_path)
     if record is None:
@@ -157,6 +161,10 @@ def _open_latest(cached_path: str, *, always_verify: bool) -> LockedCopy | None:
 
 
 def _read_record(cached_path: str) -> _Record | None:
+    """Return the directory name and fingerprint of a cached data set's latest unpacked copy.
+
+    Returns None if the cache directory has not been filled yet, or the record is missing or corrupt.
+    """
     if cached_directory.recorded_usage(cached_path) is None:
         return None
     try:
@@ -177,7 +185,10 @@ def _lock(directory: str, lock_mode: int) -> int:
 
 
 def _remove_unused_copies(cached_path: str) -> None:
-    """Delete the unpacked copies of a cached data set on which no running task holds a lock."""
+    """Delete the unpacked copies of a cached data set on which no running task holds a lock.
+
+    Copies accumulate because modified data is rebuilt in a new directory, while running tasks keep using the old one.
+    """
     for path in glob.glob(f"{glob.escape(cached_path)}/{_COPY_PREFIX}*"):
         with contextlib.suppress(OSError):  # A task still uses this copy.
             lock = _lock(path, fcntl.LOCK_EX)

@@ -48,9 +48,10 @@ class DataCopyBuilder:
         self._staging = staging
 
     def build(self, destination: str, other_versions: Mapping[str, str]) -> TreeFingerprint:
-        """Fill the empty directory `destination`. Raises OSError or TaskdError.
+        """Unpack a data set into the empty cache directory `destination`, and return the tree's fingerprint.
 
-        `other_versions` maps part names to the cache directories of other versions that contain them.
+        `other_versions` maps parts (the data set's archives) to cached versions that already contain them. Their files
+        are hard-linked instead; if that fails, everything is unpacked. Raises OSError or TaskdError.
         """
         if other_versions:
             # The other version may have been modified, or may be removed concurrently.
@@ -85,7 +86,11 @@ class DataCopyBuilder:
         return fingerprint if fingerprint.files_checksum == files_checksum else None
 
     def _unpack_part(self, tree: NewTree, archive: int) -> _Listing:
-        """Unpack one part into the tree, and return the listing that later versions use to link its files."""
+        """Unpack one of the archives that make up a data set into `tree`, and return a listing of its contents.
+
+        With the listing, a later version of the data set that contains the same archive can hard-link these files
+        instead of unpacking them. `archive` is a file descriptor.
+        """
         if not os.fstat(archive).st_size:  # A placeholder for a part that was cached: see TaskArchives.open.
             raise FilesCorrupt("data in the cache was changed or removed, and has to be downloaded again")
         files = []

@@ -21,7 +21,10 @@ _SHELL_SEPARATORS = re.compile(r"""[\s"'`=;&|<>()]+""")  # in a shell command li
 
 
 def require_home(home: str) -> None:
-    """Raise NotStarted if the task user's home directory is missing."""
+    """Raise NotStarted if the task user's home directory is missing, for example because it is not mounted.
+
+    An account that is meant to have no home passes, as does a home that we lack the permission to check.
+    """
     if home == NO_HOME:
         return
     try:
@@ -62,10 +65,10 @@ def enter_submit_dir(submit_dir: SubmitDir) -> bool:
 
 
 def enter_cwd(path: str) -> str:
-    """Change to a user-specified absolute path, and return the value for PWD.
+    """Change to the task's user-specified absolute working directory, and return the value for PWD.
 
-    Raises NotStarted with an error type that distinguishes a missing mount from a missing directory. Another worker may
-    have either.
+    Raises NotStarted with an error type that distinguishes a missing mount from a missing directory. In either case,
+    the task may still be able to run on another worker.
     """
     try:
         entered = enter_directory(path)

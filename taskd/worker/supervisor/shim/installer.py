@@ -146,7 +146,9 @@ class Installer:
     def session(self, lock: int) -> Iterator[None]:
         """Prepare for running uv in the block: hide settings above the attempt's directory, and drop a bad cache.
 
-        uv inherits `lock`, so if the shim is killed, no other attempt gets its environment until uv has exited too.
+        A temporary pyproject.toml in the sandbox root ends uv's upward search for settings. uv inherits the
+        environment's lock descriptor, `lock`, so if the shim is killed, no other attempt gets that environment until uv
+        has exited too.
         """
         self._inherited_fds = [lock]
         sentinel = Path(self._paths.attempt.sandbox_root, "pyproject.toml")
@@ -174,6 +176,7 @@ class Installer:
                     os.unlink(marker)
 
     def _clean_uv_cache(self, step: SetupStep, cache: Path) -> None:
+        """Empty a uv cache that an interrupted download may have corrupted. A failure counts as a machine error."""
         with contextlib.suppress(FileNotFoundError):  # A power loss can empty the tag, and uv then refuses to clean.
             (cache / "CACHEDIR.TAG").write_bytes(_CACHE_TAG)
         if self._run(
@@ -199,7 +202,8 @@ class Installer:
     def purge_conda_packages(self, step: SetupStep) -> None:
         """Delete the unpacked packages in micromamba's cache, so that it unpacks its downloads again.
 
-        Its own checks would not detect that a task changed a file's mode.
+        Called before a modified conda environment is rebuilt, since the cached files may have been modified too.
+        micromamba's own checks would not detect that a task changed a file's mode.
         """
         with self._lock(self._paths.downloads, step):
             for parent, directories, _ in os.walk(f"{self._paths.downloads}/conda/pkgs"):
@@ -255,7 +259,10 @@ class Installer:
             cached_directory.mark_complete(cached_path, usage)
 
     def _run_offline_first(self, invocation: _Invocation) -> float:
-        """Run offline, falling back to the network. Return the CPU seconds of the successful run."""
+        """Run uv from its cache, falling back to the network. Return the CPU seconds of the successful run.
+
+        Network runs hold a lock, so attempts that start together download each package only once.
+        """
         result = self._run(invocation, "--offline")
         if result.status and self._is_offline:
             return self._run_without_cache(invocation, result, "--offline")
@@ -281,7 +288,11 @@ class Installer:
         return self._run_without_cache(invocation, result) if result.status else result.cpu_s
 
     def _run_without_cache(self, invocation: _Invocation, failed_result: ToolResult, *options: str) -> float:
-        """Repeat a failed run with an empty cache. If that helps, the next installation discards the old cache."""
+        """Retry a failed uv run with an empty download cache, in case the cache is corrupt. Return its CPU seconds.
+
+        If that helps, the next installation discards the old cache. Raises the original failure if it does not, or
+        without retrying if there was no cache or the machine is at fault.
+        """
         failure = self._diagnose_failure(invocation, failed_result)
         if failure.error.type == MACHINE_ERROR or not self._had_cache:
             raise failure
@@ -301,10 +312,10 @@ class Installer:
 
     @contextlib.contextmanager
     def _lock(self, cached_path: str, step: SetupStep) -> Iterator[bool]:
-        """Hold a cache directory's lock, and yield whether this attempt had to wait for it.
+        """Lock a shared cache directory against other attempts, and yield whether this one had to wait.
 
-        The wait is reported, but not as progress. Raises NotStarted if the same installation just failed for another
-        task of the array.
+        The wait shows in the task's status, but does not count as progress. Raises NotStarted if the same installation
+        just failed for another task of the array.
         """
         has_waited = False
 
@@ -475,6 +486,7 @@ def environment_error(message: str) -> NotStarted:
 
 
 def _machine_error(cause: str, *, is_out_of_space: bool = False) -> NotStarted:
+    """Build the error for a package installation that failed because of this worker, not because of the task."""
     return NotStarted(
         MACHINE_ERROR,
         f"the task's packages cannot be installed: {cause}",

@@ -45,6 +45,11 @@ class AttemptLifecycle:
     """
 
     def __init__(self, now: float, timeout_s: float, grace_s: float, term_delay_s: float = 0.0) -> None:
+        """Start the state machine that decides when a command gets SIGTERM and SIGKILL.
+
+        `timeout_s` counts from `now`, and 0 means no limit. `grace_s` is the delay from SIGTERM to SIGKILL after a
+        timeout. `term_delay_s` is how long SIGTERM may wait for the program to finish saving.
+        """
         self.stage = LifecycleStage.RUNNING
         self.error: ErrorInfo | None = None
         self.must_stop_now = False  # The grace period has expired, or the supervisor is gone.
@@ -99,7 +104,11 @@ class AttemptLifecycle:
         self._outcome = outcome
 
     def on_exit(self) -> None:
-        """Record that the command has exited. The attempt's other processes may still be running."""
+        """Record that the command has exited, which cancels its timeout and any pending SIGTERM.
+
+        The attempt's other processes may still be running. They are killed shortly after the time limit would have
+        expired, at the latest.
+        """
         if self._has_exited:
             return
         self._has_exited = True
@@ -131,7 +140,10 @@ class AttemptLifecycle:
         return 0
 
     def _enter_stage(self, stage: LifecycleStage, now: float) -> int:
-        """Enter a stage, and return the signal to send for it. After a timeout, this signal starts the grace period."""
+        """Escalate the command's shutdown to TERMINATED or KILLED, and return the signal to send.
+
+        A timed-out command may first spend time in STOPPING to finish saving, so its grace period starts only now.
+        """
         if self.stage is LifecycleStage.STOPPING and self._has_timed_out:
             self._start_timeout_grace(now)
         self.stage = stage
@@ -146,7 +158,7 @@ class AttemptLifecycle:
     # -- After the exit ------------------------------------------------------------------------------------------------
 
     def leftovers_deadline(self, now: float) -> float:
-        """Return the deadline for leftover processes to exit.
+        """Return when to kill the processes that are still running after the command's main process has exited.
 
         After SIGTERM they get the whole grace period, because a shell dies immediately while its program saves a
         checkpoint.

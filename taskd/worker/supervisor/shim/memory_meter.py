@@ -143,9 +143,10 @@ class MemoryMeter:
         return self.events is not None and _parse_counters(os.pread(self.events, 4096, 0))[b"oom"] > 0
 
     def _record_machine_kills(self, large_pids: set[int]) -> None:
-        """Without a cgroup: record new machine-wide OOM kills, and whether a large process vanished at that time.
+        """Guess whether the OOM killer hit this attempt, when there is no cgroup to tell.
 
-        `large_pids` are the attempt's current large processes.
+        The kernel then counts kills only for the whole machine, so `has_lost_large_process` is set if one of the
+        attempt's large processes vanished around the time of a kill. `large_pids` are those that exist now.
         """
         kill_count = self._count_kills()
         if kill_count > self._kills_before:

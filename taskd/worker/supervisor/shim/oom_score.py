@@ -39,7 +39,11 @@ class OomScore:
 
     @contextlib.contextmanager
     def for_children(self, *, has_reservation: bool) -> Iterator[None]:
-        """Make processes started in this block inherit the task's score. Setting it later would miss early children."""
+        """Make processes started in this block inherit the task's oom_score_adj.
+
+        A task without a memory reservation gets the maximum, so the OOM killer picks it first. Setting the score after
+        the start would miss early children.
+        """
         self._set_shim_score(self._default_score if has_reservation else OOM_SCORE_ADJ_MAX)
         try:
             yield

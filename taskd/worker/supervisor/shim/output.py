@@ -62,7 +62,10 @@ class OutputCopier:
         return self._read_end
 
     def copy(self) -> int:
-        """Copy one chunk, and return its size or 0. Raises OutputLost once, and then discards all output."""
+        """Copy one chunk from the task's output pipe to its file. Return its size, or 0 if none is available.
+
+        Raises OutputLost once if the file cannot be written, and then discards all output.
+        """
         try:
             data = os.read(self._read_end, CHUNK_BYTES)
         except BlockingIOError:
@@ -105,7 +108,10 @@ class OutputCopier:
         os.close(self.write_end)
 
     def _drop_old(self, bytes_max: int) -> None:
-        """If the file holds more than `bytes_max`, free all but the last `bytes_max / 2` by punching a hole."""
+        """Bound the disk usage of a task's output file: above `bytes_max`, keep only the last half of that amount.
+
+        Older output is freed by punching a hole, so that offsets stay valid.
+        """
         size = os.lseek(self._file, 0, os.SEEK_END)
         if size < self._dropped:  # The worker truncated the file between calls.
             self._dropped = 0

@@ -51,6 +51,7 @@ class PeriodicChecks:
             self._supervisor.send(shim_msg.ShimAlive())
 
     def _report_progress_and_apply_limits(self) -> None:
+        """Report a running command's progress, enforce its memory limit, and apply `nice` if that is pending."""
         if not self._processes.are_alive:
             return
         # Never block the command on a supervisor that is not reading.

@@ -143,7 +143,7 @@ def _warnings_for_files_above(sandbox_root: str, known: KnownFiles, query: FileQ
 
 
 def _input_tree(known: KnownFiles, start: str, query: FileQuery) -> InputTree:
-    """Describe the task's input files, so that the search skips those that have not changed.
+    """Describe the task's input files, so that `taskd fetch` skips those that the task has not changed.
 
     Otherwise `*` would overwrite the user's source files with stale copies. A file that a pattern specifies exactly is
     not skipped.
@@ -163,7 +163,11 @@ def _pack_inline(pack: WriteArchive) -> bytes | None:
 
 
 def _pack(members: Sequence[Member], manifest: ResultManifest, file: Sink) -> None:
-    """Pack each file in whatever state it is in when read, as `cp` would. Raises OSError or TaskdError."""
+    """Write these files and the manifest to `file` as an archive for `taskd fetch`. Raises OSError or TaskdError.
+
+    The task may still be running, so each file is packed as it is when read, as `cp` would. Files that have vanished
+    are skipped.
+    """
     writer = ArchiveWriter(file)
     for member in members:
         with contextlib.suppress(FileNotFoundError):  # The client compares the count.
@@ -193,6 +197,10 @@ class _StreamSink:
         self._next_heartbeat_at = 0.0
 
     def write(self, data: bytes, /) -> None:
+        """Send archive data to the client, blocking while the stream is full.
+
+        Also sends heartbeats, because the supervisor kills a reader that makes no progress.
+        """
         for start in range(0, len(data), BUFFER_BYTES_MAX):
             self._stream.send(FrameKind.DATA, data[start : start + BUFFER_BYTES_MAX])
             self.wait_until(lambda: not (self._stream.is_full or self._stream.has_write_failed))
@@ -201,9 +209,9 @@ class _StreamSink:
             self._supervisor.send(shim_msg.ShimAlive())
 
     def wait_until(self, condition: Callable[[], bool]) -> None:
-        """Serve the stream until `condition` holds.
+        """Block until `condition` holds, flushing buffered data and receiving from the stream meanwhile.
 
-        Raises TaskdError if the stream closes or the supervisor intervenes.
+        Raises TaskdError if the stream closes, or if the supervisor sends a message or disconnects.
         """
         stream = self._stream
         while not condition():

@@ -47,6 +47,10 @@ class ResumedDirectory:
     def __init__(
         self, directory: AttemptDirectory, transfer: FileTransfer, stored: StoredFiles, fence: str, on_progress: OnBytes
     ) -> None:
+        """Load the snapshot index and directory history that earlier attempts left, without restoring files.
+
+        `fence` is the new attempt's fencing token.
+        """
         assert transfer.resume is not None
         self._plan: ResumePlan = transfer.resume
         self._directory = directory
@@ -71,13 +75,14 @@ class ResumedDirectory:
         self.former_paths = FormerPaths(directory.sandbox_root, self.index.history.sandbox_roots[-FORMER_ROOTS_MAX:])
 
     def fill(self, staging: Staging) -> None:
-        """Restore the state from earlier attempts if necessary, merge the input files into it, and save the history.
+        """Prepare a `resume` task's directory: restore its earlier state if necessary, and merge in the input files.
 
         The plan's kind says where that state is: in a snapshot to restore ("copy"), already in the directory, or
         nowhere ("beginning").
 
         The input files are first unpacked elsewhere, because the task may have modified its versions of them.
-        Afterward, `staging` knows which input files are unmodified.
+        Afterward, `staging` knows which input files are unmodified, and the directory's history of sent files and
+        former paths is saved.
         """
         sandbox_root = self._directory.sandbox_root
         history = self.index.history
@@ -122,10 +127,10 @@ class ResumedDirectory:
             self._remarks.append(f"Your changes apply to {self._format_names(input_files.updated)}")
 
     def data_version(self, link: str, parts: list[str], unpacked: str) -> DataVersion:
-        """Return the file timestamps to use for the `--data` path `link`, so that they are stable across attempts.
+        """Return the mtimes for the files of the `--data` path `link`, which stay stable across attempts.
 
-        If its archives (`parts`) differ from the previous attempt's, a new version is computed from the cached files in
-        `unpacked` and saved in the history. Call this after `fill`.
+        If the data's archives (`parts`) differ from the previous attempt's, the changed files in the cache (`unpacked`)
+        get newer mtimes, so that `make` notices them, and these are saved for later attempts. Call this after `fill`.
         """
         versions = self.index.history.data
         if link not in versions or versions[link].parts != parts:
@@ -169,9 +174,10 @@ class ResumedDirectory:
             make_durable([f"{sandbox_root}/{CLEAN}"])
 
     def installed_states(self, known: Mapping[str, State]) -> dict[bytes, State]:
-        """Return the state of each data symlink and installer-created file, by name relative to the sandbox root.
+        """Tell the snapshotter which files taskd created, as opposed to the task or its inputs.
 
-        `known` is `KnownFiles.sent`, which includes installed files as well as input files.
+        Returns the state of each data symlink and installer-created file, by name relative to the sandbox root. `known`
+        is `KnownFiles.sent`, which includes installed files as well as input files.
         """
         states = {}
         for name in (*known, *self._transfer.data):
@@ -215,7 +221,8 @@ class ResumedDirectory:
     def is_replaced(self) -> bool:
         """Whether a later attempt on another worker of this machine replaced the scratch directory with a symlink.
 
-        See FormerPaths.
+        A resumed task gets a symlink at each former path of its directory (see FormerPaths). Our path then leads to
+        that attempt's files, and must not be used.
         """
         return os.path.islink(self._directory.work)
 

@@ -107,7 +107,11 @@ class DirectoryRetention:
         )
 
     def _adopt_earlier_directory(self) -> None:
-        """For an exec session: load the earlier attempt's known files, and take a checksum to detect changes."""
+        """Set up a `taskd exec` session that runs in an earlier attempt's directory.
+
+        That attempt's record of known files is inherited. If the task can resume, a checksum is taken to detect whether
+        the session modifies the directory.
+        """
         earlier = KnownFiles.load(self._config.directory.sandbox_root)
         self.known_files = replace(earlier, sent=earlier.sent | self.known_files.sent)
         if self._config.assignment.is_resumable:

@@ -87,9 +87,10 @@ class Sessions:
         return bool(self._sessions)
 
     def connect(self, message: EnterProcess) -> None:
-        """Connect to a client's stream, which then has OPEN_TIMEOUT_S to send its request.
+        """Connect to the relayed stream of a client that wants a terminal, process or port in this attempt.
 
-        Does nothing on error or if too many streams are waiting; the client then retries.
+        The client then has OPEN_TIMEOUT_S to send its request. Does nothing on error or if too many streams are
+        waiting; the client then retries.
         """
         if len(self._handshake_deadlines) < SESSIONS_MAX // 4:
             with contextlib.suppress(OSError):
@@ -143,7 +144,10 @@ class Sessions:
                 session.status = status
 
     def on_task_finished(self) -> None:
-        """Kill the processes started by clients. The sessions stay open until their remaining output is sent."""
+        """Kill the processes that interactive clients started inside the attempt, now that its command has exited.
+
+        The sessions stay open until their remaining output is sent.
+        """
         self.start_command = None
         for session in self._sessions:
             if session is not self._terminals.get(TASK_TERMINAL):
@@ -151,6 +155,7 @@ class Sessions:
         self._remove_closed_sessions()
 
     def close(self) -> None:
+        """Disconnect all interactive clients, including those still connecting, because the task has finished."""
         for stream in self._handshake_deadlines:
             stream.close()
         for session in self._sessions:
@@ -187,7 +192,11 @@ class Sessions:
                 session.attach(stream)
 
     def _open(self, request: OpenRequest) -> AttemptSession | None:
-        """Find or create the session for a request; None for "describe". Raises NotStarted, OSError, ValueError."""
+        """Find or create the terminal, process or port-forwarding session that a client requests in this attempt.
+
+        Returns None for a "describe" request, which only probes the task and needs no session. Raises NotStarted,
+        OSError, ValueError.
+        """
         if request.kind == "describe":
             return None
         if request.kind in ("terminal", "attach") and request.name in self._terminals:
@@ -205,9 +214,10 @@ class Sessions:
         return session
 
     def _open_terminal(self, request: OpenRequest) -> AttemptSession:
-        """Create a pseudo-terminal and start the requested program on it.
+        """Create a pseudo-terminal for an attaching client, and start the requested program on it.
 
-        The task's terminal is instead held until its command starts.
+        If the client requests the task's main terminal, nothing is started: it is saved in `task_terminal` for the
+        task's command. Raises ValueError if the task is not waiting for one.
         """
         if request.name == TASK_TERMINAL and not self._awaits_terminal:
             raise ValueError("the task has no terminal")
@@ -253,7 +263,11 @@ class Sessions:
         return AttemptSession(connection.fileno(), {connection.fileno(): FrameKind.DATA}, connection)
 
     def _start_process(self, session: AttemptSession, request: OpenRequest, files: list[int]) -> None:
-        """Start a session's process with `files`, and close the shim's copies of them."""
+        """Start the program that a client requested inside the running task, by default a shell.
+
+        `files` are the descriptors of its stdin, stdout and stderr; the shim's copies are closed. Raises NotStarted,
+        ValueError.
+        """
         try:
             if self.start_command is None:
                 raise ValueError("the task's command is not running: its files or packages may still be downloading")
@@ -278,7 +292,10 @@ def _is_listening(port: int) -> bool:
 
 
 def _uids_on_port(port: int, from_port: int | None = None) -> set[int]:
-    """Return the UIDs that listen on `port`, on any address, or that have a connection to it from `from_port`."""
+    """Return the UIDs that listen on `port`, on any address, or that have a connection to it from `from_port`.
+
+    Port forwarding uses this to ensure that a client's data does not reach another user's process.
+    """
     local_end = b":%04X" % port
     remote_end = None if from_port is None else b":%04X" % from_port
     users = set()

@@ -100,7 +100,11 @@ class AttemptSnapshots:
         return self._snapshotter.pauses.suppressed() if self._snapshotter is not None else contextlib.nullcontext()
 
     def monitor(self) -> None:
-        """Enforce the snapshotter's limits, check the paths, and report any new snapshot or problem."""
+        """Run the periodic checks of a `resume` attempt, and report any new snapshot or problem to the supervisor.
+
+        The checks end an overlong pause of the program, abort a snapshot that is filling the disk, and fail the attempt
+        if its current or former path leads to another directory. No-op without snapshots.
+        """
         if self._snapshotter is None or self._snapshot_status is None:
             return
         self._snapshotter.check()
@@ -115,9 +119,10 @@ class AttemptSnapshots:
             self._supervisor.send(shim_msg.SnapshotStatusChanged(status))
 
     def fail_if_paths_conflict(self) -> None:
-        """Fail a `resume` attempt if its current path or a former one resolves to another directory.
+        """Fail a `resume` attempt if the path of its directory, or one that it had earlier, now leads elsewhere.
 
-        The program would write its files there, where snapshots would miss them.
+        Programs store absolute paths in their checkpoints, and would write files there, where snapshots would miss
+        them.
         """
         assert self.resumed is not None
         if self.resumed.is_replaced:

@@ -142,7 +142,10 @@ def _parse_error(text: bytes) -> ErrorInfo | None:
 
 
 def _parse_progress(text: bytes) -> AttemptProgress:
-    """Parse the last line, such as "0.4 epoch 3", "3/10" or "40%". Without such a number, the whole line is text."""
+    """Parse the last line of a command's progress file, such as "0.4 epoch 3", "3/10" or "40%".
+
+    Without such a leading number, the whole line is the progress text.
+    """
     line = " ".join(text.splitlines()[-1].decode(errors="replace").split())
     first, _, rest = line.partition(" ")
     fraction = _parse_fraction(first)

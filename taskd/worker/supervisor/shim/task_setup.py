@@ -38,9 +38,10 @@ WITHOUT_USER_PACKAGES = {
 
 
 def cache_keys(transfer: FileTransfer, input_fds: Sequence[int]) -> dict[CacheKey, dict[str, int]]:
-    """Return the cache directories that a task needs, each with the sizes of the archives to unpack there.
+    """Return the keys of the worker cache directories that a task needs for its data, environment and downloads.
 
-    This is the value of `StartProcess.cached`. `input_fds` are the task's open files. Raises OSError.
+    Each maps to the sizes of the archives to unpack there, by name. This is the value of `StartProcess.cached`.
+    `input_fds` are the task's open archives. Raises OSError.
     """
     files = StoredFiles.from_descriptors(transfer, input_fds)
     data = list(files.data.values())
@@ -52,7 +53,10 @@ def cache_keys(transfer: FileTransfer, input_fds: Sequence[int]) -> dict[CacheKe
 
 
 def needed_keys(data: Mapping[str, tuple[str, ...]], project: ProjectSpec | None) -> tuple[CacheKey, ...]:
-    """Return the keys of `cache_keys` for a task whose files are not open yet. `data` is `FilesSpec.data_parts`."""
+    """Return the keys of the cached data and environments that a task will use, to protect them from eviction.
+
+    Unlike `cache_keys`, this works before the task's files are open. `data` is `FilesSpec.data_parts`.
+    """
     keys = [_data_key(dict.fromkeys(parts)) for parts in data.values()]
     if project is not None and project.environment:
         keys += [_data_key([project.environment]), _environment_key(data, project), DOWNLOADS]
@@ -107,7 +111,10 @@ class TaskSetup:
         self._task_variable_names = task_variables.keys() - {"PATH", "VIRTUAL_ENV", "CONDA_PREFIX"}
 
     def run(self, stored: StoredFiles, resumed: ResumedDirectory | None) -> dict[str, str]:
-        """Link the data and provide the environment. Returns the variables that activate the environment."""
+        """Link the task's cached `--data` into its directory, and prepare its project's Python environment.
+
+        Returns the variables that activate the environment, or {} if the task has none.
+        """
         self._link_data(stored, resumed)
         project = self._transfer.project
         if project is None or stored.environment is None:
@@ -173,9 +180,10 @@ class TaskSetup:
         return locked_copy.path
 
     def _check_or_unpack(self, cached_path: str, label: str, parts: dict[str, int]) -> checked_copy.LockedCopy:
-        """Verify the cached copy of these archives, and unpack them if it is missing or changed.
+        """Verify a data set in the worker's cache, unpack it if it is missing or changed, and return it locked.
 
-        Only one task does this at a time. Waiting for the lock does not count as progress.
+        `parts` are its archives, and `label` names it in progress messages. Only one task does this at a time. Waiting
+        for its turn does not count as progress.
         """
         step = SetupStep("unpacking", f"unpacks {label}")
         other_versions = {part: other for part, other in self._assignment.unpacked_parts.items() if part in parts}

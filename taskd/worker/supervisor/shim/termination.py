@@ -79,7 +79,11 @@ class StagedTermination:
         self._send_round(processes, now)
 
     def advance(self, now: float) -> None:
-        """Poll the awaited processes, and send the next round shortly after they have all exited."""
+        """Check whether the processes that got SIGTERM have exited, and shortly after that signal the next ones.
+
+        Signaling in rounds lets a command's main program save its work while its helpers still run. Call this at
+        `due_at`.
+        """
         if self._awaited:
             self._awaited = set(filter(process_tree.is_running, self._awaited))
             self.due_at = now + (POLL_S if self._awaited else DRAIN_S)
@@ -97,7 +101,11 @@ class StagedTermination:
             process_tree.signal_groups(processes, signal.SIGHUP)
 
     def _unsignaled_pids(self, processes: Mapping[int, LiveProcess]) -> set[int]:
-        """Return the processes that still need SIGTERM, excluding those started by a SIGTERM handler."""
+        """Return the processes that still need SIGTERM.
+
+        New descendants of an already signaled process are spared, because its SIGTERM handler may have started them to
+        clean up.
+        """
         spared = set(self._signalled)
         for pid, process in processes.items():
             if pid not in self._initial_pids and process.parent in spared:
@@ -122,7 +130,11 @@ def _live_processes() -> dict[int, LiveProcess]:
 
 
 def _plan_round(processes: Mapping[int, LiveProcess], unsignaled: set[int]) -> _TermRound:
-    """Choose the SIGTERM targets: the main programs and their ancestors, or nearly everything if none is left."""
+    """Choose which processes get SIGTERM in the next round of a staged shutdown, and which to wait for.
+
+    The main programs (the topmost non-shell processes that catch SIGTERM) and their ancestors go first, so that they
+    can save their work while their helpers still run. If none is left, nearly everything is signaled.
+    """
     runtime = _container_runtime(processes)
     waiting = unsignaled - runtime
     catchers = {pid for pid, process in processes.items() if process.catches_term} - runtime
@@ -150,7 +162,11 @@ def _plan_round(processes: Mapping[int, LiveProcess], unsignaled: set[int]) -> _
 
 
 def _send_term(plan: _TermRound, processes: Mapping[int, LiveProcess]) -> None:
-    """Stop the held shells, send SIGTERM to the targets, and resume all other stopped processes."""
+    """Send one round of the staged SIGTERM, which lets a command's main program exit before its helpers.
+
+    Shells in `plan.held` (processes to be signaled in a later round) are paused with SIGSTOP, the targets get SIGTERM,
+    and all other stopped processes are resumed.
+    """
     # A shell would move on to its next command. Any other parent may need to read or respond to the program.
     stopped = {pid for pid in plan.held if processes[pid].is_shell}
     _signal_each(stopped, signal.SIGSTOP)
@@ -185,7 +201,10 @@ def _container_runtime(processes: Mapping[int, LiveProcess]) -> set[int]:
 
 
 def _container_inits(pids: set[int], runtime: set[int], processes: Mapping[int, LiveProcess]) -> dict[int, int]:
-    """Map each of `pids` that descends from a container's init process to that init process."""
+    """Map each of `pids` that runs in a container to that container's init process.
+
+    `runtime` holds the PIDs of the container runtime's own processes. An init process is a child of one of them.
+    """
     init_by_pid = {}
     for pid in pids:
         for ancestor in _ancestors(pid, processes):
@@ -195,9 +214,10 @@ def _container_inits(pids: set[int], runtime: set[int], processes: Mapping[int, 
 
 
 def _find_group_parents(pids: set[int], processes: Mapping[int, LiveProcess]) -> set[int]:
-    """Return the ancestors whose exit would orphan a process group above `pids`, such as the group of `timeout`.
+    """Return the ancestors of `pids` whose exit would orphan a process group, such as that of `timeout`.
 
-    The kernel sends SIGHUP to all members of an orphaned group if one of them is stopped.
+    They must not get SIGTERM while `pids` are paused with SIGSTOP: the kernel sends SIGHUP to all members of an
+    orphaned group if one of them is stopped.
     """
     parents = set()
     for pid in _all_ancestors(pids, processes):
@@ -208,9 +228,10 @@ def _find_group_parents(pids: set[int], processes: Mapping[int, LiveProcess]) ->
 
 
 def _topmost_programs(pids: Collection[int], processes: Mapping[int, LiveProcess]) -> set[int]:
-    """Return those of `pids` that catch SIGTERM, are not shells, and have no such process as an ancestor.
+    """Guess which of `pids` are the command's main programs, which get SIGTERM first so that they can save.
 
-    Of several programs in one pipeline, only the first counts. If their pipes form a cycle, all count.
+    These are the processes that catch SIGTERM, are not shells, and have no such process as an ancestor. Of several in
+    one pipeline, only the first counts. If their pipes form a cycle, all count.
     """
     programs = {pid for pid in pids if processes[pid].catches_term and not processes[pid].is_shell}
     topmost = {pid for pid in programs if programs.isdisjoint(_ancestors(pid, processes))}
@@ -227,7 +248,10 @@ def _all_ancestors(pids: set[int], processes: Mapping[int, LiveProcess]) -> set[
 
 
 def _find_pipe_readers(writers: Collection[int], candidates: set[int]) -> set[int]:
-    """Return the `candidates` that read the stdout or stderr of `writers`, directly or further down a pipeline."""
+    """Return the `candidates` that read the stdout or stderr of `writers`, directly or further down a pipeline.
+
+    All are PIDs. Readers such as `tee` get SIGTERM later, so that they outlive a program that is saving its work.
+    """
     readers: set[int] = set()
     while writers:
         pipes = {process_tree.read_pipe_id(pid, descriptor) for pid in writers for descriptor in (1, 2)} - {""}
