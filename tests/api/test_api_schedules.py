@@ -68,6 +68,21 @@ async def test_schedule_stored_with_legacy_field_name_keeps_its_max_concurrent_l
     assert b"\xa7at_once\x02" in bytes(row.spec), "task rows keep the key under which 0.11 stored the limit"
 
 
+async def test_schedule_stored_with_legacy_field_name_keeps_its_per_task_files(service: FakeService) -> None:
+    sweep = {
+        "argv": ["cat", "{}"],
+        "array": {"items": ["a.txt"]},
+        "send_each": ["{}"],
+        "per_task_archives": {"a" * 64: {"a.txt": 0}},
+    }
+    await service.call("PUT", PATH, {**NIGHTLY, "tasks": sweep})
+    stored = service.get("schedule", "alice", "nightly").value.replace(b"per_task_archives", b"entry_archives")
+    await service.set_metadata("schedule", "alice", "nightly", stored)
+
+    assert (await service.call("GET", PATH))[1]["tasks"] == sweep
+    assert await start_run(scheduled_run(service, NOW_UTC), service) is None
+
+
 async def test_repeated_put_is_idempotent_and_preserves_pause(service: FakeService) -> None:
     hourly = {"tasks": TASK, "every": "1h"}
     first = await service.call("PUT", PATH, hourly)

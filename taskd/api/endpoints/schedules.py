@@ -168,22 +168,25 @@ def _find_schedule(request: ApiRequest, service: Service) -> MetadataRow:
 
 
 def _stored_schedule(row: MetadataRow) -> Schedule:
-    """Decode a schedule, and migrate its request body: up to 0.11, `array.max_concurrent` was `array.at_once`."""
+    """Decode a schedule, and migrate the fields of its stored request body that were renamed after 0.11."""
     schedule = decode_schedule(row.value)
     body = bytes(schedule.tasks)
-    if b'"at_once"' not in body:
+    if b'"at_once"' not in body and b'"entry_archives"' not in body:
         return schedule
     tasks = [_migrated_task(task) for task in split_list(body)]
     return replace(schedule, tasks=msgspec.Raw(encode(tasks)) if is_batch(body) else tasks[0])
 
 
 def _migrated_task(task: msgspec.Raw) -> msgspec.Raw:
-    """Rename the obsolete field `array.at_once` to `array.max_concurrent` in one task's JSON."""
+    """Rename the obsolete fields `entry_archives` and `array.at_once` in one task's JSON."""
     fields = _decode_fields(task) or {}  # The values stay raw, so that the user's params keep their exact text.
     array = _decode_fields(fields.get("array", b"null"))
-    if array is None or "at_once" not in array:
+    if array is None:
         return task
-    array["max_concurrent"] = array.pop("at_once")
+    if "at_once" in array:
+        array["max_concurrent"] = array.pop("at_once")
+    if "entry_archives" in fields:
+        fields["per_task_archives"] = fields.pop("entry_archives")
     return msgspec.Raw(encode({**fields, "array": array}))
 
 
