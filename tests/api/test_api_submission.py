@@ -12,6 +12,7 @@ import pytest
 from taskd.api.bodies import TASKS_MAX, reject_duplicate_keys, split_list
 from taskd.api.ids import KEY_AGE_MS
 from taskd.api.service import HandlerDefaults
+from taskd.api.submit.idempotency import _NOT_COMPARED
 from taskd.api.submit.validate import ARGUMENT_BYTES_MAX, ARGUMENTS_BYTES_MAX
 from taskd.core.tasks.id_times import KEY_WINDOW_MS
 from taskd.core.tasks.spec import PARAMS_BYTES_MAX, Backoff, HttpCall, TaskSpec
@@ -638,3 +639,7 @@ async def test_error_for_unknown_command_or_cmd_field_suggests_argv_and_shell(
     status, response = await service.call("POST", "/v1/tasks", body)
     assert status == 400
     assert "`argv`, or as one line in `shell`" in response["error"]["advice"]
+
+
+def test_idempotency_comparison_ignores_only_fields_that_exist() -> None:
+    assert _NOT_COMPARED.issubset(TaskSpec.__struct_fields__)

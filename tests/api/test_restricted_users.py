@@ -10,10 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from yarl import URL
 
-from taskd.api.restrictions import check_registration
+from taskd.api.restrictions import _RestrictedTasks, check_registration
 from taskd.api.route import Route
 from taskd.api.routes import ROUTES
-from taskd.api.service import Caller
+from taskd.api.service import Caller, TaskService
 from taskd.config.services import ServiceDeclaration
 from taskd.core.tasks.spec import Outcome, Report, TaskState
 from taskd.errors import Forbidden
@@ -277,3 +277,9 @@ def test_every_accepted_service_url_parses_to_loopback_host(parts: list[str]) ->
     url = "http://" + "".join(parts)
     if may_register(url):
         assert URL(url).host in ("127.0.0.1", "::1", "localhost")
+
+
+def test_task_service_proxy_forwards_only_methods_that_exist() -> None:
+    """The proxy is cast to TaskService, so mypy would not notice a renamed method."""
+    proxy = _RestrictedTasks(WWW, FakeService())
+    assert {name for name in dir(proxy) if not name.startswith("_")} <= set(dir(TaskService))

@@ -14,10 +14,12 @@ from pkgutil import resolve_name
 from typing import Any
 
 import click
+from msgspec import Struct
 
 from taskd.api.routes import openapi_document
 from taskd.cli.main import cli
 from taskd.config.settings import SETTINGS
+from taskd.core.tasks import queue_settings, schedule, spec
 from taskd.protocol.frames import encode
 from taskd.protocol.messages import PROTOCOL_VERSION
 from tests.support.message_samples import ONE_OF_EACH
@@ -100,11 +102,20 @@ def messages() -> Iterator[str]:
         yield f"{type(message).__name__} {encode(message).hex()}"
 
 
+def stored_fields() -> Iterator[str]:
+    """The encoded names of the fields in stored tasks, queues and schedules, which a rename must not change."""
+    for module in (spec, schedule, queue_settings):
+        for _, struct in inspect.getmembers(module, inspect.isclass):
+            if issubclass(struct, Struct) and not struct.__struct_config__.array_like:
+                yield from (f"{struct.__name__}.{name}" for name in struct.__struct_encode_fields__)
+
+
 FACTS: dict[str, Callable[[], Iterator[str]]] = {
     "commands.txt": commands,
     "http-api.txt": http_api,
     "python-api.txt": python_api,
     "settings.txt": settings,
+    "stored-fields.txt": stored_fields,
     f"protocol-{PROTOCOL_VERSION}.txt": messages,
 }
 
