@@ -224,7 +224,7 @@ class NodeIdCollided(Event, frozen=True):
                 f"a copy of this node's disk is already running, as {self.name} at {self.address}: "
                 "stop one of the two, or give this one an empty state directory"
             )
-        return f"node id {node_id} is taken by {self.name} at {self.address}: start with another --node-id"
+        return f"node ID {node_id} is taken by {self.name} at {self.address}: start with another --node-id"
 
 
 # -- Task processes ----------------------------------------------------------------------------------------------------

@@ -257,7 +257,7 @@ class PeerSession:
             self.taken_by = node.name
             self.mismatch = "same_id"
             raise Refused(
-                f"has our node id {node.node_id} but a different store: start one of the two with a different --node-id"
+                f"has our node ID {node.node_id} but a different store: start one of the two with a different --node-id"
             )
         self.peer = node
         self.state = State.OPEN

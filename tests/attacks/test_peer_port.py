@@ -308,7 +308,7 @@ WITH_WORKER_KEY: dict[str, tuple[Any, str]] = {
     "Hello spoofs another node ID": (hello(intruder_node(node_id=5)), "claims to be node 5"),
     "Hello with another cluster name": (hello(NODE, cluster="x" * 255), "belongs to the cluster"),
     "Hello with future protocol version": (future_version, "of the protocol"),
-    "has the id of the leader": (with_leader_id, "has our node id"),
+    "has the id of the leader": (with_leader_id, "has our node ID"),
     "has the id of a worker": (with_existing_worker_id, "is taken by hand"),
     "first message is not Hello": (instead_of_hello(msg.Ping(1, 1.0)), "the first message must be Hello"),
     "16 MiB frame before Hello": (instead_of_hello((16 << 20).to_bytes(4, "big"), bytes(1 << 16)), "is not allowed"),

@@ -119,7 +119,7 @@ def test_scheduler_restored_with_duplicate_node_id_exits_while_original_is_runni
     restore(clone, file)
     clone.start(wait=False)
     assert clone.wait_exit() == 1
-    assert "node id" in clone.log.read_text()
+    assert "node ID" in clone.log.read_text()
     assert node.is_ready()
 
     restore(clone, file, "--force", "--new-node")

@@ -202,7 +202,7 @@ def test_scheduler_joining_with_node_id_already_in_use_exits(build: Build) -> No
         load.wait_for(5)
     text = duplicate.log.read_text()
     assert "Traceback" not in text
-    assert any("2" in line and "node id" in line.lower() for line in text.splitlines()), text
+    assert any("2" in line and "node ID" in line for line in text.splitlines()), text
     assert replication(first, 2) == "in_sync"
     lab.settle()
     assert {one.durability for one in lab.history.submissions} == {"replicated"}

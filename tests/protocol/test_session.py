@@ -78,7 +78,7 @@ def test_incompatible_peers_are_rejected(greeting: bytes, complaint: str) -> Non
 
 def test_peer_with_duplicate_node_id_is_rejected() -> None:
     peer_session = session(certified_id=LOCAL_NODE.node_id)
-    with pytest.raises(Refused, match="has our node id 1 but a different store"):
+    with pytest.raises(Refused, match="has our node ID 1 but a different store"):
         peer_session.receive(hello(node_id=LOCAL_NODE.node_id), 0.0)
 
 

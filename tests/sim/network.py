@@ -166,7 +166,7 @@ class ConnectionEnd:
         first = received[0]
         if isinstance(first, msg.Hello):
             if first.node.store_id == self.peers.host.info.store_id or first.node.node_id == self.peers.host.node_id:
-                self.close("has our node id")
+                self.close("has our node ID")
                 return
             self.peer = first.node
             self.peers.connection_open(self)

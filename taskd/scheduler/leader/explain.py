@@ -86,10 +86,11 @@ class WaitReason(Struct, frozen=True):
 
 
 def explain(scheduler: Scheduler, task: Task) -> WaitReason:
-    """Explain why this unfinished task has not advanced. Reasons: BeginTime, Dependency, Entries, Backoff, NoHandler,
-    NoMatchingNode, WorkerClosed, Resources, MayHaveRun, QueuePaused, QueueFull, QueueRate, Limit, Share, Priority,
-    Starting, Reservation, WorkerReserved, WorkerExcluded, FailedThere, CannotStart, NoProgram, Deadlock, Assigned,
-    Setup, Running, Blocked, Delivery, Cancelling, WorkerAway, Memory, UserMax, Preemption, Preempting, StateElsewhere,
+    """Explain why this unfinished task has not advanced. Reasons: BeginTime, Dependency, ArrayTasks, Backoff,
+    NoHandler, NoMatchingNode, WorkerClosed, Resources, MayHaveRun, QueuePaused, QueueFull, QueueRate, Limit, Share,
+    Priority, Starting, Reservation, WorkerReserved, WorkerExcluded, FailedThere, CannotStart, NoProgram, Deadlock,
+    Assigned, Setup, Running, Blocked, Delivery, Cancelling, WorkerAway, Memory, UserMax, Preemption, Preempting,
+    StateElsewhere,
     MayStillRun. An open array has the reason of its first waiting task, or else ArrayTasks."""
     if task.state is TaskState.WAITING and scheduler.leader is not None:
         return WaitReason("Dependency", scheduler.leader.dependencies.wait_text(task.id))
