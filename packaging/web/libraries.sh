@@ -1,5 +1,5 @@
 #!/bin/sh
-# Builds taskd/dashboard/ui/lib from the packages in package-lock.json: `make web-libs`.
+# Makes taskd/dashboard/ui/lib from the packages that package-lock.json names: `make web-libs`.
 # lit-html is held at 3.3.0, because 3.3.1 to 3.3.3 leave a comment in the page for each row that `repeat` removes.
 set -eu
 cd "$(dirname "$0")"
@@ -18,7 +18,7 @@ licence() { # licence NAME PACKAGE
     echo
 }
 {
-    licence lit lit-html # All the code is from lit-html. The package lit only re-exports it.
+    licence lit lit-html # All the code is from lit-html. The package lit only exports it again.
     licence anser anser
 } >"$lib/LICENSES"
 # With these checksums, `make check` notices stale libraries without npm.
